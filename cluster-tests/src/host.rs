@@ -259,7 +259,10 @@ impl TestHost {
 
     /// Kills every process of a sandbox, as the death of the host would.
     pub fn kill_sandbox(&self, id: &str) {
-        for pid in self.processes(id) {
+        let mut pids = self.processes(id);
+        // Init first, or it would report the end of a command.
+        pids.sort_by_cached_key(|pid| !is_init(pid));
+        for pid in pids {
             let _ = Command::new("kill")
                 .arg("-9")
                 .arg(pid.to_string())
@@ -293,12 +296,6 @@ impl TestHost {
 
     /// Makes a sandbox's init the first process that the kernel kills during [`EXHAUST_MEMORY`].
     pub fn expose_init(&self, id: &str) {
-        let is_init = |pid: &u32| {
-            let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-            let status = status.unwrap_or_default();
-            let pids = status.lines().find(|l| l.starts_with("NSpid:"));
-            pids.is_some_and(|l| l.ends_with("\t1"))
-        };
         let init = self.processes(id).into_iter().find(is_init);
         let init = init.expect("init runs");
         std::fs::write(format!("/proc/{init}/oom_score_adj"), "1000").expect("written");
@@ -375,6 +372,12 @@ impl TestHost {
         }
         left
     }
+}
+
+fn is_init(pid: &u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pids = status.lines().find(|l| l.starts_with("NSpid:"));
+    pids.is_some_and(|l| l.ends_with("\t1"))
 }
 
 impl Default for TestHost {

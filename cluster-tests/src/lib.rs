@@ -1,5 +1,6 @@
 //! End-to-end tests with real processes: daemon, store nodes and command line.
 //!
+//! - [`agents`]: real agents with a scripted model
 //! - [`load`]: writers and readers on a store, which check every acknowledged turn
 //! - [`host`]: a host daemon with its own state; [`cluster`]: store nodes on a network of their own
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
@@ -10,6 +11,7 @@
 //! All helpers panic on failure. Dropping a [`TestHost`], [`StoreProcess`] or
 //! [`cluster::TestCluster`] removes all it created, also after a failed test.
 
+pub mod agents;
 pub mod cluster;
 pub mod fleet;
 pub mod host;

@@ -129,12 +129,17 @@ pub fn ip(n: u64) -> Ipv4Addr {
 
 /// Starts a command in a network namespace. Unlike `ip netns exec`, it keeps its mounts.
 pub fn spawn_in(netns: &File, command: &mut Command) -> io::Result<Child> {
+    run_in(netns, || command.spawn())
+}
+
+/// Does work in a network namespace.
+pub fn run_in<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     // A thread of its own, so that nothing else moves.
     std::thread::scope(|scope| {
         let spawned = scope.spawn(|| {
             move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
-            command.spawn()
+            work()
         });
-        spawned.join().expect("spawning does not panic")
+        spawned.join().expect("the work does not panic")
     })
 }

@@ -1,6 +1,6 @@
 //! Results of the command line, and the fields of its JSON documents that many tests read.
 
-use std::process::Output;
+use std::process::{Child, Output};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -25,6 +25,11 @@ impl From<Output> for CommandOutput {
 }
 
 impl CommandOutput {
+    /// Waits for the end of a command whose output is piped.
+    pub fn wait_for(command: Child) -> Self {
+        command.wait_with_output().expect("it ends").into()
+    }
+
     /// Parses the JSON document on stdout. The command must have succeeded.
     pub fn json(&self) -> Value {
         assert_eq!(self.code, 0, "{self:?}");

@@ -14,10 +14,12 @@ impl Random {
     /// Takes the seed from an environment variable, or from the clock, and prints it.
     pub fn from_env(variable: &str) -> Self {
         let given = std::env::var(variable).ok();
-        let seed = given.and_then(|s| s.parse().ok()).unwrap_or_else(|| {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH);
-            now.map_or(1, |d| d.as_nanos() as u64)
-        });
+        let seed = given
+            .map(|s| s.parse().expect("a decimal seed"))
+            .unwrap_or_else(|| {
+                let now = SystemTime::now().duration_since(UNIX_EPOCH);
+                now.map_or(1, |d| d.as_nanos() as u64)
+            });
         eprintln!("{variable}={seed}");
         Self(seed)
     }

@@ -180,7 +180,8 @@ fn change_to_a_sleeping_process_by_another_one_is_captured() {
         );
         wait_until_clean(&host, "true");
     }
-    // A process that was stopped outside a system call is dumped again at each boundary.
+    // The stop may hit the process outside a system call. Then each turn dumps it again, so the
+    // turns after the stop may get either verdict.
     let state =
         |state: &str| format!("read -r a b s c < /proc/$(cat /root/ready)/stat; [ $s = {state} ]");
     run_turn(

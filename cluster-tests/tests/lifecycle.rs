@@ -18,7 +18,7 @@ fn start(host: &TestHost, key: &str, script: &str, processes: usize) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the command line runs");
-    // Init is one of them.
+    // The list also holds init, which `processes` does not count.
     wait_until("the command runs", || host.processes(&id).len() > processes);
     child
 }
@@ -34,8 +34,8 @@ fn command_whose_client_died_is_listed_and_killed() {
     let mut client = start(&host, "k", "trap '' TERM; sleep 1000", 2);
     let listed = list_commands(&host);
     assert_eq!(
-        (&listed[0]["key"], &listed[0]["turn"], &listed[0]["state"]),
-        (&json!("k"), &json!(2), &json!("running")),
+        (&listed[0]["key"], &listed[0]["state"]),
+        (&json!("k"), &json!("running")),
         "{listed}"
     );
     client.kill().expect("it can be killed");
@@ -44,7 +44,8 @@ fn command_whose_client_died_is_listed_and_killed() {
         list_commands(&host)[0]["state"] == "detached"
     });
 
-    let mut next = host.command(["exec", "a", "--", "echo", "next"]);
+    let script = "trap '' TERM; sleep 1000";
+    let mut next = host.command(["exec", "a", "--key", "k", "--", "sh", "-c", script]);
     let mut next = next
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -62,7 +63,7 @@ fn command_whose_client_died_is_listed_and_killed() {
         .json();
     let next = next.wait_with_output().expect("it ends");
     let next: Value = serde_json::from_slice(&next.stdout).expect("JSON");
-    assert_eq!(stdout_of(&next), "next\n");
+    assert_eq!(next["status"]["signal"], 9, "{next}");
     assert_eq!(list_commands(&host), json!([]));
     assert_eq!(host.cli(["command", "kill", "a", "k"]).code, 10);
 }
@@ -77,8 +78,8 @@ fn command_that_outlived_its_daemon_is_listed_and_killed() {
     host.start();
     let listed = list_commands(&host);
     assert_eq!(
-        (&listed[0]["key"], &listed[0]["turn"], &listed[0]["state"]),
-        (&json!("k"), &Value::Null, &json!("detached")),
+        (&listed[0]["key"], &listed[0]["state"]),
+        (&json!("k"), &json!("detached")),
         "{listed}"
     );
     assert_eq!(listed[0]["command"], "sh -c sleep 1000; true");
@@ -90,7 +91,7 @@ fn command_that_outlived_its_daemon_is_listed_and_killed() {
 fn removal_leaves_deletion_to_the_trash_and_spares_mounted_files() {
     let mut host = TestHost::new();
     let id = id_of(&host.create("a"));
-    // Beside the sandbox's disk, which takes the mounts below it along when it is unmounted.
+    // The mount lies beside the sandbox's disk. Below it, it would be unmounted with the disk.
     let mount = host.sandbox_dir(&id).join("mount");
     fs::create_dir(&mount).expect("made");
     // On the same file system, so that only the mount itself separates them.

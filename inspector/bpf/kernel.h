@@ -1,7 +1,7 @@
-// The kernel types that these programs read, with only the fields that they use.
+// The kernel types that the programs of effects.bpf.c read, with only the fields that they use.
 //
 // `preserve_access_index` makes every access a CO-RE relocation: the loader takes the offsets from
-// the running kernel. So the build needs neither vmlinux.h nor kernel headers.
+// the running kernel. So the build needs no vmlinux.h, only the kernel's user-space headers.
 #ifndef TIDEPOOL_KERNEL_H
 #define TIDEPOOL_KERNEL_H
 
@@ -129,7 +129,8 @@ struct task_struct {
 	char comm[16];
 };
 
-// x86-64. The programs check that these fields exist before they read them.
+// x86-64. effects.bpf.c checks that `orig_ax` exists before it reads these fields.
+// files_syscalls.h does not check: its programs are loaded only on x86-64.
 struct pt_regs {
 	unsigned long r10;
 	unsigned long r8;

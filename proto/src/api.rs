@@ -3,6 +3,7 @@
 //! | request | body | answer |
 //! |---|---|---|
 //! | `GET /v1/status` | | [`HostStatus`] |
+//! | `GET /metrics` | | OpenMetrics text |
 //! | `GET /v1/hosts` | | `[HostInfo]` |
 //! | `POST /v1/hosts` | [`InviteHosts`] | [`HostInvitation`] |
 //! | `POST /v1/hosts/{host}/state` | [`ChangeHost`] | `{}` |
@@ -28,12 +29,17 @@
 //! | `POST /v1/sandboxes/{sandbox}/move` | [`MoveSandbox`] | [`SandboxInfo`], once it runs there |
 //! | `POST /v1/sandboxes/{sandbox}/fork` | [`ForkRequest`] | events, then [`RestoreInfo`] |
 //! | `POST /v1/sandboxes/{sandbox}/merge` | [`MergeRequest`] | events, then [`MergeInfo`] |
+//! | any `/v1/sandboxes/{sandbox}/model/{service}/...` | for the model | of the model |
 //!
 //! `{sandbox}` is a name, an id or a unique prefix of an id (at least 4 digits); `{checkpoint}` an
 //! id, a unique prefix, or a turn as `@N`. "Events" are lines of JSON ([`Event`]): any number of
 //! `progress`, then one `done` or `error`. A failure before the first line has the HTTP status of
 //! its [`ErrorKind`] and a body of [`ApiError`].
 
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ErrorKind;
@@ -234,8 +240,11 @@ pub struct CreateSandbox {
     /// Lines of gitignore syntax, from the sandbox's root. Changes of matching paths alone need no
     /// checkpoint.
     pub ignore: Vec<String>,
-    /// A known agent that runs inside. Its own bookkeeping is ignored too.
+    /// The profile of its agent. With one, the sandbox has a model proxy.
     pub agent: Option<String>,
+    /// URLs of model services by their name, instead of the public ones or beside them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub model_urls: BTreeMap<String, String>,
     /// If no host can restore the newest checkpoint after a failure, restore an older one. The
     /// turns after it are lost.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -301,7 +310,7 @@ pub struct SandboxInfo {
     /// matching paths alone need no checkpoint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ignore: Vec<String>,
-    /// The known agent whose bookkeeping is ignored.
+    /// The profile of its agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
     /// The last time that the sandbox died by itself, since the daemon started.
@@ -318,6 +327,28 @@ pub struct SandboxInfo {
     pub oom_kills: u64,
     #[serde(default)]
     pub limits: SandboxLimits,
+    #[serde(default, skip_serializing_if = "Activity::is_empty")]
+    pub activity: Activity,
+}
+
+/// The turns of a sandbox on its present host, since the daemon started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    /// The number of boundaries with each verdict.
+    pub verdicts: BTreeMap<Verdict, u64>,
+    pub sent_bytes: u64,
+    /// How long the last results and answers were held back, oldest first.
+    pub exposed_us: Vec<u64>,
+    /// Answers that came from the journal.
+    pub replayed_answers: u64,
+    /// Answers that an agent got although their turn was not safe.
+    pub unprotected_answers: u64,
+}
+
+impl Activity {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 fn is_zero(n: &u64) -> bool {
@@ -389,6 +420,14 @@ pub struct ExecRequest {
     /// The caller sends stdin. Without this it is closed from the start.
     pub stdin: bool,
     pub timeout_ms: Option<u64>,
+    /// The time between checkpoints while the command runs; 0 for none. Default: 30 s, or more if
+    /// the command would stand still for over 1 % of its time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_every_ms: Option<u64>,
+    /// A shell command that continues this command from its files. With one, checkpoints hold no
+    /// processes while the command runs, and a request repeated after a restore runs this instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume: Option<String>,
     /// The idempotency key, at most 128 bytes. The daemon makes one up if it is empty.
     /// A repeated request returns the journaled result, and nothing runs again.
     /// Another command with the same key is a conflict.
@@ -410,9 +449,6 @@ pub struct ExecInfo {
     pub key: String,
     /// The start of the command line.
     pub command: String,
-    /// The turn that it will be. None if the daemon was restarted meanwhile: the turn is taken once
-    /// the request is repeated with the same key.
-    pub turn: Option<TurnNo>,
     pub started_ms: u64,
     pub state: ExecState,
 }
@@ -422,7 +458,7 @@ pub struct ExecInfo {
 #[serde(rename_all = "snake_case")]
 pub enum ExecState {
     Running,
-    /// It runs, but its client is gone.
+    /// It runs, but its client is gone. Repeating the request with its key gives the result.
     Detached,
     /// It ended, and its turn is being committed.
     Committing,
@@ -442,14 +478,24 @@ pub enum ExecEvent {
     /// void.
     Started {
         key: String,
-        turn: TurnNo,
         /// The key was journaled before: the recorded result follows.
         replayed: bool,
+        /// The command was started before, and goes on.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        resumed: bool,
     },
-    /// Base64.
-    Stdout { data: String },
-    /// Base64.
-    Stderr { data: String },
+    /// Base64, with the position of its first byte in the whole output.
+    Stdout {
+        data: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offset: Option<u64>,
+    },
+    /// The same for the error output.
+    Stderr {
+        data: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offset: Option<u64>,
+    },
     /// The command ended; the turn is committed.
     Exit {
         status: ExitStatus,
@@ -460,6 +506,62 @@ pub enum ExecEvent {
     },
     /// The turn is not committed. The command may have run.
     Error { error: ApiError },
+}
+
+/// Follows the events of a command, which come again in part when another host goes on with it.
+#[derive(Debug, Clone, Default)]
+pub struct ExecProgress {
+    has_started: bool,
+    /// The bytes read so far.
+    stdout: u64,
+    stderr: u64,
+}
+
+impl ExecProgress {
+    /// Returns the part of an event that is new, if there is one.
+    pub fn take_new(&mut self, event: ExecEvent) -> Option<ExecEvent> {
+        match event {
+            ExecEvent::Started { resumed: true, .. } if self.has_started => None,
+            ExecEvent::Started { .. } => {
+                *self = Self {
+                    has_started: true,
+                    ..Self::default()
+                };
+                Some(event)
+            }
+            ExecEvent::Stdout { data, offset } => {
+                let known = self.stdout;
+                let data = skip_known(&mut self.stdout, offset, data)?;
+                let offset = offset.max(Some(known));
+                Some(ExecEvent::Stdout { data, offset })
+            }
+            ExecEvent::Stderr { data, offset } => {
+                let known = self.stderr;
+                let data = skip_known(&mut self.stderr, offset, data)?;
+                let offset = offset.max(Some(known));
+                Some(ExecEvent::Stderr { data, offset })
+            }
+            other => Some(other),
+        }
+    }
+}
+
+/// Returns the part of a piece of output in base64 that lies beyond `position`, and moves that on.
+fn skip_known(position: &mut u64, offset: Option<u64>, data: String) -> Option<String> {
+    let padding = data.bytes().rev().take_while(|b| *b == b'=').count();
+    let len = (data.len() / 4 * 3).saturating_sub(padding) as u64;
+    let offset = offset.unwrap_or(*position);
+    let known = position.saturating_sub(offset);
+    *position = (*position).max(offset + len);
+    if known == 0 {
+        return Some(data);
+    }
+    // The caller reports what cannot be decoded.
+    let Ok(bytes) = STANDARD.decode(&data) else {
+        return Some(data);
+    };
+    let new = bytes.get(known as usize..).filter(|new| !new.is_empty());
+    new.map(|new| STANDARD.encode(new))
 }
 
 /// A committed turn.
@@ -644,4 +746,37 @@ pub struct RestoreInfo {
     #[serde(default)]
     pub fetch_ms: u64,
     pub duration_ms: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_of_a_resumed_command_goes_on_where_it_stopped() {
+        let mut progress = ExecProgress::default();
+        let mut read = |event| match progress.take_new(event)? {
+            ExecEvent::Stdout { data, .. } => Some(STANDARD.decode(data).expect("base64")),
+            _ => Some(Vec::new()),
+        };
+        let started = |resumed| ExecEvent::Started {
+            key: "k".into(),
+            replayed: false,
+            resumed,
+        };
+        let stdout = |offset, data: &str| ExecEvent::Stdout {
+            data: STANDARD.encode(data),
+            offset,
+        };
+        let text = |text: &str| Some(text.as_bytes().to_vec());
+        assert_eq!(read(started(false)), text(""));
+        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
+        assert_eq!(read(started(true)), None);
+        assert_eq!(read(stdout(Some(0), "ab")), None);
+        assert_eq!(read(stdout(Some(2), "cdef")), text("ef"));
+        assert_eq!(read(stdout(Some(9), "x")), text("x"), "something is lost");
+        assert_eq!(read(stdout(None, "yz")), text("yz"));
+        assert_eq!(read(started(false)), text(""), "it runs anew");
+        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
+    }
 }

@@ -15,9 +15,10 @@ use crate::ids::{CheckpointId, ChunkName, SandboxId, TurnNo};
 use crate::recipe::BlobRef;
 
 const FORMAT: &str = "turn record";
-/// Version 1 has no request digest and no truncated flag. It is read, but not written.
-const VERSION: u8 = 2;
-/// A record of [`VERSION`] that is sealed, with its header in clear.
+/// Older versions are read, but not written. Version 1 has no request digest and no truncated flag,
+/// version 2 has no conversation and fewer times.
+const VERSION: u8 = 4;
+/// A sealed record of any other version, with its header in clear.
 const SEALED_VERSION: u8 = 3;
 /// The most bytes of an encoded record, sealed or not.
 pub const MAX_TURN_LEN: usize = 1 << 17;
@@ -28,6 +29,11 @@ pub const MAX_INLINE_OUTPUT: usize = 256;
 /// The most chunks of one output stream. The names of both streams take a quarter of
 /// [`MAX_TURN_LEN`], and another one as links of a sealed record.
 pub const MAX_OUTPUT_CHUNKS: usize = 512;
+/// The most bytes of the head of a model's answer.
+pub const MAX_ANSWER_HEAD: usize = 16 << 10;
+/// An answer up to this many bytes is stored inside the record, which saves its agent two requests
+/// to the store.
+pub const MAX_INLINE_ANSWER: usize = 32 << 10;
 const MAX_SAMPLES: usize = 64;
 const MAX_TEXT: usize = 4096;
 
@@ -148,10 +154,10 @@ impl ExitStatus {
     }
 }
 
-/// A journaled output stream of a command.
+/// A journaled output stream of a command, or the body of an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// At most [`MAX_INLINE_OUTPUT`] bytes.
+    /// At most [`MAX_INLINE_OUTPUT`] or [`MAX_INLINE_ANSWER`] bytes.
     Inline(Vec<u8>),
     Stored(BlobRef),
 }
@@ -168,8 +174,34 @@ pub struct TurnStats {
     pub full_bytes: u64,
     /// Microseconds for which the sandbox was frozen.
     pub frozen_us: u64,
-    /// Microseconds from the end of the command to the commit.
+    /// Microseconds from the end of the command, or of the model's answer, to the commit.
     pub exposed_us: u64,
+    /// The same until the changes were known.
+    #[serde(default)]
+    pub observed_us: u64,
+    /// The same until the state was captured, and the sandbox ran on.
+    #[serde(default)]
+    pub captured_us: u64,
+}
+
+/// The conversation of an agent inside the sandbox with its model.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Conversation {
+    /// The first turn with an answer that the record's checkpoint has not seen. An agent that is
+    /// restored from it gets the answers from there on again.
+    pub unseen_from: Option<TurnNo>,
+    /// The answer that this turn journals.
+    pub answer: Option<ModelAnswer>,
+}
+
+/// A journaled answer of a model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ModelAnswer {
+    /// A hash of the request. Equal for a request and its repetition.
+    pub meaning: [u8; 32],
+    /// The HTTP status and headers, as JSON.
+    pub head: Vec<u8>,
+    pub body: Output,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -190,6 +222,7 @@ pub struct TurnRecord {
     pub stats: TurnStats,
     /// `None` for a turn without a command: the creation, or a checkpoint on request.
     pub result: Option<ExecResult>,
+    pub conversation: Conversation,
 }
 
 /// The part of a turn record that a store node can read.
@@ -199,7 +232,7 @@ pub struct TurnHeader {
     /// The idempotency key, in a sealed record as [`hide_key`] returns it.
     pub key: String,
     pub checkpoint: CheckpointId,
-    /// The chunks of journaled output.
+    /// The chunks of journaled output and answers.
     pub links: Vec<ChunkName>,
 }
 
@@ -282,10 +315,12 @@ impl TurnRecord {
         Ok(record)
     }
 
-    /// Returns the chunks of journaled output, which have no links.
+    /// Returns the chunks of journaled output and answers, which have no links.
     pub fn links(&self) -> impl Iterator<Item = ChunkName> + '_ {
         let outputs = self.result.iter().flat_map(|r| [&r.stdout, &r.stderr]);
+        let answer = self.conversation.answer.iter().map(|answer| &answer.body);
         outputs
+            .chain(answer)
             .flat_map(|out| match out {
                 Output::Stored(blob) => blob.chunks.as_slice(),
                 Output::Inline(_) => &[],
@@ -319,10 +354,13 @@ impl TurnRecord {
             s.full_bytes,
             s.frozen_us,
             s.exposed_us,
+            s.observed_us,
+            s.captured_us,
         ] {
             w.varint(v);
         }
         w.option(self.result.as_ref(), |w, result| result.write(w));
+        self.conversation.write(&mut w);
         w.into_bytes()
     }
 
@@ -330,7 +368,7 @@ impl TurnRecord {
         check_len(bytes)?;
         let mut r = Reader::new(FORMAT, bytes);
         let version = match r.u8()? {
-            version @ 1..=VERSION => version,
+            version @ (1 | 2 | VERSION) => version,
             found => {
                 return Err(FormatError::Version {
                     format: FORMAT,
@@ -355,15 +393,23 @@ impl TurnRecord {
             paths_total: r.varint()?,
             processes_total: r.varint()?,
         };
-        let stats = TurnStats {
+        let mut stats = TurnStats {
             captured_bytes: r.varint()?,
             sent_bytes: r.varint()?,
             sent_chunks: r.varint()?,
             full_bytes: r.varint()?,
             frozen_us: r.varint()?,
             exposed_us: r.varint()?,
+            ..TurnStats::default()
         };
+        if version == VERSION {
+            (stats.observed_us, stats.captured_us) = (r.varint()?, r.varint()?);
+        }
         let result = r.option(|r| ExecResult::read(r, version))?;
+        let conversation = match version {
+            VERSION => Conversation::read(&mut r)?,
+            _ => Conversation::default(),
+        };
         r.finish()?;
         Ok(Self {
             turn,
@@ -376,6 +422,31 @@ impl TurnRecord {
             evidence,
             stats,
             result,
+            conversation,
+        })
+    }
+}
+
+impl Conversation {
+    fn write(&self, w: &mut Writer) {
+        w.varint(self.unseen_from.map_or(0, |turn| turn.0));
+        w.option(self.answer.as_ref(), |w, answer| {
+            w.raw(&answer.meaning);
+            w.bytes(&answer.head);
+            answer.body.write(w);
+        });
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self, FormatError> {
+        Ok(Self {
+            unseen_from: Some(TurnNo(r.varint()?)).filter(|turn| turn.0 > 0),
+            answer: r.option(|r| {
+                Ok(ModelAnswer {
+                    meaning: r.array()?,
+                    head: r.bytes(MAX_ANSWER_HEAD)?.to_vec(),
+                    body: Output::read(r, MAX_INLINE_ANSWER)?,
+                })
+            })?,
         })
     }
 }
@@ -402,7 +473,8 @@ impl ExecResult {
             (2, 0) => ExitStatus::TimedOut,
             (tag, _) => return Err(r.invalid(format!("unknown exit status {tag}"))),
         };
-        let (stdout, stderr) = (Output::read(r)?, Output::read(r)?);
+        let stdout = Output::read(r, MAX_INLINE_OUTPUT)?;
+        let stderr = Output::read(r, MAX_INLINE_OUTPUT)?;
         let (truncated, request) = match version {
             1 => (false, None),
             _ => {
@@ -438,9 +510,9 @@ impl Output {
         }
     }
 
-    fn read(r: &mut Reader<'_>) -> Result<Self, FormatError> {
+    fn read(r: &mut Reader<'_>, max_inline: usize) -> Result<Self, FormatError> {
         match r.u8()? {
-            0 => Ok(Output::Inline(r.bytes(MAX_INLINE_OUTPUT)?.to_vec())),
+            0 => Ok(Output::Inline(r.bytes(max_inline)?.to_vec())),
             1 => Ok(Output::Stored(BlobRef::read(r)?)),
             tag => Err(r.invalid(format!("unknown output tag {tag}"))),
         }
@@ -483,6 +555,7 @@ mod tests {
                 truncated: true,
                 request: Some(RequestDigest([1; 32])),
             }),
+            conversation: Conversation::default(),
         };
         assert_eq!(TurnRecord::decode(&record.encode()).unwrap(), record);
         let sealed = record.seal(&domain, SandboxId([1; 16]), [0; 12]);

@@ -14,7 +14,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::sealed::SealedRecord;
 use tidepool_proto::tree::{Meta, TreeNode};
-use tidepool_proto::turn::{TurnHeader, TurnRecord, hide_key};
+use tidepool_proto::turn::{Conversation, TurnHeader, TurnRecord, hide_key};
 use tidepool_proto::{DomainKey, FormatError, SandboxId};
 
 fn read_golden(file: &str, now: &[u8]) -> Vec<u8> {
@@ -70,18 +70,32 @@ fn records_equal_their_golden_files() {
         Manifest::decode,
     );
     let turn = common::turn();
-    check_golden("turn-2.bin", &turn, turn.encode(), TurnRecord::decode);
+    check_golden("turn-4.bin", &turn, turn.encode(), TurnRecord::decode);
+}
+
+/// Returns the sample as records of version 2 have it.
+fn turn_of_version_2() -> TurnRecord {
+    let mut turn = common::turn();
+    turn.conversation = Conversation::default();
+    (turn.stats.observed_us, turn.stats.captured_us) = (0, 0);
+    turn
 }
 
 #[test]
-fn turn_record_of_version_1_is_read_without_request_and_flag() {
-    let stored = include_bytes!("golden/turn.bin");
-    let mut turn = common::turn();
-    let result = turn.result.as_mut().unwrap();
+fn older_turn_records_are_read_without_their_later_fields() {
+    let second = turn_of_version_2();
+    let mut first = second.clone();
+    let result = first.result.as_mut().unwrap();
     (result.truncated, result.request) = (false, None);
-    assert_eq!(TurnRecord::decode(stored).unwrap(), turn);
-    for cut in 0..stored.len() {
-        assert!(TurnRecord::decode(&stored[..cut]).is_err(), "cut at {cut}");
+    let stored: [(&[u8], _); 2] = [
+        (include_bytes!("golden/turn.bin"), first),
+        (include_bytes!("golden/turn-2.bin"), second),
+    ];
+    for (stored, turn) in stored {
+        assert_eq!(TurnRecord::decode(stored).unwrap(), turn);
+        for cut in 0..stored.len() {
+            assert!(TurnRecord::decode(&stored[..cut]).is_err(), "cut at {cut}");
+        }
     }
 }
 
@@ -90,7 +104,9 @@ fn sealed_records_open_with_their_key() {
     let (key, sandbox) = (DomainKey::new([42; 32]), SandboxId([1; 16]));
     // What is sealed depends on the compressor's version, so only reading is checked.
     let turn = common::turn();
-    let stored = read_golden("turn-3.bin", &turn.seal(&key, sandbox, [8; 12]));
+    let older = include_bytes!("golden/turn-3.bin");
+    assert_eq!(TurnRecord::open(&key, older).unwrap(), turn_of_version_2());
+    let stored = read_golden("turn-4-sealed.bin", &turn.seal(&key, sandbox, [8; 12]));
     assert_eq!(TurnRecord::open(&key, &stored).unwrap(), turn);
     let header = TurnHeader::decode(&stored).unwrap();
     assert_eq!(header.key, hide_key(&key, sandbox, &turn.key));

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Parser;
 use serde_json::json;
 use tidepool_cluster_tests::Fleet;
@@ -20,9 +20,9 @@ use crate::task::{State, Task};
 
 static STOP: AtomicBool = AtomicBool::new(false);
 
-/// How long a command takes whose host dies, at least.
+/// The minimum run time of a command that is under way when its host dies.
 const COMMAND_TIME: Duration = Duration::from_millis(400);
-/// Hosts with a store node. The next one has none.
+/// The number of hosts with a store node, and so the index of the one host without.
 const STORES: usize = 3;
 
 /// Kills hosts at random moments, and checks what their sandboxes have lost. Needs root, runc and
@@ -94,13 +94,16 @@ fn run(arguments: &Arguments) -> Result<bool> {
             _ => random.below(STORES as u64) as usize,
         };
         if task.find_host(&fleet) != target {
+            let pause = move_sandbox(&fleet, &mut task, target);
             report
                 .pauses
-                .extend(move_sandbox(&fleet, &mut task, target));
+                .push(pause.context("a command around a move failed")?);
         }
         kill_host(&mut fleet, &mut task, target, &mut random, &mut report);
     }
-    Ok(print(arguments, report))
+    let is_whole = report.recovered == report.kills && report.wrong_states == 0;
+    print_report(arguments, report);
+    Ok(is_whole)
 }
 
 /// Kills the sandbox's host, and waits for the answer of a command from another. Half of the
@@ -137,8 +140,9 @@ fn kill_host(
     match state {
         Some(State { lost, doubled, .. }) => {
             report.recovered += 1;
-            report.lost_turns += lost;
-            report.doubled_turns += doubled;
+            // The state counts all turns so far.
+            report.lost_turns = report.lost_turns.max(lost);
+            report.doubled_turns = report.doubled_turns.max(doubled);
             report.wrong_states += usize::from(state != Some(State::default()));
             if !is_under_way {
                 report.answers.push(took);
@@ -156,7 +160,7 @@ fn kill_host(
 /// Moves the sandbox to another host. Returns how long its process stood still.
 fn move_sandbox(fleet: &Fleet, task: &mut Task, target: usize) -> Option<Duration> {
     let host = fleet.host(target);
-    // The task tells the longest pause since the last turn, which may have been a failover.
+    // This turn resets the task's longest pause, so that the next one measures only the move.
     let command = task.begin_turn(host, Duration::ZERO);
     task.finish_turn(command)?;
     let name = format!("host-{target}");
@@ -167,8 +171,7 @@ fn move_sandbox(fleet: &Fleet, task: &mut Task, target: usize) -> Option<Duratio
     Some(pause)
 }
 
-/// Prints the figures. Returns whether nothing was lost.
-fn print(arguments: &Arguments, mut report: Report) -> bool {
+fn print_report(arguments: &Arguments, mut report: Report) {
     let quantile = |times: &mut Vec<Duration>, percent: usize| {
         times.sort_unstable();
         let at = (times.len() * percent / 100).min(times.len().saturating_sub(1));
@@ -193,5 +196,4 @@ fn print(arguments: &Arguments, mut report: Report) -> bool {
     } else {
         println!("{result:#}");
     }
-    report.recovered == report.kills && report.wrong_states == 0
 }

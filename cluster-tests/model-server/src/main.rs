@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use tidepool_model_server::script::Script;
-use tidepool_model_server::server::{Behavior, ModelServer};
+use tidepool_model_server::server::{Behavior, Break, ModelServer};
 use tokio::net::TcpListener;
 
 /// Serves the Anthropic Messages, OpenAI Chat Completions and Responses, and Gemini APIs. The model
@@ -26,6 +26,9 @@ struct Arguments {
     /// Longest time for which the model thinks
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     max_latency: Duration,
+    /// Where to break the connections of the first requests
+    #[arg(long, value_enum, value_delimiter = ',')]
+    breaks: Vec<Break>,
 }
 
 #[tokio::main]
@@ -33,10 +36,10 @@ async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let script = std::fs::read_to_string(&arguments.script)
         .with_context(|| format!("reading {}", arguments.script.display()))?;
+    let latency = arguments.min_latency..=arguments.max_latency.max(arguments.min_latency);
     let server = ModelServer::new(Behavior {
-        script: Script::parse(&script),
-        latency: arguments.min_latency..=arguments.max_latency.max(arguments.min_latency),
-        breaks: Vec::new(),
+        breaks: arguments.breaks.into_iter().map(Some).collect(),
+        ..Behavior::new(Script::parse(&script), latency)
     });
     let listener = TcpListener::bind(arguments.listen).await;
     let listener = listener.with_context(|| format!("listening on {}", arguments.listen))?;

@@ -14,48 +14,55 @@ use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
 use crate::api::ModelApi;
-use crate::script::Script;
+use crate::script::{Script, Step};
 
 const MAX_REQUEST: usize = 64 << 20;
 /// Long enough to send the start of an answer.
 const SEND_TIME: Duration = Duration::from_millis(50);
 
 /// The moment at which a connection breaks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Break {
     BeforeAnswer,
     AfterHead,
     WithinBody,
 }
 
-/// A request for the next step of an agent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AskedStep {
-    /// A hash of the conversation so far.
-    pub conversation: String,
-    /// Set if the connection was broken on purpose.
-    pub broken: Option<Break>,
-}
-
 /// How the server behaves.
-#[derive(Debug, Clone)]
 pub struct Behavior {
     pub script: Script,
     /// How long the model thinks.
     pub latency: RangeInclusive<Duration>,
     /// Connections to break, one for each request, from the first on.
     pub breaks: Vec<Option<Break>>,
+    /// The same seed gives each step the same latency.
+    pub seed: u64,
+    /// Runs at each request, before the model thinks.
+    pub before_thinking: Option<Arc<dyn Fn() + Send + Sync>>,
+}
+
+impl Behavior {
+    pub fn new(script: Script, latency: RangeInclusive<Duration>) -> Self {
+        Self {
+            script,
+            latency,
+            breaks: Vec::new(),
+            seed: 0,
+            before_thinking: None,
+        }
+    }
 }
 
 /// The state of a server.
 pub struct ModelServer {
     behavior: Behavior,
-    asked: Mutex<Vec<AskedStep>>,
+    asked: Mutex<Vec<usize>>,
 }
 
 impl ModelServer {
@@ -64,8 +71,8 @@ impl ModelServer {
         Arc::new(Self { behavior, asked })
     }
 
-    /// Returns all requests so far, the first one first.
-    pub fn asked(&self) -> Vec<AskedStep> {
+    /// Returns the step of each request so far, the first one first.
+    pub fn asked(&self) -> Vec<usize> {
         self.asked.lock().clone()
     }
 
@@ -73,6 +80,7 @@ impl ModelServer {
     pub async fn serve(self: Arc<Self>, listener: TcpListener) -> io::Result<()> {
         loop {
             let (stream, _) = listener.accept().await?;
+            stream.set_nodelay(true)?;
             let server = self.clone();
             let service = service_fn(move |request| server.clone().answer(request));
             let http = hyper::server::conn::http1::Builder::new();
@@ -95,12 +103,14 @@ impl ModelServer {
                 vec![Ok("{\"data\": []}".into())],
             ));
         };
-        let (number, broken) = self.note(&request);
-        let latency = rand::rng().random_range(self.behavior.latency.clone());
-        tokio::time::sleep(latency).await;
-        let step = self.behavior.script.next_step(api, &request);
-        // Answers of an earlier server have other ids.
-        let id = format!("{number}_{:08x}", rand::random::<u32>());
+        // A request without tools is a side task, such as the choice of a title.
+        let (broken, step) = if api.list_tools(&request).is_empty() {
+            (None, Step::End)
+        } else {
+            let broken = self.think_about(api.count_tool_calls(&request)).await?;
+            (broken, self.behavior.script.next_step(api, &request))
+        };
+        let id = format!("{:016x}", rand::random::<u64>());
         let model = request["model"].as_str().unwrap_or("scripted");
         let (kind, text) = if api.wants_stream(&path, &request) {
             ("text/event-stream", api.stream(&id, model, &step).concat())
@@ -122,18 +132,20 @@ impl ModelServer {
         })
     }
 
-    /// Notes a request. Returns its number, and whether its connection is to break.
-    fn note(&self, request: &Value) -> (usize, Option<Break>) {
-        let conversation = ["messages", "input", "contents"].map(|field| &request[field]);
-        let conversation = format!("{conversation:?}");
-        let mut asked = self.asked.lock();
-        let number = asked.len();
-        let broken = self.behavior.breaks.get(number).copied().flatten();
-        asked.push(AskedStep {
-            conversation: blake3::hash(conversation.as_bytes()).to_string(),
-            broken,
-        });
-        (number, broken)
+    /// Notes a request for a step, and takes the model's time. Returns where to break it off.
+    async fn think_about(&self, step: usize) -> io::Result<Option<Break>> {
+        let behavior = &self.behavior;
+        let broken = {
+            let mut asked = self.asked.lock();
+            asked.push(step);
+            behavior.breaks.get(asked.len() - 1).copied().flatten()
+        };
+        if let Some(hook) = behavior.before_thinking.clone() {
+            tokio::task::spawn_blocking(move || hook()).await?;
+        }
+        let mut random = StdRng::seed_from_u64(behavior.seed << 16 | step as u64);
+        tokio::time::sleep(random.random_range(behavior.latency.clone())).await;
+        Ok(broken)
     }
 }
 

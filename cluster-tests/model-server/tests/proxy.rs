@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::json;
 use tidepool_model_proxy::{
-    Answer, EndOfTurn, Meaning, ModelProxy, Services, TurnKeeper, TurnRequest,
+    Answer, AnswerGate, EndOfTurn, Meaning, ModelProxy, ProxyError, Services, TurnKeeper,
+    TurnRequest, Upstream,
 };
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::{Behavior, Break, ModelServer};
@@ -20,64 +20,79 @@ use tokio::sync::oneshot;
 /// How long a test waits for something that must not come.
 const A_WHILE: Duration = Duration::from_millis(300);
 
+/// The senders that say that a turn is captured, and that it is committed.
+type TurnSignals = (oneshot::Sender<()>, oneshot::Sender<()>);
+
 /// Lets the test decide when a sandbox is captured and committed.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct ManualKeeper {
-    journal: Mutex<BTreeMap<Meaning, Answer>>,
-    /// The ends of turns under way: captured, and committed.
-    turns: Mutex<Vec<(oneshot::Sender<()>, oneshot::Sender<()>)>>,
+    journal: Arc<Mutex<BTreeMap<Meaning, Answer>>>,
+    turns: Arc<Mutex<Vec<TurnSignals>>>,
+}
+
+struct ManualGate {
+    keeper: ManualKeeper,
+    meaning: Meaning,
+    captured: oneshot::Receiver<()>,
+    committed: oneshot::Receiver<()>,
 }
 
 impl TurnKeeper for ManualKeeper {
-    fn find_answer(&self, meaning: Meaning) -> BoxFuture<'_, Option<Answer>> {
-        let answer = self.journal.lock().get(&meaning).cloned();
-        Box::pin(async move { answer })
-    }
+    type Gate = ManualGate;
 
-    fn end_turn(&self, _: &TurnRequest) -> EndOfTurn {
+    async fn end_turn(&self, request: &TurnRequest) -> Result<EndOfTurn<ManualGate>, ProxyError> {
+        let journaled = self.journal.lock().get(&request.meaning).cloned();
         let (captured, committed) = (oneshot::channel(), oneshot::channel());
-        self.turns.lock().push((captured.0, committed.0));
-        EndOfTurn {
+        if journaled.is_none() {
+            self.turns.lock().push((captured.0, committed.0));
+        }
+        let gate = ManualGate {
+            keeper: self.clone(),
+            meaning: request.meaning,
             captured: captured.1,
             committed: committed.1,
-        }
+        };
+        Ok(EndOfTurn { gate, journaled })
+    }
+}
+
+impl AnswerGate for ManualGate {
+    async fn wait_to_pass(&mut self) {
+        let _ = (&mut self.captured).await;
     }
 
-    fn keep_answer(&self, meaning: Meaning, answer: Answer) -> BoxFuture<'_, ()> {
-        self.journal.lock().insert(meaning, answer);
-        Box::pin(async {})
+    async fn release(&mut self, answer: Answer, _: Instant) -> Result<(), ProxyError> {
+        self.keeper.journal.lock().insert(self.meaning, answer);
+        let _ = (&mut self.committed).await;
+        Ok(())
     }
+
+    async fn finish(self) {}
 }
 
 struct Rig {
     model: Arc<ModelServer>,
-    keeper: Arc<ManualKeeper>,
+    keeper: ManualKeeper,
     proxy: SocketAddr,
 }
 
 impl Rig {
     async fn start(breaks: Vec<Option<Break>>) -> Self {
         let model = ModelServer::new(Behavior {
-            script: Script::parse("echo 1"),
-            latency: Duration::ZERO..=Duration::ZERO,
             breaks,
+            ..Behavior::new(Script::parse("echo 1"), Duration::ZERO..=Duration::ZERO)
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(model.clone().serve(listener));
 
-        let keeper = Arc::new(ManualKeeper::default());
+        let keeper = ManualKeeper::default();
         let mut services = Services::default();
         services.set("anthropic", &url).unwrap();
-        let proxy = ModelProxy::new(services, Vec::new(), keeper.clone()).unwrap();
-        let proxy = Arc::new(proxy);
+        let proxy = ModelProxy::new(Upstream::with_native_roots(), services, &[], keeper.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(proxy.clone().serve(stream));
-            }
-        });
+        tokio::spawn(proxy.serve(listener));
         Self {
             model,
             keeper,
@@ -198,6 +213,7 @@ async fn broken_connections_of_the_model_break_those_of_the_agent() {
             kind == Some(Break::BeforeAnswer),
             "{answer}"
         );
+        assert!(!answer.contains("tool_use"), "{answer}");
         assert!(!answer.ends_with(end), "{answer}");
     }
     assert!(rig.keeper.journal.lock().is_empty());

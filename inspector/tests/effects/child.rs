@@ -88,7 +88,7 @@ fn run_command(cx: &mut Cx, command: &str) -> Result<String> {
 fn split_pair(words: &str) -> Result<(&str, &str)> {
     words
         .split_once(' ')
-        .with_context(|| format!("two words instead of {words}"))
+        .with_context(|| format!("expected two words, got {words}"))
 }
 
 fn parse_pid(word: &str) -> Result<Pid> {
@@ -197,7 +197,7 @@ fn hold_object(object: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts threads that wait for ever, each in another system call.
+/// Starts threads that wait longer than any test runs, each in a different way.
 fn wait_in_every_way() -> Result<()> {
     use rustix::event::epoll;
     const LONG: std::time::Duration = std::time::Duration::from_secs(1_000_000);
@@ -214,8 +214,7 @@ fn wait_in_every_way() -> Result<()> {
         Box::new(|| std::thread::park_timeout(LONG)),
         Box::new(move || {
             let mut fds = [PollFd::new(&quiet, PollFlags::IN)];
-            // SAFETY: one descriptor in an array of one, for as long as the call takes; it has no
-            // end.
+            // SAFETY: `fds` has one entry, laid out as a `pollfd`, and outlives the call.
             unsafe { libc::poll(fds.as_mut_ptr().cast(), 1, -1) };
             drop(other);
         }),

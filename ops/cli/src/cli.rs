@@ -12,8 +12,10 @@ use crate::commands::image::ImageCommand;
 use crate::commands::node::NodeArgs;
 use crate::commands::restore::{ForkArgs, RestoreArgs, RollbackArgs};
 use crate::commands::retention::RetentionCommand;
+use crate::commands::run::RunArgs;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
+use crate::commands::top::TopArgs;
 use crate::commands::turn::TurnCommand;
 use crate::endpoints::Endpoint;
 use crate::exec::ExecArgs;
@@ -96,6 +98,11 @@ pub(crate) enum Command {
     /// Run a command in a sandbox as one turn
     #[command(long_about = help::EXEC, after_help = help::EXEC_AFTER)]
     Exec(ExecArgs),
+    /// Create a sandbox and run an agent in it, with a checkpoint at each request to its model
+    #[command(after_help = help::RUN_AFTER)]
+    Run(Box<RunArgs>),
+    /// Show the running sandboxes with their turns and delays, live
+    Top(TopArgs),
     /// List and end the commands that run in sandboxes
     #[command(subcommand, name = "command", arg_required_else_help = true)]
     Running(CommandCommand),
@@ -160,9 +167,12 @@ mod tests {
             let Command::Exec(exec) = cli.command else {
                 panic!("{line}");
             };
-            assert!(exec.stdin && exec.tty && !cli.global.json, "{line}");
+            assert!(
+                exec.options.stdin && exec.options.tty && !cli.global.json,
+                "{line}"
+            );
             assert_eq!(exec.sandbox.name, "web");
-            assert_eq!(exec.command, ["ls", "-la", "-i", "--json"]);
+            assert_eq!(exec.options.command, ["ls", "-la", "-i", "--json"]);
         }
     }
 }

@@ -136,8 +136,7 @@ The first 512 MiB of stdout and of stderr are recorded. If the record is incompl
 
 With -it the command gets the terminal; press Ctrl-] three times in a row to stop waiting. \
 Without -t, Ctrl-C sends SIGINT to the command, and a second Ctrl-C within 2 seconds stops \
-waiting. The command may then still run in the sandbox, and later commands wait for it: see \
-`tidepool command`.";
+waiting. The command may then still run in the sandbox: see `tidepool command`.";
 
 pub(crate) const EXEC_AFTER: &str = "\
 Exit codes:
@@ -160,9 +159,17 @@ Examples:
   tidepool exec web --timeout 5m -e CI=1 -- make test
   tidepool exec web --key build-42 -- make install    safe to repeat";
 
+pub(crate) const RUN_AFTER: &str = "\
+The agent reaches its model through the host, which checkpoints the sandbox at each request. The
+sandbox stays when the agent ends. Repeated with the same --name and --key, this command follows
+the same agent, also after a restore.
+
+Examples:
+  tidepool run --agent claude --image dev -e ANTHROPIC_API_KEY=$KEY -- claude -p 'fix the build'
+  tidepool run --agent other --image dev --model-url openai=http://gpu:8000 -- python3 agent.py";
+
 pub(crate) const COMMAND_LIST: &str = "\
-List the commands that run in a sandbox, or in all sandboxes. A sandbox runs one command at a \
-time; later ones wait.
+List the commands that run in a sandbox, or in all sandboxes.
 
   running      its client waits for the result
   detached     its client is gone; repeat the command with its key to get the result

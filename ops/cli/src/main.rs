@@ -70,8 +70,10 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let endpoints = Endpoints::new(&cli.global.socket, &cli.global.hosts);
     let client = Client::new(endpoints, ui);
     // exec forwards signals to its command and handles them itself.
-    if let Command::Exec(args) = cli.command {
-        return exec::run(&client, ui, args).await;
+    match cli.command {
+        Command::Exec(args) => return exec::run(&client, ui, args).await,
+        Command::Run(args) => return commands::run::run(*args, &client, ui).await,
+        _ => {}
     }
     let mut signals = signals::Signals::new()?;
     tokio::select! {
@@ -90,6 +92,7 @@ async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failu
         Command::Restore(args) => commands::restore::restore(args, client, ui).await,
         Command::Rollback(args) => commands::restore::rollback(args, client, ui).await,
         Command::Fork(args) => commands::restore::fork(args, client, ui).await,
+        Command::Top(args) => commands::top::run(args, client, ui).await,
         Command::Status => commands::status::run(client, ui).await,
         Command::Host(command) => commands::host::run(command, client, ui).await,
         Command::Node(args) => commands::node::run(args, ui).await,
@@ -101,6 +104,8 @@ async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failu
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);
             ui.print_data(&script)
         }
-        Command::Exec(_) => Err(Failure::failed("exec does not run through dispatch")),
+        Command::Exec(_) | Command::Run(_) => {
+            Err(Failure::failed("exec does not run through dispatch"))
+        }
     }
 }

@@ -8,8 +8,8 @@ use tidepool_proto::tree::{
     Content, Entry, Kind, MAX_INLINE, MAX_INLINE_SEGMENTS, Meta, TreeNode, valid_name,
 };
 use tidepool_proto::turn::{
-    Evidence, ExecResult, ExitStatus, MAX_INLINE_OUTPUT, Output, RequestDigest, TurnRecord,
-    TurnStats, Verdict,
+    Conversation, Evidence, ExecResult, ExitStatus, MAX_INLINE_OUTPUT, ModelAnswer, Output,
+    RequestDigest, TurnRecord, TurnStats, Verdict,
 };
 use tidepool_proto::{CheckpointId, ChunkName, Epoch, MAX_CHUNK_LEN, SandboxId, TreeId, TurnNo};
 
@@ -148,6 +148,8 @@ pub(crate) fn turn() -> TurnRecord {
             full_bytes: 1 << 31,
             frozen_us: 150_000,
             exposed_us: 350_000,
+            observed_us: 1_000,
+            captured_us: 200_000,
         },
         result: Some(ExecResult {
             status: ExitStatus::Signal(9),
@@ -156,6 +158,14 @@ pub(crate) fn turn() -> TurnRecord {
             truncated: true,
             request: Some(RequestDigest([17; 32])),
         }),
+        conversation: Conversation {
+            unseen_from: Some(TurnNo(299)),
+            answer: Some(ModelAnswer {
+                meaning: [18; 32],
+                head: br#"{"status":200}"#.to_vec(),
+                body: Output::Stored(blob(19)),
+            }),
+        },
     }
 }
 
@@ -344,13 +354,15 @@ pub(crate) fn any_turn() -> impl Strategy<Value = TurnRecord> {
             not_covered,
         },
     );
-    let stats = any::<[u64; 6]>().prop_map(|s| TurnStats {
+    let stats = any::<[u64; 8]>().prop_map(|s| TurnStats {
         captured_bytes: s[0],
         sent_bytes: s[1],
         sent_chunks: s[2],
         full_bytes: s[3],
         frozen_us: s[4],
         exposed_us: s[5],
+        observed_us: s[6],
+        captured_us: s[7],
     });
     let output = || {
         prop_oneof![
@@ -373,6 +385,20 @@ pub(crate) fn any_turn() -> impl Strategy<Value = TurnRecord> {
             request,
         },
     );
+    let answer = (any::<[u8; 32]>(), "\\PC{0,60}", output());
+    let answer = answer.prop_map(|(meaning, head, body)| ModelAnswer {
+        meaning,
+        head: head.into_bytes(),
+        body,
+    });
+    let conversation = (
+        proptest::option::of(1..u64::MAX),
+        proptest::option::of(answer),
+    );
+    let conversation = conversation.prop_map(|(unseen_from, answer)| Conversation {
+        unseen_from: unseen_from.map(TurnNo),
+        answer,
+    });
     let head = (
         "[a-z0-9]{0,40}",
         "\\PC{0,60}",
@@ -385,19 +411,23 @@ pub(crate) fn any_turn() -> impl Strategy<Value = TurnRecord> {
         evidence,
         stats,
         proptest::option::of(result),
+        conversation,
     )
         .prop_map(
-            |((key, command, n, checkpoint), verdict, evidence, stats, result)| TurnRecord {
-                turn: TurnNo(n[0]),
-                key,
-                command,
-                started_ms: n[1],
-                ended_ms: n[2],
-                verdict,
-                checkpoint: CheckpointId(checkpoint),
-                evidence,
-                stats,
-                result,
+            |((key, command, n, checkpoint), verdict, evidence, stats, result, conversation)| {
+                TurnRecord {
+                    turn: TurnNo(n[0]),
+                    key,
+                    command,
+                    started_ms: n[1],
+                    ended_ms: n[2],
+                    verdict,
+                    checkpoint: CheckpointId(checkpoint),
+                    evidence,
+                    stats,
+                    result,
+                    conversation,
+                }
             },
         )
 }

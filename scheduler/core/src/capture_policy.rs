@@ -1,7 +1,7 @@
 //! The capture policy: decides which parts of a sandbox to capture after a turn.
 //!
-//! The agent is outside the sandbox and drives it by `exec`. [`decide`] is pure: the host observes
-//! the sandbox, calls it, and executes the plan. Unknown or lost information always captures more.
+//! [`decide`] is pure: the host observes the sandbox, calls it, and executes the plan. Unknown or
+//! lost information always captures more.
 //!
 //! The rules and why they hold: `docs/design/52-capture-policy.md`.
 
@@ -207,8 +207,8 @@ impl DumpReasons {
         );
         self.add_if_changed(
             effects.held,
-            "what a surviving process holds in the kernel changed",
-            "whether what surviving processes hold in the kernel changed is unknown",
+            "kernel state of a surviving process changed (pipes, sockets, limits)",
+            "kernel state of surviving processes is unknown (pipes, sockets, limits)",
         );
         if files {
             self.add_if_changed(

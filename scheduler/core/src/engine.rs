@@ -1,223 +1,130 @@
-//! The engine queue: decides which capture of a host runs next, with a limit for each stage.
+//! The engine queue: decides which checkpoint of a host gets the next slot of a stage.
 //!
-//! The daemon does not use it yet: it is for hosts with many sandboxes.
-//!
-//! A job goes through capture, chunking, upload and commit. Among the jobs ready for a stage, one
-//! whose caller already waits goes first, then the one that is due earliest, then bulk work.
-//! Tenants of equal urgency take turns.
-//!
-//! The caller starts jobs that [`EngineQueue::poll_next`] returns, and reports their end to
-//! [`EngineQueue::finish_stage`]. Time is an argument.
+//! A job whose answer already waits goes first, then the one whose answer is due earliest, then
+//! bulk work. Domains of equal urgency take turns. The daemon has one [`StageQueue`] for each
+//! stage, and `ops/bench turns simulate` runs the same code with thousands of sandboxes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
-/// A job's id, chosen by the caller.
+/// A request for a slot, numbered in the order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct JobId(pub u64);
-
-/// The steps of a job, in order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Stage {
-    Capture,
-    Chunk,
-    Upload,
-    Commit,
-}
-
-impl Stage {
-    const ALL: [Stage; 4] = [Stage::Capture, Stage::Chunk, Stage::Upload, Stage::Commit];
-
-    fn next(self) -> Option<Stage> {
-        match self {
-            Stage::Capture => Some(Stage::Chunk),
-            Stage::Chunk => Some(Stage::Upload),
-            Stage::Upload => Some(Stage::Commit),
-            Stage::Commit => None,
-        }
-    }
-}
+pub struct Ticket(u64);
 
 /// The urgency of a job, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// The command has ended; its answer waits for the commit.
+    /// The result of a command, or the answer of a model, waits for it.
     Waiting,
     /// The answer is expected at this time, in microseconds of the caller's clock.
     Due(u64),
-    /// No caller waits: images and other bulk work.
+    /// No answer waits: images, and checkpoints of long commands.
     Bulk,
 }
 
-/// A job to queue.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Job {
-    pub id: JobId,
-    /// The tenant. Tenants share the stages fairly.
-    pub tenant: String,
-    pub urgency: Urgency,
-}
-
-/// The most running jobs of each stage, and the most queued jobs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StageLimits {
-    pub capture: usize,
-    pub chunk: usize,
-    pub upload: usize,
-    pub commit: usize,
-    pub queued: usize,
-}
-
-impl StageLimits {
-    /// Returns limits for a number of cores. More dumps than cores only slow each other down.
-    pub fn for_cores(cores: usize) -> Self {
-        let cores = cores.max(1);
-        Self {
-            capture: cores,
-            chunk: cores,
-            upload: 2 * cores,
-            commit: 64,
-            queued: 4096,
-        }
-    }
-
-    fn of(&self, stage: Stage) -> usize {
-        match stage {
-            Stage::Capture => self.capture,
-            Stage::Chunk => self.chunk,
-            Stage::Upload => self.upload,
-            Stage::Commit => self.commit,
-        }
-    }
-}
-
-/// The queue is full: the caller waits or gives up.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{0} captures are queued on this host already")]
-pub struct QueueFull(pub usize);
-
 #[derive(Debug)]
-struct QueuedJob {
-    job: Job,
-    stage: Stage,
-    running: bool,
-    /// The order of arrival, to break ties.
-    seq: u64,
+struct DomainQueue {
+    /// The number of slots that the domain got while it had a queue.
+    served: u64,
+    jobs: BTreeSet<(Urgency, Ticket)>,
 }
 
-/// The queue of all jobs of a host.
+/// The jobs that wait for one stage or run in it. `D` names a domain.
 #[derive(Debug)]
-pub struct EngineQueue {
-    limits: StageLimits,
-    jobs: BTreeMap<JobId, QueuedJob>,
-    /// The number of stages started for each tenant that has jobs.
-    served: BTreeMap<String, u64>,
-    seq: u64,
+pub struct StageQueue<D> {
+    slots: usize,
+    running: BTreeSet<Ticket>,
+    queued: BTreeMap<Ticket, (D, Urgency)>,
+    /// Only domains with queued jobs.
+    domains: BTreeMap<D, DomainQueue>,
+    next: u64,
 }
 
-impl EngineQueue {
-    pub fn new(limits: StageLimits) -> Self {
+impl<D: Ord + Clone> StageQueue<D> {
+    pub fn new(slots: usize) -> Self {
         Self {
-            limits,
-            jobs: BTreeMap::new(),
-            served: BTreeMap::new(),
-            seq: 0,
+            slots: slots.max(1),
+            running: BTreeSet::new(),
+            queued: BTreeMap::new(),
+            domains: BTreeMap::new(),
+            next: 0,
         }
     }
 
-    pub fn len(&self) -> usize {
-        self.jobs.len()
+    /// Queues a job. Every ticket is given back with [`Self::remove`].
+    pub fn push(&mut self, domain: D, urgency: Urgency) -> Ticket {
+        let ticket = Ticket(self.next);
+        self.next += 1;
+        // A domain starts level with the least served one: absence earns no credit.
+        let served = self.domains.values().map(|d| d.served).min().unwrap_or(0);
+        let jobs = BTreeSet::new();
+        let queue = self.domains.entry(domain.clone());
+        let queue = queue.or_insert(DomainQueue { served, jobs });
+        queue.jobs.insert((urgency, ticket));
+        self.queued.insert(ticket, (domain, urgency));
+        ticket
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.jobs.is_empty()
-    }
-
-    /// Returns the numbers of waiting and of running jobs of a stage.
-    pub fn load(&self, stage: Stage) -> (usize, usize) {
-        let at = self.jobs.values().filter(|e| e.stage == stage);
-        let running = at.clone().filter(|e| e.running).count();
-        (at.count() - running, running)
-    }
-
-    /// Queues a job at its first stage. Replaces a job with the same id.
-    pub fn push(&mut self, job: Job) -> Result<(), QueueFull> {
-        if self.jobs.len() >= self.limits.queued && !self.jobs.contains_key(&job.id) {
-            return Err(QueueFull(self.jobs.len()));
-        }
-        // A new tenant starts level with the least served one: absence earns no credit.
-        let floor = self.served.values().min().copied().unwrap_or(0);
-        self.served.entry(job.tenant.clone()).or_insert(floor);
-        self.seq += 1;
-        let entry = QueuedJob {
-            stage: Stage::Capture,
-            running: false,
-            seq: self.seq,
-            job,
-        };
-        self.jobs.insert(entry.job.id, entry);
-        Ok(())
-    }
-
-    pub fn set_urgency(&mut self, id: JobId, urgency: Urgency) {
-        if let Some(e) = self.jobs.get_mut(&id) {
-            e.job.urgency = urgency;
+    /// Changes the urgency of a job, if it is still queued.
+    pub fn set_urgency(&mut self, ticket: Ticket, urgency: Urgency) {
+        if let Some((domain, old)) = self.queued.get_mut(&ticket)
+            && let Some(queue) = self.domains.get_mut(domain)
+        {
+            queue.jobs.remove(&(*old, ticket));
+            queue.jobs.insert((urgency, ticket));
+            *old = urgency;
         }
     }
 
-    /// Returns the next job to start, with its stage.
-    ///
-    /// `now` is in microseconds of the caller's clock. A job that was due by then counts as
-    /// waiting.
-    pub fn poll_next(&mut self, now: u64) -> Option<(JobId, Stage)> {
-        // Later stages first: a job that is nearly done frees memory and an answer.
-        for stage in Stage::ALL.into_iter().rev() {
-            let (waiting, running) = self.load(stage);
-            if waiting == 0 || running >= self.limits.of(stage) {
-                continue;
-            }
-            let served = &self.served;
-            let best = self
-                .jobs
-                .values()
-                .filter(|e| e.stage == stage && !e.running)
-                .min_by_key(|e| {
-                    let urgency = match e.job.urgency {
-                        Urgency::Due(at) if at <= now => Urgency::Waiting,
-                        urgency => urgency,
-                    };
-                    // Fairness decides between jobs of equal urgency.
-                    let tenant = served.get(&e.job.tenant).copied().unwrap_or(0);
-                    (urgency, tenant, e.seq)
-                })
-                .map(|e| e.job.id);
-            if let Some(e) = best.and_then(|id| self.jobs.get_mut(&id)) {
-                e.running = true;
-                *self.served.entry(e.job.tenant.clone()).or_insert(0) += 1;
-                return Some((e.job.id, stage));
-            }
+    /// Gives a free slot to the next job.
+    pub fn poll_next(&mut self) -> Option<Ticket> {
+        if self.running.len() >= self.slots {
+            return None;
         }
-        None
+        let firsts = self.domains.values_mut();
+        let firsts = firsts.filter_map(|queue| Some((*queue.jobs.first()?, queue)));
+        let ((_, ticket), queue) =
+            firsts.min_by_key(|((urgency, ticket), queue)| (*urgency, queue.served, *ticket))?;
+        queue.served += 1;
+        self.remove(ticket);
+        self.running.insert(ticket);
+        Some(ticket)
     }
 
-    /// Reports the end of a job's stage. The job goes on to the next stage, or leaves the queue
-    /// after its last stage or a failure.
-    pub fn finish_stage(&mut self, id: JobId, ok: bool) {
-        let Some(e) = self.jobs.get_mut(&id) else {
-            return;
-        };
-        match e.stage.next().filter(|_| ok) {
-            Some(next) => {
-                e.stage = next;
-                e.running = false;
-            }
-            None => {
-                if let Some(gone) = self.jobs.remove(&id) {
-                    let tenant = gone.job.tenant;
-                    if !self.jobs.values().any(|e| e.job.tenant == tenant) {
-                        self.served.remove(&tenant);
-                    }
-                }
+    /// Ends a job, queued or running.
+    pub fn remove(&mut self, ticket: Ticket) {
+        self.running.remove(&ticket);
+        if let Some((domain, urgency)) = self.queued.remove(&ticket)
+            && let Some(queue) = self.domains.get_mut(&domain)
+        {
+            queue.jobs.remove(&(urgency, ticket));
+            if queue.jobs.is_empty() {
+                self.domains.remove(&domain);
             }
         }
     }
+}
+
+/// The last latencies of one sandbox's model, in microseconds.
+#[derive(Debug, Clone, Default)]
+pub struct ModelLatencies(VecDeque<u64>);
+
+impl ModelLatencies {
+    const KEPT: usize = 8;
+
+    pub fn push(&mut self, latency: u64) {
+        self.0.truncate(Self::KEPT - 1);
+        self.0.push_front(latency);
+    }
+
+    /// Predicts the answer to a request made at `now`, rather too early than too late.
+    pub fn predict_answer(&self, now: u64) -> Urgency {
+        Urgency::Due(now + self.0.iter().min().unwrap_or(&0))
+    }
+}
+
+/// Returns the time between checkpoints of a long command, so that it stands still for at most 1 %
+/// of its run time. `frozen` is the freeze of its last checkpoint.
+pub fn choose_interval(frozen: Duration) -> Duration {
+    frozen.saturating_mul(100).max(Duration::from_secs(30))
 }

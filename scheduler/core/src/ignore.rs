@@ -1,8 +1,7 @@
 //! Ignore rules: paths whose changes alone are not worth a checkpoint.
 //!
-//! Rules are lines of gitignore syntax; the paths of known agents' own bookkeeping are built in. No
-//! path is ignored by default, and none in doubt. An ignored path is still captured by every
-//! checkpoint that is made for another reason.
+//! Rules are lines of gitignore syntax. No path is ignored by default, and none in doubt. An
+//! ignored path is still captured by every checkpoint that is made for another reason.
 
 use std::path::Path;
 
@@ -12,57 +11,6 @@ use ::ignore::gitignore::{Gitignore, GitignoreBuilder};
 pub const MAX_LINES: usize = 256;
 /// The longest line, in bytes.
 pub const MAX_LINE: usize = 512;
-
-/// Paths that only the agent's own bookkeeping writes, by the agent's name.
-const AGENTS: &[(&str, &[&str])] = &[
-    (
-        "aider",
-        &[
-            ".aider.chat.history.md",
-            ".aider.input.history",
-            ".aider.llm.history",
-            ".aider.tags.cache.v*/",
-        ],
-    ),
-    (
-        "claude",
-        &[
-            "**/.claude/projects/",
-            "**/.claude/todos/",
-            "**/.claude/statsig/",
-            "**/.claude/shell-snapshots/",
-            "**/.claude/debug/",
-            "**/.claude.json",
-            "**/.claude.json.backup*",
-        ],
-    ),
-    (
-        "codex",
-        &[
-            "**/.codex/sessions/",
-            "**/.codex/log/",
-            "**/.codex/history.jsonl",
-        ],
-    ),
-    ("gemini", &["**/.gemini/tmp/"]),
-    (
-        "opencode",
-        &[
-            "**/.local/share/opencode/",
-            "**/.local/state/opencode/",
-            "**/.cache/opencode/",
-        ],
-    ),
-];
-
-/// Returns the built-in rules for an agent, or `None` if it is unknown.
-pub fn agent_lines(name: &str) -> Option<&'static [&'static str]> {
-    AGENTS.iter().find(|(n, _)| *n == name).map(|(_, l)| *l)
-}
-
-pub fn agents() -> impl Iterator<Item = &'static str> {
-    AGENTS.iter().map(|(name, _)| *name)
-}
 
 /// A parsed set of ignore rules.
 #[derive(Debug, Clone, Default)]
@@ -150,21 +98,5 @@ mod tests {
         assert!(IgnoreRules::new(["x".repeat(MAX_LINE + 1)]).is_err());
         assert!(IgnoreRules::new(vec!["x"; MAX_LINES + 1]).is_err());
         assert!(IgnoreRules::new(["[z-a]"]).is_err());
-    }
-
-    #[test]
-    fn agents_are_known_by_name() {
-        let claude = IgnoreRules::new(agent_lines("claude").unwrap()).unwrap();
-        assert!(claude.ignores(b"root/.claude/projects/-srv/1.jsonl", false));
-        // Settings of the user are not bookkeeping.
-        assert!(!claude.ignores(b"srv/.claude/settings.json", false));
-        assert!(agent_lines("nobody").is_none());
-        for name in agents() {
-            assert!(
-                !IgnoreRules::new(agent_lines(name).unwrap())
-                    .unwrap()
-                    .is_empty()
-            );
-        }
     }
 }

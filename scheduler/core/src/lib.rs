@@ -4,7 +4,8 @@
 //! (`scheduler/host`) and `scheduler/fs` execute; tests and simulations run the same code.
 //!
 //! - Decisions: [`capture_policy`] (what to capture after a turn), [`ignore`] (paths that are not
-//!   worth a checkpoint). Not driven by the daemon yet: [`turn`] and [`engine`].
+//!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
+//!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`].
 //! - Algorithms: [`diff`] (two trees), [`merge`] (three), [`pages`] (memory images) over
 //!   [`chunking`] (files).
 //!
@@ -30,11 +31,13 @@
 //! assert_eq!(decide(&effects).processes, ProcessPlan::Dump);
 //! ```
 
+pub mod agents;
 pub mod capture_policy;
 pub mod chunking;
 pub mod diff;
 pub mod engine;
 pub mod ignore;
+pub mod journal;
 pub mod merge;
 mod overlay;
 pub mod pages;

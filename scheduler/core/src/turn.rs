@@ -1,293 +1,210 @@
-//! The turn machine: the state of one sandbox's turns, from a command to its commit.
+//! The turn machine: when a sandbox may be captured, and when its agents may have their answers.
 //!
-//! The daemon does not use it yet: it holds a lock from exec to commit. The machine is meant for
-//! the model proxy.
+//! A sandbox is captured at *boundaries*: the end of a command, or a request of an agent to its
+//! model. Boundaries of one sandbox follow one another, in the order in which they came. Three
+//! rules keep every checkpoint restorable:
 //!
-//! `Idle -> Running -> Boundary -> Capturing -> Committing -> Idle`. The caller feeds inputs and
-//! executes the actions. One command runs at a time; the next waits for the capture. A failed
-//! capture or commit marks the turn as failed, and the next boundary captures everything.
+//! - No byte of an answer passes before the boundary of its request is captured.
+//! - An agent may act on an answer once that boundary is committed and the answer is journaled.
+//! - No capture begins while an answer is on its way: a copy with half an answer does harm.
+//!
+//! The caller asks with the `try_` functions, again after every change and at
+//! [`TurnMachine::next_deadline`]. Time is an argument, in microseconds of the caller's clock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use tidepool_proto::TurnNo;
+/// A boundary, numbered in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BoundaryId(u64);
 
-/// The most commands that may wait for one sandbox.
-pub const MAX_WAITING: usize = 1024;
+/// An answer that an agent waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct AnswerId(BoundaryId);
 
-/// The state of a sandbox's current turn.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TurnState {
-    Idle,
-    /// A command runs.
-    Running {
-        turn: TurnNo,
-        key: String,
-    },
-    /// The command ended; its effects are being observed.
-    Boundary {
-        turn: TurnNo,
-        key: String,
-    },
-    /// The sandbox is being captured.
-    Capturing {
-        turn: TurnNo,
-        key: String,
-    },
-    /// The turn record is being committed, with a checkpoint if there is one.
-    Committing {
-        turn: TurnNo,
-        key: String,
-    },
-    /// The sandbox is gone; no command runs any more.
-    Stopped,
+/// Bounds on waiting, in microseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TurnLimits {
+    /// An agent gets its answer after so long, whatever became of the checkpoint. None: never.
+    pub checkpoint: Option<u64>,
+    /// A capture begins after so long, even if an agent still reads its answer.
+    pub answer: u64,
 }
 
-/// An event that the caller reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
-    /// A caller wants to run a command under this key.
-    Exec {
-        key: String,
-    },
-    /// A caller wants a checkpoint without a command.
-    Checkpoint {
-        key: String,
-    },
-    /// The caller of a waiting command went away.
-    Cancel {
-        key: String,
-    },
-    /// The running command ended.
-    Ended,
-    Decided {
-        capture: bool,
-    },
-    /// The capture ended, with the reason if it failed.
-    Captured(Result<(), String>),
-    /// The commit ended, with the reason if it failed.
-    Committed(Result<(), String>),
-    /// The sandbox died or was stopped.
-    Stop,
+/// The state in which an agent may act on its answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// The checkpoint is in memory. A host that dies now takes the turn with it.
+    Captured,
+    /// The checkpoint is committed, and the answer journaled.
+    Committed,
 }
 
-/// A step that the caller executes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
-    Run {
-        turn: TurnNo,
-        key: String,
-    },
-    /// Observe the effects and decide. `forced` is a reason to capture everything.
-    Observe {
-        turn: TurnNo,
-        forced: Option<String>,
-    },
-    Capture {
-        turn: TurnNo,
-    },
-    /// Commit the turn record, with a checkpoint if there is one.
-    Commit {
-        turn: TurnNo,
-        checkpoint: bool,
-    },
-    /// Report to the caller that the turn is committed, or why it failed.
-    Finish {
-        turn: TurnNo,
-        key: String,
-        result: Result<(), String>,
-    },
-    /// Report to the caller that its command was not run.
-    Refuse {
-        key: String,
-        why: Refusal,
-    },
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Waiting,
+    Capturing,
+    Committing,
 }
 
-/// The reason why a command is not run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    #[error("the sandbox is not running")]
-    Stopped,
-    #[error("too many commands wait for this sandbox")]
-    TooMany,
-    #[error("a command with this key runs or waits already")]
-    Duplicate,
+#[derive(Debug)]
+struct Answer {
+    /// The start of the agent's present wait. The time in which the model thinks does not count.
+    waiting_since: Option<u64>,
+    is_journaled: bool,
+    /// Set while bytes of it pass.
+    passing_since: Option<u64>,
 }
 
-/// The turns of one sandbox.
-#[derive(Debug, Clone)]
+/// The boundaries and answers of one sandbox.
+#[derive(Debug)]
 pub struct TurnMachine {
-    state: TurnState,
-    next: TurnNo,
-    /// Waiting keys, and whether each is a command or only a checkpoint.
-    waiting: VecDeque<(String, bool)>,
-    actions: VecDeque<Action>,
-    /// The reason why the next boundary captures everything.
-    forced: Option<String>,
-    captured: bool,
-    /// Returns the time when the state was entered, in microseconds of the caller's clock.
-    since: u64,
+    limits: TurnLimits,
+    durability: Durability,
+    next: u64,
+    /// Only the first one is beyond [`Phase::Waiting`].
+    boundaries: VecDeque<(BoundaryId, Phase)>,
+    answers: BTreeMap<AnswerId, Answer>,
 }
 
 impl TurnMachine {
-    pub fn new(next: TurnNo, now: u64) -> Self {
+    pub fn new(limits: TurnLimits, durability: Durability) -> Self {
         Self {
-            state: TurnState::Idle,
-            next,
-            waiting: VecDeque::new(),
-            actions: VecDeque::new(),
-            forced: None,
-            captured: false,
-            since: now,
+            limits,
+            durability,
+            next: 0,
+            boundaries: VecDeque::new(),
+            answers: BTreeMap::new(),
         }
     }
 
-    pub fn state(&self) -> &TurnState {
-        &self.state
+    /// Queues a boundary. Every boundary is ended with [`Self::end_boundary`].
+    pub fn add_boundary(&mut self) -> BoundaryId {
+        let id = BoundaryId(self.next);
+        self.next += 1;
+        self.boundaries.push_back((id, Phase::Waiting));
+        id
     }
 
-    pub fn waiting(&self) -> usize {
-        self.waiting.len()
-    }
-
-    /// When the state was entered, in microseconds of the caller's clock.
-    pub fn since(&self) -> u64 {
-        self.since
-    }
-
-    /// Makes the next boundary capture everything, for example after a restart of the daemon.
-    pub fn force_next(&mut self, why: impl Into<String>) {
-        self.forced = Some(why.into());
-    }
-
-    pub fn poll_action(&mut self) -> Option<Action> {
-        self.actions.pop_front()
-    }
-
-    /// Takes an input at `now`, in microseconds of the caller's clock.
-    ///
-    /// An input that does not fit the state belongs to a turn that was given up, and is ignored.
-    pub fn handle(&mut self, now: u64, input: Input) {
-        match (std::mem::replace(&mut self.state, TurnState::Idle), input) {
-            (TurnState::Stopped, Input::Exec { key } | Input::Checkpoint { key }) => {
-                self.state = TurnState::Stopped;
-                let why = Refusal::Stopped;
-                self.actions.push_back(Action::Refuse { key, why });
+    /// Begins the capture of a boundary, if it is its turn and no answer is on its way.
+    pub fn try_capture(&mut self, id: BoundaryId, now: u64) -> bool {
+        let may_begin = !self.is_answer_passing(now);
+        match self.boundaries.front_mut() {
+            Some((first, phase @ Phase::Waiting)) if *first == id && may_begin => {
+                *phase = Phase::Capturing;
+                true
             }
-            (TurnState::Stopped, _) => self.state = TurnState::Stopped,
-            (state, Input::Stop) => self.stop(now, state),
-            (state, Input::Exec { key }) => self.queue_command(state, key, true),
-            (state, Input::Checkpoint { key }) => self.queue_command(state, key, false),
-            (state, Input::Cancel { key }) => {
-                self.state = state;
-                self.waiting.retain(|(k, _)| *k != key);
-            }
-            (TurnState::Running { turn, key }, Input::Ended) => self.observe(now, turn, key),
-            (TurnState::Boundary { turn, key }, Input::Decided { capture }) => {
-                self.captured = capture;
-                if capture {
-                    self.enter(now, TurnState::Capturing { turn, key });
-                    self.actions.push_back(Action::Capture { turn });
-                } else {
-                    self.commit(now, turn, key);
-                }
-            }
-            (TurnState::Capturing { turn, key }, Input::Captured(Ok(()))) => {
-                self.commit(now, turn, key)
-            }
-            (TurnState::Capturing { turn, key }, Input::Captured(Err(why))) => {
-                self.finish(now, turn, key, Err(why));
-            }
-            (TurnState::Committing { turn, key }, Input::Committed(result)) => {
-                self.finish(now, turn, key, result);
-            }
-            (state, _) => self.state = state,
-        }
-        self.start_next(now);
-    }
-
-    fn enter(&mut self, now: u64, state: TurnState) {
-        self.state = state;
-        self.since = now;
-    }
-
-    fn queue_command(&mut self, state: TurnState, key: String, command: bool) {
-        let current_key = match &state {
-            TurnState::Running { key, .. }
-            | TurnState::Boundary { key, .. }
-            | TurnState::Capturing { key, .. }
-            | TurnState::Committing { key, .. } => Some(key),
-            TurnState::Idle | TurnState::Stopped => None,
-        };
-        let duplicate = current_key == Some(&key) || self.waiting.iter().any(|(k, _)| *k == key);
-        self.state = state;
-        if duplicate || self.waiting.len() >= MAX_WAITING {
-            let why = match duplicate {
-                true => Refusal::Duplicate,
-                false => Refusal::TooMany,
-            };
-            self.actions.push_back(Action::Refuse { key, why });
-        } else {
-            self.waiting.push_back((key, command));
+            _ => false,
         }
     }
 
-    fn start_next(&mut self, now: u64) {
-        if self.state != TurnState::Idle {
-            return;
-        }
-        let Some((key, command)) = self.waiting.pop_front() else {
-            return;
-        };
-        let turn = self.next;
-        self.next = TurnNo(turn.0 + 1);
-        if command {
-            let action = Action::Run {
-                turn,
-                key: key.clone(),
-            };
-            self.enter(now, TurnState::Running { turn, key });
-            self.actions.push_back(action);
-        } else {
-            self.observe(now, turn, key);
-        }
-    }
-
-    fn observe(&mut self, now: u64, turn: TurnNo, key: String) {
-        self.enter(now, TurnState::Boundary { turn, key });
-        // Kept until a commit succeeds: a turn given up half-way leaves its changes to the next.
-        let forced = self.forced.clone();
-        self.actions.push_back(Action::Observe { turn, forced });
-    }
-
-    fn commit(&mut self, now: u64, turn: TurnNo, key: String) {
-        self.enter(now, TurnState::Committing { turn, key });
-        let checkpoint = self.captured;
-        self.actions.push_back(Action::Commit { turn, checkpoint });
-    }
-
-    fn finish(&mut self, now: u64, turn: TurnNo, key: String, result: Result<(), String>) {
-        self.forced = match &result {
-            Ok(()) => None,
-            Err(why) => Some(format!("turn {turn} was not committed: {why}")),
-        };
-        self.enter(now, TurnState::Idle);
-        self.actions.push_back(Action::Finish { turn, key, result });
-    }
-
-    fn stop(&mut self, now: u64, state: TurnState) {
-        if let TurnState::Running { turn, key }
-        | TurnState::Boundary { turn, key }
-        | TurnState::Capturing { turn, key }
-        | TurnState::Committing { turn, key } = state
+    /// The sandbox is captured and runs on. Its agents may get answers again.
+    pub fn end_capture(&mut self, id: BoundaryId) {
+        if let Some((first, phase @ Phase::Capturing)) = self.boundaries.front_mut()
+            && *first == id
         {
-            let result = Err(Refusal::Stopped.to_string());
-            self.actions.push_back(Action::Finish { turn, key, result });
+            *phase = Phase::Committing;
         }
-        for (key, _) in std::mem::take(&mut self.waiting) {
-            let why = Refusal::Stopped;
-            self.actions.push_back(Action::Refuse { key, why });
+    }
+
+    /// Ends a boundary in any phase: it is committed, has failed, or nobody wants it any more.
+    pub fn end_boundary(&mut self, id: BoundaryId) {
+        self.boundaries.retain(|(other, _)| *other != id);
+    }
+
+    /// Notes that the request of an agent led to this boundary. Every answer is ended with
+    /// [`Self::end_answer`].
+    pub fn add_answer(&mut self, boundary: BoundaryId) -> AnswerId {
+        let answer = Answer {
+            waiting_since: None,
+            is_journaled: false,
+            passing_since: None,
+        };
+        self.answers.insert(AnswerId(boundary), answer);
+        AnswerId(boundary)
+    }
+
+    /// Notes that the agent waits for the host from now on: the model has begun its answer, or has
+    /// completed it. An answer that is late already is not held a second time.
+    pub fn begin_wait(&mut self, id: AnswerId, now: u64) {
+        if let Some(answer) = self.answers.get_mut(&id) {
+            answer.waiting_since.get_or_insert(now);
         }
-        self.enter(now, TurnState::Stopped);
+    }
+
+    /// Lets the first bytes of an answer pass, as long as the agent cannot act on them.
+    pub fn try_pass(&mut self, id: AnswerId, now: u64) -> bool {
+        // A capture that only waits for answers comes before further ones.
+        let is_held = match self.boundaries.front() {
+            Some((first, Phase::Waiting)) => *first != id.0,
+            Some((_, phase)) => *phase == Phase::Capturing,
+            None => false,
+        };
+        let is_late = self.is_late(id, now);
+        let is_captured = self.find_phase(id.0).is_none_or(|p| p == Phase::Committing);
+        match self.answers.get_mut(&id) {
+            Some(answer) if is_late || is_captured && !is_held => {
+                answer.passing_since.get_or_insert(now);
+                answer.waiting_since.take_if(|_| !is_late);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Notes that an answer is journaled as a whole.
+    pub fn set_journaled(&mut self, id: AnswerId) {
+        if let Some(answer) = self.answers.get_mut(&id) {
+            answer.is_journaled = true;
+        }
+    }
+
+    /// Returns whether the agent may act on an answer.
+    pub fn may_act(&self, id: AnswerId, now: u64) -> bool {
+        self.is_safe(id) || self.is_late(id, now)
+    }
+
+    /// Returns whether the turn of an answer is as durable as was asked for.
+    pub fn is_safe(&self, id: AnswerId) -> bool {
+        let phase = self.find_phase(id.0);
+        let is_journaled = self.answers.get(&id).is_some_and(|a| a.is_journaled);
+        match self.durability {
+            Durability::Captured => phase.is_none_or(|phase| phase == Phase::Committing),
+            Durability::Committed => phase.is_none() && is_journaled,
+        }
+    }
+
+    /// Ends an answer: the agent has it all, or is gone.
+    pub fn end_answer(&mut self, id: AnswerId) {
+        self.answers.remove(&id);
+    }
+
+    /// Returns whether an agent has waited too long for its checkpoint.
+    fn is_late(&self, id: AnswerId, now: u64) -> bool {
+        let since = self.answers.get(&id).and_then(|a| a.waiting_since);
+        let limit = self.limits.checkpoint;
+        since
+            .zip(limit)
+            .is_some_and(|(at, limit)| now >= at + limit)
+    }
+
+    /// Returns when the answer of a `try_` function may change without another event.
+    pub fn next_deadline(&self, now: u64) -> Option<u64> {
+        let deadlines = self.answers.values().flat_map(|answer| {
+            let late = answer.waiting_since.zip(self.limits.checkpoint);
+            let late = late.map(|(since, limit)| since + limit);
+            let slow = answer.passing_since.map(|since| since + self.limits.answer);
+            [late, slow]
+        });
+        deadlines.flatten().filter(|at| *at > now).min()
+    }
+
+    fn is_answer_passing(&self, now: u64) -> bool {
+        let mut passing = self.answers.values().filter_map(|a| a.passing_since);
+        passing.any(|since| now < since + self.limits.answer)
+    }
+
+    fn find_phase(&self, id: BoundaryId) -> Option<Phase> {
+        let found = self.boundaries.iter().find(|(other, _)| *other == id);
+        found.map(|(_, phase)| *phase)
     }
 }

@@ -1,82 +1,56 @@
-//! The engine queue: stage limits, urgency and fairness.
+//! The engine queue: limits, urgency and fairness.
 
-use tidepool_scheduler_core::engine::{EngineQueue, Job, JobId, Stage, StageLimits, Urgency};
+use std::time::Duration;
 
-fn job(id: u64, tenant: &str, urgency: Urgency) -> Job {
-    Job {
-        id: JobId(id),
-        tenant: tenant.into(),
-        urgency,
-    }
-}
+use tidepool_scheduler_core::engine::{
+    ModelLatencies, StageQueue, Ticket, Urgency, choose_interval,
+};
 
-#[test]
-fn queue_keeps_stage_limits_and_urgency_order() {
-    let limits = StageLimits {
-        capture: 1,
-        chunk: 1,
-        upload: 2,
-        commit: 2,
-        queued: 4,
-    };
-    let mut e = EngineQueue::new(limits);
-    e.push(job(1, "a", Urgency::Bulk)).unwrap();
-    e.push(job(2, "a", Urgency::Due(900))).unwrap();
-    e.push(job(3, "a", Urgency::Due(500))).unwrap();
-    e.push(job(4, "a", Urgency::Waiting)).unwrap();
-    assert!(e.push(job(5, "a", Urgency::Waiting)).is_err());
+/// Runs all jobs of a queue with one slot, and returns their order.
+fn run_all(queue: &mut StageQueue<&str>) -> Vec<Ticket> {
     let mut order = Vec::new();
-    let mut running: Vec<(JobId, Stage)> = Vec::new();
-    while !e.is_empty() {
-        while let Some((id, stage)) = e.poll_next(100) {
-            if stage == Stage::Capture {
-                order.push(id.0);
-            }
-            running.push((id, stage));
-            for (stage, most) in [
-                (Stage::Capture, 1),
-                (Stage::Chunk, 1),
-                (Stage::Upload, 2),
-                (Stage::Commit, 2),
-            ] {
-                assert!(running.iter().filter(|(_, s)| *s == stage).count() <= most);
-            }
-        }
-        let (id, _) = running.remove(0);
-        e.finish_stage(id, true);
+    while let Some(ticket) = queue.poll_next() {
+        assert_eq!(queue.poll_next(), None, "the slot is taken");
+        queue.remove(ticket);
+        order.push(ticket);
     }
-    assert_eq!(order, [4, 3, 2, 1]);
-    // A job due by now is as urgent as a waiting one, and this one came first.
-    e.push(job(1, "a", Urgency::Due(50))).unwrap();
-    e.push(job(2, "a", Urgency::Waiting)).unwrap();
-    assert_eq!(e.poll_next(100), Some((JobId(1), Stage::Capture)));
-    // A failed job leaves.
-    e.finish_stage(JobId(1), false);
-    assert_eq!(e.len(), 1);
-    assert_eq!(e.load(Stage::Capture), (1, 0));
+    order
 }
 
 #[test]
-fn tenants_of_equal_urgency_take_turns() {
-    let mut e = EngineQueue::new(StageLimits {
-        capture: 1,
-        ..StageLimits::for_cores(4)
-    });
-    for n in 0..20 {
-        e.push(job(n, "greedy", Urgency::Waiting)).unwrap();
-    }
-    for n in 0..3 {
-        e.push(job(100 + n, "modest", Urgency::Waiting)).unwrap();
-    }
-    let mut modest_at = Vec::new();
-    for n in 0.. {
-        let Some((id, _)) = e.poll_next(0) else { break };
-        if id.0 >= 100 {
-            modest_at.push(n);
-        }
-        // Leaves after its capture.
-        e.finish_stage(id, false);
-    }
-    assert_eq!(modest_at.len(), 3);
-    assert!(modest_at[2] <= 6, "{modest_at:?}");
+fn waiting_answer_goes_first_then_the_earliest_then_bulk() {
+    let mut queue = StageQueue::new(1);
+    let bulk = queue.push("a", Urgency::Bulk);
+    let late = queue.push("a", Urgency::Due(900));
+    let surprise = queue.push("a", Urgency::Due(2000));
+    let early = queue.push("b", Urgency::Due(500));
+    let cancelled = queue.push("c", Urgency::Waiting);
+    queue.set_urgency(surprise, Urgency::Waiting);
+    queue.remove(cancelled);
+    assert_eq!(run_all(&mut queue), [surprise, early, late, bulk]);
+}
+
+#[test]
+fn domains_of_equal_urgency_take_turns() {
+    let mut queue = StageQueue::new(1);
+    let [a, b, c, d] = [(); 4].map(|()| queue.push("greedy", Urgency::Waiting));
+    let [x, y] = [(); 2].map(|()| queue.push("modest", Urgency::Waiting));
+    assert_eq!(run_all(&mut queue), [a, x, b, y, c, d]);
+}
+
+#[test]
+fn prediction_follows_the_fastest_recent_answer() {
+    let mut latencies = ModelLatencies::default();
+    assert_eq!(latencies.predict_answer(100), Urgency::Due(100));
+    latencies.push(5);
+    (0..7).for_each(|_| latencies.push(50));
+    assert_eq!(latencies.predict_answer(100), Urgency::Due(105));
+    latencies.push(60);
+    assert_eq!(latencies.predict_answer(100), Urgency::Due(150));
+}
+
+#[test]
+fn interval_grows_with_the_freeze() {
+    assert_eq!(choose_interval(Duration::from_millis(50)).as_secs(), 30);
+    assert_eq!(choose_interval(Duration::from_secs(2)).as_secs(), 200);
 }

@@ -1,158 +1,217 @@
-//! The turn machine: order of turns, failures and refusals.
+//! The turn machine: all orders of requests, boundaries, captures, commits, answers and failures.
 
-use tidepool_proto::TurnNo;
-use tidepool_scheduler_core::turn::{Action, Input, MAX_WAITING, Refusal, TurnMachine, TurnState};
+use proptest::prelude::*;
+use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, Durability, TurnLimits, TurnMachine};
 
-fn actions(m: &mut TurnMachine) -> Vec<Action> {
-    std::iter::from_fn(|| m.poll_action()).collect()
-}
+/// Nobody is late.
+const PATIENT: TurnLimits = TurnLimits {
+    checkpoint: None,
+    answer: u64::MAX / 2,
+};
 
-fn exec(key: &str) -> Input {
-    Input::Exec { key: key.into() }
-}
-
-#[test]
-fn next_command_waits_until_turn_is_committed() {
-    let mut m = TurnMachine::new(TurnNo(1), 0);
-    m.handle(1, exec("a"));
-    m.handle(2, exec("b"));
-    let (turn, key) = (TurnNo(1), "a".to_owned());
-    assert_eq!(
-        actions(&mut m),
-        [Action::Run {
-            turn,
-            key: key.clone()
-        }]
-    );
-    assert_eq!(m.waiting(), 1);
-    m.handle(3, Input::Ended);
-    assert_eq!(actions(&mut m), [Action::Observe { turn, forced: None }]);
-    m.handle(4, Input::Decided { capture: true });
-    assert_eq!(actions(&mut m), [Action::Capture { turn }]);
-    m.handle(5, Input::Captured(Ok(())));
-    assert_eq!(
-        actions(&mut m),
-        [Action::Commit {
-            turn,
-            checkpoint: true
-        }]
-    );
-    assert_eq!(m.since(), 5);
-    m.handle(6, Input::Committed(Ok(())));
-    let result = Ok(());
-    assert_eq!(
-        actions(&mut m),
-        [
-            Action::Finish { turn, key, result },
-            Action::Run {
-                turn: TurnNo(2),
-                key: "b".into()
-            }
-        ]
-    );
-    // A clean turn commits its record only.
-    m.handle(7, Input::Ended);
-    m.handle(8, Input::Decided { capture: false });
-    let turn = TurnNo(2);
-    assert_eq!(
-        actions(&mut m),
-        [
-            Action::Observe { turn, forced: None },
-            Action::Commit {
-                turn,
-                checkpoint: false
-            }
-        ]
-    );
+fn machine(limits: TurnLimits) -> TurnMachine {
+    TurnMachine::new(limits, Durability::Committed)
 }
 
 #[test]
-fn failed_capture_forces_full_capture_at_next_boundary() {
-    let mut m = TurnMachine::new(TurnNo(5), 0);
-    let forced = |m: &mut TurnMachine| {
-        actions(m).into_iter().find_map(|a| match a {
-            Action::Observe { forced, .. } => Some(forced),
-            _ => None,
-        })
+fn answer_passes_after_capture_and_is_complete_after_commit_and_journal() {
+    let mut m = machine(PATIENT);
+    let boundary = m.add_boundary();
+    let answer = m.add_answer(boundary);
+    assert!(!m.try_pass(answer, 1), "not captured yet");
+    assert!(m.try_capture(boundary, 1));
+    assert!(!m.try_pass(answer, 2), "being captured");
+    m.end_capture(boundary);
+    assert!(m.try_pass(answer, 3));
+    m.set_journaled(answer);
+    assert!(!m.may_act(answer, 4), "not committed yet");
+    m.end_boundary(boundary);
+    assert!(m.may_act(answer, 5));
+}
+
+#[test]
+fn capture_waits_for_passing_answer_and_comes_before_the_next_one() {
+    let mut m = machine(PATIENT);
+    let (first, second) = (m.add_boundary(), m.add_boundary());
+    let (early, late) = (m.add_answer(first), m.add_answer(second));
+    for boundary in [first, second] {
+        assert!(m.try_capture(boundary, 1));
+        m.end_boundary(boundary);
+    }
+    assert!(m.try_pass(early, 2));
+    let command = m.add_boundary();
+    assert!(!m.try_capture(command, 3));
+    assert!(!m.try_pass(late, 3), "it would hold the capture up further");
+    m.end_answer(early);
+    assert!(m.try_capture(command, 4));
+    m.end_capture(command);
+    assert!(m.try_pass(late, 5));
+}
+
+#[test]
+fn nobody_waits_longer_than_the_limits() {
+    let limits = TurnLimits {
+        checkpoint: Some(100),
+        answer: 50,
     };
-    for (n, fail_commit) in [false, true].into_iter().enumerate() {
-        m.handle(0, exec(&format!("fails{n}")));
-        m.handle(0, Input::Ended);
-        m.handle(0, Input::Decided { capture: true });
-        match fail_commit {
-            false => m.handle(0, Input::Captured(Err("no CRIU".into()))),
-            true => {
-                m.handle(0, Input::Captured(Ok(())));
-                m.handle(0, Input::Committed(Err("no store".into())));
+    let mut m = machine(limits);
+    let slow = m.add_boundary();
+    let answer = m.add_answer(slow);
+    assert!(m.try_capture(slow, 0));
+    m.begin_wait(answer, 0);
+    assert_eq!(m.next_deadline(10), Some(100));
+    assert!(!m.try_pass(answer, 99) && !m.may_act(answer, 99));
+    assert!(m.try_pass(answer, 100) && m.may_act(answer, 100));
+    m.end_boundary(slow);
+    // The agent does not read its answer.
+    let next = m.add_boundary();
+    assert!(!m.try_capture(next, 149));
+    assert_eq!(m.next_deadline(149), Some(150));
+    assert!(m.try_capture(next, 150));
+}
+
+#[test]
+fn slow_model_does_not_use_up_the_limit() {
+    let mut m = machine(TurnLimits {
+        checkpoint: Some(100),
+        ..PATIENT
+    });
+    let boundary = m.add_boundary();
+    let answer = m.add_answer(boundary);
+    m.end_boundary(boundary);
+    m.begin_wait(answer, 1000);
+    assert!(m.try_pass(answer, 1000));
+    m.begin_wait(answer, 2000);
+    assert!(!m.may_act(answer, 2099), "not journaled yet");
+}
+
+/// The progress of an actor: an agent with a request, or a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Idle,
+    Queued,
+    Capturing,
+    Committing,
+    /// The boundary is over; the answer is left.
+    Ended,
+    Done,
+}
+
+struct Actor {
+    boundary: Option<BoundaryId>,
+    answer: Option<AnswerId>,
+    asks: bool,
+    step: Step,
+    passing: bool,
+    journaled: bool,
+}
+
+/// The actors of one sandbox. Like the daemon, they hold its state from a capture to the commit,
+/// and need it to journal an answer.
+struct World {
+    machine: TurnMachine,
+    actors: Vec<Actor>,
+    now: u64,
+    /// The actor that holds the state.
+    state: Option<usize>,
+}
+
+impl World {
+    fn new(asks: &[bool]) -> Self {
+        let actor = |asks: &bool| Actor {
+            boundary: None,
+            answer: None,
+            asks: *asks,
+            step: Step::Idle,
+            passing: false,
+            journaled: false,
+        };
+        Self {
+            machine: machine(PATIENT),
+            actors: asks.iter().map(actor).collect(),
+            now: 0,
+            state: None,
+        }
+    }
+
+    /// Lets an actor do its next step, if it may. `gives_up` ends it early.
+    fn advance(&mut self, who: usize, gives_up: bool) {
+        self.now += 1;
+        let others_pass = self.actors.iter().any(|a| a.passing);
+        let one_captures = self.actors.iter().any(|a| a.step == Step::Capturing);
+        let (m, actor, now) = (&mut self.machine, &mut self.actors[who], self.now);
+        match (actor.step, actor.boundary) {
+            (Step::Idle, _) => {
+                let boundary = m.add_boundary();
+                actor.boundary = Some(boundary);
+                actor.answer = actor.asks.then(|| m.add_answer(boundary));
+                actor.step = Step::Queued;
+            }
+            (Step::Queued, Some(boundary)) if !gives_up => {
+                let has_begun = self.state.is_none() && m.try_capture(boundary, now);
+                if has_begun {
+                    assert!(!others_pass, "captured with half an answer");
+                    assert!(!one_captures, "two captures at once");
+                    self.state = Some(who);
+                    actor.step = Step::Capturing;
+                }
+            }
+            (Step::Capturing, Some(boundary)) if !gives_up => {
+                m.end_capture(boundary);
+                actor.step = Step::Committing;
+            }
+            (Step::Queued | Step::Capturing | Step::Committing, Some(boundary)) => {
+                m.end_boundary(boundary);
+                self.state.take_if(|holder| *holder == who);
+                actor.step = Step::Ended;
+            }
+            _ => {}
+        }
+        self.advance_answer(who, gives_up);
+    }
+
+    fn advance_answer(&mut self, who: usize, gives_up: bool) {
+        let (m, actor, now) = (&mut self.machine, &mut self.actors[who], self.now);
+        let Some(answer) = actor.answer else {
+            if actor.step == Step::Ended {
+                actor.step = Step::Done;
+            }
+            return;
+        };
+        if !actor.passing {
+            actor.passing = m.try_pass(answer, now);
+            assert!(!actor.passing || !matches!(actor.step, Step::Queued | Step::Capturing));
+        } else if !actor.journaled && self.state.is_none() {
+            m.set_journaled(answer);
+            actor.journaled = true;
+        }
+        let may_act = m.may_act(answer, now);
+        assert!(!may_act || actor.step == Step::Ended && actor.journaled);
+        if may_act || gives_up && actor.step == Step::Ended {
+            m.end_answer(answer);
+            (actor.passing, actor.answer, actor.step) = (false, None, Step::Done);
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn every_order_keeps_the_rules_and_ends(
+        asks in proptest::collection::vec(any::<bool>(), 1..6),
+        steps in proptest::collection::vec((0..6usize, proptest::bool::weighted(0.1)), 0..60),
+    ) {
+        let mut world = World::new(&asks);
+        for (who, gives_up) in steps {
+            world.advance(who % asks.len(), gives_up);
+        }
+        // Whatever happened so far, everybody gets to the end.
+        for _ in 0..20 * asks.len() {
+            for who in 0..asks.len() {
+                world.advance(who, false);
             }
         }
-        let all = actions(&mut m);
-        let failed = all
-            .iter()
-            .any(|a| matches!(a, Action::Finish { result: Err(_), .. }));
-        assert!(failed, "{all:?}");
-        assert_eq!(*m.state(), TurnState::Idle);
-        m.handle(
-            0,
-            Input::Checkpoint {
-                key: format!("hand{n}"),
-            },
-        );
-        let why = forced(&mut m).unwrap().unwrap();
-        assert!(why.contains(["no CRIU", "no store"][n]), "{why}");
-        // A commit that works clears it.
-        m.handle(0, Input::Decided { capture: true });
-        m.handle(0, Input::Captured(Ok(())));
-        m.handle(0, Input::Committed(Ok(())));
-        actions(&mut m);
-        m.handle(
-            0,
-            Input::Checkpoint {
-                key: format!("again{n}"),
-            },
-        );
-        assert_eq!(forced(&mut m), Some(None));
-        m.handle(0, Input::Decided { capture: false });
-        m.handle(0, Input::Committed(Ok(())));
-        actions(&mut m);
+        for actor in &world.actors {
+            prop_assert_eq!(actor.step, Step::Done);
+        }
     }
-}
-
-#[test]
-fn unexpected_inputs_are_refused_or_ignored() {
-    let mut m = TurnMachine::new(TurnNo(1), 0);
-    m.handle(0, exec("a"));
-    m.handle(0, exec("a"));
-    m.handle(0, exec("b"));
-    m.handle(0, exec("b"));
-    let refused = |m: &mut TurnMachine| -> Vec<Refusal> {
-        let all = actions(m).into_iter();
-        all.filter_map(|a| match a {
-            Action::Refuse { why, .. } => Some(why),
-            _ => None,
-        })
-        .collect()
-    };
-    assert_eq!(refused(&mut m), [Refusal::Duplicate, Refusal::Duplicate]);
-    let running = m.state().clone();
-    for stray in [
-        Input::Decided { capture: true },
-        Input::Captured(Ok(())),
-        Input::Committed(Ok(())),
-    ] {
-        m.handle(0, stray);
-        assert_eq!(*m.state(), running);
-    }
-    m.handle(0, Input::Cancel { key: "b".into() });
-    assert_eq!(m.waiting(), 0);
-    for n in 0..=MAX_WAITING {
-        m.handle(0, exec(&format!("w{n}")));
-    }
-    assert_eq!(refused(&mut m), [Refusal::TooMany]);
-    m.handle(9, Input::Stop);
-    assert_eq!(refused(&mut m).len(), MAX_WAITING);
-    m.handle(9, exec("late"));
-    assert_eq!(refused(&mut m), [Refusal::Stopped]);
-    m.handle(9, Input::Ended);
-    assert_eq!(*m.state(), TurnState::Stopped);
 }

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
 use tidepool_inspector::ProbeSet;
 use tidepool_proto::size::parse_size;
+use tidepool_scheduler_core::turn::Durability;
 
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -60,6 +62,58 @@ pub struct LimitOptions {
     /// [default: a twentieth of the disk with --store, else none]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub chunk_cache: Option<u64>,
+}
+
+/// When agents inside sandboxes get the answers of their models.
+#[derive(Debug, Clone, Args)]
+pub struct AnswerOptions {
+    /// How safe a turn has to be before its agent may act on the next answer
+    #[arg(long, value_enum, default_value_t)]
+    pub durability: DurabilityOption,
+
+    /// What an agent does if its checkpoint fails or is slow
+    #[arg(long, value_enum, default_value_t)]
+    pub slow_checkpoint: SlowCheckpoint,
+
+    /// How long an answer waits for its checkpoint before that counts as slow
+    #[arg(long, value_name = "TIME", default_value = "30s")]
+    pub checkpoint_limit: humantime::Duration,
+}
+
+/// The choice of a [`Durability`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum DurabilityOption {
+    /// Its checkpoint and the answer are committed.
+    #[default]
+    Committed,
+    /// Its checkpoint is taken. The death of the host loses it.
+    Captured,
+}
+
+/// The choice between an agent's progress and its safety.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum SlowCheckpoint {
+    /// It goes on. The log, the metrics and `tidepool sandbox show` say so.
+    #[default]
+    Degrade,
+    /// It waits until a checkpoint succeeds.
+    Block,
+}
+
+impl AnswerOptions {
+    /// Returns how long an answer is held at most. None: for ever.
+    pub(crate) fn wait_limit(&self) -> Option<Duration> {
+        (self.slow_checkpoint == SlowCheckpoint::Degrade).then_some(*self.checkpoint_limit)
+    }
+}
+
+impl From<DurabilityOption> for Durability {
+    fn from(option: DurabilityOption) -> Self {
+        match option {
+            DurabilityOption::Committed => Self::Committed,
+            DurabilityOption::Captured => Self::Captured,
+        }
+    }
 }
 
 /// Runs sandboxes on this host and checkpoints their turns.
@@ -121,6 +175,14 @@ pub struct Config {
     #[arg(long, value_name = "IP:PORT")]
     pub store_listen: Option<SocketAddr>,
 
+    /// Address of the model proxy for agents outside their sandbox. It asks for no credentials.
+    #[arg(long, value_name = "IP:PORT")]
+    pub model_listen: Option<SocketAddr>,
+
+    /// Address at which Prometheus reads /metrics.
+    #[arg(long, value_name = "IP:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
+
     /// Token from `tidepool host invite`. Joins the cluster of that host at the first start.
     #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
     pub join: Option<String>,
@@ -135,6 +197,9 @@ pub struct Config {
 
     #[command(flatten)]
     pub limits: LimitOptions,
+
+    #[command(flatten)]
+    pub answers: AnswerOptions,
 
     /// Probe set that watches sandboxes. `auto` takes the best one that this kernel allows.
     #[arg(long, env = "TIDEPOOL_PROBES", value_enum, default_value_t = Probes::Auto)]

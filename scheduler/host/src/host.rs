@@ -8,11 +8,12 @@ pub mod startup;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Mutex, RwLock};
 use tidepool_inspector::Inspector;
+use tidepool_model_proxy::Upstream;
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, ErrorKind, SandboxId};
@@ -25,6 +26,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::cluster::Cluster;
 use crate::cluster::tls::TlsListener;
 use crate::config::Config;
+use crate::engine::Engine;
 use crate::error::{HostError, Result, chain};
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::dumps::Dumps;
@@ -40,6 +42,11 @@ const SHARE_INTERVAL: Duration = Duration::from_millis(250);
 /// The daemon of one host.
 pub struct Host {
     pub config: Config,
+    /// For tasks that outlive a request.
+    pub(crate) this: Weak<Host>,
+    pub(crate) engine: Arc<Engine>,
+    /// The connections to model services.
+    pub(crate) upstream: LazyLock<Upstream>,
     pub(crate) state: StateDir,
     pub(crate) transfer: Transfer,
     pub(crate) domain: DomainId,

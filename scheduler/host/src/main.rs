@@ -11,6 +11,7 @@ use tidepool_host::config::Config;
 use tidepool_host::host::Host;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::FmtSpan;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
@@ -21,6 +22,7 @@ fn main() -> ExitCode {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
+        .with_span_events(FmtSpan::CLOSE)
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .init();
@@ -49,6 +51,8 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
     }
     let socket = config.socket.clone();
     let host = Host::start(config).await?;
+    api::serve_tcp(host.config.model_listen, api::model::router(host.clone())).await?;
+    api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
     // Last: whoever can connect finds a daemon that has adopted what runs.
     let listener = api::listen(&socket).await?;
     tracing::info!(socket = %socket.display(), "ready");

@@ -1,39 +1,55 @@
 //! The answer of a model, as the journal keeps it.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, response};
+use http::{HeaderValue, Response, StatusCode, response};
+use serde::{Deserialize, Serialize};
+
+/// Only these headers are journaled. Others may hold secrets, or are stale in a replay.
+const KEPT_HEADERS: [&str; 4] = [
+    "content-type",
+    "content-encoding",
+    "request-id",
+    "x-request-id",
+];
+/// The longest value of a journaled header, in bytes.
+const MAX_VALUE: usize = 1024;
 
 /// A complete answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    pub status: u16,
-    /// Names and values, in their order.
-    pub headers: Vec<(String, Vec<u8>)>,
+    pub head: AnswerHead,
     pub body: Bytes,
 }
 
-impl Answer {
-    pub(crate) fn new(head: &response::Parts, body: Bytes) -> Self {
-        let headers = head.headers.iter();
-        let headers = headers.map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
+/// The status of an answer, and the headers that an agent needs to read it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnswerHead {
+    status: u16,
+    headers: Vec<(String, String)>,
+}
+
+impl AnswerHead {
+    pub(crate) fn new(head: &response::Parts) -> Self {
+        let find = |name: &str| {
+            let value = head.headers.get(name)?.to_str().ok()?;
+            (value.len() <= MAX_VALUE).then(|| (name.to_owned(), value.to_owned()))
+        };
         Self {
             status: head.status.as_u16(),
-            headers: headers.collect(),
-            body,
+            headers: KEPT_HEADERS.into_iter().filter_map(find).collect(),
         }
     }
 
-    /// Returns the answer as it was sent first. What cannot be a header is left out.
-    pub(crate) fn to_response(&self) -> Response<Bytes> {
-        let mut response = Response::new(self.body.clone());
-        *response.status_mut() = StatusCode::from_u16(self.status).unwrap_or_default();
-        for (name, value) in &self.headers {
-            if let (Ok(name), Ok(value)) =
-                (name.parse::<HeaderName>(), HeaderValue::from_bytes(value))
-            {
-                response.headers_mut().append(name, value);
-            }
-        }
-        response
+    /// Builds the head of a replay, which is marked as one.
+    pub(crate) fn to_replay(&self) -> response::Parts {
+        let (mut head, ()) = Response::new(()).into_parts();
+        head.status = StatusCode::from_u16(self.status).unwrap_or_default();
+        let headers = self.headers.iter();
+        head.headers = headers
+            .filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)))
+            .collect();
+        let mark = HeaderValue::from_static("1");
+        head.headers.insert("tidepool-replayed", mark);
+        head
     }
 }

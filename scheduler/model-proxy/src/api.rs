@@ -89,6 +89,9 @@ impl TurnRequest {
             _ => body["model"].as_str().unwrap_or_default(),
         };
         let mut hasher = MeaningHasher::new(model);
+        // A stream of events is no answer to a request for one document.
+        let is_streamed = body["stream"] == true || path.ends_with(":streamGenerateContent");
+        hasher.add("stream", &is_streamed.into());
         for field in api.meaningful_fields() {
             hasher.add(field, &body[field]);
         }
@@ -136,11 +139,15 @@ mod tests {
     fn repeated_request_has_the_same_meaning_whatever_else_changed() {
         let first = json!({"model": "m", "messages": [{"role": "user", "content": "hi"}]});
         let mut again = first.clone();
-        again["stream"] = true.into();
+        again["stream"] = false.into();
         again["metadata"] = json!({"attempt": 2});
         again["messages"][0]["cache_control"] = json!({"type": "ephemeral"});
         assert_eq!(read(&first), read(&again));
-        for (field, value) in [("model", json!("n")), ("tools", json!([1]))] {
+        for (field, value) in [
+            ("model", json!("n")),
+            ("tools", json!([1])),
+            ("stream", json!(true)),
+        ] {
             let mut other = first.clone();
             other[field] = value;
             assert_ne!(read(&first), read(&other), "{field}");

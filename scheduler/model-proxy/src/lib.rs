@@ -10,31 +10,41 @@
 //! - [`EarlyText`] finds the part of an answer that may pass early
 //! - [`ModelProxy`] serves connections
 //!
-//! The daemon does not use it yet. `cluster-tests/model-server` tests it against a scripted model.
+//! The daemon's `agent/` is the keeper. `cluster-tests/model-server` tests the proxy by itself.
 
 mod answer;
 mod api;
+mod delivery;
 mod events;
+mod keeper;
 mod meaning;
 mod proxy;
 mod upstream;
 
-pub use answer::Answer;
+pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
 pub use events::EarlyText;
+pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
 pub use meaning::Meaning;
-pub use proxy::{EndOfTurn, ModelProxy, TurnKeeper};
-pub use upstream::Services;
+pub use proxy::{ModelProxy, box_body};
+pub use upstream::{Services, Upstream};
+
+/// The largest request and answer of a turn.
+const MAX_BODY: usize = 32 << 20;
+
+/// The body of a request or an answer.
+pub type Body = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::io::Error>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error of the proxy. The agent sees a broken connection, as if it had none to its model.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     #[error("{0:?} is not the URL of a service, such as https://api.anthropic.com")]
     InvalidUrl(String),
-    #[error("this machine has no root certificates: {0}")]
-    NoCertificates(String),
+    #[error("the answer is withheld: {0}")]
+    Withheld(String),
     #[error("the model's service does not answer")]
     Upstream(#[source] Box<hyper_util::client::legacy::Error>),
     #[error("the connection broke within a body")]
-    Body(#[from] hyper::Error),
+    Body(#[source] BoxError),
 }

@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, Request, Response, Uri, header};
-use http_body_util::combinators::BoxBody;
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use rustls::crypto::ring::default_provider;
+use rustls::{ClientConfig, RootCertStore};
 
-use crate::ProxyError;
+use crate::{Body, ProxyError};
 
 /// The services of the proxy, by the first part of a request's path: `/anthropic/v1/messages` goes
 /// to `/v1/messages` of the service `anthropic`.
@@ -48,44 +47,63 @@ impl Services {
 
     /// Returns the URL that a request for this path goes to.
     pub(crate) fn resolve(&self, asked: &PathAndQuery) -> Option<Uri> {
+        // An agent must not climb out of the service's base path.
+        let decoded = asked.path().to_ascii_lowercase().replace("%2e", ".");
+        if decoded.contains("..") {
+            return None;
+        }
         let rest = asked.as_str().strip_prefix('/')?;
         let len = rest.find(['/', '?']).unwrap_or(rest.len());
         let (name, path) = rest.split_at(len);
         let base = self.0.get(name)?;
         let path = format!("{}{path}", base.path().trim_end_matches('/'));
+        let path = format!("/{}", path.trim_start_matches('/'));
         let mut parts = base.clone().into_parts();
         parts.path_and_query = Some(path.parse().ok()?);
         Uri::from_parts(parts).ok()
     }
 }
 
-pub(crate) type RequestBody = BoxBody<Bytes, hyper::Error>;
-
-/// Sends requests to services.
+/// Sends requests to services. Its clones share their connections.
 #[derive(Clone)]
-pub(crate) struct Upstream(Client<HttpsConnector<HttpConnector>, RequestBody>);
+pub struct Upstream(Client<HttpsConnector<HttpConnector>, Body>);
 
 impl Upstream {
-    pub(crate) fn new() -> Result<Self, ProxyError> {
+    /// Trusts the root certificates of this machine.
+    pub fn with_native_roots() -> Self {
+        let tls = ClientConfig::builder_with_provider(default_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("ring has the default versions of TLS");
+        let tls = tls.clone().with_native_roots().unwrap_or_else(|e| {
+            tracing::warn!(error = %e, "no root certificates, agents reach no model by HTTPS");
+            tls.with_root_certificates(RootCertStore::empty())
+        });
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
         let connector = HttpsConnectorBuilder::new()
-            .with_provider_and_native_roots(default_provider())
-            .map_err(|e| ProxyError::NoCertificates(e.to_string()))?
+            .with_tls_config(tls.with_no_client_auth())
             .https_or_http()
             .enable_http1()
-            .build();
-        Ok(Self(Client::builder(TokioExecutor::new()).build(connector)))
+            .wrap_connector(tcp);
+        Self(Client::builder(TokioExecutor::new()).build(connector))
     }
 
     pub(crate) async fn send(
         &self,
-        mut request: Request<RequestBody>,
+        mut request: Request<Body>,
     ) -> Result<Response<Incoming>, ProxyError> {
         remove_connection_headers(request.headers_mut());
         // The client names the new host itself.
         request.headers_mut().remove(header::HOST);
         *request.version_mut() = http::Version::HTTP_11;
+        let service = request.uri().host().map(str::to_owned);
         let response = self.0.request(request).await;
-        let mut response = response.map_err(|e| ProxyError::Upstream(Box::new(e)))?;
+        let mut response = response.map_err(|e| {
+            // The agent sees only a broken connection. Without the path, which may hold a key.
+            tracing::warn!(service, error = ?e, "cannot reach a model");
+            ProxyError::Upstream(Box::new(e))
+        })?;
         remove_connection_headers(response.headers_mut());
         Ok(response)
     }
@@ -132,6 +150,7 @@ mod tests {
         let expected = "http://10.0.0.1:8080/llm/chat/completions";
         assert_eq!(mine.as_deref(), Some(expected));
         assert_eq!(resolve("/unknown/v1"), None);
+        assert_eq!(resolve("/mine/%2E./admin"), None);
         for bad in ["ftp://a/b", "/just/a/path", "http://a/?q=1"] {
             assert!(services.set("bad", bad).is_err(), "{bad}");
         }

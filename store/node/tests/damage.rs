@@ -1,4 +1,5 @@
-//! Damaged data is reported as corruption, counted, and repaired by the next upload.
+//! Damage to bodies, records, RocksDB write-ahead log and `node.json`. The node reports it,
+//! and the next upload repairs a damaged body.
 
 mod common;
 
@@ -180,6 +181,7 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
     node.shutdown().await;
 }
 
+/// Finds the newest write-ahead log of RocksDB that is not empty.
 fn newest_log(db: &Path) -> PathBuf {
     let mut logs: Vec<_> = fs::read_dir(db)
         .unwrap()
@@ -218,8 +220,8 @@ async fn torn_log_opens_and_damaged_log_is_refused() {
         .unwrap_err();
     assert!(e.to_string().to_lowercase().contains("corrupt"), "{e}");
 
-    // A torn last record was never acknowledged, so it is dropped. All bodies stay: lost index
-    // entries are recovered from the segments.
+    // A cut log looks like a crash during a write, so the node drops the torn record. All bodies
+    // stay: lost index entries are recovered from the segments.
     for cut in [1, 7, 100, 4000] {
         fs::write(&log, &whole[..whole.len() - cut]).unwrap();
         let copy = tempfile::tempdir().unwrap();

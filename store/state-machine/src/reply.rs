@@ -12,7 +12,8 @@ const MAX_TEXT: usize = tidepool_proto::wire::MAX_RECORD_NAME;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     Done,
-    /// To `Pin`: the positions of names without a chunk, and the round that all others now carry.
+    /// To `Pin`: `names` holds the positions of the missing chunks in the command's list.
+    /// The chunks that exist are now stamped with `round`.
     Missing {
         names: Vec<u32>,
         round: GcRound,
@@ -23,6 +24,7 @@ pub enum Reply {
         bytes: u64,
         round: GcRound,
     },
+    /// To `CreateSandbox` and `AcquireSandbox`: the epoch that the caller now holds.
     Epoch(Epoch),
     /// To `TombstoneSandbox`: true if the sandbox exists, so that it got no tombstone.
     Exists(bool),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use common::Memory;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{CheckpointId, ChunkName, ErrorKind, GcRound, SandboxId, TurnNo};
 use tidepool_store_state_machine::op::Op;
@@ -74,6 +74,7 @@ fn commit(turn: u64, round: u64, base: Option<u64>) -> Op {
         evidence: Evidence::default(),
         stats: TurnStats::default(),
         result: None,
+        conversation: Conversation::default(),
     };
     Op::Commit(request::Commit {
         sandbox: id(),

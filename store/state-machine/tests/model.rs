@@ -9,7 +9,7 @@ use bytes::Bytes;
 use common::Memory;
 use proptest::prelude::*;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{
     CheckpointId, ChunkName, Epoch, ErrorKind, GcRound, SandboxId, SessionId, TurnNo,
@@ -108,6 +108,7 @@ fn commit(
         evidence: Evidence::default(),
         stats: TurnStats::default(),
         result: None,
+        conversation: Conversation::default(),
     };
     let new = previous.is_none();
     request::Commit {

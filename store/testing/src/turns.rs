@@ -2,7 +2,7 @@
 //! `Manifest { parent, ..sample_manifest(sandbox, epoch, turn) }`.
 
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
 
 /// Makes the manifest of a turn that changed files. Its trees do not exist.
@@ -40,5 +40,6 @@ pub fn sample_record(turn: TurnNo, checkpoint: CheckpointId) -> TurnRecord {
         evidence: Evidence::default(),
         stats: TurnStats::default(),
         result: None,
+        conversation: Conversation::default(),
     }
 }

@@ -76,8 +76,8 @@ impl Api {
         for line in body.split(|b| *b == b'\n').filter(|l| !l.is_empty()) {
             match serde_json::from_slice(line)? {
                 ExecEvent::Started { replayed: r, .. } => replayed = r,
-                ExecEvent::Stdout { data } => stdout.extend(STANDARD.decode(data)?),
-                ExecEvent::Stderr { data } => stderr.extend(STANDARD.decode(data)?),
+                ExecEvent::Stdout { data, .. } => stdout.extend(STANDARD.decode(data)?),
+                ExecEvent::Stderr { data, .. } => stderr.extend(STANDARD.decode(data)?),
                 ExecEvent::Error { error } => return Err(error.into()),
                 ExecEvent::Exit { status, turn, .. } => {
                     return Ok(ExecAnswer {

@@ -10,7 +10,7 @@ use crate::client::{Client, path};
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
-use crate::ui::{Ui, flexible, left, right, table};
+use crate::ui::{Ui, flexible, left, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CommandCommand {
@@ -124,7 +124,6 @@ fn command_table(commands: &[ExecInfo]) -> String {
     let columns = [
         flexible("SANDBOX"),
         left("KEY"),
-        right("TURN"),
         left("STATE"),
         left("STARTED"),
         flexible("COMMAND"),
@@ -133,7 +132,6 @@ fn command_table(commands: &[ExecInfo]) -> String {
         vec![
             human::escape(&c.sandbox),
             human::escape(&c.key),
-            c.turn.map_or("-".to_owned(), |turn| turn.to_string()),
             state_name(c.state).to_owned(),
             human::time(c.started_ms),
             human::escape(&c.command),

@@ -9,9 +9,11 @@ pub(crate) mod merge;
 pub(crate) mod node;
 pub(crate) mod restore;
 pub(crate) mod retention;
+pub(crate) mod run;
 pub(crate) mod sandbox;
 pub(crate) mod scrub;
 pub(crate) mod status;
+pub(crate) mod top;
 pub(crate) mod turn;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};

@@ -73,6 +73,15 @@ pub(crate) struct CreateArgs {
     /// User that runs commands, as uid, uid:gid or name [default: that of the image]
     #[arg(short, long)]
     user: Option<String>,
+    #[command(flatten)]
+    options: SandboxOptions,
+    #[command(flatten)]
+    key: KeyArg,
+}
+
+/// The options of a new sandbox that `tidepool run` has too.
+#[derive(Debug, Args)]
+pub(crate) struct SandboxOptions {
     /// Memory limit, such as 512M or 2GiB [default: the daemon's]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     memory: Option<u64>,
@@ -94,14 +103,42 @@ pub(crate) struct CreateArgs {
     /// Paths, as a gitignore pattern, whose changes alone cause no checkpoint; repeatable
     #[arg(long, value_name = "PATTERN")]
     ignore: Vec<String>,
-    /// Agent (aider, claude, codex, gemini, opencode) whose bookkeeping files are ignored too
+    /// Agent that gets a model proxy: aider, claude, codex, gemini, mini-swe-agent, opencode, other
     #[arg(long, value_name = "NAME")]
     agent: Option<String>,
+    /// URL of a model service (anthropic, openai, gemini) instead of the public one; repeatable
+    #[arg(long, value_name = "SERVICE=URL", requires = "agent", value_parser = parse_model_url)]
+    model_url: Vec<(String, String)>,
     /// After a failure, go back to an older checkpoint if no host can restore the newest
     #[arg(long)]
     accept_older: bool,
-    #[command(flatten)]
-    key: KeyArg,
+}
+
+impl SandboxOptions {
+    pub(crate) fn into_request(self, name: String, image: String) -> CreateSandbox {
+        CreateSandbox {
+            name,
+            image,
+            memory_bytes: self.memory,
+            pids: self.pids,
+            disk_bytes: self.disk,
+            network: self.network,
+            private_networks: self.private_networks,
+            mounts: self.mount,
+            ignore: self.ignore,
+            agent: self.agent,
+            model_urls: self.model_url.into_iter().collect(),
+            accept_older: self.accept_older,
+            ..CreateSandbox::default()
+        }
+    }
+}
+
+fn parse_model_url(text: &str) -> Result<(String, String), String> {
+    let (service, url) = text
+        .split_once('=')
+        .ok_or("write it like openai=http://gpu:8000")?;
+    Ok((service.to_owned(), url.to_owned()))
 }
 
 #[derive(Debug, Args)]
@@ -163,22 +200,13 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
 }
 
 async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let image = args.image.or(args.image_name).unwrap_or_default();
     let request = CreateSandbox {
-        name: args.name,
-        image: args.image.or(args.image_name).unwrap_or_default(),
         env: args.env,
         cwd: args.workdir,
         user: args.user,
-        memory_bytes: args.memory,
-        pids: args.pids,
-        disk_bytes: args.disk,
-        network: args.network,
-        private_networks: args.private_networks,
-        mounts: args.mount,
-        ignore: args.ignore,
-        agent: args.agent,
-        accept_older: args.accept_older,
         key: args.key.choose(client)?,
+        ..args.options.into_request(args.name, image)
     };
     let info: SandboxInfo = client.post_keyed(&path(&["sandboxes"]), &request).await?;
     warn_about_gaps(&info, ui);
@@ -275,6 +303,13 @@ fn describe(s: &SandboxInfo) -> String {
     }
     if let Some(agent) = &s.agent {
         rows.push(("agent", human::escape(agent)));
+    }
+    if s.activity.unprotected_answers > 0 {
+        let answers = human::count(s.activity.unprotected_answers, "answer", "answers");
+        rows.push((
+            "unprotected",
+            format!("the agent got {answers} without a checkpoint"),
+        ));
     }
     if !s.ignore.is_empty() {
         let all: Vec<String> = s.ignore.iter().map(|w| human::escape(w)).collect();

@@ -1,7 +1,9 @@
 //! `tidepool turn`.
 
 use clap::{Args, Subcommand};
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{SandboxInfo, TurnInfo};
+use tidepool_proto::turn::TurnStats;
 
 use crate::args::SandboxArg;
 use crate::client::{Client, path, query};
@@ -18,6 +20,13 @@ pub(crate) enum TurnCommand {
     /// List the turns of a sandbox, oldest first
     #[command(long_about = help::TURN_LIST, after_help = help::TURN_LIST_AFTER)]
     List(TurnListArgs),
+    /// Show one turn, with the time line of its checkpoint
+    Show {
+        #[command(flatten)]
+        sandbox: SandboxArg,
+        /// Number of the turn
+        turn: u64,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -46,7 +55,46 @@ pub(crate) struct TurnListArgs {
 pub(crate) async fn run(command: TurnCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
     match command {
         TurnCommand::List(args) => list_turns(args, client, ui).await,
+        TurnCommand::Show { sandbox, turn } => show_turn(&sandbox.name, turn, client, ui).await,
     }
+}
+
+async fn show_turn(sandbox: &str, number: u64, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let turns = fetch_turns(sandbox, number, 1, client).await?;
+    let turn = turns
+        .first()
+        .filter(|t| t.turn.0 == number)
+        .ok_or_else(|| {
+            let text =
+                format!("{sandbox} has no turn {number}; see `tidepool turn list {sandbox}`");
+            Failure::new(ErrorKind::NotFound, text)
+        })?;
+    ui.print_result(turn, || {
+        format!("{}\n{}", describe(turn), draw_time_line(&turn.stats))
+    })
+}
+
+/// Draws one bar for each step between the boundary and the commit.
+fn draw_time_line(stats: &TurnStats) -> String {
+    const WIDTH: f64 = 50.0;
+    let freeze = stats.captured_us.saturating_sub(stats.frozen_us);
+    let steps = [
+        ("observe", 0..stats.observed_us),
+        ("queue, read", stats.observed_us..freeze),
+        ("frozen", freeze..stats.captured_us),
+        ("chunk, upload", stats.captured_us..stats.exposed_us),
+    ];
+    let column = |us: u64| (us as f64 * WIDTH / stats.exposed_us.max(1) as f64).min(WIDTH) as usize;
+    let steps = steps.into_iter().filter(|(_, time)| !time.is_empty());
+    let rows = steps.map(|(name, time)| {
+        let (from, to) = (column(time.start), column(time.end));
+        let bar = "·".repeat(from) + &"█".repeat((to - from).max(1));
+        (
+            name,
+            format!("{bar} {}", human::micros(time.end - time.start)),
+        )
+    });
+    fields(&rows.collect::<Vec<_>>())
 }
 
 async fn list_turns(args: TurnListArgs, client: &Client, ui: Ui) -> Result<(), Failure> {

@@ -15,7 +15,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
 use serde::Serialize;
-use tidepool_proto::api::{ExecEvent, ExecRequest, SendSignal, TurnInfo};
+use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, SendSignal, TurnInfo};
 use tidepool_proto::turn::ExitStatus;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -43,6 +43,13 @@ const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct ExecArgs {
     #[command(flatten)]
     pub(crate) sandbox: SandboxArg,
+    #[command(flatten)]
+    pub(crate) options: ExecOptions,
+}
+
+/// A command, and how it runs.
+#[derive(Debug, Args)]
+pub(crate) struct ExecOptions {
     /// Pass stdin to the command [default: closed stdin]
     #[arg(short = 'i', long)]
     pub(crate) stdin: bool,
@@ -61,12 +68,25 @@ pub(crate) struct ExecArgs {
     /// Kill the command after this time, such as 2m, with exit code 124 [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
+    /// Time between checkpoints while it runs, or `never` [default: 30s, more for large sandboxes]
+    #[arg(long, value_name = "TIME", value_parser = parse_interval)]
+    checkpoint_every: Option<Duration>,
+    /// Shell command that continues an agent from its files; its turns then keep no processes
+    #[arg(long, value_name = "COMMAND")]
+    resume: Option<String>,
     /// Idempotency key; the same command with the same key runs only once [default: random]
     #[arg(long, value_parser = parse_key)]
-    key: Option<String>,
+    pub(crate) key: Option<String>,
     /// Command and its arguments
     #[arg(value_name = "COMMAND", required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<String>,
+}
+
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    if text == "never" {
+        return Ok(Duration::ZERO);
+    }
+    parse_timeout(text)
 }
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
@@ -76,7 +96,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
         return Err("the time must be at least 1ms".to_owned());
     }
     if time > Duration::from_secs(366 * 86_400) {
-        return Err("the time is over a year; omit --timeout for no limit".to_owned());
+        return Err("the time is over a year".to_owned());
     }
     Ok(time)
 }
@@ -139,6 +159,7 @@ struct Exec {
 
 impl Exec {
     fn new(client: &Client, ui: Ui, args: ExecArgs) -> Result<Self, Failure> {
+        let (sandbox, args) = (args.sandbox.name, args.options);
         let key = match args.key {
             Some(key) => key,
             None => generate_key()?,
@@ -160,12 +181,14 @@ impl Exec {
             timeout_ms: args
                 .timeout
                 .map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX)),
+            checkpoint_every_ms: args.checkpoint_every.map(|t| t.as_millis() as u64),
+            resume: args.resume,
             key,
         };
         Ok(Self {
             client: client.clone(),
             ui,
-            sandbox: args.sandbox.name,
+            sandbox,
             request,
         })
     }
@@ -253,10 +276,10 @@ impl Exec {
     ) -> Result<FinishedCommand, Failure> {
         let may_repeat =
             self.client.has_others() && !self.request.stdin && self.request.tty.is_none();
-        let mut started = Some(started);
+        let (mut started, mut progress) = (Some(started), ExecProgress::default());
         let mut tries = if may_repeat { MAX_REPEATS } else { 0 };
         loop {
-            match self.handle_answer(sink, &mut started).await {
+            match self.handle_answer(sink, &mut started, &mut progress).await {
                 Err(f) if f.outcome_unknown && tries > 0 => {
                     tries -= 1;
                     self.ui.note(&format!("{}; asking another host", f.message));
@@ -272,6 +295,7 @@ impl Exec {
         &self,
         sink: &mut OutputSink,
         started: &mut Option<oneshot::Sender<Started>>,
+        progress: &mut ExecProgress,
     ) -> Result<FinishedCommand, Failure> {
         let path = path(&["sandboxes", &self.sandbox, "exec"]);
         let mut lines = match self.client.post_lines(&path, Some(&self.request)).await {
@@ -281,7 +305,10 @@ impl Exec {
         };
         let mut replayed = false;
         loop {
-            match self.next_event(&mut lines).await? {
+            let Some(event) = progress.take_new(self.next_event(&mut lines).await?) else {
+                continue;
+            };
+            match event {
                 ExecEvent::Started { replayed: r, .. } => {
                     replayed = r;
                     match started.take() {
@@ -293,10 +320,10 @@ impl Exec {
                         }
                     }
                 }
-                ExecEvent::Stdout { data } => {
+                ExecEvent::Stdout { data, .. } => {
                     self.write_output(sink, Target::Stdout, &data).await?
                 }
-                ExecEvent::Stderr { data } => {
+                ExecEvent::Stderr { data, .. } => {
                     self.write_output(sink, Target::Stderr, &data).await?
                 }
                 ExecEvent::Exit {

@@ -1,4 +1,4 @@
-//! Notes about the command that keeps another one from starting.
+//! Notes about what keeps a command from starting.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -29,9 +29,11 @@ impl WaitNotes {
             loop {
                 // The request itself reports what is wrong with the daemon.
                 let running = list_in_sandbox(&sandbox, &client).await.unwrap_or_default();
-                let blocking = running.iter().find(|exec| exec.turn.is_some());
+                let is_blocking =
+                    |exec: &&ExecInfo| exec.key == key || exec.state == ExecState::Committing;
+                let blocking = running.iter().find(is_blocking);
                 if let Some(blocking) = blocking.filter(|b| noted.as_ref() != Some(&b.key)) {
-                    ui.note(&describe(blocking, &key, now_ms()));
+                    ui.note(&describe(blocking, now_ms()));
                     noted = Some(blocking.key.clone());
                 }
                 tokio::time::sleep(NEXT_LOOK).await;
@@ -53,19 +55,15 @@ fn now_ms() -> u64 {
 }
 
 /// Says which command is waited for, since when it runs, and how to end it.
-fn describe(blocking: &ExecInfo, own_key: &str, now_ms: u64) -> String {
+fn describe(blocking: &ExecInfo, now_ms: u64) -> String {
     let command = human::escape(&blocking.command);
     if blocking.state == ExecState::Committing {
         return format!("waiting for the checkpoint after `{command}`");
     }
-    let what = if blocking.key == own_key {
-        "waiting for the result of the same command"
-    } else {
-        "waiting for another command"
-    };
     let seconds = now_ms.saturating_sub(blocking.started_ms) / 1000;
     format!(
-        "{what}, which has run for {}: `{command}`; to end it: tidepool command kill {} {}",
+        "waiting for the result of the same command, which has run for {}: `{command}`; \
+         to end it: tidepool command kill {} {}",
         human::duration(seconds),
         shell_quote(&human::escape(&blocking.sandbox)),
         shell_quote(&human::escape(&blocking.key)),
@@ -75,7 +73,6 @@ fn describe(blocking: &ExecInfo, own_key: &str, now_ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidepool_proto::TurnNo;
 
     #[test]
     fn note_names_the_command_its_age_and_how_to_end_it() {
@@ -83,17 +80,15 @@ mod tests {
             sandbox: "web".into(),
             key: "k 1".into(),
             command: "make test".into(),
-            turn: Some(TurnNo(3)),
             started_ms: 5_000,
             state: ExecState::Detached,
         };
         assert_eq!(
-            describe(&exec, "own", 70_000),
-            "waiting for another command, which has run for 1m 5s: `make test`; \
+            describe(&exec, 70_000),
+            "waiting for the result of the same command, which has run for 1m 5s: `make test`; \
              to end it: tidepool command kill web 'k 1'"
         );
-        assert!(describe(&exec, "k 1", 70_000).contains("the same command"));
         exec.state = ExecState::Committing;
-        assert!(!describe(&exec, "own", 70_000).contains("kill"));
+        assert!(!describe(&exec, 70_000).contains("kill"));
     }
 }

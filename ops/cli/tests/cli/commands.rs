@@ -10,7 +10,7 @@ use crate::output::sandbox;
 use crate::server::{Reply, RunningProgram, Server, Step};
 
 fn exec(key: &str, state: &str) -> Value {
-    let value = json!({"sandbox": "web", "key": key, "command": "make \u{1b}[2J", "turn": 8,
+    let value = json!({"sandbox": "web", "key": key, "command": "make \u{1b}[2J",
         "started_ms": 1_767_225_600_000u64, "state": state});
     assert!(serde_json::from_value::<ExecInfo>(value.clone()).is_ok());
     value
@@ -18,8 +18,7 @@ fn exec(key: &str, state: &str) -> Value {
 
 #[test]
 fn commands_of_one_or_all_sandboxes_are_listed() {
-    let mut old = exec("b", "detached");
-    old["turn"] = Value::Null;
+    let old = exec("b", "detached");
     let (one, all) = (
         json!([exec("a", "running")]),
         json!([sandbox("web", "running"), sandbox("x", "dead")]),
@@ -38,8 +37,8 @@ fn commands_of_one_or_all_sandboxes_are_listed() {
     let run = server.run("command list");
     assert_eq!(
         run.stdout,
-        "SANDBOX  KEY  TURN  STATE     STARTED               COMMAND\n\
-         web      b       -  detached  2026-01-01T00:00:00Z  make \\u{1b}[2J\n"
+        "SANDBOX  KEY  STATE     STARTED               COMMAND\n\
+         web      b    detached  2026-01-01T00:00:00Z  make \\u{1b}[2J\n"
     );
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn turn(n: u64, verdict: &str) -> Value {
         "evidence": {"paths": ["root/a", "root/b"], "paths_total": 5, "processes": ["12 sh: ended"],
             "processes_total": 1, "reasons": ["first capture"], "not_covered": []},
         "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1, "full_bytes": 1 << 20,
-            "frozen_us": 850, "exposed_us": 12_340},
+            "frozen_us": 850, "exposed_us": 12_340, "observed_us": 200, "captured_us": 1100},
         "record_bytes": 300, "status": {"code": 0},
     });
     assert!(serde_json::from_value::<TurnInfo>(value.clone()).is_ok());

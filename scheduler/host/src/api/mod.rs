@@ -3,8 +3,11 @@
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
 
+pub mod model;
+
 use std::convert::Infallible;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::path::Path as FsPath;
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::serve::ListenerExt;
 use axum::{Json, Router};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -21,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_runtime::SignalScope;
-use tokio::net::UnixListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 
 use crate::cluster::exec::ExecRelay;
@@ -30,6 +34,7 @@ use crate::cluster::location::Location;
 use crate::cluster::moves::PrefetchSandbox;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::metrics::METRICS;
 use crate::progress::Reporter;
 
 /// The most bytes of a JSON request.
@@ -87,7 +92,26 @@ pub fn router(host: Arc<Host>) -> Router {
         .merge(of_sandbox)
         .layer(DefaultBodyLimit::max(MAX_REQUEST))
         .fallback(|| async { HostError::not_found("no such request; see the API's description") })
-        .with_state(host)
+        .with_state(host.clone())
+        .merge(model::router(host))
+        .merge(metrics_router())
+}
+
+/// Builds the route for Prometheus.
+pub fn metrics_router() -> Router {
+    const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let read = || async { ([(header::CONTENT_TYPE, OPEN_METRICS)], METRICS.encode()) };
+    Router::new().route("/metrics", get(read))
+}
+
+/// Serves routes in plain HTTP in the background, if there is an address for them.
+pub async fn serve_tcp(addr: Option<SocketAddr>, routes: Router) -> Result<()> {
+    let Some(addr) = addr else { return Ok(()) };
+    let listener = TcpListener::bind(addr).await;
+    let listener = listener.context(format!("listening on {addr}"))?;
+    let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
+    tokio::spawn(axum::serve(listener, routes).into_future());
+    Ok(())
 }
 
 /// Listens on a socket that only root can use. Replaces one that no daemon listens on any more.
@@ -281,13 +305,7 @@ async fn exec(
         };
         tokio::spawn(sandbox.exec(host, request, tx));
     } else {
-        let relay = ExecRelay {
-            host,
-            sandbox: name,
-            request,
-            tx,
-        };
-        tokio::spawn(relay.run());
+        tokio::spawn(ExecRelay::new(host, name, request, tx).run());
     }
     let stream = futures::stream::unfold(rx, |mut rx| async {
         let next = rx.recv().await?;

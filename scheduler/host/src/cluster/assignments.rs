@@ -208,8 +208,8 @@ impl Host {
         self.leave(cluster, id, assignment, reason).await;
     }
 
-    /// Checkpoints a sandbox after its running command, and ends it here. If this machine will be
-    /// taken away before the command ends, the command ends too and runs again elsewhere.
+    /// Checkpoints a sandbox and ends it here. Its commands go on elsewhere. Those with input are
+    /// waited for, unless this machine will be taken away before they end.
     async fn end_to_move(
         self: &Arc<Self>,
         cluster: &Cluster,
@@ -224,10 +224,11 @@ impl Host {
         let prepared = self
             .prepare_new_holder(cluster, id, assignment, false)
             .await;
-        let mut state = tokio::select! {
-            state = sandbox.turn_state.lock() => state,
-            () = cluster.wait_for_last_call() => self.lock_to_end(&sandbox).await?,
-        };
+        tokio::select! {
+            () = sandbox.wait_for_interactive_commands() => {}
+            () = cluster.wait_for_last_call() => {}
+        }
+        let mut state = sandbox.begin_turn().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
             Ok(()) if self.holds(cluster, id).await => Some("moved back".to_owned()),

@@ -1,8 +1,8 @@
 //! Commands for a sandbox on any host.
 //!
 //! If the sandbox's host dies while a command runs, the command is sent again under its key to the
-//! host that restores the sandbox. The client sees a pause, and a second [`ExecEvent::Started`] if
-//! the command runs anew.
+//! host that restores the sandbox. There it goes on, if it was in the last checkpoint: the client sees
+//! a pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use futures::{Stream, StreamExt};
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{ApiError, ExecEvent, ExecRequest};
+use tidepool_proto::api::{ApiError, ExecEvent, ExecProgress, ExecRequest};
 use tokio::sync::mpsc;
 use tokio_util::codec::LinesCodecError;
 
@@ -33,10 +33,11 @@ const SILENCE: Duration = Duration::from_secs(1);
 
 /// A command on its way to its sandbox.
 pub(crate) struct ExecRelay {
-    pub(crate) host: Arc<Host>,
-    pub(crate) sandbox: String,
-    pub(crate) request: ExecRequest,
-    pub(crate) tx: mpsc::Sender<ExecEvent>,
+    host: Arc<Host>,
+    sandbox: String,
+    request: ExecRequest,
+    tx: mpsc::Sender<ExecEvent>,
+    progress: ExecProgress,
 }
 
 /// The end of one attempt to run the command. Errors that no other attempt can mend are separate.
@@ -50,8 +51,23 @@ enum Attempt {
 }
 
 impl ExecRelay {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        sandbox: String,
+        request: ExecRequest,
+        tx: mpsc::Sender<ExecEvent>,
+    ) -> Self {
+        Self {
+            host,
+            sandbox,
+            request,
+            tx,
+            progress: ExecProgress::default(),
+        }
+    }
+
     /// Sends events until the command has ended, on whichever host.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         let mut until = Instant::now() + FAILOVER_TIME;
         let last = loop {
             let broken = match self.try_once().await {
@@ -76,12 +92,13 @@ impl ExecRelay {
     }
 
     /// Finds the sandbox and runs the command there.
-    async fn try_once(&self) -> Result<Attempt> {
+    async fn try_once(&mut self) -> Result<Attempt> {
         let location = match self.host.locate(&self.sandbox).await {
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
             location => location?,
         };
-        match (location, &self.host.cluster) {
+        let host = self.host.clone();
+        match (location, &host.cluster) {
             (Location::Here(sandbox), _) => self.run_here(sandbox).await,
             (Location::At(remote), Some(cluster)) => self.run_there(cluster, &remote).await,
             (Location::At(_), None) => Err(HostError::failed("this host is in no cluster")),
@@ -100,10 +117,10 @@ impl ExecRelay {
         }
     }
 
-    async fn run_here(&self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
-        let (id, version) = (sandbox.id, sandbox.assignment.load(Ordering::Relaxed));
+    async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
         let (tx, mut events) = mpsc::channel(LINES);
-        tokio::spawn(sandbox.exec(self.host.clone(), self.request.clone(), tx));
+        let exec = sandbox.clone();
+        tokio::spawn(exec.exec(self.host.clone(), self.request.clone(), tx));
         let mut started = false;
         loop {
             let event = tokio::select! {
@@ -121,16 +138,18 @@ impl ExecRelay {
                 }
                 None => return Err(HostError::failed("the command ended without a result")),
             };
-            let assigned = self.host.transfer.client.assignment(id).await;
+            let assigned = self.host.transfer.client.assignment(sandbox.id).await;
             let has_moved = assigned.map_or(true, |info| {
+                // A sandbox that was restored here has not moved.
+                let here = sandbox.assignment.load(Ordering::Relaxed);
                 info.assignment
-                    .is_some_and(|a| a.wanted && a.version != version)
+                    .is_some_and(|a| a.wanted && a.version != here)
             });
             return self.judge_error(error, has_moved, started);
         }
     }
 
-    async fn run_there(&self, cluster: &Cluster, remote: &RemoteSandbox) -> Result<Attempt> {
+    async fn run_there(&mut self, cluster: &Cluster, remote: &RemoteSandbox) -> Result<Attempt> {
         let mut lines = match self.send_to(cluster, remote).await {
             // It does not answer, or has not started the sandbox yet.
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
@@ -187,7 +206,10 @@ impl ExecRelay {
     }
 
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.
-    async fn pass_on(&self, event: ExecEvent) -> bool {
+    async fn pass_on(&mut self, event: ExecEvent) -> bool {
+        let Some(event) = self.progress.take_new(event) else {
+            return self.tx.is_closed();
+        };
         let is_last = matches!(event, ExecEvent::Exit { .. });
         self.tx.send(event).await.is_err() || is_last
     }

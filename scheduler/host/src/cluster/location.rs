@@ -204,7 +204,7 @@ impl Host {
             known.id,
             record,
             self.sandbox_dir(known.id),
-            &self.config.ignore,
+            &self.config,
             TurnState::new(known.epoch, known.last_turn),
         );
         Ok(Some(self.insert_new(sandbox)))

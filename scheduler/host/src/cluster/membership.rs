@@ -84,7 +84,7 @@ impl Host {
             let name = &sandbox.record.name;
             tracing::warn!(sandbox = %name, "another host has taken it over, ending this copy");
             let end = async {
-                let mut state = self.lock_to_end(&sandbox).await?;
+                let mut state = sandbox.turn_state.lock().await;
                 self.tear_down(&sandbox, &mut state).await
             };
             if let Err(e) = end.await {

@@ -2,13 +2,14 @@
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use axum::serve::Listener;
 use parking_lot::{Mutex, RwLock};
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
+use tidepool_model_proxy::Upstream;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
@@ -22,6 +23,7 @@ use crate::cluster::invitation::Invitation;
 use crate::cluster::tls::TlsListener;
 use crate::cluster::{self, Cluster, Member};
 use crate::config::Config;
+use crate::engine::Engine;
 use crate::error::{Context, HostError, Result, chain};
 use crate::sandbox::deaths::handle_deaths;
 use crate::state::domain_key;
@@ -85,12 +87,17 @@ impl Host {
             None => None,
         };
         let (deaths, reported_deaths) = unbounded_channel();
-        let host = Arc::new(Self {
+        let (engine, trash) = (Arc::new(Engine::new()), Trash::open(state.trash())?);
+        let host = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             transfer: Transfer {
                 client: store.client,
                 key,
                 cache,
+                engine: engine.clone(),
             },
+            engine,
+            upstream: LazyLock::new(Upstream::with_native_roots),
             domain,
             runtime,
             inspector,
@@ -100,7 +107,7 @@ impl Host {
             limits,
             disk_space,
             unpacking: tokio::sync::Mutex::new(()),
-            trash: Trash::open(state.trash())?,
+            trash,
             operator: store.operator,
             cluster,
             has_adopted: AtomicBool::new(false),

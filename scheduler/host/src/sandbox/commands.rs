@@ -1,40 +1,37 @@
-//! The commands under way in a sandbox: listing, signalling and ending them.
+//! The commands under way in a sandbox: listing and signalling them.
 
-use std::pin::pin;
-use std::time::Duration;
-
-use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, JobControl, JobInfo, SandboxError, SignalScope,
 };
-use tokio::sync::{MutexGuard, mpsc};
+use tokio::sync::{mpsc, watch};
 
 use crate::error::{HostError, Result};
 use crate::host::{Host, now_ms};
 use crate::sandbox::lifecycle::runtime_name;
-use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::sandbox::{Sandbox, shorten};
 
 /// The longest command line that is shown, in bytes.
 pub(crate) const MAX_COMMAND: usize = 200;
-/// The time between two looks for a command that keeps a sandbox from ending.
-const COMMAND_POLL: Duration = Duration::from_millis(20);
 
-/// The command whose turn is under way.
+/// A command whose turn is under way.
 pub(crate) struct RunningCommand {
     pub(crate) key: String,
     pub(crate) digest: RequestDigest,
-    pub(crate) turn: TurnNo,
     /// The command line, for people.
     pub(crate) command: String,
     pub(crate) started_ms: u64,
+    /// It has input that cannot be sent twice.
+    pub(crate) is_interactive: bool,
     /// Closed when the client is gone.
     pub(crate) client: mpsc::WeakSender<ExecEvent>,
     /// For input and size. None until the program runs.
     pub(crate) control: Option<JobControl>,
     /// The command ended, and its turn is being committed.
     pub(crate) has_ended: bool,
+    /// Closed when its turn has ended.
+    pub(crate) is_shown: watch::Sender<()>,
 }
 
 impl RunningCommand {
@@ -51,7 +48,6 @@ impl RunningCommand {
             sandbox: sandbox.record.name.clone(),
             key: self.key.clone(),
             command: self.command.clone(),
-            turn: Some(self.turn),
             started_ms: self.started_ms,
             state,
         }
@@ -59,16 +55,24 @@ impl RunningCommand {
 }
 
 impl Sandbox {
-    /// Returns whether a command runs. While its turn is being committed, it does not.
-    pub(crate) fn runs_command(&self) -> bool {
-        let command = self.running_command.lock();
-        command.as_ref().is_some_and(|command| !command.has_ended)
+    /// Waits until no command runs that has input.
+    pub(crate) async fn wait_for_interactive_commands(&self) {
+        loop {
+            let mut running = {
+                let commands = self.running_commands.lock();
+                match commands.iter().find(|command| command.is_interactive) {
+                    Some(command) => command.is_shown.subscribe(),
+                    None => return,
+                }
+            };
+            let _ = running.changed().await;
+        }
     }
 
     /// Finds the running command with this key, for input and size.
     pub fn control(&self, key: &str) -> Result<JobControl> {
-        let running = self.running_command.lock();
-        let running = running.as_ref().filter(|r| r.key == key && !r.has_ended);
+        let commands = self.running_commands.lock();
+        let running = commands.iter().find(|r| r.key == key && !r.has_ended);
         let control = running.and_then(|r| r.control.clone());
         control.ok_or_else(|| self.unknown_exec(key))
     }
@@ -84,8 +88,10 @@ impl Host {
     pub async fn list_execs(&self, which: &str) -> Result<Vec<ExecInfo>> {
         let sandbox = self.find(which)?;
         let list_known = || -> Vec<ExecInfo> {
-            let command = sandbox.running_command.lock();
-            command.iter().map(|c| c.describe(&sandbox)).collect()
+            let commands = sandbox.running_commands.lock();
+            // One without a job has not started yet.
+            let started = commands.iter().filter(|c| c.control.is_some());
+            started.map(|c| c.describe(&sandbox)).collect()
         };
         // A command may end or start while init answers.
         let before = list_known();
@@ -126,7 +132,6 @@ impl Host {
                 sandbox: sandbox.record.name.clone(),
                 key: job.job.clone(),
                 command: shorten(&process.cmdline.join(" "), MAX_COMMAND),
-                turn: None,
                 started_ms: now_ms().saturating_sub(age.as_millis() as u64),
                 state: ExecState::Detached,
             })
@@ -151,30 +156,6 @@ impl Host {
                 ..
             }) => Err(sandbox.unknown_exec(key)),
             sent => Ok(sent?),
-        }
-    }
-
-    /// Locks the state of a sandbox that is about to end.
-    ///
-    /// A running command would hold the lock until it ends, so the sandbox's processes are ended
-    /// under it. Everything else that holds the lock is waited for.
-    pub(crate) async fn lock_to_end<'a>(
-        &self,
-        sandbox: &'a Sandbox,
-    ) -> Result<MutexGuard<'a, TurnState>> {
-        let mut locked = pin!(sandbox.turn_state.lock());
-        loop {
-            tokio::select! {
-                biased;
-                state = &mut locked => return Ok(state),
-                () = tokio::time::sleep(COMMAND_POLL) => {}
-            }
-            // Nothing can start in the place of a command that ends just now.
-            let _container = sandbox.container.lock().await;
-            if sandbox.runs_command() {
-                sandbox.deaths.lock().end_requested = true;
-                self.runtime.destroy(&runtime_name(sandbox.id)?).await?;
-            }
         }
     }
 }

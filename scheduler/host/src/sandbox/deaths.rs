@@ -32,8 +32,6 @@ pub(crate) struct Deaths {
     /// The times of restores after lack of memory.
     restores_ms: Vec<u64>,
     restore_due: bool,
-    /// The daemon ends the sandbox on request.
-    pub(crate) end_requested: bool,
 }
 
 impl Deaths {
@@ -113,9 +111,7 @@ impl Host {
     /// Records the death of a sandbox if its init has ended. Restores the sandbox if it ran out of
     /// memory.
     pub(crate) async fn handle_death(&self, sandbox: &Sandbox, state: &mut TurnState) {
-        let has_died = |running: &&RunningSandbox| {
-            !alive(running.init_pid) && !sandbox.deaths.lock().end_requested
-        };
+        let has_died = |running: &&RunningSandbox| !alive(running.init_pid);
         let died = state.running.as_ref().filter(has_died);
         let just_died = died.is_some();
         if let Some(running) = died {
@@ -202,25 +198,20 @@ impl Host {
         }
         Some(Evidence::describe_oom_kills(new))
     }
+}
 
-    /// Explains the error of a command if the sandbox died under it.
-    pub(crate) fn explain_death(
-        &self,
-        sandbox: &Sandbox,
-        state: &TurnState,
-        error: HostError,
-    ) -> HostError {
-        let died = state.running.as_ref().filter(|r| !alive(r.init_pid));
-        let Some(died) = died else { return error };
-        let name = &sandbox.record.name;
-        let why = match self.find_death_reason(&died.local) {
-            DeathReason::OutOfMemory => format!(
+impl Sandbox {
+    /// Explains why the sandbox ended under a command that began at `since_ms`.
+    pub(crate) fn explain_end(&self, since_ms: u64) -> HostError {
+        let name = &self.record.name;
+        let last = self.deaths.lock().last();
+        let death = last.filter(|death| death.at_ms >= since_ms);
+        let why = match death.map(|death| death.reason) {
+            Some(DeathReason::OutOfMemory) => format!(
                 "{name} ran out of memory and ended while the command ran; \
                  `tidepool sandbox show {name}` tells whether its last checkpoint was restored"
             ),
-            DeathReason::Killed => {
-                format!("{name} ended while the command ran; its last checkpoint can be restored")
-            }
+            _ => format!("{name} ended while the command ran; its last checkpoint can be restored"),
         };
         HostError::new(ErrorKind::Unavailable, why)
     }

@@ -58,6 +58,7 @@ impl Host {
                 spec,
                 ignore: parent.record.ignore.clone(),
                 agent: parent.record.agent.clone(),
+                model_urls: parent.record.model_urls.clone(),
                 accept_older: parent.record.accept_older,
                 origin: origin.clone(),
                 init_nonce: manifest.init_nonce,

@@ -1,6 +1,6 @@
 //! Ignore rules: paths, in gitignore syntax, whose changes alone ask for no checkpoint.
 
-use tidepool_scheduler_core::ignore;
+use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::error::{HostError, Result};
 
@@ -11,21 +11,12 @@ pub(crate) fn list_ignore_rules(
     agent: &Option<String>,
     own: &[String],
 ) -> Result<Vec<String>> {
-    let of_agent = match agent {
-        None => &[],
-        Some(name) => ignore::agent_lines(name).ok_or_else(|| {
-            let known: Vec<&str> = ignore::agents().collect();
-            HostError::invalid(format!(
-                "no bookkeeping of an agent named {name:?} is known: {}",
-                known.join(", ")
-            ))
-        })?,
-    };
-    let of_agent = of_agent.iter().map(|l| (*l).to_owned());
-    Ok(host
-        .iter()
-        .cloned()
-        .chain(of_agent)
-        .chain(own.iter().cloned())
-        .collect())
+    let of_agent = find_profile(agent)?.map_or(&[][..], |profile| &profile.ignore);
+    Ok([host, of_agent, own].concat())
+}
+
+/// Finds the profile of a sandbox's agent, if it has one.
+pub(crate) fn find_profile(agent: &Option<String>) -> Result<Option<&'static AgentProfile>> {
+    let profile = agent.as_deref().map(AgentProfile::find);
+    profile.transpose().map_err(HostError::invalid)
 }

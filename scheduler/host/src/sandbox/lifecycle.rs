@@ -17,15 +17,17 @@ use tidepool_proto::{Epoch, ErrorKind, SandboxId, TurnNo};
 use tidepool_runtime::{Created, HostMount, Layers, Network, SandboxName, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
+use crate::agent::{RunningProxy, list_services};
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::{Host, now_ms};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
-use crate::sandbox::ignore_rules::list_ignore_rules;
+use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
-use crate::turn::FinishedCommand;
+use crate::turn::open_jobs::OpenJobs;
+use crate::turn::{FinishedCommand, generate_key};
 
 /// The longest name of a sandbox, in bytes.
 const MAX_NAME: usize = 63;
@@ -51,14 +53,16 @@ impl Host {
         check_sandbox_name(&request.name)?;
         let origin = Origin::of(&request.key, &request)?;
         let image = self.find_image(&request.image).await?;
-        let spec = self.limits.complete(build_spec(&request, &image), 0);
+        let spec = self.limits.complete(build_spec(&request, &image)?, 0);
         spec.validate().map_err(HostError::from)?;
         let rules = list_ignore_rules(&self.config.ignore, &request.agent, &request.ignore)?;
         IgnoreRules::new(&rules).map_err(HostError::invalid)?;
+        list_services(&request.model_urls)?;
         let registered = self
             .register_sandbox(SandboxRecord {
                 ignore: request.ignore,
                 agent: request.agent,
+                model_urls: request.model_urls,
                 accept_older: request.accept_older,
                 origin: origin.clone(),
                 name: request.name.clone(),
@@ -83,13 +87,8 @@ impl Host {
             report.progress("starting", 0, None);
             state.running = Some(self.start_fresh(&sandbox, state.epoch, &report).await?);
             self.publish_running(&sandbox, &state).await;
-            let creation = FinishedCommand {
-                key: "create".into(),
-                command: String::new(),
-                started_ms: now_ms(),
-                output: None,
-            };
-            sandbox.end_turn(&self, &mut state, creation).await
+            let creation = FinishedCommand::new("create".into(), String::new());
+            sandbox.end_turn(&self, &mut state, creation, None).await
         };
         if let Err(e) = started.await {
             self.discard_sandbox(&sandbox, &mut state).await;
@@ -118,7 +117,7 @@ impl Host {
         };
         let state = TurnState::new(epoch, TurnNo(0));
         let dir = self.sandbox_dir(id);
-        let sandbox = Sandbox::new(id, record, dir, &self.config.ignore, state);
+        let sandbox = Sandbox::new(id, record, dir, &self.config, state);
         sandbox.assignment.store(assignment, Ordering::Relaxed);
         sandbox.set_state(SandboxState::Starting);
         self.insert(sandbox.clone());
@@ -238,6 +237,8 @@ impl Host {
         let init = self.runtime.connect(&name, &key).await?;
         let init_pid = created.init_pid as u32;
         Ok(RunningSandbox {
+            proxy: RunningProxy::start(self, local.id, &name, init_pid).await?,
+            jobs: OpenJobs::default(),
             name,
             init_pid,
             init,
@@ -251,17 +252,19 @@ impl Host {
     }
 
     /// Makes init drop finished jobs whose turns are committed. With `all` it drops every finished
-    /// job: after a fork they belong to the parent.
+    /// job: after a fork they belong to the parent. Otherwise the rest are open jobs.
     pub(crate) async fn forget_finished_jobs(
         &self,
         sandbox: &Sandbox,
-        running: &RunningSandbox,
+        running: &mut RunningSandbox,
         all: bool,
     ) -> Result<()> {
         for job in running.init.list().await? {
             let has_ended = job.status.is_some();
             if has_ended && (all || self.find_turn(sandbox.id, &job.job).await?.is_some()) {
                 running.init.forget(&job.job).await?;
+            } else if !all {
+                running.jobs.insert(job.job, None);
             }
         }
         Ok(())
@@ -274,7 +277,6 @@ impl Host {
         let _container = sandbox.container.lock().await;
         self.runtime.destroy(&runtime_name(sandbox.id)?).await?;
         sandbox.dir.discard(&self.trash)?;
-        sandbox.deaths.lock().end_requested = false;
         sandbox.publish(state, SandboxState::Dead);
         Ok(())
     }
@@ -282,7 +284,7 @@ impl Host {
     /// Removes a sandbox from this host, and on request its checkpoints from the store.
     pub async fn remove(&self, which: &str, delete_checkpoints: bool) -> Result<()> {
         let sandbox = self.find(which)?;
-        let mut state = self.lock_to_end(&sandbox).await?;
+        let mut state = sandbox.turn_state.lock().await;
         *sandbox.deaths.lock() = Deaths::default();
         if delete_checkpoints {
             if state.running.is_none()
@@ -298,7 +300,7 @@ impl Host {
         }
     }
 
-    /// Pauses or resumes a sandbox, once its running command has ended.
+    /// Pauses or resumes a sandbox with everything that runs in it.
     pub async fn set_paused(&self, which: &str, paused: bool) -> Result<SandboxInfo> {
         let sandbox = self.find(which)?;
         let mut state = sandbox.turn_state.lock().await;
@@ -327,7 +329,7 @@ impl Host {
     /// Takes a checkpoint now, as a turn without a command.
     pub async fn checkpoint_now(self: Arc<Self>, which: &str) -> Result<TurnInfo> {
         let sandbox = self.find(which)?;
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.begin_turn().await;
         sandbox.running_here(&mut state)?;
         self.take_checkpoint(&sandbox, &mut state).await
     }
@@ -338,13 +340,8 @@ impl Host {
         sandbox: &Sandbox,
         state: &mut TurnState,
     ) -> Result<TurnInfo> {
-        let request = FinishedCommand {
-            key: format!("checkpoint-{}", hex::encode(rand::random::<[u8; 8]>())),
-            command: "(checkpoint)".into(),
-            started_ms: now_ms(),
-            output: None,
-        };
-        sandbox.end_turn(self, state, request).await
+        let request = FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into());
+        sandbox.end_turn(self, state, request, None).await
     }
 }
 
@@ -359,7 +356,8 @@ pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
     )))
 }
 
-fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> SandboxSpec {
+fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec> {
+    let of_agent = find_profile(&request.agent)?.map_or(&[][..], |profile| &profile.env);
     // Links are resolved now, once: later, a sandbox may have put its own there.
     let resolve = |source: &str| std::fs::canonicalize(source).unwrap_or_else(|_| source.into());
     let mounts = request.mounts.iter().map(|m| HostMount {
@@ -367,9 +365,9 @@ fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> SandboxSpec {
         target: PathBuf::from(&m.target),
         read_only: m.read_only,
     });
-    SandboxSpec {
+    Ok(SandboxSpec {
         hostname: request.name.clone(),
-        env: [image.env.as_slice(), &request.env].concat(),
+        env: [image.env.as_slice(), of_agent, &request.env].concat(),
         cwd: request.cwd.clone().unwrap_or_else(|| image.cwd.clone()),
         user: request.user.clone().unwrap_or_default(),
         memory_bytes: request.memory_bytes,
@@ -382,7 +380,7 @@ fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> SandboxSpec {
         },
         mounts: mounts.collect(),
         ..SandboxSpec::default()
-    }
+    })
 }
 
 /// Makes the disk of a sandbox, unless it has one.

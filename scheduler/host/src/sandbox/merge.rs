@@ -87,7 +87,7 @@ impl SandboxMerge {
     /// Merges as one turn of the sandbox.
     async fn apply(&self, key: String, report: &Reporter) -> Result<MergeInfo> {
         let (host, sandbox) = (&self.host, &self.sandbox);
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.begin_turn().await;
         if let Some(turn) = host.find_turn(sandbox.id, &key).await? {
             return self.replay(turn.info());
         }
@@ -237,13 +237,9 @@ impl SandboxMerge {
         started_ms: u64,
     ) -> Result<TurnInfo> {
         let theirs = self.theirs.0.short();
-        let turn = FinishedCommand {
-            key,
-            command: format!("(merge of {} at {theirs})", self.from),
-            started_ms,
-            output: None,
-        };
-        self.sandbox.end_turn(&self.host, state, turn).await
+        let mut turn = FinishedCommand::new(key, format!("(merge of {} at {theirs})", self.from));
+        turn.started_ms = started_ms;
+        self.sandbox.end_turn(&self.host, state, turn, None).await
     }
 
     fn describe(&self, found: Merge, turn: Option<TurnInfo>) -> MergeInfo {

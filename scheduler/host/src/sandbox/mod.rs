@@ -1,7 +1,7 @@
 //! One sandbox as this host knows it.
 //!
-//! `turn_state` is locked from the start of a command to the commit of its turn: turns are taken
-//! one at a time, and the next command waits for the capture. `public` answers questions meanwhile.
+//! `turn_state` is locked from a capture to the commit of its turn, and while a command starts: no
+//! command begins within a capture. `public` answers questions meanwhile.
 
 pub(crate) mod commands;
 pub(crate) mod deaths;
@@ -31,13 +31,19 @@ use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tokio::sync::MutexGuard;
 
+use crate::agent::{Proxy, RunningProxy};
+use crate::config::Config;
 use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommand;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
 use crate::sandbox::staging::StagedCheckpoint;
 use crate::turn::capture::Capture;
+use crate::turn::open_jobs::OpenJobs;
+use crate::turn::order::TurnOrder;
 
 /// A sandbox that the store knows, whether it runs here or not.
 pub struct Sandbox {
@@ -48,7 +54,9 @@ pub struct Sandbox {
     ignore: Vec<String>,
     pub(crate) rules: IgnoreRules,
     public: Mutex<Public>,
-    pub(crate) running_command: Mutex<Option<RunningCommand>>,
+    pub(crate) running_commands: Mutex<Vec<RunningCommand>>,
+    pub(crate) order: Arc<TurnOrder>,
+    pub(crate) metrics: SandboxMetrics,
     pub(crate) deaths: Mutex<Deaths>,
     pub(crate) arrival: Mutex<Option<Arrival>>,
     /// A checkpoint that was fetched before the sandbox moves here. Locked while more is fetched.
@@ -73,6 +81,7 @@ struct Public {
     capture_error: Option<String>,
     init_pid: Option<u32>,
     init: Option<InitClient>,
+    proxy: Option<Proxy>,
     oom_kills: u64,
 }
 
@@ -116,6 +125,9 @@ pub struct RunningSandbox {
     pub(crate) name: SandboxName,
     pub(crate) init_pid: u32,
     pub(crate) init: InitClient,
+    pub(crate) jobs: OpenJobs,
+    /// None for a sandbox without an agent.
+    pub(crate) proxy: Option<RunningProxy>,
     pub(crate) _death_watch: DeathWatch,
     /// The record in its directory.
     pub(crate) local: LocalRecord,
@@ -141,6 +153,14 @@ impl Drop for ObservedSandbox {
 }
 
 impl RunningSandbox {
+    /// Returns the first journaled answer that a checkpoint taken now has not seen.
+    pub(crate) async fn find_unseen_answer(&self, host: &Host) -> Result<Option<TurnNo>> {
+        match &self.proxy {
+            Some(proxy) => proxy.journal.find_first_unseen(host).await,
+            None => Ok(None),
+        }
+    }
+
     /// Keeps what a committed turn saw, for the next one to compare with.
     ///
     /// `index` is the files' index of before, `checkpoint_stays` is set if the turn made none for
@@ -151,6 +171,9 @@ impl RunningSandbox {
         index: Option<Arc<TreeIndex>>,
         checkpoint_stays: bool,
     ) -> Result<()> {
+        if capture.dumped {
+            self.jobs.mark_dumped();
+        }
         let observation = capture.observation;
         self.index = match capture.files {
             Some(files) => {
@@ -180,11 +203,12 @@ impl Sandbox {
         id: SandboxId,
         record: SandboxRecord,
         dir: SandboxDir,
-        host: &[String],
+        config: &Config,
         turn_state: TurnState,
     ) -> Arc<Self> {
         // Checked at the creation. A rule that only another version knows ignores nothing.
-        let ignore = list_ignore_rules(host, &record.agent, &record.ignore).unwrap_or_default();
+        let ignore =
+            list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
         let rules = IgnoreRules::new(&ignore).unwrap_or_default();
         let sandbox = Self {
             ignore,
@@ -198,12 +222,15 @@ impl Sandbox {
                 capture_error: None,
                 init_pid: None,
                 init: None,
+                proxy: None,
                 oom_kills: 0,
             }),
             id,
             record,
             dir,
-            running_command: Mutex::new(None),
+            running_commands: Mutex::default(),
+            order: TurnOrder::new(&config.answers),
+            metrics: SandboxMetrics::default(),
             deaths: Mutex::default(),
             arrival: Mutex::default(),
             staged_ahead: tokio::sync::Mutex::default(),
@@ -244,6 +271,7 @@ impl Sandbox {
             last_death: self.deaths.lock().last(),
             stranded: None,
             arrival: self.arrival.lock().clone(),
+            activity: self.metrics.activity(),
             oom_kills: p.oom_kills,
             limits: SandboxLimits {
                 memory_bytes: self.record.spec.memory_bytes,
@@ -265,12 +293,29 @@ impl Sandbox {
         let running = turn_state.running.as_ref();
         p.init_pid = running.map(|r| r.init_pid);
         p.init = running.map(|r| r.init.clone());
+        p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
     }
 
     /// Returns the client of the sandbox's init, if the sandbox runs here.
     pub(crate) fn init(&self) -> Option<InitClient> {
         self.public.lock().init.clone()
+    }
+
+    /// Finds the sandbox's model proxy.
+    pub(crate) fn find_proxy(&self) -> Result<Proxy> {
+        let name = &self.record.name;
+        if self.record.agent.is_none() {
+            let text = format!("{name} has no model proxy; create it with --agent");
+            return Err(HostError::invalid(text));
+        }
+        let proxy = self.public.lock().proxy.clone();
+        proxy.ok_or_else(|| HostError::new(ErrorKind::Unavailable, format!("{name} does not run")))
+    }
+
+    /// Returns whether the sandbox still runs with this init.
+    pub(crate) fn runs_as(&self, init_pid: u32) -> bool {
+        self.public.lock().init_pid == Some(init_pid)
     }
 
     pub(crate) fn set_state(&self, state: SandboxState) {
@@ -324,7 +369,7 @@ impl Sandbox {
     /// Waits until no turn is being taken.
     pub async fn boundary_done(&self) {
         // The next daemon undoes a start that was cut short.
-        if !self.runs_command() && self.info().state != SandboxState::Starting {
+        if self.info().state != SandboxState::Starting {
             drop(self.turn_state.lock().await);
         }
     }

@@ -1,6 +1,7 @@
 //! Records of a sandbox: one in the store, so that any host can restore it, and one in its
 //! directory on this host, so that a restarted daemon knows what it runs.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use rustix::mount::UnmountFlags;
@@ -26,9 +27,12 @@ pub struct SandboxRecord {
     /// Ignore rules given at its creation.
     #[serde(default)]
     pub ignore: Vec<String>,
-    /// The name of the agent that runs inside, if its ignore rules are wanted.
+    /// The profile of its agent. With one, it has a model proxy.
     #[serde(default)]
     pub agent: Option<String>,
+    /// URLs of model services, by their name.
+    #[serde(default)]
+    pub model_urls: BTreeMap<String, String>,
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,

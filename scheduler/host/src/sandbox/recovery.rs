@@ -122,10 +122,10 @@ impl Host {
             self.runtime.resume(&name).await?;
         }
         let observed = self.observe_sandbox(sandbox, &created)?;
-        let running = self
+        let mut running = self
             .connect_sandbox(name.clone(), created, observed, local)
             .await;
-        if let Ok(running) = &running {
+        if let Ok(running) = &mut running {
             self.forget_finished_jobs(sandbox, running, false).await?;
         }
         if paused {

@@ -140,7 +140,7 @@ impl Host {
         let staged = staged
             .await
             .context(format!("restoring {}", sandbox.record.name))?;
-        let mut state = self.lock_to_end(sandbox).await?;
+        let mut state = sandbox.turn_state.lock().await;
         // The same request may have come twice.
         if let Some(done) = self.find_restore(sandbox, request).await? {
             if sandbox.running_here(&mut state).is_ok() {
@@ -309,7 +309,11 @@ impl Host {
             key => key.to_owned(),
         };
         let command = format!("(restored {})", checkpoint.short());
-        let record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
+        let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
+        // After a rollback an agent gets new answers. Otherwise the journaled ones still count.
+        let newest = self.newest_turn(sandbox.id).await?;
+        let same = newest.filter(|newest| newest.checkpoint == checkpoint);
+        record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
         let (key, sealed) = self.seal_turn(sandbox.id, &record);
         let commit = Commit {
             sandbox: sandbox.id,
@@ -396,10 +400,11 @@ impl Host {
         // Only now: a later daemon would take half a restore for a running sandbox.
         sandbox.dir.save(&local)?;
         let observed = self.observe_sandbox(sandbox, &created)?;
-        let running = self.connect_sandbox(name, created, observed, local).await?;
+        let mut running = self.connect_sandbox(name, created, observed, local).await?;
         // The images may have been another sandbox's: a fork's keys are its own.
         let forked = manifest.turn == TurnNo(1);
-        self.forget_finished_jobs(sandbox, &running, forked).await?;
+        self.forget_finished_jobs(sandbox, &mut running, forked)
+            .await?;
         Ok(running)
     }
 

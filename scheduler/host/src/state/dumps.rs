@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::mount::{MountFlags, UnmountFlags};
 use tidepool_proto::ErrorKind;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{Context, HostError, Result};
 use crate::state::free_space::{DiskSpace, Promise};
@@ -46,17 +46,14 @@ struct Budget {
     size: u64,
     /// One permit for each MiB.
     memory: Arc<Semaphore>,
-    /// More dumps at once than cores only slow each other down.
-    cores: Semaphore,
 }
 
 impl Budget {
-    fn new(bytes: u64, cores: usize) -> Self {
+    fn new(bytes: u64) -> Self {
         let size = (bytes >> 20).min(u64::from(u32::MAX));
         Self {
             size,
             memory: Arc::new(Semaphore::new(size as usize)),
-            cores: Semaphore::new(cores.max(1)),
         }
     }
 }
@@ -67,7 +64,7 @@ pub struct DumpDir {
     place: Place,
     /// In MiB.
     size: u64,
-    is_small: bool,
+    pub is_small: bool,
 }
 
 #[derive(Debug)]
@@ -83,14 +80,12 @@ enum Place {
 impl Dumps {
     /// Plans directories below `dir` for `budget` bytes, and for larger images below `disks`.
     pub fn new(dir: PathBuf, budget: u64, disks: PathBuf, space: Arc<DiskSpace>) -> Self {
-        let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
         Self {
             dir,
             disks,
             space,
-            small: Budget::new(budget / SMALL_SHARE, cores),
-            // One core is left to the small ones.
-            large: Budget::new(budget - budget / SMALL_SHARE, cores - 1),
+            small: Budget::new(budget / SMALL_SHARE),
+            large: Budget::new(budget - budget / SMALL_SHARE),
         }
     }
 
@@ -206,13 +201,6 @@ impl Dumps {
 
     fn choose_budget(&self, is_small: bool) -> &Budget {
         if is_small { &self.small } else { &self.large }
-    }
-
-    /// Waits for a core to work on a dump into `dir`, or on files alone.
-    pub async fn wait_for_core(&self, dir: Option<&DumpDir>) -> Result<SemaphorePermit<'_>> {
-        let budget = self.choose_budget(dir.is_none_or(|dir| dir.is_small));
-        let core = budget.cores.acquire().await;
-        core.map_err(|_| HostError::failed("tidepool-host is shutting down"))
     }
 }
 

@@ -15,7 +15,7 @@ use tidepool_proto::ErrorKind;
 use crate::error::{Context, HostError, Result};
 use crate::state::sandbox_disk::{BLOCK, Disk, DiskUsage};
 
-/// Space of deleted files that an image may hold before it is given back, if there is enough.
+/// Space of deleted files that a disk image may keep, while the host has enough free space.
 const TRIM_BYTES: u64 = 256 << 20;
 /// The least such space: an image also holds the tables of its file system.
 const LEAST_TRIM_BYTES: u64 = 32 << 20;
@@ -34,7 +34,7 @@ pub struct DiskSpace {
     dir: PathBuf,
     /// Bytes that sandboxes leave to the store.
     kept: u64,
-    /// Bytes that restores and dumps will still write.
+    /// Bytes that restores, merges and dumps will still write.
     promised: AtomicU64,
     /// Held while rooms are read and set.
     sharing: Mutex<()>,
@@ -70,7 +70,7 @@ impl DiskSpace {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Returns whether there is space for what may never be needed.
+    /// Returns whether there is space to unpack an image in advance.
     pub fn is_plentiful(&self) -> Result<bool> {
         Ok(self.read_free_bytes()? / 4 > self.kept)
     }
@@ -164,7 +164,7 @@ impl DiskUsage {
     }
 }
 
-/// Reads a disk's use. None if it is absent or being removed.
+/// Reads a disk's use. None if it is absent, being removed or unreadable.
 fn read_usage(disk: &Disk) -> Option<DiskUsage> {
     disk.read_usage().unwrap_or_else(|e| {
         tracing::debug!(disk = %disk.root().display(), error = %e, "cannot read a disk's use");

@@ -7,6 +7,7 @@ use tidepool_fs::restore::{RestoreError, RestoreOptions};
 use tidepool_fs::{TreeKind, load_node, load_root};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TreeId, TurnNo};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
@@ -107,6 +108,14 @@ impl Host {
         &self,
         id: SandboxId,
     ) -> Result<Option<(CheckpointId, Manifest, TurnNo)>> {
+        let Some(newest) = self.newest_turn(id).await? else {
+            return Ok(None);
+        };
+        let manifest = self.manifest(id, newest.checkpoint).await?;
+        Ok(Some((newest.checkpoint, manifest, newest.turn)))
+    }
+
+    pub(crate) async fn newest_turn(&self, id: SandboxId) -> Result<Option<TurnRecord>> {
         let record = self.transfer.client.sandbox(id).await?;
         let Some(record) = record else {
             return Err(HostError::not_found("the store does not know the sandbox"));
@@ -121,9 +130,7 @@ impl Host {
                 "the newest turn's record is missing",
             ));
         };
-        let newest = self.open_turn(newest)?;
-        let manifest = self.manifest(id, newest.checkpoint).await?;
-        Ok(Some((newest.checkpoint, manifest, newest.turn)))
+        self.open_turn(newest).map(Some)
     }
 
     /// Compares two file trees of the store.

@@ -11,7 +11,9 @@ use tidepool_fs::images::{self as import, ImageError, ImportLimits, Imported};
 use tidepool_proto::api::{ImageInfo, ImportImage};
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
+use tidepool_scheduler_core::engine::Urgency;
 
+use crate::engine::Priority;
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::{Host, now_ms};
 use crate::progress::Reporter;
@@ -89,7 +91,7 @@ impl Host {
         let source = check_import_request(&request)?;
         let _unpacking = self.unpacking.lock().await;
         let staged = StagingDir::create(&self.state.images(), IMPORT_PREFIX)?;
-        let upload = self.transfer.upload(None);
+        let upload = self.transfer.upload(None, Priority::new(Urgency::Bulk));
         let imported = self
             .unpack_image(&request, source, &staged, &upload, report)
             .await;

@@ -20,7 +20,9 @@ use tidepool_store_client::Client;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
 
+use crate::engine::{Engine, Priority, Stage};
 use crate::error::{HostError, Result, chain};
 use crate::state::free_space::TurnShare;
 use crate::store::chunk_cache::ChunkCache;
@@ -46,6 +48,7 @@ pub struct Transfer {
     pub client: Client,
     pub key: DomainKey,
     pub cache: Option<Arc<ChunkCache>>,
+    pub(crate) engine: Arc<Engine>,
 }
 
 /// How much an upload sent.
@@ -61,11 +64,12 @@ pub struct Sent {
 
 impl Transfer {
     /// Opens an upload session. With `share`, a nearly full disk limits what it sends.
-    pub fn upload(&self, share: Option<TurnShare>) -> Upload {
+    pub(crate) fn upload(&self, share: Option<TurnShare>, priority: Priority) -> Upload {
         let session = SessionId(rand::random());
         let (tx, rx) = mpsc::channel(QUEUE);
         let used = Arc::new(AtomicBool::new(false));
-        let task = tokio::spawn(send_all(self.clone(), session, rx, used.clone(), share));
+        let sending = send_all(self.clone(), session, rx, used.clone(), share, priority);
+        let task = tokio::spawn(sending.instrument(tracing::debug_span!("upload")));
         Upload {
             session,
             used,
@@ -234,9 +238,11 @@ async fn send_all(
     mut rx: mpsc::Receiver<Offer>,
     used: Arc<AtomicBool>,
     mut share: Option<TurnShare>,
+    priority: Priority,
 ) -> Result<Sent> {
     let mut sent = Sent::default();
     while let Some(first) = rx.recv().await {
+        let _slot = transfer.engine.enter_stage(Stage::Upload, &priority).await;
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);

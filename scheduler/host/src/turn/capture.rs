@@ -8,7 +8,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_fs::capture::{capture_dirty, capture_tree};
 use tidepool_fs::{
@@ -30,8 +30,10 @@ use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
 use crate::sandbox::{RunningSandbox, Sandbox};
 use crate::store::transfer::Upload;
+use crate::turn::FinishedCommand;
 use crate::turn::frozen::Settling;
 use crate::turn::observe::{is_quiet_since, summarize_effects};
+use crate::turn::order::Boundary;
 
 /// The most changed paths to list. A longer list counts as unknown.
 pub(crate) const MAX_CHANGES: usize = 4096;
@@ -49,6 +51,8 @@ pub(crate) struct Capture {
     /// Waits until all threads rest after the freeze. None if there was no freeze.
     pub(crate) settling: Option<Settling>,
     pub(crate) frozen_for: Duration,
+    /// When the state was captured, and the sandbox ran on.
+    pub(crate) captured_at: Instant,
     /// Why this much was captured.
     pub(crate) reasons: Vec<String>,
 }
@@ -79,22 +83,29 @@ pub(crate) struct CaptureContext<'a> {
     pub(crate) host: &'a Arc<Host>,
     pub(crate) sandbox: &'a Sandbox,
     pub(crate) running: &'a RunningSandbox,
+    pub(crate) command: &'a FinishedCommand,
     pub(crate) upload: &'a Upload,
     /// The index of the last capture. Without it, all files are read.
     pub(crate) last_index: Option<&'a Arc<TreeIndex>>,
+    /// Ends its capture as soon as the state is captured.
+    pub(crate) boundary: Option<&'a Boundary>,
 }
 
 impl CaptureContext<'_> {
     /// Captures what the observed effects ask for.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn capture(
         &self,
         observation: Observation,
         previous: Option<&(CheckpointId, Manifest)>,
     ) -> Result<Capture> {
-        let plan = decide(&summarize_effects(&observation, self.running, previous));
+        let mut plan = decide(&summarize_effects(&observation, self.running, previous));
         let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
         let (mut files, mut reasons) = (None, Vec::new());
-        if needs_files && process_plan != ProcessPlan::Dump {
+        if self.command.is_files_only {
+            process_plan = ProcessPlan::Drop;
+            plan.reasons = vec!["the agent can resume from its files".into()];
+        } else if needs_files && process_plan != ProcessPlan::Dump {
             match self.read_unfrozen(&observation).await? {
                 UnfrozenFiles::Consistent(read) => files = Some(*read),
                 UnfrozenFiles::Held => {
@@ -116,6 +127,7 @@ impl CaptureContext<'_> {
         };
         let needs_dump = process_plan == ProcessPlan::Dump;
         if !needs_dump && (files.is_some() || !needs_files) {
+            self.end_capture();
             return Ok(Capture {
                 files,
                 processes: kept_image,
@@ -123,10 +135,13 @@ impl CaptureContext<'_> {
                 observation,
                 settling: None,
                 frozen_for: Duration::ZERO,
+                captured_at: Instant::now(),
                 reasons,
             });
         }
         let frozen = self.capture_frozen(&observation, needs_dump).await?;
+        self.end_capture();
+        let captured_at = Instant::now();
         // The freeze is over: the upload delays no process.
         let processes = match frozen.dump {
             Some(dump) => Some(self.upload_process_image(dump).await?),
@@ -139,8 +154,15 @@ impl CaptureContext<'_> {
             observation: frozen.observation,
             settling: frozen.settling,
             frozen_for: frozen.duration,
+            captured_at,
             reasons,
         })
+    }
+
+    fn end_capture(&self) {
+        if let Some(boundary) = self.boundary {
+            boundary.end_capture();
+        }
     }
 
     async fn read_unfrozen(&self, observation: &Observation) -> Result<UnfrozenFiles> {
@@ -172,7 +194,12 @@ impl CaptureContext<'_> {
             key: self.host.transfer.key.clone(),
             last_index: self.last_index.cloned(),
             committed_index: self.running.committed_index.clone(),
-            rules: self.sandbox.rules.clone(),
+            // The bookkeeping of a resumable agent is its state.
+            rules: if self.command.is_files_only {
+                IgnoreRules::default()
+            } else {
+                self.sandbox.rules.clone()
+            },
         };
         let (effects, mut sink) = (effects.clone(), self.upload.sink());
         let pids = self.list_other_pids().await?;

@@ -2,13 +2,73 @@
 
 use std::collections::HashSet;
 
+use tidepool_proto::api::TurnInfo;
+use tidepool_proto::turn::ExecResult;
 use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_store_client::Commit;
 
+use crate::engine::Stage;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::record::SandboxRecord;
-use crate::store::transfer::PIN_AGAIN;
+use crate::store::records::StoredTurn;
+use crate::store::transfer::{PIN_AGAIN, Uploaded};
+use crate::turn::FinishedCommand;
+use crate::turn::record::{NewCheckpoint, NewTurn};
+
+pub(crate) struct CommittedTurn {
+    pub(crate) info: TurnInfo,
+    /// None if the previous one stays.
+    pub(crate) checkpoint: Option<NewCheckpoint>,
+    /// Files changed, but only ignorable ones.
+    pub(crate) ignores_files: bool,
+}
+
+impl NewTurn<'_> {
+    /// Builds the turn's record and checkpoint, and commits them.
+    #[tracing::instrument(level = "debug", skip_all)]
+    pub(crate) async fn commit(
+        &self,
+        host: &Host,
+        command: &FinishedCommand,
+        result: Option<ExecResult>,
+        uploaded: Uploaded,
+    ) -> Result<CommittedTurn> {
+        let (sandbox, sent) = (self.sandbox, uploaded.sent);
+        let change = self.compare_with_previous()?;
+        let paths = self.list_changed_paths(host, &change).await;
+        let checkpoint = self.build_checkpoint(host, &change);
+        let _slot = match checkpoint {
+            Some(_) => Some(
+                host.engine
+                    .enter_stage(Stage::Commit, &command.priority)
+                    .await,
+            ),
+            None => None,
+        };
+        let record = self.build_record(command, result, &change, &paths, &checkpoint, sent)?;
+        let (key, sealed) = host.seal_turn(sandbox.id, &record);
+        let bytes = sealed.len();
+        let commit = Commit {
+            sandbox: sandbox.id,
+            epoch: self.epoch,
+            turn: self.number,
+            key,
+            record: sealed,
+            manifest: checkpoint.as_ref().map(|c| (c.id, c.encoded.clone())),
+            session: uploaded.session,
+            round: sent.round,
+            base: self.previous.map(|(id, _)| *id),
+        };
+        commit_turn(host, &sandbox.record, commit, &uploaded.names).await?;
+        sandbox.metrics.count_turn(record.verdict, &record.stats);
+        Ok(CommittedTurn {
+            info: StoredTurn { record, bytes }.info(),
+            checkpoint,
+            ignores_files: change.ignorable.is_some(),
+        })
+    }
+}
 
 /// Commits a turn that rests on the chunks in `names`. If a collection refuses the commit, the
 /// chunks are pinned again.

@@ -1,32 +1,35 @@
 //! Execs: one command as one turn, exactly once.
 //!
 //! The idempotency key is the id of the job inside. A journaled key is answered from the journal. A
-//! key that is not journaled, but whose job still exists inside (the daemon died before the
-//! commit), is attached to. Only otherwise does anything run. The job is forgotten after the
-//! commit, never before. A digest of the request tells a retry from another command with the same
-//! key, which is refused.
+//! key that is not journaled, but whose job still exists inside (the daemon died before the commit,
+//! or the sandbox was restored while the command ran), is attached to. Only otherwise does anything
+//! run. The job is forgotten after the commit, never before. A digest of the request tells a retry
+//! from another command with the same key, which is refused.
+//!
+//! Several commands run side by side. The end of each is a boundary.
 //!
 //! Elsewhere on purpose: the boundary ([`crate::turn`]), output ([`crate::turn::output`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, MAX_KEY, RequestDigest};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
     JobRequest, SandboxError, SignalScope,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
-use crate::error::{HostError, Result};
+use crate::error::{Context, HostError, Result};
 use crate::host::{Host, now_ms};
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::{Sandbox, shorten};
 use crate::store::records::StoredTurn;
-use crate::turn::FinishedCommand;
+use crate::turn::interval::begin_checkpoints;
+use crate::turn::order::TurnGuard;
 use crate::turn::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
+use crate::turn::{FinishedCommand, generate_key};
 
 /// How long init may take to end after its connections.
 const DEATH_TIME: Duration = Duration::from_secs(5);
@@ -83,8 +86,7 @@ pub(crate) fn check_key(key: &str) -> Result<()> {
 /// Checks an idempotency key, or makes one up that begins with `prefix`.
 pub(crate) fn checked_key(key: String, prefix: &str) -> Result<String> {
     if key.is_empty() {
-        let random = hex::encode(rand::random::<[u8; 12]>());
-        return Ok(format!("{prefix}-{random}"));
+        return Ok(generate_key(prefix));
     }
     check_key(&key)?;
     Ok(key)
@@ -129,39 +131,39 @@ impl Exec {
     /// Answers from the journal, or runs the command and commits its turn. Returns the last event.
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
-        self.check_running_key()?;
-        let mut state = sandbox.turn_state.lock().await;
+        let _shown = self.show_command().await?;
         if let Some(turn) = host.find_turn(sandbox.id, key).await? {
-            // A long replay must not hold up the next turn.
-            drop(state);
             return self.replay(turn).await;
         }
-        host.handle_death(sandbox, &mut state).await;
-        let init = sandbox.active_here(&mut state)?.init.clone();
-        sandbox.refresh(host, &mut state).await?;
-        let turn = TurnNo(state.turn.0 + 1);
-        let (started_ms, command) = (now_ms(), self.request.argv.join(" "));
-        let command = shorten(&command, MAX_COMMAND);
-        // Before the program runs: another command with its key must be refused from now on.
-        let _shown = self.show_command(turn, started_ms, command.clone());
-        let output = self.run_job(&init, turn).await;
-        let output = output.map_err(|e| host.explain_death(sandbox, &state, e))?;
+        let started_ms = now_ms();
+        let (copy, job) = self.start_job().await?;
+        let output = match job {
+            StartedJob::Runs(job) => self.follow_job(&copy, job).await?,
+            StartedJob::Failed(code, why) => self.fail_as_shell(code, &why).await,
+        };
         self.update_command(|running| running.has_ended = true);
+        let ended_at = Instant::now();
+        let mut turn = sandbox.begin_turn().await;
+        if !sandbox.runs_as(copy.init_pid) {
+            return Err(sandbox.explain_end(started_ms));
+        }
         let (status, truncated) = (output.status, output.truncated());
         let command = FinishedCommand {
-            key: key.clone(),
-            command,
             started_ms,
             output: Some(output),
+            ..FinishedCommand::new(key.clone(), self.describe())
         };
-        let info = sandbox.end_turn(host, &mut state, command).await;
+        let TurnGuard { state, boundary } = &mut turn;
+        let info = sandbox.end_turn(host, state, command, Some(boundary)).await;
         let info = info.map_err(|e| {
             e.context(format!(
                 "the command ended with status {}, but its turn could not be committed",
                 status.shell_code()
             ))
         })?;
-        if let Err(e) = init.forget(key).await {
+        drop(turn);
+        sandbox.metrics.count_delay(ended_at.elapsed());
+        if let Err(e) = copy.init.forget(key).await {
             // It only holds memory inside; the journal answers for the key from now on.
             tracing::debug!(key, error = %e, "a finished job stays with init");
         }
@@ -172,14 +174,67 @@ impl Exec {
         })
     }
 
-    /// Refuses another command with the key of the running one at once, not after that one's end.
-    fn check_running_key(&self) -> Result<()> {
-        let key = &self.request.key;
-        match &*self.sandbox.running_command.lock() {
-            Some(r) if r.key == *key && r.digest != self.digest => {
-                Err(used_key(key, &format!("turn {} runs it now", r.turn)))
+    /// Returns the command line, for people.
+    fn describe(&self) -> String {
+        shorten(&self.request.argv.join(" "), MAX_COMMAND)
+    }
+
+    /// Starts the command, or attaches to it if it was started before.
+    async fn start_job(&self) -> Result<(SandboxCopy, StartedJob)> {
+        let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        // Locked until it runs: a command must not begin within a capture.
+        let mut state = sandbox.turn_state.lock().await;
+        host.handle_death(sandbox, &mut state).await;
+        let running = sandbox.active_here(&mut state)?;
+        let copy = SandboxCopy {
+            init: running.init.clone(),
+            init_pid: running.init_pid,
+        };
+        let resume_key = self.derive_resume_key();
+        let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
+            Some((script, key)) if host.find_turn(sandbox.id, key).await?.is_some() => {
+                self.resume_job(&copy.init, script).await
             }
-            _ => Ok(()),
+            _ => copy.init.spawn(job_request(&self.request)).await,
+        };
+        let job = match started {
+            Ok(job) => {
+                running.jobs.insert(key.clone(), resume_key);
+                StartedJob::Runs(job)
+            }
+            Err(SandboxError::Refused { kind, text }) => match kind {
+                InitErrorKind::Conflict => {
+                    return Err(used_key(key, "its turn is not committed yet"));
+                }
+                InitErrorKind::ProgramNotFound => StartedJob::Failed(127, text),
+                InitErrorKind::ProgramNotExecutable => StartedJob::Failed(126, text),
+                _ => return Err(HostError::failed(text).context("starting the command")),
+            },
+            Err(e) => return Err(HostError::from(e).context("starting the command")),
+        };
+        Ok((copy, job))
+    }
+
+    /// Derives the key of a resumable agent's first turn. Once that is committed, the agent has
+    /// begun, and must not start from the beginning again.
+    fn derive_resume_key(&self) -> Option<String> {
+        self.request.resume.as_ref()?;
+        let hash = blake3::keyed_hash(&self.digest.0, self.request.key.as_bytes());
+        Some(format!("request-{}", &hash.to_hex()[..24]))
+    }
+
+    /// Attaches to an agent that has begun. If a restore ended it, starts its resume command.
+    async fn resume_job(&self, init: &InitClient, script: &str) -> Result<Job, SandboxError> {
+        match init.attach(&self.request.key, 0, 0).await {
+            Err(SandboxError::Refused {
+                kind: InitErrorKind::NotFound,
+                ..
+            }) => {
+                let mut request = job_request(&self.request);
+                request.argv = ["sh", "-c", script].map(Vec::from).into();
+                init.spawn(request).await
+            }
+            attached => attached,
         }
     }
 
@@ -196,12 +251,7 @@ impl Exec {
             let by = format!("turn {turn} ran {:?}", info.command);
             return Err(used_key(key, &by));
         }
-        let started = ExecEvent::Started {
-            key: key.clone(),
-            turn,
-            replayed: true,
-        };
-        let _ = self.tx.send(started).await;
+        self.send_started(true, false).await;
         for (stream, output) in [
             (Stream::Stdout, &result.stdout),
             (Stream::Stderr, &result.stderr),
@@ -215,63 +265,45 @@ impl Exec {
         })
     }
 
-    /// Runs the command, or attaches to it if it was started before, and waits for its end.
-    async fn run_job(&self, init: &InitClient, turn: TurnNo) -> Result<CommandOutput> {
-        let key = &self.request.key;
-        let job = match init.spawn(job_request(&self.request)).await {
-            Ok(job) => job,
-            Err(SandboxError::Refused { kind, text }) => match kind {
-                InitErrorKind::Conflict => {
-                    return Err(used_key(key, "its turn is not committed yet"));
-                }
-                InitErrorKind::ProgramNotFound => {
-                    return self.fail_as_shell(turn, 127, &text).await;
-                }
-                InitErrorKind::ProgramNotExecutable => {
-                    return self.fail_as_shell(turn, 126, &text).await;
-                }
-                _ => return Err(HostError::failed(text).context("starting the command")),
-            },
-            Err(e) => return Err(HostError::from(e).context("starting the command")),
-        };
-        self.set_control(&job);
+    async fn send_started(&self, replayed: bool, resumed: bool) {
+        let key = self.request.key.clone();
         let started = ExecEvent::Started {
-            key: key.clone(),
-            turn,
-            replayed: false,
+            key,
+            replayed,
+            resumed,
         };
         let _ = self.tx.send(started).await;
-        self.follow_job(init, job).await
     }
 
     /// Ends a command that has no program to run as a shell would: with a message and this code.
-    async fn fail_as_shell(&self, turn: TurnNo, code: u8, text: &str) -> Result<CommandOutput> {
-        let started = ExecEvent::Started {
-            key: self.request.key.clone(),
-            turn,
-            replayed: false,
-        };
-        let _ = self.tx.send(started).await;
-        let message = format!("tidepool: {text}\n");
-        let event = output_event(Stream::Stderr, message.as_bytes());
+    async fn fail_as_shell(&self, code: u8, why: &str) -> CommandOutput {
+        self.send_started(false, false).await;
+        let message = format!("tidepool: {why}\n");
+        let event = output_event(Stream::Stderr, 0, message.as_bytes());
         let _ = self.tx.send(event).await;
-        let (dir, kept) = (self.host.state.root(), self.host.limits.kept_disk_bytes);
-        let spool = || OutputSpool::new(dir.to_owned(), kept);
-        let (stdout, mut stderr) = (spool(), spool());
+        let (stdout, mut stderr) = (self.create_spool(), self.create_spool());
         stderr.push(0, message.as_bytes());
-        Ok(CommandOutput {
+        CommandOutput {
             status: ExitStatus::Code(code),
             request: self.digest,
             stdout,
             stderr,
-        })
+        }
+    }
+
+    fn create_spool(&self) -> OutputSpool {
+        let (dir, kept) = (self.host.state.root(), self.host.limits.kept_disk_bytes);
+        OutputSpool::new(dir.to_owned(), kept)
     }
 
     /// Sends and keeps a job's output until the job ends.
-    async fn follow_job(&self, init: &InitClient, mut job: Job) -> Result<CommandOutput> {
-        let (dir, kept) = (self.host.state.root(), self.host.limits.kept_disk_bytes);
-        let spool = || OutputSpool::new(dir.to_owned(), kept);
-        let (mut stdout, mut stderr) = (spool(), spool());
+    async fn follow_job(&self, copy: &SandboxCopy, mut job: Job) -> Result<CommandOutput> {
+        let since_ms = now_ms();
+        let every = self.request.checkpoint_every_ms.map(Duration::from_millis);
+        let _checkpoints = begin_checkpoints(&self.host, &self.sandbox, every);
+        self.set_control(&job);
+        self.send_started(false, !job.new).await;
+        let (mut stdout, mut stderr) = (self.create_spool(), self.create_spool());
         let mut hung_up = false;
         loop {
             let event = tokio::select! {
@@ -285,11 +317,13 @@ impl Exec {
             match event {
                 Some(JobEvent::Stdout { offset, data }) => {
                     stdout.push(offset, &data);
-                    let _ = self.tx.send(output_event(Stream::Stdout, &data)).await;
+                    let event = output_event(Stream::Stdout, offset, &data);
+                    let _ = self.tx.send(event).await;
                 }
                 Some(JobEvent::Stderr { offset, data }) => {
                     stderr.push(offset, &data);
-                    let _ = self.tx.send(output_event(Stream::Stderr, &data)).await;
+                    let event = output_event(Stream::Stderr, offset, &data);
+                    let _ = self.tx.send(event).await;
                 }
                 Some(JobEvent::Lost {
                     stderr: false, to, ..
@@ -311,7 +345,13 @@ impl Exec {
                 }
                 // The job goes on whatever becomes of a connection.
                 Some(JobEvent::Disconnected(_)) | None => {
-                    job = self.attach_again(init, stdout.end(), stderr.end()).await?;
+                    let attached = self.attach_again(copy, stdout.end(), stderr.end());
+                    job = match attached.await {
+                        Err(_) if self.has_ended(copy).await => {
+                            return Err(self.sandbox.explain_end(since_ms));
+                        }
+                        attached => attached?,
+                    };
                 }
             }
         }
@@ -319,50 +359,77 @@ impl Exec {
 
     async fn attach_again(
         &self,
-        init: &InitClient,
+        copy: &SandboxCopy,
         stdout_from: u64,
         stderr_from: u64,
     ) -> Result<Job> {
-        let job = init.attach(&self.request.key, stdout_from, stderr_from);
-        match job.await {
-            Ok(job) => {
-                self.set_control(&job);
-                Ok(job)
-            }
-            Err(e) => {
-                if !matches!(e, SandboxError::Refused { .. }) {
-                    self.wait_for_death().await;
-                }
-                Err(HostError::from(e).context("attaching to the command again"))
-            }
+        let attached = copy
+            .init
+            .attach(&self.request.key, stdout_from, stderr_from);
+        let attached = attached.await.map_err(HostError::from);
+        let job = attached.context("attaching to the command again")?;
+        // A restored copy answers at the same address.
+        if !self.sandbox.runs_as(copy.init_pid) {
+            return Err(HostError::conflict("the sandbox was restored meanwhile"));
         }
+        self.set_control(&job);
+        Ok(job)
     }
 
-    /// Waits a moment for the death of the sandbox. Its connections end before init itself.
-    async fn wait_for_death(&self) {
+    /// Returns whether this copy of the sandbox has ended. Its connections end before the daemon
+    /// knows, so this may take a moment.
+    async fn has_ended(&self, copy: &SandboxCopy) -> bool {
         let until = Instant::now() + DEATH_TIME;
-        while self.sandbox.info().state != SandboxState::Dead && Instant::now() < until {
+        while self.sandbox.runs_as(copy.init_pid) {
+            if Instant::now() > until {
+                return false;
+            }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        true
     }
 
-    /// Makes the command visible to other requests, until the returned value is dropped.
-    fn show_command(&self, turn: TurnNo, started_ms: u64, command: String) -> ShownCommand<'_> {
-        *self.sandbox.running_command.lock() = Some(RunningCommand {
+    /// Makes the command visible to other requests, until the returned value is dropped. Waits for
+    /// an earlier request with its key.
+    async fn show_command(&self) -> Result<ShownCommand<'_>> {
+        let key = &self.request.key;
+        loop {
+            let mut earlier = {
+                let mut commands = self.sandbox.running_commands.lock();
+                match commands.iter().find(|command| command.key == *key) {
+                    Some(other) if other.digest != self.digest => {
+                        return Err(used_key(key, "it runs now"));
+                    }
+                    Some(same) => same.is_shown.subscribe(),
+                    None => {
+                        commands.push(self.describe_running());
+                        return Ok(ShownCommand(self));
+                    }
+                }
+            };
+            // Ends once the other one is hidden.
+            let _ = earlier.changed().await;
+        }
+    }
+
+    fn describe_running(&self) -> RunningCommand {
+        RunningCommand {
             key: self.request.key.clone(),
             digest: self.digest,
-            turn,
-            command,
-            started_ms,
+            command: self.describe(),
+            started_ms: now_ms(),
+            is_interactive: self.request.stdin || self.request.tty.is_some(),
             client: self.tx.downgrade(),
             control: None,
             has_ended: false,
-        });
-        ShownCommand(&self.sandbox)
+            is_shown: watch::Sender::default(),
+        }
     }
 
     fn update_command(&self, update: impl FnOnce(&mut RunningCommand)) {
-        if let Some(running) = &mut *self.sandbox.running_command.lock() {
+        let mut commands = self.sandbox.running_commands.lock();
+        let own = commands.iter_mut().find(|c| c.key == self.request.key);
+        if let Some(running) = own {
             update(running);
         }
     }
@@ -370,6 +437,18 @@ impl Exec {
     fn set_control(&self, job: &Job) {
         self.update_command(|running| running.control = Some(job.control.clone()));
     }
+}
+
+/// One life of a sandbox, from its start or restore to its end.
+struct SandboxCopy {
+    init: InitClient,
+    init_pid: u32,
+}
+
+enum StartedJob {
+    Runs(Job),
+    /// There is no program to run: the exit code of a shell, and why.
+    Failed(u8, String),
 }
 
 fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
@@ -381,7 +460,7 @@ fn exit_status(status: JobStatus, timed_out: bool) -> ExitStatus {
 }
 
 /// Ends a command whose client is gone, as a terminal that hangs up does. Otherwise the command
-/// would wait for input, and every later exec for the command.
+/// would wait for input for ever.
 async fn hang_up(control: &JobControl) {
     for done in [
         control.signal(libc::SIGHUP, SignalScope::Session).await,
@@ -400,11 +479,12 @@ fn used_key(key: &str, by: &str) -> HostError {
 }
 
 /// A command that other requests see. Dropping this hides it, also when its turn fails.
-struct ShownCommand<'a>(&'a Sandbox);
+struct ShownCommand<'a>(&'a Exec);
 
 impl Drop for ShownCommand<'_> {
     fn drop(&mut self) {
-        *self.0.running_command.lock() = None;
+        let mut commands = self.0.sandbox.running_commands.lock();
+        commands.retain(|command| command.key != self.0.request.key);
     }
 }
 

@@ -13,6 +13,7 @@ use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::ProcessImage;
 
+use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
 use crate::state::dumps::DumpDir;
 use crate::turn::capture::{CaptureContext, CapturedFiles};
@@ -23,7 +24,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(100);
 /// How often process images are cut again because the store lost packs that they share.
 const CUT_AGAIN: usize = 3;
 
-/// What one frozen instant gave.
+/// The result of one frozen instant.
 pub(crate) struct FrozenCapture {
     pub(crate) files: CapturedFiles,
     pub(crate) dump: Option<ProcessDump>,
@@ -60,7 +61,11 @@ impl CaptureContext<'_> {
             }
             false => None,
         };
-        let _core = self.host.dumps.wait_for_core(dump_dir.as_ref()).await?;
+        let stage = match &dump_dir {
+            Some(dir) if !dir.is_small => Stage::LargeCapture,
+            _ => Stage::Capture,
+        };
+        let _slot = self.enter_stage(stage).await;
         if self.sandbox.info().state == SandboxState::Paused {
             return self.capture_while_frozen(before, dump_dir).await;
         }
@@ -84,6 +89,14 @@ impl CaptureContext<'_> {
         })
     }
 
+    async fn enter_stage(&self, stage: Stage) -> Slot<'_> {
+        self.host
+            .engine
+            .enter_stage(stage, &self.command.priority)
+            .await
+    }
+
+    #[tracing::instrument(name = "frozen", level = "debug", skip_all)]
     async fn capture_while_frozen(
         &self,
         before: &Observation,
@@ -133,9 +146,12 @@ impl CaptureContext<'_> {
     }
 
     /// Cuts process images and offers them to the upload.
+    #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
         let dir = Arc::new(dump.dir);
+        // Held over all tries: another dump would add packs to the index that are not sent yet.
+        let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
             let (pages, key) = (self.host.pages.clone(), self.host.transfer.key.clone());
             let (mut sink, dir) = (self.upload.sink(), dir.clone());

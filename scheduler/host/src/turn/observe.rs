@@ -22,6 +22,7 @@ const SAMPLES: usize = 6;
 const SAMPLE_LEN: usize = 80;
 
 /// Reads what happened in the sandbox since the last turn.
+#[tracing::instrument(name = "observe", level = "debug", skip_all)]
 pub(crate) async fn observe_turn(host: &Host, running: &RunningSandbox) -> Result<Observation> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (init_pid, baseline) = (running.init_pid, running.baseline.clone());
@@ -105,6 +106,7 @@ pub(crate) fn summarize_effects(
         exited: observation.processes.exited,
         lost: observation.processes.lost,
     };
+    running.jobs.add_to(&mut processes);
     // Memory-backed files and IPC objects are kept in the process image, even if only init lives.
     let pristine = running.local.pristine.as_ref();
     let holds_memory = observation.ipc || !pristine.is_some_and(|m| m.same_as(&observation.memory));

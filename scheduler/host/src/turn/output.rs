@@ -12,13 +12,14 @@ use std::path::PathBuf;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use tidepool_fs::ChunkSink;
 use tidepool_proto::api::ExecEvent;
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::turn::{
     ExecResult, ExitStatus, MAX_INLINE_OUTPUT, MAX_OUTPUT_CHUNKS, Output, RequestDigest,
 };
-use tidepool_proto::{DomainKey, MAX_CHUNK_LEN};
+use tidepool_proto::{ChunkName, DomainKey, MAX_CHUNK_LEN};
 use tokio::sync::mpsc;
 
 use crate::error::{Context, HostError, Result, chain};
@@ -36,12 +37,12 @@ pub(crate) enum Stream {
     Stderr,
 }
 
-/// The API event that carries a piece of output.
-pub(crate) fn output_event(stream: Stream, data: &[u8]) -> ExecEvent {
-    let data = STANDARD.encode(data);
+/// The API event that carries a piece of output, which begins at `offset` of the stream.
+pub(crate) fn output_event(stream: Stream, offset: u64, data: &[u8]) -> ExecEvent {
+    let (data, offset) = (STANDARD.encode(data), Some(offset));
     match stream {
-        Stream::Stdout => ExecEvent::Stdout { data },
-        Stream::Stderr => ExecEvent::Stderr { data },
+        Stream::Stdout => ExecEvent::Stdout { data, offset },
+        Stream::Stderr => ExecEvent::Stderr { data, offset },
     }
 }
 
@@ -180,28 +181,58 @@ impl OutputSpool {
             return Ok(Output::Inline(self.last));
         }
         let mut names = Vec::new();
-        let mut offer = |chunk: &[u8]| {
-            let name = key.name(chunk);
-            names.push(name);
-            let offered = sink.chunk(name, chunk, &[]);
-            offered.map_err(|e| HostError::failed(format!("journaling output: {}", chain(&e))))
-        };
         if let Some(file) = &self.file {
             let mut chunk = vec![0; MAX_CHUNK_LEN];
             for n in 0..self.stored {
                 file.read_exact_at(&mut chunk, (n * MAX_CHUNK_LEN) as u64)
                     .context("reading spooled output")?;
-                offer(&chunk)?;
+                names.push(offer_chunk(key, sink, &chunk)?);
             }
         }
         if !self.last.is_empty() {
-            offer(&self.last)?;
+            names.push(offer_chunk(key, sink, &self.last)?);
         }
         Ok(Output::Stored(BlobRef {
             len: (self.stored * MAX_CHUNK_LEN + self.last.len()) as u64,
             chunks: names,
         }))
     }
+}
+
+fn offer_chunk(key: &DomainKey, sink: &mut impl ChunkSink, chunk: &[u8]) -> Result<ChunkName> {
+    let name = key.name(chunk);
+    let offered = sink.chunk(name, chunk, &[]);
+    offered.map_err(|e| HostError::failed(format!("journaling output: {}", chain(&e))))?;
+    Ok(name)
+}
+
+/// Offers output that is in memory to the upload.
+pub(crate) async fn store_bytes(key: &DomainKey, upload: &Upload, bytes: Bytes) -> Result<Output> {
+    let (key, mut sink) = (key.clone(), upload.sink());
+    tokio::task::spawn_blocking(move || {
+        let offer = |chunk| offer_chunk(&key, &mut sink, chunk);
+        Ok(Output::Stored(BlobRef {
+            len: bytes.len() as u64,
+            chunks: bytes
+                .chunks(MAX_CHUNK_LEN)
+                .map(offer)
+                .collect::<Result<_>>()?,
+        }))
+    })
+    .await?
+}
+
+/// Reads journaled output into memory.
+pub(crate) async fn read_journaled(transfer: &Transfer, output: Output) -> Result<Vec<u8>> {
+    let names = match output {
+        Output::Inline(bytes) => return Ok(bytes),
+        Output::Stored(blob) => blob.chunks,
+    };
+    let mut bytes = Vec::new();
+    for (name, body) in names.iter().zip(transfer.client.get(&names).await?) {
+        bytes.extend(transfer.key.open(name, &body)?);
+    }
+    Ok(bytes)
 }
 
 /// Sends a journaled stream, one chunk at a time. Ends early if nobody listens any more.
@@ -214,18 +245,20 @@ pub(crate) async fn send_journaled(
     let blob = match output {
         Output::Inline(bytes) if bytes.is_empty() => return Ok(()),
         Output::Inline(bytes) => {
-            let _ = tx.send(output_event(stream, bytes)).await;
+            let _ = tx.send(output_event(stream, 0, bytes)).await;
             return Ok(());
         }
         Output::Stored(blob) => blob,
     };
+    let mut offset = 0;
     for name in &blob.chunks {
         for body in transfer.client.get(&[*name]).await? {
             let chunk = transfer.key.open(name, &body)?;
             for piece in chunk.chunks(EVENT_BYTES) {
-                if tx.send(output_event(stream, piece)).await.is_err() {
+                if tx.send(output_event(stream, offset, piece)).await.is_err() {
                     return Ok(());
                 }
+                offset += piece.len() as u64;
             }
         }
     }
@@ -237,7 +270,6 @@ mod tests {
     use std::collections::HashMap;
 
     use tidepool_fs::SinkError;
-    use tidepool_proto::ChunkName;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use tidepool_fs::IgnorableChanges;
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::{CheckpointId, Epoch, TreeId, TurnNo};
 
 use crate::error::{HostError, Result};
@@ -33,6 +33,10 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) number: TurnNo,
     pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
     pub(crate) end: EndOfCommand,
+    /// The time from there until the changes were known.
+    pub(crate) observed_us: u64,
+    /// The first journaled answer that the captured state has not seen.
+    pub(crate) unseen_from: Option<TurnNo>,
     pub(crate) capture: &'a Capture,
 }
 
@@ -72,6 +76,7 @@ pub(crate) fn build_host_record(
         evidence: Evidence::default(),
         stats: TurnStats::default(),
         result: None,
+        conversation: Conversation::default(),
     }
 }
 
@@ -188,6 +193,10 @@ impl NewTurn<'_> {
             evidence: build_evidence(self.capture, paths, change, covers),
             stats: self.measure(change, sent, manifest_bytes),
             result,
+            conversation: Conversation {
+                unseen_from: self.unseen_from,
+                answer: None,
+            },
         })
     }
 
@@ -202,6 +211,8 @@ impl NewTurn<'_> {
             full_bytes: change.upper_bytes + process_bytes,
             frozen_us: capture.frozen_for.as_micros() as u64,
             exposed_us: self.end.at.elapsed().as_micros() as u64,
+            observed_us: self.observed_us,
+            captured_us: (capture.captured_at - self.end.at).as_micros() as u64,
         }
     }
 }

@@ -57,7 +57,7 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
 /// names back, and lost file locks are taken again.
 fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
     let script = target.bundle.join("at-restore.sh");
-    let freeze = target.cgroups.freeze_commands(&target.record.cgroup)?;
+    let freeze = target.cgroups.build_freeze_script(&target.record.cgroup)?;
     write_script(
         &script,
         &format!("#!/bin/sh\n[ \"$CRTOOLS_SCRIPT_ACTION\" = pre-resume ] || exit 0\n{freeze}\n"),

@@ -95,7 +95,7 @@ impl Cgroups {
         let until = Instant::now() + CHANGE_TIME;
         let mut tries = 0u32;
         freezer.set(frozen)?;
-        while freezer.is_frozen()? != frozen {
+        while freezer.stands_still()? != frozen {
             if Instant::now() > until {
                 let _ = freezer.set(false);
                 return Err(SandboxError::Freeze(cgroup.to_owned()));
@@ -114,8 +114,9 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Returns shell commands that leave a cgroup together with their parent, and then freeze it.
-    pub(crate) fn freeze_commands(&self, cgroup: &str) -> Result<String> {
+    /// Returns shell commands that freeze a cgroup. They first move the shell and its parent
+    /// process, CRIU, to the root cgroup, so that both keep running.
+    pub(crate) fn build_freeze_script(&self, cgroup: &str) -> Result<String> {
         let freezer = self.freezer(cgroup)?;
         let (file, text) = freezer.request(true);
         let root = match &freezer {
@@ -132,6 +133,7 @@ impl Cgroups {
     }
 
     /// Returns whether a freeze was requested. An absent cgroup is not frozen.
+    /// In version 1 only a completed freeze counts.
     pub(crate) fn is_frozen(&self, cgroup: &str) -> Result<bool> {
         let freezer = self.freezer(cgroup)?;
         if !freezer.dir().is_dir() {
@@ -311,7 +313,7 @@ impl Freezer {
     }
 
     /// Returns whether every process stands still.
-    fn is_frozen(&self) -> Result<bool> {
+    fn stands_still(&self) -> Result<bool> {
         let (file, mark) = match self {
             Self::V1(d) => (d.join("freezer.state"), "FROZEN"),
             Self::V2(d) => (d.join("cgroup.events"), "frozen 1"),
@@ -324,10 +326,11 @@ impl Freezer {
         })
     }
 
-    /// Returns whether a freeze was requested, even if processes still run.
+    /// Returns whether a freeze was requested. Version 2 says so even if processes still run.
+    /// In version 1 only a completed freeze counts: `FREEZING` gives false.
     fn is_requested(&self) -> Result<bool> {
         match self {
-            Self::V1(_) => self.is_frozen(),
+            Self::V1(_) => self.stands_still(),
             Self::V2(d) => {
                 let file = d.join("cgroup.freeze");
                 let text = fs::read_to_string(&file)

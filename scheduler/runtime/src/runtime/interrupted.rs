@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A little more than the usual time limit of CRIU.
+/// A little more than the default time limit of CRIU.
 const WAIT_TIME: Duration = Duration::from_secs(150);
 
 impl Runtime {
@@ -19,7 +19,7 @@ impl Runtime {
     pub async fn finish_interrupted(&self) -> Result<()> {
         let this = self.clone();
         blocking(move || {
-            this.wait_for_programs();
+            this.wait_for_or_kill_programs();
             for name in this.records.names()? {
                 match this.records.get(&name) {
                     Ok(record) => remove_tree(&Stage(&record.stage).images())?,
@@ -34,12 +34,11 @@ impl Runtime {
         .await
     }
 
-    /// Waits until no program of the OCI runtime works for a sandbox of this host.
+    /// Waits until no program of the OCI runtime works for a sandbox, at most [`WAIT_TIME`].
     ///
-    /// CRIU has stopped the sandbox's processes and put its own code into them. Killing it, or
-    /// resuming the sandbox meanwhile, would break them. It ends by itself, unless they were
-    /// killed.
-    fn wait_for_programs(&self) {
+    /// CRIU puts its own code into a sandbox's processes, so killing CRIU or resuming the sandbox
+    /// would break them. If they are dead, CRIU may never end, so this function kills it.
+    fn wait_for_or_kill_programs(&self) {
         let until = Instant::now() + WAIT_TIME;
         let mut told = false;
         while let Some(pid) = find_program(&self.config.run_dir) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, TurnRecord, TurnStats, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{CheckpointId, ChunkName, Epoch, GcRound, SandboxId, TreeId, TurnNo};
 use tidepool_store_state_machine::gc::load_gc_state;
@@ -109,6 +109,7 @@ pub(super) fn commit_op(
         evidence: Evidence::default(),
         stats: TurnStats::default(),
         result: None,
+        conversation: Conversation::default(),
     };
     Op::Commit(request::Commit {
         sandbox: Bytes::copy_from_slice(&sandbox.0),

@@ -42,7 +42,7 @@ fn propose_all(
         .collect()
 }
 
-/// Pins chunks, and returns the names of the missing ones.
+/// Pins chunks, and returns the names of those that are missing or damaged.
 pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> OperationResult {
     check_session(&r.session)?;
     let names = split_names(&r.names)?;
@@ -143,8 +143,8 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    /// Stores the `new` bodies and adds all chunks. Repeats this for shards that collected a chunk
-    /// meanwhile, whose body was stored before.
+    /// Stores the `new` bodies and adds all chunks. A shard refuses if it has collected a chunk
+    /// whose body this upload skipped. The next attempt stores all skipped bodies of that shard.
     async fn run(mut self, mut new: NamedBodies) -> OperationResult {
         let mut open: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
         for name in self.bodies.keys() {
@@ -302,7 +302,7 @@ pub(super) async fn end_session(
     Ok(DONE)
 }
 
-/// Reads bodies, as many as fit into an answer. Bodies never change, so any replica can answer.
+/// Reads bodies until they reach [`ANSWER_BYTES`]. Bodies never change, so any replica can answer.
 pub(super) async fn get_bodies(
     context: &Arc<NodeContext>,
     r: request::Get,

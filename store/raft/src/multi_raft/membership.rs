@@ -14,7 +14,7 @@ use crate::ids::LogIndex;
 use crate::members::Members as _;
 use crate::membership::{MemberStatus, MembershipStep, choose_successor, next_step};
 
-/// Ticks without a leader between two questions of a replica whether it is still a member.
+/// A replica that hears no leader asks at this interval whether it is still a member.
 const LONELY_TICKS: u32 = 50;
 
 impl<D: Disk> MultiRaft<D> {
@@ -65,7 +65,7 @@ impl<D: Disk> MultiRaft<D> {
         }
     }
 
-    /// Creates an empty replica, unless this node should not have one.
+    /// Creates an empty replica, unless this node should not have one or its disk is full.
     pub(super) fn create_replica(&mut self, group: GroupId) -> Result<(), MultiRaftError> {
         let is_unwanted = self
             .targets

@@ -13,7 +13,7 @@ fn voters(c: &Cluster, node: u64) -> Vec<u64> {
 }
 
 #[test]
-fn recreated_replica_starts_empty() {
+fn recreated_replica_catches_up() {
     let mut c = Cluster::new(&[GROUP], &[1, 2, 3], &[4]);
     c.set_target(GROUP, &[1, 2, 3], &[]);
     c.elect(GROUP, None);
@@ -73,7 +73,7 @@ fn late_answer_to_an_abandoned_fetch_changes_nothing() {
         });
     }
     let first = c.elect(GROUP, None);
-    // The late member must not win the next election, so it has a long election timeout.
+    // The late member must not win the next election. The highest id has the longest timeout.
     let late = (1..=5).rev().find(|n| *n != first).unwrap();
     c.isolate(&[late]);
     for number in 1..=30 {
@@ -94,7 +94,7 @@ fn late_answer_to_an_abandoned_fetch_changes_nothing() {
     assert_ne!(second, late);
     assert_eq!(pages(&c), 2, "{:?}", c.held);
     let old = c.held.iter().flatten().position(is_page).unwrap();
-    // The old fetch fails. That must not repeat the new one.
+    // The old fetch fails, because `first` is isolated. The node must not repeat the new fetch.
     c.release(old);
     c.ticks(15);
     assert_eq!(pages(&c), 1, "{:?}", c.held);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tidepool_proto::manifest::{Compat, Manifest, ProcessImage};
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::turn::{
-    Evidence, ExecResult, ExitStatus, Output, TurnRecord, TurnStats, Verdict,
+    Conversation, Evidence, ExecResult, ExitStatus, Output, TurnRecord, TurnStats, Verdict,
 };
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{CheckpointId, ChunkName, Epoch, GcRound, GroupId, SandboxId, TreeId, TurnNo};
@@ -102,6 +102,7 @@ impl Turn {
             evidence: Evidence::default(),
             stats: TurnStats::default(),
             result,
+            conversation: Conversation::default(),
         }
         .encode()
     }

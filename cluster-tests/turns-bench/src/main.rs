@@ -1,0 +1,65 @@
+//! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their use.
+//!
+//! [`overhead`], [`recovery`] and [`density`] each make [`run`]s of agents on a real daemon.
+//! [`simulation`] runs the engine's queue alone. `docs/agents.md` has the results.
+
+mod density;
+mod overhead;
+mod recovery;
+mod run;
+mod simulation;
+
+use clap::{Parser, Subcommand};
+use tidepool_cluster_tests::signals::stop_on_signals;
+
+/// Runs the same tasks with and without checkpoints. Needs root, runc and CRIU.
+#[derive(Debug, Parser)]
+#[command(name = "tidepool-turns-bench")]
+struct Arguments {
+    #[command(subcommand)]
+    mode: Option<Mode>,
+    /// The agent: claude, codex, opencode, mini-swe-agent, or other for a small Python loop.
+    #[arg(long, default_value = "claude")]
+    agent: String,
+    /// Pairs of runs for each latency of the model. One takes about three minutes.
+    #[arg(long, default_value_t = 3)]
+    pairs: u64,
+    /// Print the result as one line of JSON at the end.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Mode {
+    /// Compare four ways to recover, with the same tasks and kills.
+    Recovery {
+        #[arg(long, default_value_t = 10)]
+        tasks: u64,
+    },
+    /// Run many agents at once beside idle sandboxes.
+    Density {
+        #[arg(long, default_value_t = 32)]
+        active: u64,
+        #[arg(long, default_value_t = 128)]
+        idle: u64,
+    },
+    /// Simulate the queue of one large host with 100 to 10,000 sandboxes.
+    Simulate,
+}
+
+fn main() -> anyhow::Result<()> {
+    let arguments = Arguments::parse();
+    stop_on_signals(&run::STOP)?;
+    let result = match arguments.mode {
+        None => overhead::measure_overhead(&arguments.agent, arguments.pairs)?,
+        Some(Mode::Recovery { tasks }) => recovery::compare_strategies(tasks)?,
+        Some(Mode::Density { active, idle }) => density::measure_density(active, idle)?,
+        Some(Mode::Simulate) => simulation::compare_policies(),
+    };
+    if arguments.json {
+        println!("{result}");
+    } else {
+        println!("{result:#}");
+    }
+    Ok(())
+}

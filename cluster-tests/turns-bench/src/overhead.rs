@@ -1,0 +1,78 @@
+//! Added time, exposed delay and bytes: the same task with and without checkpoints, by turns.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::agents::{Task, TestAgent};
+
+use crate::run::{Outcome, REALISTIC, Run, Strategy, find_quantile};
+
+const FAST: Duration = Duration::from_millis(200);
+
+pub(crate) fn measure_overhead(profile: &str, pairs: u64) -> Result<Value> {
+    let agent = TestAgent::install(profile);
+    // First, so that the agent's files are in memory for the runs that count most.
+    let fast = measure_pairs(&agent, FAST..=FAST, pairs)?;
+    let mut result = measure_pairs(&agent, REALISTIC, pairs)?;
+    result["agent"] = profile.into();
+    result["at_200_ms"] = fast;
+    Ok(result)
+}
+
+fn measure_pairs(
+    agent: &TestAgent,
+    latency: RangeInclusive<Duration>,
+    pairs: u64,
+) -> Result<Value> {
+    let host = &TestHost::new();
+    let (mut ratios, mut outcomes) = (Vec::new(), Vec::new());
+    for seed in 0..pairs {
+        let run = |strategy| {
+            let (task, latency) = (Task::Server, latency.clone());
+            Run {
+                host,
+                agent,
+                strategy,
+                task,
+                latency,
+                seed,
+            }
+            .run(None)
+        };
+        let (without, with) = (run(Strategy::ChatOnly)?, run(Strategy::Tidepool)?);
+        ensure!(without.is_correct && with.is_correct, "the task failed");
+        eprintln!(
+            "latency {latency:?}: {:.2} s without, {:.2} s with",
+            without.seconds, with.seconds
+        );
+        ratios.push(with.seconds / without.seconds);
+        outcomes.push(with);
+    }
+    let mut result = summarize_costs(&outcomes);
+    result["added_time_ratio"] = find_quantile(ratios, 50).into();
+    Ok(result)
+}
+
+/// Sums up delays, and bytes in relation to a full checkpoint at every turn.
+pub(crate) fn summarize_costs(outcomes: &[Outcome]) -> Value {
+    let delays = || outcomes.iter().flat_map(|o| o.exposed_ms.clone());
+    let share = |bytes: fn(&Outcome) -> u64| {
+        find_quantile(
+            outcomes
+                .iter()
+                .map(|o| bytes(o) as f64 / o.full_bytes as f64),
+            50,
+        )
+    };
+    json!({
+        "answers": delays().count(),
+        "unprotected_answers": outcomes.iter().map(|o| o.unprotected_answers).sum::<u64>(),
+        "exposed_ms_p50": find_quantile(delays(), 50),
+        "exposed_ms_p99": find_quantile(delays(), 99),
+        "sent_ratio_no_dedup": share(|o| o.captured_bytes),
+        "sent_ratio": share(|o| o.sent_bytes),
+    })
+}

@@ -1,0 +1,146 @@
+//! The answers of a sandbox's model in the store. `scheduler/core` decides which to replay.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tidepool_model_proxy::{Answer, Meaning};
+use tidepool_proto::turn::{MAX_INLINE_ANSWER, ModelAnswer, Output};
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
+use tidepool_scheduler_core::journal::{AnswerJournal, REPLAY_TURNS};
+use tokio::sync::OnceCell;
+
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::store::transfer::{Upload, Uploaded};
+use crate::turn::output::{read_journaled, store_bytes};
+
+/// The journal of one running copy of a sandbox.
+pub(crate) struct Journal {
+    sandbox: SandboxId,
+    loaded: OnceCell<()>,
+    /// The answers that this copy has not seen.
+    answers: Mutex<AnswerJournal>,
+    /// The first answer that the last checkpoint has not seen.
+    unseen_from: Mutex<Option<TurnNo>>,
+}
+
+impl Journal {
+    pub(super) fn new(sandbox: SandboxId) -> Self {
+        Self {
+            sandbox,
+            loaded: OnceCell::new(),
+            answers: Mutex::default(),
+            unseen_from: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        self.loaded.initialized()
+    }
+
+    /// Reads the answers that the newest checkpoint has not seen, once. The caller holds the
+    /// sandbox's turn state.
+    pub(super) async fn load(&self, host: &Host) -> Result<()> {
+        self.loaded
+            .get_or_try_init(|| self.read_unseen(host))
+            .await?;
+        Ok(())
+    }
+
+    async fn read_unseen(&self, host: &Host) -> Result<()> {
+        let newest = host.newest_turn(self.sandbox).await?;
+        let Some((Some(first), last)) = newest.map(|r| (r.conversation.unseen_from, r.turn)) else {
+            return Ok(());
+        };
+        let first = first.max(TurnNo((last.0 + 1).saturating_sub(REPLAY_TURNS)));
+        let client = &host.transfer.client;
+        for stored in client
+            .turns(self.sandbox, first, REPLAY_TURNS as u32)
+            .await?
+        {
+            let record = host.open_turn(&stored)?;
+            if let Some(answer) = record.conversation.answer {
+                self.answers.lock().insert(record.turn, answer, false);
+            }
+        }
+        self.set_unseen_from(Some(first));
+        Ok(())
+    }
+
+    /// Returns the first answer that a checkpoint taken now has not seen.
+    pub(crate) async fn find_first_unseen(&self, host: &Host) -> Result<Option<TurnNo>> {
+        self.load(host).await?;
+        Ok(self.answers.lock().oldest_turn())
+    }
+
+    /// Remembers the result of [`Self::find_first_unseen`], once its checkpoint is committed.
+    pub(crate) fn set_unseen_from(&self, turn: Option<TurnNo>) {
+        *self.unseen_from.lock() = turn;
+    }
+
+    /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the first such one.
+    pub(super) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {
+        *self.unseen_from.lock().get_or_insert(turn)
+    }
+
+    /// Adds an answer that is on its way to its agent.
+    pub(super) fn add_claimed(self: &Arc<Self>, turn: TurnNo, answer: ModelAnswer) -> Claim {
+        self.answers.lock().insert(turn, answer, true);
+        Claim(self.clone(), turn)
+    }
+
+    /// Finds the answer to a repeated request.
+    pub(super) async fn find_answer(
+        self: &Arc<Self>,
+        host: &Host,
+        meaning: Meaning,
+    ) -> Result<Option<(Claim, Answer)>> {
+        let Some((turn, stored)) = self.answers.lock().claim_answer(&meaning.0) else {
+            return Ok(None);
+        };
+        let claim = Claim(self.clone(), turn);
+        let head = serde_json::from_slice(&stored.head).map_err(|e| {
+            let text = format!("the answer in turn {turn} cannot be read: {e}");
+            HostError::new(ErrorKind::Corruption, text)
+        })?;
+        let body = read_journaled(&host.transfer, stored.body).await?.into();
+        Ok(Some((claim, Answer { head, body })))
+    }
+}
+
+/// An answer on its way to an agent. If it is only dropped, a repeated request gets it.
+pub(super) struct Claim(Arc<Journal>, TurnNo);
+
+impl Claim {
+    pub(super) fn mark_seen(self) {
+        self.0.answers.lock().remove(self.1);
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.answers.lock().end_claim(self.1);
+    }
+}
+
+/// Converts an answer to its stored form, and uploads its body if it is long.
+pub(super) async fn store_answer(
+    host: &Host,
+    upload: Upload,
+    meaning: Meaning,
+    answer: &Answer,
+) -> Result<(ModelAnswer, Uploaded)> {
+    let body = if answer.body.len() <= MAX_INLINE_ANSWER {
+        Ok(Output::Inline(answer.body.to_vec()))
+    } else {
+        store_bytes(&host.transfer.key, &upload, answer.body.clone()).await
+    };
+    // First: if sending failed, the upload knows the cause.
+    let uploaded = upload.finish().await?;
+    let stored = ModelAnswer {
+        meaning: meaning.0,
+        head: serde_json::to_vec(&answer.head).expect("a head has only text keys"),
+        body: body?,
+    };
+    Ok((stored, uploaded))
+}

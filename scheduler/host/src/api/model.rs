@@ -1,0 +1,39 @@
+//! The model proxy for agents outside their sandbox.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Path, Request, State};
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use tidepool_model_proxy::box_body;
+use tidepool_proto::ErrorKind;
+
+use crate::cluster::forwarding::{FORWARDED, forward};
+use crate::error::{HostError, Result, chain};
+use crate::host::Host;
+
+/// Builds the one route of the proxy. `--model-listen` serves it without the rest of the API.
+pub fn router(host: Arc<Host>) -> Router {
+    Router::new()
+        .route("/v1/sandboxes/{sandbox}/model/{*path}", any(ask_model))
+        .route_layer(from_fn_with_state(host.clone(), forward))
+        .with_state(host)
+}
+
+async fn ask_model(
+    State(host): State<Arc<Host>>,
+    Path((name, _)): Path<(String, String)>,
+    mut request: Request,
+) -> Result<Response> {
+    let proxy = host.find(&name)?.find_proxy()?;
+    // From the URI itself, since the extracted path is decoded and has no query.
+    let asked = request.uri().path_and_query().map_or("", |p| p.as_str());
+    let rest = format!("/{}", asked.splitn(6, '/').last().unwrap_or_default());
+    *request.uri_mut() = rest.parse().expect("the end of a path is a path");
+    request.headers_mut().remove(FORWARDED);
+    let answer = proxy.answer(request.map(box_body)).await;
+    let answer = answer.map_err(|e| HostError::new(ErrorKind::Unavailable, chain(&e)))?;
+    Ok(answer.into_response())
+}

@@ -1,0 +1,145 @@
+//! Counts of turns: for Prometheus over all sandboxes, and for `tidepool top` by sandbox.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Metric, Registry};
+use tidepool_proto::api::Activity;
+use tidepool_proto::turn::{TurnStats, Verdict};
+
+/// The number of exposed delays that a sandbox remembers.
+const KEPT_DELAYS: usize = 32;
+
+pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
+
+type Labels<const N: usize> = [(&'static str, &'static str); N];
+
+/// The metrics of this daemon.
+pub(crate) struct Metrics {
+    turns: Family<Labels<1>, Counter>,
+    answers: Family<Labels<1>, Counter>,
+    sent_bytes: Counter,
+    full_bytes: Counter,
+    exposed: Histogram,
+    frozen: Histogram,
+    stages: Family<Labels<2>, Histogram>,
+    registry: Registry,
+}
+
+/// Makes a histogram for times from 1 ms to a minute.
+fn build_histogram() -> Histogram {
+    Histogram::new(exponential_buckets(0.001, 2.0, 17))
+}
+
+fn add_metric<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str, metric: M) -> M {
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+impl Metrics {
+    fn new() -> Self {
+        let mut registry = Registry::with_prefix("tidepool");
+        let r = &mut registry;
+        let stages = Family::new_with_constructor(build_histogram as fn() -> Histogram);
+        Self {
+            turns: add_metric(r, "turns", "Boundaries", Family::default()),
+            answers: add_metric(r, "answers", "Answers to agents", Family::default()),
+            sent_bytes: add_metric(r, "sent_bytes", "Sent to the store", Counter::default()),
+            full_bytes: add_metric(
+                r,
+                "full_bytes",
+                "Size of full checkpoints",
+                Counter::default(),
+            ),
+            exposed: add_metric(r, "exposed_seconds", "Delay of answers", build_histogram()),
+            frozen: add_metric(r, "frozen_seconds", "Freezes", build_histogram()),
+            stages: add_metric(r, "stage_seconds", "Stages of checkpoints", stages),
+            registry,
+        }
+    }
+
+    pub(crate) fn count_stage(&self, stage: &'static str, state: &'static str, time: Duration) {
+        let labels = [("stage", stage), ("state", state)];
+        self.stages
+            .get_or_create(&labels)
+            .observe(time.as_secs_f64());
+    }
+
+    /// Encodes all metrics as OpenMetrics text.
+    pub(crate) fn encode(&self) -> String {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &self.registry)
+            .expect("a string takes any text");
+        text
+    }
+}
+
+/// The way in which an agent got its answer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum AnswerOutcome {
+    Safe,
+    /// Its checkpoint failed or was too slow.
+    Unprotected,
+    Replayed,
+}
+
+/// Counts for one sandbox, and in [`METRICS`].
+#[derive(Default)]
+pub(crate) struct SandboxMetrics(Mutex<Activity>);
+
+impl SandboxMetrics {
+    pub(crate) fn count_turn(&self, verdict: Verdict, stats: &TurnStats) {
+        let label = match verdict {
+            Verdict::Clean => "clean",
+            Verdict::Files => "files",
+            Verdict::Processes => "processes",
+            Verdict::Full => "full",
+        };
+        METRICS.turns.get_or_create(&[("verdict", label)]).inc();
+        METRICS.sent_bytes.inc_by(stats.sent_bytes);
+        METRICS.full_bytes.inc_by(stats.full_bytes);
+        if stats.frozen_us > 0 {
+            METRICS.frozen.observe(stats.frozen_us as f64 / 1e6);
+        }
+        let mut activity = self.0.lock();
+        *activity.verdicts.entry(verdict).or_default() += 1;
+        activity.sent_bytes += stats.sent_bytes;
+    }
+
+    pub(crate) fn count_failed_turn(&self) {
+        METRICS.turns.get_or_create(&[("verdict", "failed")]).inc();
+    }
+
+    /// Notes how long a complete result or answer was held back.
+    pub(crate) fn count_delay(&self, exposed: Duration) {
+        METRICS.exposed.observe(exposed.as_secs_f64());
+        let delays = &mut self.0.lock().exposed_us;
+        if delays.len() == KEPT_DELAYS {
+            delays.remove(0);
+        }
+        delays.push(exposed.as_micros() as u64);
+    }
+
+    pub(crate) fn count_answer(&self, outcome: AnswerOutcome) {
+        let label = match outcome {
+            AnswerOutcome::Safe => "safe",
+            AnswerOutcome::Unprotected => {
+                self.0.lock().unprotected_answers += 1;
+                "unprotected"
+            }
+            AnswerOutcome::Replayed => {
+                self.0.lock().replayed_answers += 1;
+                "replayed"
+            }
+        };
+        METRICS.answers.get_or_create(&[("outcome", label)]).inc();
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        self.0.lock().clone()
+    }
+}

@@ -1,0 +1,76 @@
+//! Checkpoints while a long command runs, so that it need not begin anew on another host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_scheduler_core::engine::{Urgency, choose_interval};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::engine::Priority;
+use crate::host::Host;
+use crate::sandbox::Sandbox;
+use crate::turn::order::TurnGuard;
+use crate::turn::{FinishedCommand, generate_key};
+
+/// Checkpoints a sandbox whenever it had no boundary for a while, until the returned value is
+/// dropped. `every` is the time that the user chose: zero for never.
+pub(crate) fn begin_checkpoints(
+    host: &Arc<Host>,
+    sandbox: &Arc<Sandbox>,
+    every: Option<Duration>,
+) -> DropGuard {
+    let ended = CancellationToken::new();
+    if every != Some(Duration::ZERO) {
+        tokio::spawn(repeat_checkpoints(
+            host.clone(),
+            sandbox.clone(),
+            every,
+            ended.clone(),
+        ));
+    }
+    ended.drop_guard()
+}
+
+async fn repeat_checkpoints(
+    host: Arc<Host>,
+    sandbox: Arc<Sandbox>,
+    every: Option<Duration>,
+    ended: CancellationToken,
+) {
+    let mut frozen = Duration::ZERO;
+    loop {
+        let interval = every.unwrap_or_else(|| choose_interval(frozen));
+        let due = async {
+            sandbox.order.wait_for_lull(interval).await;
+            sandbox.begin_turn().await
+        };
+        let Some(TurnGuard {
+            mut state,
+            boundary,
+        }) = ended.run_until_cancelled(due).await
+        else {
+            return;
+        };
+        if sandbox.active_here(&mut state).is_err() {
+            continue;
+        }
+        let mut request = FinishedCommand::new(generate_key("interval"), "(interval)".into());
+        let priority = Priority::new(Urgency::Bulk);
+        request.priority = priority.clone();
+        let since = Instant::now();
+        // Never cut short, and urgent once the command's own turn waits behind it.
+        let hurry = async {
+            ended.cancelled().await;
+            priority.set_waiting();
+            std::future::pending().await
+        };
+        let turn = tokio::select! {
+            turn = sandbox.end_turn(&host, &mut state, request, Some(&boundary)) => turn,
+            never = hurry => never,
+        };
+        frozen = turn.map_or(since.elapsed(), |t| {
+            Duration::from_micros(t.stats.frozen_us)
+        });
+    }
+}

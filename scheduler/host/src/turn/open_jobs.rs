@@ -1,0 +1,79 @@
+//! The commands of a sandbox that have started, and whose turn has not ended.
+//!
+//! The checkpoint of another turn holds their effects. It must then hold init too, which knows
+//! their keys and results: otherwise a restore would let them run a second time.
+
+use std::collections::BTreeMap;
+
+use tidepool_scheduler_core::capture_policy::ProcessChanges;
+
+#[derive(Debug)]
+struct OpenJob {
+    is_dumped: bool,
+    /// For a resumable command: the key of the turn that says that it has begun.
+    resume_key: Option<String>,
+}
+
+/// The open jobs of one running sandbox, by their keys.
+#[derive(Debug, Default)]
+pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
+
+impl OpenJobs {
+    pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
+        let is_dumped = false;
+        self.0.insert(
+            key,
+            OpenJob {
+                is_dumped,
+                resume_key,
+            },
+        );
+    }
+
+    pub(crate) fn remove(&mut self, key: &str) {
+        self.0.remove(key);
+    }
+
+    pub(crate) fn mark_dumped(&mut self) {
+        self.0.values_mut().for_each(|job| job.is_dumped = true);
+    }
+
+    /// Counts the jobs as processes, also those whose process has ended.
+    pub(crate) fn add_to(&self, processes: &mut ProcessChanges) {
+        let new = self.0.values().filter(|job| !job.is_dumped).count() as u64;
+        processes.alive = processes.alive.map(|n| n.max(self.0.len() as u64));
+        processes.born = processes.born.map(|n| n.max(new));
+    }
+
+    /// Returns the resume key of a resumable command, if it runs alone.
+    pub(crate) fn find_resume_key(&self) -> Option<String> {
+        let only = self.0.values().next().filter(|_| self.0.len() == 1);
+        only?.resume_key.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ended_command_without_a_turn_counts_as_new_until_it_is_dumped() {
+        let count = |jobs: &OpenJobs| {
+            let (alive, born) = (Some(0), Some(0));
+            let mut processes = ProcessChanges {
+                alive,
+                born,
+                ..ProcessChanges::default()
+            };
+            jobs.add_to(&mut processes);
+            processes.alive.zip(processes.born)
+        };
+        let mut jobs = OpenJobs::default();
+        jobs.insert("k".into(), None);
+        assert_eq!(count(&jobs), Some((1, 1)));
+        jobs.mark_dumped();
+        assert_eq!(count(&jobs), Some((1, 0)));
+        jobs.remove("k");
+        assert_eq!(count(&jobs), Some((0, 0)));
+    }
+}

@@ -1,0 +1,209 @@
+//! The order of captures and answers in one sandbox, by the turn machine of `scheduler/core`.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, TurnLimits, TurnMachine};
+use tokio::sync::{MutexGuard, Notify};
+
+use crate::config::AnswerOptions;
+use crate::sandbox::{Sandbox, TurnState};
+
+/// How long a capture waits for an answer that streams.
+const ANSWER_TIME: Duration = Duration::from_secs(5 * 60);
+
+/// Drives the [`TurnMachine`] of a sandbox.
+pub(crate) struct TurnOrder {
+    machine: Mutex<TurnMachine>,
+    changed: Notify,
+    since: Instant,
+    /// The last time at which a boundary was queued or ended.
+    last_boundary: Mutex<Instant>,
+}
+
+impl TurnOrder {
+    pub(crate) fn new(options: &AnswerOptions) -> Arc<Self> {
+        let limits = TurnLimits {
+            checkpoint: options.wait_limit().map(to_micros),
+            answer: to_micros(ANSWER_TIME),
+        };
+        Arc::new(Self {
+            machine: Mutex::new(TurnMachine::new(limits, options.durability.into())),
+            changed: Notify::new(),
+            since: Instant::now(),
+            last_boundary: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Queues a boundary.
+    pub(crate) fn add_boundary(self: &Arc<Self>) -> Boundary {
+        *self.last_boundary.lock() = Instant::now();
+        Boundary {
+            id: self.update(|machine, _| machine.add_boundary()),
+            order: self.clone(),
+        }
+    }
+
+    /// Notes that the journaling of an answer is over.
+    pub(crate) fn end_journaling(&self, answer: AnswerId) {
+        self.update(|machine, _| machine.set_journaled(answer));
+    }
+
+    /// Waits for `time`, and then until there was no boundary for so long.
+    pub(crate) async fn wait_for_lull(&self, time: Duration) {
+        let mut left = time;
+        while !left.is_zero() {
+            tokio::time::sleep(left).await;
+            left = time.saturating_sub(self.last_boundary.lock().elapsed());
+        }
+    }
+
+    fn now(&self) -> u64 {
+        to_micros(self.since.elapsed())
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut TurnMachine, u64) -> T) -> T {
+        let done = change(&mut self.machine.lock(), self.now());
+        self.changed.notify_waiters();
+        done
+    }
+
+    /// Tries a step after every change, until it succeeds.
+    async fn wait_until(&self, mut step: impl FnMut(&mut TurnMachine, u64) -> bool) {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            // Registered before the look, so that no change goes unseen.
+            changed.as_mut().enable();
+            let now = self.now();
+            let deadline = {
+                let mut machine = self.machine.lock();
+                if step(&mut machine, now) {
+                    // The step may have set a new deadline for others.
+                    self.changed.notify_waiters();
+                    return;
+                }
+                machine.next_deadline(now)
+            };
+            let timeout = async {
+                match deadline {
+                    Some(at) => tokio::time::sleep(Duration::from_micros(at - now)).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = changed => {}
+                () = timeout => {}
+            }
+        }
+    }
+}
+
+fn to_micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 4)
+}
+
+/// A boundary of a sandbox. Dropping it ends it.
+pub(crate) struct Boundary {
+    order: Arc<TurnOrder>,
+    id: BoundaryId,
+}
+
+impl Boundary {
+    /// Waits until the sandbox may be captured.
+    pub(crate) async fn begin_capture(&self) {
+        let id = self.id;
+        let step = |machine: &mut TurnMachine, now| machine.try_capture(id, now);
+        self.order.wait_until(step).await;
+    }
+
+    /// The sandbox is captured and runs on: its agents may get answers again.
+    pub(crate) fn end_capture(&self) {
+        self.order.update(|machine, _| machine.end_capture(self.id));
+    }
+
+    /// Notes that an agent waits for an answer, since its request led to this boundary.
+    pub(crate) fn add_answer(&self) -> PendingAnswer {
+        PendingAnswer {
+            id: self.order.update(|machine, _| machine.add_answer(self.id)),
+            order: self.order.clone(),
+        }
+    }
+}
+
+impl Drop for Boundary {
+    fn drop(&mut self) {
+        *self.order.last_boundary.lock() = Instant::now();
+        self.order
+            .update(|machine, _| machine.end_boundary(self.id));
+    }
+}
+
+/// An answer on its way to an agent. Dropping it ends it.
+pub(crate) struct PendingAnswer {
+    order: Arc<TurnOrder>,
+    pub(crate) id: AnswerId,
+}
+
+impl PendingAnswer {
+    /// Waits until text of the answer may pass.
+    pub(crate) async fn begin_passing(&self) {
+        let id = self.id;
+        self.order
+            .update(|machine, now| machine.begin_wait(id, now));
+        let step = |machine: &mut TurnMachine, now| machine.try_pass(id, now);
+        self.order.wait_until(step).await;
+    }
+
+    /// Waits until the agent may act on the answer. Returns false if the wait took too long, and
+    /// the checkpoint is not safe.
+    pub(crate) async fn wait_to_act(&self) -> bool {
+        let id = self.id;
+        self.order
+            .update(|machine, now| machine.begin_wait(id, now));
+        let step = |machine: &mut TurnMachine, now| machine.may_act(id, now);
+        self.order.wait_until(step).await;
+        self.order.machine.lock().is_safe(id)
+    }
+}
+
+impl Drop for PendingAnswer {
+    fn drop(&mut self) {
+        self.order.update(|machine, _| machine.end_answer(self.id));
+    }
+}
+
+/// The right to capture a sandbox, and its locked state.
+pub(crate) struct TurnGuard<'a> {
+    // Unlocked before the boundary ends, so that the next one finds it free.
+    pub(crate) state: MutexGuard<'a, TurnState>,
+    pub(crate) boundary: Boundary,
+}
+
+impl Deref for TurnGuard<'_> {
+    type Target = TurnState;
+
+    fn deref(&self) -> &TurnState {
+        &self.state
+    }
+}
+
+impl DerefMut for TurnGuard<'_> {
+    fn deref_mut(&mut self) -> &mut TurnState {
+        &mut self.state
+    }
+}
+
+impl Sandbox {
+    /// Waits until the sandbox may be captured, and locks its state.
+    pub(crate) async fn begin_turn(&self) -> TurnGuard<'_> {
+        let boundary = self.order.add_boundary();
+        // In this order: an answer on its way needs the state before it ends.
+        boundary.begin_capture().await;
+        TurnGuard {
+            state: self.turn_state.lock().await,
+            boundary,
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The host's part of a turn, as the proxy needs it.
+
+use std::time::Instant;
+
+use crate::{Answer, ProxyError, TurnRequest};
+
+/// Checkpoints the sandbox of an agent, and journals the answers of its model.
+pub trait TurnKeeper: Send + Sync + 'static {
+    type Gate: AnswerGate;
+
+    /// Begins to end a turn, and does not wait for its checkpoint.
+    fn end_turn(
+        &self,
+        request: &TurnRequest,
+    ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
+}
+
+/// The end of a turn under way.
+pub struct EndOfTurn<G> {
+    pub gate: G,
+    /// Set if the request is a repeated one. The model is not asked then.
+    pub journaled: Option<Answer>,
+}
+
+/// Holds one answer back. The proxy calls its methods in this order, and drops it early if the
+/// agent or the model breaks off.
+pub trait AnswerGate: Send + 'static {
+    /// Waits until the first byte may pass. Called when the model begins to answer.
+    fn wait_to_pass(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Journals a new answer, and waits until the agent may act on it. The model had finished it at
+    /// `complete_at`. Errors of the model and replays do not come here.
+    fn release(
+        &mut self,
+        answer: Answer,
+        complete_at: Instant,
+    ) -> impl Future<Output = Result<(), ProxyError>> + Send;
+
+    /// Notes that the last byte is on its way to the agent.
+    fn finish(self) -> impl Future<Output = ()> + Send;
+}

@@ -9,8 +9,8 @@ use tidepool_proto::wire::WireError;
 pub struct ClientError {
     kind: ErrorKind,
     text: String,
-    /// The request was sent more than once, so an earlier copy may have had the effect that this
-    /// one met.
+    /// The request was sent more than once, so an earlier copy may have succeeded and caused this
+    /// error.
     was_resent: bool,
     /// A garbage collection may have deleted chunks that the request needs.
     upload_again: bool,

@@ -39,9 +39,9 @@ pub(crate) async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     running.into_iter().filter_map(|(_, out)| out).collect()
 }
 
-/// Runs futures, [`MAX_CONCURRENT`] at once, and returns each result with the position of its
-/// future, in the order of completion. The first error cancels the others.
-pub(crate) async fn try_join_some<T, F>(
+/// Runs all futures as tasks, at most [`MAX_CONCURRENT`] at once. Returns each result with the
+/// position of its future, in the order of completion. The first error cancels the others.
+pub(crate) async fn try_join_bounded<T, F>(
     futures: impl Iterator<Item = F>,
 ) -> Result<Vec<(usize, T)>, ClientError>
 where

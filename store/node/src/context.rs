@@ -85,16 +85,26 @@ impl NodeContext {
             bodies_fetched: self.counters.fetched_bodies(),
             ..NodeStats::default()
         };
-        for group in self.shard_map.shard_groups() {
-            // Skip damaged shard statistics: the other numbers still help.
-            if let Ok(Some(bytes)) = self.db.get_state(group, &keys::stats())
-                && let Ok(shard) = ShardStats::decode(&bytes)
-            {
-                stats.chunks = stats.chunks.saturating_add(shard.chunks);
-                stats.chunk_bytes = stats.chunk_bytes.saturating_add(shard.chunk_bytes);
-            }
+        for shard in self.read_local_shards() {
+            stats.chunks = stats.chunks.saturating_add(shard.chunks);
+            stats.chunk_bytes = stats.chunk_bytes.saturating_add(shard.chunk_bytes);
         }
         stats
+    }
+
+    /// Estimates the chunks of the whole cluster. Their names spread evenly over the shards.
+    pub(crate) fn estimate_all_chunks(&self) -> u64 {
+        let largest = self.read_local_shards().map(|shard| shard.chunks).max();
+        let shards = self.shard_map.shard_groups().count() as u64;
+        largest.unwrap_or(0).saturating_mul(shards)
+    }
+
+    /// Reads the statistics of this node's shards. Skips damaged ones: the others still help.
+    fn read_local_shards(&self) -> impl Iterator<Item = ShardStats> {
+        self.shard_map.shard_groups().filter_map(|group| {
+            let bytes = self.db.get_state(group, &keys::stats()).ok()??;
+            ShardStats::decode(&bytes).ok()
+        })
     }
 
     /// Drops a damaged item from a list, counts it and logs it. One damaged record must not hide

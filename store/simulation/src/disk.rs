@@ -17,7 +17,7 @@ use crate::rng::Rng;
 /// Checks what a node writes.
 pub(crate) trait WriteObserver {
     /// A replica has a new applied index. It applied the entries after `from`, or installed a raft
-    /// snapshot if that is none.
+    /// snapshot if `from` is `None`.
     fn check_applied(
         &mut self,
         node: NodeId,
@@ -72,7 +72,8 @@ pub(crate) struct SimDisk {
     pub(crate) sync_us: u64,
     /// The duration of all writes since the node last reset this.
     pub(crate) spent_us: u64,
-    /// Groups whose chunk rows or bodies changed since the node last took this.
+    /// Groups with a changed state row or a deleted body since the node last took this set.
+    /// A crash adds all groups.
     pub(crate) changed_groups: BTreeSet<GroupId>,
 }
 

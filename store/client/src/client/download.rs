@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Client;
 use super::requests::unique_names;
 use crate::error::ClientError;
-use crate::futures::{BoxFuture, try_join_some};
+use crate::futures::{BoxFuture, try_join_bounded};
 
 /// Names in one request: more than fit into one reply, so that replies are full.
 const NAMES_PER_GET: usize = 512;
@@ -97,7 +97,7 @@ impl Client {
             async move { client.get_part(&part).await }
         });
         let mut found: HashMap<ChunkName, Bytes> = HashMap::with_capacity(wanted.len());
-        for (i, bodies) in try_join_some(reads).await? {
+        for (i, bodies) in try_join_bounded(reads).await? {
             found.extend(wanted[i * NAMES_PER_GET..].iter().copied().zip(bodies));
         }
         Ok(found)
@@ -159,7 +159,7 @@ impl Client {
                 let client = self.clone();
                 async move { Ok(client.get_from_node(read).await) }
             });
-            let results = timeout_at(deadline, try_join_some(reads)).await;
+            let results = timeout_at(deadline, try_join_bounded(reads)).await;
             let results = results.map_err(|_| describe_timeout(&missing))??;
             let mut failed = HashMap::new();
             for (_, result) in results {

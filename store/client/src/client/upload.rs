@@ -13,7 +13,7 @@ use tidepool_proto::{ChunkName, ErrorKind, GcRound, SessionId};
 use super::Client;
 use super::requests::unique_names;
 use crate::error::ClientError;
-use crate::futures::{BoxFuture, try_join_some};
+use crate::futures::{BoxFuture, try_join_bounded};
 use crate::records::{Pinned, PutStats};
 
 type NamedBody = (ChunkName, Bytes);
@@ -74,7 +74,7 @@ impl Client {
             async move { client.put_batch(session, batch).await }
         });
         let mut total = PutStats::default();
-        for (_, batch) in try_join_some(puts).await? {
+        for (_, batch) in try_join_bounded(puts).await? {
             total.stored += batch.stored;
             total.stored_bytes += batch.stored_bytes;
             total.present += batch.present;

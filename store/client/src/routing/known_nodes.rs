@@ -91,7 +91,10 @@ impl KnownNodes {
     }
 
     /// Chooses the next address for a call: the leader of the group, then members and other nodes
-    /// that the call has not tried. Unreachable nodes come last.
+    /// that the call has not tried. Unreachable nodes are skipped unless all are unreachable.
+    ///
+    /// A leader that could not help is asked again on every fourth attempt. An unreachable leader
+    /// is asked when its probe is due.
     pub(super) fn choose_address(&self, route: Route, attempts: &mut Attempts) -> SocketAddr {
         let (map, addresses, now) = (self.map(), self.addresses(), Instant::now());
         if let (Route::Leader(group), Some(map)) = (route, &map)
@@ -121,7 +124,7 @@ impl KnownNodes {
     }
 
     /// Returns the replicas of a group in the order to read from: reachable ones first, then the
-    /// client's own zone, then the nearest. Groups begin with different members among equals.
+    /// client's own zone, then the nearest. The group id breaks ties, to spread the reads.
     pub(super) fn rank_replicas(
         &self,
         map: &ClusterMap,
@@ -153,7 +156,10 @@ impl KnownNodes {
         let has_others = self.configured.len() > 1 || self.map().is_some_and(|m| !m.is_single());
         if !has_others {
             Patience::OnlyNode
-        } else if self.unreachable.failed_recently(addr, Instant::now()) {
+        } else if self
+            .unreachable
+            .began_failing_recently(addr, Instant::now())
+        {
             Patience::RecentlyUnreachable
         } else {
             Patience::OneOfMany

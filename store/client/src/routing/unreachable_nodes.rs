@@ -75,7 +75,7 @@ impl UnreachableNodes {
 
     /// Returns whether an outage has just begun. A node that fails for longer gets more time again:
     /// it may be far away.
-    pub(crate) fn failed_recently(&self, addr: SocketAddr, now: Instant) -> bool {
+    pub(crate) fn began_failing_recently(&self, addr: SocketAddr, now: Instant) -> bool {
         let outage = self.lock().get(&addr).copied();
         outage.is_some_and(|o| !o.is_over(now) && now - o.first_failure < AVOID_FOR)
     }
@@ -92,13 +92,13 @@ mod tests {
         assert!(
             !nodes.contains(addr, now)
                 && nodes.allows_request(addr, now)
-                && !nodes.failed_recently(addr, now)
+                && !nodes.began_failing_recently(addr, now)
         );
         nodes.insert(addr, now);
         assert!(
             nodes.contains(addr, now)
                 && !nodes.allows_request(addr, now)
-                && nodes.failed_recently(addr, now)
+                && nodes.began_failing_recently(addr, now)
         );
         now += PROBE_AFTER;
         assert!(nodes.allows_request(addr, now) && !nodes.allows_request(addr, now));
@@ -107,11 +107,11 @@ mod tests {
             now += AVOID_FOR / 2;
             nodes.insert(addr, now);
         }
-        assert!(nodes.contains(addr, now) && !nodes.failed_recently(addr, now));
+        assert!(nodes.contains(addr, now) && !nodes.began_failing_recently(addr, now));
         now += AVOID_FOR;
         assert!(!nodes.contains(addr, now) && nodes.allows_request(addr, now));
         nodes.insert(addr, now);
-        assert!(nodes.failed_recently(addr, now));
+        assert!(nodes.began_failing_recently(addr, now));
         nodes.remove(addr);
         assert!(!nodes.contains(addr, now));
     }

@@ -42,7 +42,7 @@ impl<'a> Marker<'a> {
         progress: &'a mut Progress,
         removed_checkpoints: &'a Bytes,
     ) -> Self {
-        let chunks = context.stats().chunks;
+        let chunks = context.estimate_all_chunks();
         Self {
             context,
             progress,

@@ -54,6 +54,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
+    // Sandboxes run this same program, with a first argument that selects its role.
     let found = match words.first().map(String::as_str) {
         Some(raid::FLAG) => raid::run(&words[1..]).map(|()| false),
         Some(resident::FLAG) => resident::run(&words[1..]).map(|()| false),

@@ -40,7 +40,10 @@ struct ManualGate {
 impl TurnKeeper for ManualKeeper {
     type Gate = ManualGate;
 
-    async fn end_turn(&self, request: &TurnRequest) -> Result<EndOfTurn<ManualGate>, ProxyError> {
+    async fn begin_boundary(
+        &self,
+        request: &TurnRequest,
+    ) -> Result<EndOfTurn<ManualGate>, ProxyError> {
         let journaled = self.journal.lock().get(&request.meaning).cloned();
         let (captured, committed) = (oneshot::channel(), oneshot::channel());
         if journaled.is_none() {

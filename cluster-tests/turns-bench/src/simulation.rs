@@ -16,6 +16,8 @@ const SECOND: u64 = 1_000_000;
 const CORES: usize = 64;
 const FILES_COST: u64 = 20_000;
 const DUMP_COST: u64 = 250_000;
+/// The time between two steps of sandboxes that go in lockstep, as batches of rollouts do.
+const WAVE: u64 = 20 * SECOND;
 const WARM_UP: u64 = 60 * SECOND;
 const END: u64 = 240 * SECOND;
 const SANDBOXES: [usize; 9] = [100, 300, 1000, 2000, 4000, 6000, 7000, 8000, 10_000];
@@ -45,6 +47,8 @@ struct SimulatedSandbox {
 
 struct Simulation {
     policy: Policy,
+    /// Requests come only at multiples of this time.
+    tick: u64,
     random: Random,
     sandboxes: Vec<SimulatedSandbox>,
     /// The time of each event, and the number of its sandbox.
@@ -56,7 +60,11 @@ struct Simulation {
 }
 
 pub(crate) fn compare_policies() -> Value {
-    let simulate = |policy| SANDBOXES.map(|count| Simulation::new(policy, count).run());
+    json!({"steady": simulate_policies(1), "lockstep": simulate_policies(WAVE)})
+}
+
+fn simulate_policies(tick: u64) -> Value {
+    let simulate = |policy| SANDBOXES.map(|count| Simulation::new(policy, count, tick).run());
     json!({
         "tidepool": simulate(Policy::Tidepool),
         "first_in_first_out": simulate(Policy::FirstInFirstOut),
@@ -65,7 +73,7 @@ pub(crate) fn compare_policies() -> Value {
 }
 
 impl Simulation {
-    fn new(policy: Policy, count: usize) -> Self {
+    fn new(policy: Policy, count: usize, tick: u64) -> Self {
         let mut random = Random::new(1);
         let build = |_| SimulatedSandbox {
             usual_latency: 2 * SECOND + random.below(8 * SECOND),
@@ -76,6 +84,7 @@ impl Simulation {
         Self {
             events: (0..count).map(start).collect(),
             policy,
+            tick,
             random,
             sandboxes,
             queue: StageQueue::new(CORES),
@@ -149,7 +158,11 @@ impl Simulation {
             self.exposed_ms
                 .extend((now > WARM_UP).then_some((now - since) as f64 / 1e3));
             let next = now + self.random.below(2 * SECOND);
-            self.events.push(Reverse((next, n, Event::Request)));
+            self.events.push(Reverse((
+                next.next_multiple_of(self.tick),
+                n,
+                Event::Request,
+            )));
         }
     }
 }

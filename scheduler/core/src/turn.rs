@@ -123,36 +123,36 @@ impl TurnMachine {
         AnswerId(boundary)
     }
 
-    /// Notes that the agent waits for the host from now on: the model has begun its answer, or has
-    /// completed it. An answer that is late already is not held a second time.
-    pub fn begin_wait(&mut self, id: AnswerId, now: u64) {
+    /// Lets the first bytes of an answer pass, as long as the agent cannot act on them. The first
+    /// call says that the model has begun to answer.
+    pub fn try_pass(&mut self, id: AnswerId, now: u64) -> bool {
+        let first = self.boundaries.front().map(|(_, phase)| *phase);
+        let is_captured = self.find_phase(id.0).is_none_or(|p| p == Phase::Committing);
+        // A capture that only waits for answers comes before further ones.
+        let is_free = is_captured && first.is_none_or(|p| p == Phase::Committing);
+        let is_behind_answer = first == Some(Phase::Waiting) && self.is_answer_passing(now);
+        let is_late = self.is_late(id, now);
+        let Some(answer) = self.answers.get_mut(&id) else {
+            return false;
+        };
+        // Time behind another answer does not count: answers that overlap would starve captures.
+        let counts = !is_free && !is_behind_answer;
+        answer.waiting_since = counts.then(|| answer.waiting_since.unwrap_or(now));
+        if is_free || counts && is_late {
+            answer.passing_since.get_or_insert(now);
+        }
+        answer.passing_since.is_some()
+    }
+
+    /// Notes that the model has completed an answer. One that is late already is not held again.
+    pub fn begin_journaling(&mut self, id: AnswerId, now: u64) {
         if let Some(answer) = self.answers.get_mut(&id) {
             answer.waiting_since.get_or_insert(now);
         }
     }
 
-    /// Lets the first bytes of an answer pass, as long as the agent cannot act on them.
-    pub fn try_pass(&mut self, id: AnswerId, now: u64) -> bool {
-        // A capture that only waits for answers comes before further ones.
-        let is_held = match self.boundaries.front() {
-            Some((first, Phase::Waiting)) => *first != id.0,
-            Some((_, phase)) => *phase == Phase::Capturing,
-            None => false,
-        };
-        let is_late = self.is_late(id, now);
-        let is_captured = self.find_phase(id.0).is_none_or(|p| p == Phase::Committing);
-        match self.answers.get_mut(&id) {
-            Some(answer) if is_late || is_captured && !is_held => {
-                answer.passing_since.get_or_insert(now);
-                answer.waiting_since.take_if(|_| !is_late);
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// Notes that an answer is journaled as a whole.
-    pub fn set_journaled(&mut self, id: AnswerId) {
+    /// Notes that an answer is journaled, or that the caller has given that up.
+    pub fn end_journaling(&mut self, id: AnswerId) {
         if let Some(answer) = self.answers.get_mut(&id) {
             answer.is_journaled = true;
         }
@@ -160,11 +160,11 @@ impl TurnMachine {
 
     /// Returns whether the agent may act on an answer.
     pub fn may_act(&self, id: AnswerId, now: u64) -> bool {
-        self.is_safe(id) || self.is_late(id, now)
+        self.is_settled(id) || self.is_late(id, now)
     }
 
-    /// Returns whether the turn of an answer is as durable as was asked for.
-    pub fn is_safe(&self, id: AnswerId) -> bool {
+    /// Returns whether the commits that an answer waits for are over.
+    pub fn is_settled(&self, id: AnswerId) -> bool {
         let phase = self.find_phase(id.0);
         let is_journaled = self.answers.get(&id).is_some_and(|a| a.is_journaled);
         match self.durability {
@@ -198,7 +198,8 @@ impl TurnMachine {
         deadlines.flatten().filter(|at| *at > now).min()
     }
 
-    fn is_answer_passing(&self, now: u64) -> bool {
+    /// Returns whether an agent may hold a part of an answer.
+    pub fn is_answer_passing(&self, now: u64) -> bool {
         let mut passing = self.answers.values().filter_map(|a| a.passing_since);
         passing.any(|since| now < since + self.limits.answer)
     }

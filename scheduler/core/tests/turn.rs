@@ -23,7 +23,7 @@ fn answer_passes_after_capture_and_is_complete_after_commit_and_journal() {
     assert!(!m.try_pass(answer, 2), "being captured");
     m.end_capture(boundary);
     assert!(m.try_pass(answer, 3));
-    m.set_journaled(answer);
+    m.end_journaling(answer);
     assert!(!m.may_act(answer, 4), "not committed yet");
     m.end_boundary(boundary);
     assert!(m.may_act(answer, 5));
@@ -58,7 +58,7 @@ fn nobody_waits_longer_than_the_limits() {
     let slow = m.add_boundary();
     let answer = m.add_answer(slow);
     assert!(m.try_capture(slow, 0));
-    m.begin_wait(answer, 0);
+    assert!(!m.try_pass(answer, 0));
     assert_eq!(m.next_deadline(10), Some(100));
     assert!(!m.try_pass(answer, 99) && !m.may_act(answer, 99));
     assert!(m.try_pass(answer, 100) && m.may_act(answer, 100));
@@ -79,10 +79,27 @@ fn slow_model_does_not_use_up_the_limit() {
     let boundary = m.add_boundary();
     let answer = m.add_answer(boundary);
     m.end_boundary(boundary);
-    m.begin_wait(answer, 1000);
     assert!(m.try_pass(answer, 1000));
-    m.begin_wait(answer, 2000);
+    m.begin_journaling(answer, 2000);
     assert!(!m.may_act(answer, 2099), "not journaled yet");
+}
+
+#[test]
+fn answer_behind_a_long_one_still_gets_its_checkpoint() {
+    let mut m = machine(TurnLimits {
+        checkpoint: Some(100),
+        ..PATIENT
+    });
+    let first = m.add_boundary();
+    let long = m.add_answer(first);
+    m.end_boundary(first);
+    assert!(m.try_pass(long, 0));
+    let second = m.add_boundary();
+    let next = m.add_answer(second);
+    assert!(!m.try_pass(next, 0) && !m.try_pass(next, 1000));
+    m.end_answer(long);
+    assert!(!m.try_pass(next, 2000));
+    assert!(m.try_capture(second, 2000));
 }
 
 /// The progress of an actor: an agent with a request, or a command.
@@ -182,7 +199,7 @@ impl World {
             actor.passing = m.try_pass(answer, now);
             assert!(!actor.passing || !matches!(actor.step, Step::Queued | Step::Capturing));
         } else if !actor.journaled && self.state.is_none() {
-            m.set_journaled(answer);
+            m.end_journaling(answer);
             actor.journaled = true;
         }
         let may_act = m.may_act(answer, now);

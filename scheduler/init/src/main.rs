@@ -21,7 +21,8 @@ use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
 
 fn main() -> ExitCode {
-    // The host discards standard error, so exit codes tell why a start failed.
+    // The host discards standard error, so each failure has its own exit code. The host does not
+    // report these codes.
     let mut input = Vec::new();
     let read = std::io::stdin()
         .take(Setup::MAX as u64 + 1)

@@ -5,6 +5,9 @@ use serde_json::Value;
 
 use crate::meaning::{Meaning, MeaningHasher};
 
+/// The characters of a model's name that are kept for people.
+const MAX_MODEL: usize = 80;
+
 /// A model API that agents speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelApi {
@@ -97,10 +100,25 @@ impl TurnRequest {
         }
         Some(Self {
             api,
-            model: model.to_owned(),
+            model: model.chars().take(MAX_MODEL).collect(),
             meaning: hasher.finish(),
         })
     }
+}
+
+/// Counts the values of a JSON document without parsing it, rather too many.
+pub(crate) fn count_values(json: &[u8]) -> usize {
+    let (mut count, mut is_text) = (1, false);
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_text = !is_text,
+            b'{' | b'[' | b',' if !is_text => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 #[cfg(test)]
@@ -127,6 +145,11 @@ mod tests {
             assert_eq!(post(other), None, "{other}");
         }
         assert_eq!(ModelApi::recognize(&Method::GET, "/v1/messages"), None);
+    }
+
+    #[test]
+    fn punctuation_in_texts_is_no_value() {
+        assert_eq!(count_values(br#"{"a": [1, 2], "b": "\",{[,"}"#), 5);
     }
 
     fn read(body: &Value) -> Option<TurnRequest> {

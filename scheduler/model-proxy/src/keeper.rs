@@ -9,7 +9,7 @@ pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
 
     /// Begins to end a turn, and does not wait for its checkpoint.
-    fn end_turn(
+    fn begin_boundary(
         &self,
         request: &TurnRequest,
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;

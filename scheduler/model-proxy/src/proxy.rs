@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::api::{ModelApi, TurnRequest};
+use crate::api::{ModelApi, TurnRequest, count_values};
 use crate::delivery::{deliver_answer, replay_answer};
 use crate::upstream::{Services, Upstream};
 use crate::{Body, EndOfTurn, MAX_BODY, ProxyError, TurnKeeper};
@@ -22,9 +22,17 @@ use crate::{Body, EndOfTurn, MAX_BODY, ProxyError, TurnKeeper};
 const MAX_CONNECTIONS: usize = 64;
 /// Requests of one sandbox that are in memory, waiting for the model. Further ones wait.
 const MAX_REQUESTS: usize = 16;
+/// JSON values in one request.
+const MAX_VALUES: usize = 500_000;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Requests of all sandboxes that are parsed at once. JSON takes many times its size in memory.
 static PARSERS: Semaphore = Semaphore::const_new(2);
+
+enum RequestKind {
+    Turn(TurnRequest),
+    Other,
+    TooLarge,
+}
 
 /// A proxy for the agents of one sandbox.
 pub struct ModelProxy<K> {
@@ -98,26 +106,33 @@ impl<K: TurnKeeper> ModelProxy<K> {
         let _memory = self.requests.acquire().await;
         let body = match Limited::new(body, MAX_BODY).collect().await {
             Ok(body) => body.to_bytes(),
-            Err(e) if e.is::<LengthLimitError>() => {
-                let text = "tidepool: the request is too large\n";
-                return Ok(refuse_request(StatusCode::PAYLOAD_TOO_LARGE, text));
-            }
+            Err(e) if e.is::<LengthLimitError>() => return Ok(refuse_large_request()),
             Err(e) => return Err(ProxyError::Body(e)),
         };
-        match self.read_turn(api, head.uri.path(), body.clone()).await {
-            Some(turn) => self.answer_turn(turn, head, body).await,
-            None => self.pass_through(head, box_body(Full::new(body))).await,
+        match self
+            .classify_request(api, head.uri.path(), body.clone())
+            .await
+        {
+            RequestKind::TooLarge => Ok(refuse_large_request()),
+            RequestKind::Turn(turn) => self.answer_turn(turn, head, body).await,
+            RequestKind::Other => self.pass_through(head, box_body(Full::new(body))).await,
         }
     }
 
-    async fn read_turn(&self, api: ModelApi, path: &str, body: Bytes) -> Option<TurnRequest> {
+    async fn classify_request(&self, api: ModelApi, path: &str, body: Bytes) -> RequestKind {
         let (path, side_tasks) = (path.to_owned(), self.side_tasks);
         let parser = PARSERS.acquire().await;
         let read = move || {
             let _parser = parser;
+            if count_values(&body) > MAX_VALUES {
+                return RequestKind::TooLarge;
+            }
             TurnRequest::read(api, &path, &body, side_tasks)
+                .map_or(RequestKind::Other, RequestKind::Turn)
         };
-        tokio::task::spawn_blocking(read).await.ok()?
+        tokio::task::spawn_blocking(read)
+            .await
+            .unwrap_or(RequestKind::Other)
     }
 
     async fn pass_through(
@@ -136,7 +151,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         mut head: request::Parts,
         body: Bytes,
     ) -> Result<Response<Body>, ProxyError> {
-        let EndOfTurn { gate, journaled } = self.keeper.end_turn(&turn).await?;
+        let EndOfTurn { gate, journaled } = self.keeper.begin_boundary(&turn).await?;
         if let Some(answer) = journaled {
             return Ok(replay_answer(answer, gate).await);
         }
@@ -155,6 +170,13 @@ where
     B::Error: std::error::Error + Send + Sync,
 {
     body.map_err(std::io::Error::other).boxed_unsync()
+}
+
+fn refuse_large_request() -> Response<Body> {
+    refuse_request(
+        StatusCode::PAYLOAD_TOO_LARGE,
+        "tidepool: the request is too large\n",
+    )
 }
 
 fn refuse_request(status: StatusCode, text: &'static str) -> Response<Body> {

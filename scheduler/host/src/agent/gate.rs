@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
 use tidepool_proto::ErrorKind;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::agent::journal::Claim;
 use crate::agent::sockets::wait_until_read;
@@ -21,7 +21,8 @@ pub(crate) struct Gate {
     pending: PendingAnswer,
     /// Yields the answer's entry in the journal.
     claim: BoxFuture<'static, Option<Claim>>,
-    gone: CancellationToken,
+    /// Tells the commits that the agent waits no more.
+    gone: DropGuard,
 }
 
 impl Gate {
@@ -29,7 +30,7 @@ impl Gate {
     pub(super) fn with_checkpoint(turn: Arc<AgentTurn>) -> Self {
         let boundary = turn.sandbox.order.add_boundary();
         let gate = Self::new(turn.clone(), boundary.add_answer(), None);
-        let gone = gate.gone.clone();
+        let gone = gate.gone.token().clone();
         tokio::spawn(async move { turn.take_checkpoint(boundary, gone).await });
         gate
     }
@@ -46,7 +47,7 @@ impl Gate {
             turn,
             pending,
             claim: async { claim }.boxed(),
-            gone: CancellationToken::new(),
+            gone: CancellationToken::new().drop_guard(),
         }
     }
 
@@ -71,7 +72,7 @@ impl AnswerGate for Gate {
     }
 
     async fn release(&mut self, answer: Answer, complete_at: Instant) -> Result<(), ProxyError> {
-        let (turn, gone) = (self.turn.clone(), self.gone.clone());
+        let (turn, gone) = (self.turn.clone(), self.gone.token().clone());
         let latency = complete_at - turn.asked_at;
         turn.latencies.lock().push(latency.as_micros() as u64);
         let id = self.pending.id;
@@ -88,16 +89,11 @@ impl AnswerGate for Gate {
         Ok(())
     }
 
-    async fn finish(mut self) {
-        if let Some(claim) = (&mut self.claim).await {
+    async fn finish(self) {
+        let is_read = wait_until_read(self.turn.init_pid).await;
+        drop(self.pending);
+        if let Some(claim) = self.claim.await.filter(|_| is_read) {
             claim.mark_seen();
         }
-        wait_until_read(self.turn.init_pid).await;
-    }
-}
-
-impl Drop for Gate {
-    fn drop(&mut self) {
-        self.gone.cancel();
     }
 }

@@ -78,7 +78,7 @@ impl Journal {
         *self.unseen_from.lock() = turn;
     }
 
-    /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the first such one.
+    /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the first unseen.
     pub(super) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {
         *self.unseen_from.lock().get_or_insert(turn)
     }

@@ -28,7 +28,7 @@ pub(crate) struct Keeper {
 impl TurnKeeper for Keeper {
     type Gate = Gate;
 
-    async fn end_turn(&self, request: &TurnRequest) -> Result<EndOfTurn<Gate>, ProxyError> {
+    async fn begin_boundary(&self, request: &TurnRequest) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.

@@ -11,17 +11,19 @@ const POLL: Duration = Duration::from_millis(10);
 /// An agent may leave the end of a body unread for ever.
 const READ_TIME: Duration = Duration::from_secs(2);
 
-/// Waits until no bytes of the proxy are under way in the network of a process.
-pub(super) async fn wait_until_read(pid: u32) {
+/// Waits until no bytes of the proxy are under way in the network of a process. Returns false if
+/// some stay there.
+pub(super) async fn wait_until_read(pid: u32) -> bool {
     let until = Instant::now() + READ_TIME;
     while Instant::now() < until {
         // First: the server may not have written the last part yet.
         tokio::time::sleep(POLL).await;
         let table = tokio::fs::read_to_string(format!("/proc/{pid}/net/tcp")).await;
         if !table.is_ok_and(|table| table.lines().any(has_unread_answer)) {
-            return;
+            return true;
         }
     }
+    false
 }
 
 /// Reads a line of `/proc/net/tcp`.

@@ -16,7 +16,7 @@ use crate::config::SlowCheckpoint;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::commit::commit_turn;
 use crate::turn::order::Boundary;
 use crate::turn::record::build_host_record;
@@ -24,8 +24,6 @@ use crate::turn::{FinishedCommand, generate_key};
 
 /// The time between two tries of a commit that an agent has to wait for.
 const RETRY: Duration = Duration::from_secs(1);
-/// The longest name of a model in a turn's record, in bytes.
-const MAX_MODEL: usize = 80;
 
 /// One request of an agent to its model.
 pub(super) struct AgentTurn {
@@ -54,8 +52,8 @@ impl AgentTurn {
             return;
         }
         // A second try must not meet half an answer, so no text passes early if there may be one.
-        let ends_early = (!self.must_succeed()).then_some(&boundary);
-        self.retry_commit(&gone, || self.commit_checkpoint(ends_early))
+        let boundary = (!self.must_succeed()).then_some(&boundary);
+        self.retry_commit(&gone, || self.commit_checkpoint(boundary))
             .await;
     }
 
@@ -111,7 +109,7 @@ impl AgentTurn {
     async fn commit_checkpoint(&self, boundary: Option<&Boundary>) -> Result<()> {
         let (host, sandbox) = (&self.host, &self.sandbox);
         let mut state = self.lock_state().await?;
-        let description = format!("(request to {})", shorten(&self.request.model, MAX_MODEL));
+        let description = format!("(request to {})", self.request.model);
         let mut request = FinishedCommand::new(generate_key("request"), description);
         request.priority = self.priority.clone();
         if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
@@ -138,7 +136,7 @@ impl AgentTurn {
             return Err(HostError::failed("the sandbox has no checkpoint"));
         };
         let turn = TurnNo(state.turn.0 + 1);
-        let description = format!("(answer of {})", shorten(&self.request.model, MAX_MODEL));
+        let description = format!("(answer of {})", self.request.model);
         let key = generate_key("answer");
         let mut record = build_host_record(turn, &key, description, Verdict::Clean, checkpoint);
         let exposed = complete_at.elapsed();

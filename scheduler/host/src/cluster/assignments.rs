@@ -11,6 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::cluster::Cluster;
 use crate::cluster::lease::FreezerLock;
+use crate::cluster::moves::wait_for_moment_to_leave;
 use crate::error::{HostError, Result};
 use crate::host::{Host, now_ms};
 use crate::progress::Reporter;
@@ -224,11 +225,8 @@ impl Host {
         let prepared = self
             .prepare_new_holder(cluster, id, assignment, false)
             .await;
-        tokio::select! {
-            () = sandbox.wait_for_interactive_commands() => {}
-            () = cluster.wait_for_last_call() => {}
-        }
-        let mut state = sandbox.begin_turn().await;
+        let _boundary = wait_for_moment_to_leave(cluster, &sandbox).await;
+        let mut state = sandbox.turn_state.lock().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
             Ok(()) if self.holds(cluster, id).await => Some("moved back".to_owned()),
@@ -242,7 +240,7 @@ impl Host {
             return Ok(());
         }
         if sandbox.running_here(&mut state).is_ok()
-            && let Err(e) = self.take_checkpoint(&sandbox, &mut state).await
+            && let Err(e) = self.take_last_checkpoint(&sandbox, &mut state).await
         {
             let reason = format!("cannot be checkpointed: {}", e.message);
             if self

@@ -16,7 +16,7 @@ const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);
 
 impl Cluster {
-    /// Waits until running commands must end, because this machine will be taken away.
+    /// Waits until sandboxes must leave at once, because this machine will be taken away.
     pub(crate) async fn wait_for_last_call(&self) {
         let mut last_call = self.last_call.subscribe();
         loop {
@@ -50,8 +50,8 @@ impl Host {
         cluster.peers.post(addr, &path, request).await
     }
 
-    /// Waits until the sandboxes of this host, which is draining, have left. Commands that run for
-    /// too long are interrupted: they run again on the new host.
+    /// Waits until the sandboxes of this host, which is draining, have left. Their commands go on
+    /// elsewhere. Those with input are waited for until the last call, and then cut off.
     pub(crate) async fn leave_machine(&self, request: &EvacuateHost) -> Result<Evacuation> {
         let cluster = self.require_cluster()?;
         let time = Duration::from_millis(request.deadline_ms).min(MAX_DEADLINE);

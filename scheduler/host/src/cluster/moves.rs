@@ -4,6 +4,7 @@
 //! checkpoint. What the last turn changed, and the processes, follow while the old copy ends.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,9 @@ use crate::cluster::Cluster;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::progress::Reporter;
+use crate::sandbox::hooks::Hook;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::order::Boundary;
 
 /// How long the old host waits for the files to be there.
 const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
@@ -32,7 +36,54 @@ pub(crate) struct PrefetchSandbox {
     with_processes: bool,
 }
 
+/// Waits until no command has input and no agent reads an answer. None if this machine will be
+/// taken away before that.
+pub(crate) async fn wait_for_moment_to_leave(
+    cluster: &Cluster,
+    sandbox: &Sandbox,
+) -> Option<Boundary> {
+    let calm = async {
+        sandbox.wait_for_interactive_commands().await;
+        let boundary = sandbox.order.add_boundary();
+        boundary.begin_capture().await;
+        boundary
+    };
+    tokio::select! {
+        biased;
+        boundary = calm => Some(boundary),
+        () = cluster.wait_for_last_call() => None,
+    }
+}
+
 impl Host {
+    /// Checkpoints a sandbox that moves. If commands run, it stays frozen afterwards: the new host
+    /// would repeat their further effects on the outside.
+    pub(crate) async fn take_last_checkpoint(
+        self: &Arc<Self>,
+        sandbox: &Sandbox,
+        state: &mut TurnState,
+    ) -> Result<()> {
+        let running = sandbox.running_here(state)?;
+        if running.local.paused || running.jobs.is_empty() {
+            return self.take_checkpoint(sandbox, state).await.map(drop);
+        }
+        sandbox
+            .run_hook(&running.init, Hook::BeforeCheckpoint)
+            .await;
+        let name = running.name.clone();
+        let freezer = self.lock_freezer().await?;
+        self.runtime.pause(&name).await?;
+        drop(freezer);
+        sandbox.set_state(SandboxState::Paused);
+        let taken = self.take_checkpoint(sandbox, state).await;
+        if taken.is_err() {
+            let _freezer = self.lock_freezer().await?;
+            self.runtime.resume(&name).await?;
+            sandbox.set_state(SandboxState::Running);
+        }
+        taken.map(drop)
+    }
+
     /// Lets the new holder of a sandbox fetch its files, and once it stands still its processes.
     ///
     /// # Errors

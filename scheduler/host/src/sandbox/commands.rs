@@ -31,7 +31,7 @@ pub(crate) struct RunningCommand {
     /// The command ended, and its turn is being committed.
     pub(crate) has_ended: bool,
     /// Closed when its turn has ended.
-    pub(crate) is_shown: watch::Sender<()>,
+    pub(crate) on_end: watch::Sender<()>,
 }
 
 impl RunningCommand {
@@ -61,7 +61,7 @@ impl Sandbox {
             let mut running = {
                 let commands = self.running_commands.lock();
                 match commands.iter().find(|command| command.is_interactive) {
-                    Some(command) => command.is_shown.subscribe(),
+                    Some(command) => command.on_end.subscribe(),
                     None => return,
                 }
             };

@@ -4,8 +4,7 @@ use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::error::{HostError, Result};
 
-/// Lists the ignore rules of a sandbox in the order in which they count: the daemon's, those of its
-/// agent, its own.
+/// Lists the ignore rules of a sandbox: the daemon's, its agent's, its own. Later ones win.
 pub(crate) fn list_ignore_rules(
     host: &[String],
     agent: &Option<String>,

@@ -251,20 +251,19 @@ impl Host {
         })
     }
 
-    /// Makes init drop finished jobs whose turns are committed. With `all` it drops every finished
-    /// job: after a fork they belong to the parent. Otherwise the rest are open jobs.
-    pub(crate) async fn forget_finished_jobs(
+    /// Sorts the jobs of a restored or adopted init. Those without a committed turn stay open,
+    /// unless they belong to the parent of a fork. Init drops the others that have ended.
+    pub(crate) async fn take_over_jobs(
         &self,
         sandbox: &Sandbox,
         running: &mut RunningSandbox,
-        all: bool,
+        is_fork: bool,
     ) -> Result<()> {
         for job in running.init.list().await? {
-            let has_ended = job.status.is_some();
-            if has_ended && (all || self.find_turn(sandbox.id, &job.job).await?.is_some()) {
-                running.init.forget(&job.job).await?;
-            } else if !all {
+            if !is_fork && self.find_turn(sandbox.id, &job.job).await?.is_none() {
                 running.jobs.insert(job.job, None);
+            } else if job.status.is_some() {
+                running.init.forget(&job.job).await?;
             }
         }
         Ok(())
@@ -303,6 +302,11 @@ impl Host {
     /// Pauses or resumes a sandbox with everything that runs in it.
     pub async fn set_paused(&self, which: &str, paused: bool) -> Result<SandboxInfo> {
         let sandbox = self.find(which)?;
+        // An agent must not be paused with half an answer: every checkpoint would hold it so.
+        let boundary = sandbox.order.add_boundary();
+        if paused {
+            boundary.begin_capture().await;
+        }
         let mut state = sandbox.turn_state.lock().await;
         let running = sandbox.running_here(&mut state)?;
         let _freezer = self.lock_freezer().await?;

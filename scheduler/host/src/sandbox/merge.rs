@@ -94,7 +94,7 @@ impl SandboxMerge {
         host.handle_death(sandbox, &mut state).await;
         sandbox.active_here(&mut state)?;
         let started_ms = now_ms();
-        // A rollback to it undoes the merge and nothing else.
+        // A rollback to it undoes the merge, and keeps everything before.
         let before = host.take_checkpoint(sandbox, &mut state).await?.turn;
         let ours = host.newest_checkpoint(sandbox).await?.1.upper;
         let (found, mut trees) = self.compare(ours, report).await?;

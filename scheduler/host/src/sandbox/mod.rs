@@ -206,7 +206,7 @@ impl Sandbox {
         config: &Config,
         turn_state: TurnState,
     ) -> Arc<Self> {
-        // Checked at the creation. A rule that only another version knows ignores nothing.
+        // Checked at the creation. If only another version knows a rule, nothing is ignored.
         let ignore =
             list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
         let rules = IgnoreRules::new(&ignore).unwrap_or_default();

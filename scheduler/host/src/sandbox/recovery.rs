@@ -126,7 +126,7 @@ impl Host {
             .connect_sandbox(name.clone(), created, observed, local)
             .await;
         if let Ok(running) = &mut running {
-            self.forget_finished_jobs(sandbox, running, false).await?;
+            self.take_over_jobs(sandbox, running, false).await?;
         }
         if paused {
             self.runtime.pause(&name).await?;

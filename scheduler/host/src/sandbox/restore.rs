@@ -146,7 +146,7 @@ impl Host {
             if sandbox.running_here(&mut state).is_ok() {
                 return Ok(done);
             }
-            // A command began meanwhile, and ended with the sandbox.
+            // It has died since.
             let newest = RestoreRequest::default();
             return self
                 .restore_dead(sandbox, &mut state, &newest, report)
@@ -403,8 +403,7 @@ impl Host {
         let mut running = self.connect_sandbox(name, created, observed, local).await?;
         // The images may have been another sandbox's: a fork's keys are its own.
         let forked = manifest.turn == TurnNo(1);
-        self.forget_finished_jobs(sandbox, &mut running, forked)
-            .await?;
+        self.take_over_jobs(sandbox, &mut running, forked).await?;
         Ok(running)
     }
 

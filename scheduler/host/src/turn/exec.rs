@@ -13,18 +13,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, MAX_KEY, RequestDigest};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
     JobRequest, SandboxError, SignalScope,
 };
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{MutexGuard, mpsc, watch};
 
 use crate::error::{Context, HostError, Result};
 use crate::host::{Host, now_ms};
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
-use crate::sandbox::{Sandbox, shorten};
+use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::records::StoredTurn;
 use crate::turn::interval::begin_checkpoints;
 use crate::turn::order::TurnGuard;
@@ -33,6 +34,8 @@ use crate::turn::{FinishedCommand, generate_key};
 
 /// How long init may take to end after its connections.
 const DEATH_TIME: Duration = Duration::from_secs(5);
+/// How long a command waits for its host to get a lease again.
+const LEASE_TIME: Duration = Duration::from_secs(10);
 /// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
 const MAX_ARGUMENTS: usize = 2 << 20;
 
@@ -132,46 +135,87 @@ impl Exec {
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let _shown = self.show_command().await?;
-        if let Some(turn) = host.find_turn(sandbox.id, key).await? {
-            return self.replay(turn).await;
-        }
+        let state = loop {
+            let epoch = sandbox.info().epoch;
+            if let Some(turn) = host.find_turn(sandbox.id, key).await? {
+                return self.replay(turn).await;
+            }
+            let state = self.lock_to_start().await?;
+            // Until a restore takes its epoch, the last holder can still commit this key.
+            if state.epoch == epoch || state.running.is_none() {
+                break state;
+            }
+        };
         let started_ms = now_ms();
-        let (copy, job) = self.start_job().await?;
+        let (copy, job) = self.start_job(state).await?;
         let output = match job {
             StartedJob::Runs(job) => self.follow_job(&copy, job).await?,
             StartedJob::Failed(code, why) => self.fail_as_shell(code, &why).await,
         };
-        self.update_command(|running| running.has_ended = true);
-        let ended_at = Instant::now();
-        let mut turn = sandbox.begin_turn().await;
-        if !sandbox.runs_as(copy.init_pid) {
-            return Err(sandbox.explain_end(started_ms));
-        }
         let (status, truncated) = (output.status, output.truncated());
-        let command = FinishedCommand {
-            started_ms,
-            output: Some(output),
-            ..FinishedCommand::new(key.clone(), self.describe())
-        };
-        let TurnGuard { state, boundary } = &mut turn;
-        let info = sandbox.end_turn(host, state, command, Some(boundary)).await;
-        let info = info.map_err(|e| {
-            e.context(format!(
-                "the command ended with status {}, but its turn could not be committed",
-                status.shell_code()
-            ))
-        })?;
-        drop(turn);
-        sandbox.metrics.count_delay(ended_at.elapsed());
+        let turn = Box::new(self.commit_result(&copy, output, started_ms).await?);
         if let Err(e) = copy.init.forget(key).await {
             // It only holds memory inside; the journal answers for the key from now on.
             tracing::debug!(key, error = %e, "a finished job stays with init");
         }
         Ok(ExecEvent::Exit {
             status,
-            turn: Box::new(info),
+            turn,
             truncated,
         })
+    }
+
+    /// Locks the sandbox's state, so that the command does not begin within a capture.
+    async fn lock_to_start(&self) -> Result<MutexGuard<'_, TurnState>> {
+        loop {
+            let mut state = self.sandbox.turn_state.lock().await;
+            let Some(cluster) = self.host.cluster.as_ref().filter(|c| !c.has_lease()) else {
+                self.host.handle_death(&self.sandbox, &mut state).await;
+                return Ok(state);
+            };
+            // Init is frozen, and the host may need this lock to get a new lease.
+            drop(state);
+            let renewed = tokio::time::timeout(LEASE_TIME, cluster.wait_for_lease()).await;
+            renewed.map_err(|_| {
+                HostError::new(ErrorKind::Unavailable, "this host cannot reach its cluster")
+            })?;
+        }
+    }
+
+    /// Ends the turn of the command.
+    async fn commit_result(
+        &self,
+        copy: &SandboxCopy,
+        output: CommandOutput,
+        started_ms: u64,
+    ) -> Result<TurnInfo> {
+        let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        let (ended_at, code) = (Instant::now(), output.status.shell_code());
+        self.update_command(|running| running.has_ended = true);
+        let TurnGuard { state, boundary } = &mut sandbox.begin_turn().await;
+        let running = state
+            .running
+            .as_mut()
+            .filter(|r| r.init_pid == copy.init_pid);
+        let running = running.ok_or_else(|| sandbox.explain_end(started_ms))?;
+        running.jobs.remove(key);
+        let command = FinishedCommand {
+            started_ms,
+            output: Some(output),
+            ..FinishedCommand::new(key.clone(), self.describe())
+        };
+        let ended = sandbox.end_turn(host, state, command, Some(boundary)).await;
+        sandbox.metrics.count_delay(ended_at.elapsed());
+        // Later checkpoints keep its result for a retry, if this host can dump init.
+        if ended.is_err()
+            && host.runtime.capabilities().criu.is_ok()
+            && let Some(running) = &mut state.running
+        {
+            running.jobs.insert(key.clone(), None);
+        }
+        ended.context(format!(
+            "the command ended with status {code}, but its turn could not be committed"
+        ))
     }
 
     /// Returns the command line, for people.
@@ -180,11 +224,11 @@ impl Exec {
     }
 
     /// Starts the command, or attaches to it if it was started before.
-    async fn start_job(&self) -> Result<(SandboxCopy, StartedJob)> {
+    async fn start_job(
+        &self,
+        mut state: MutexGuard<'_, TurnState>,
+    ) -> Result<(SandboxCopy, StartedJob)> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
-        // Locked until it runs: a command must not begin within a capture.
-        let mut state = sandbox.turn_state.lock().await;
-        host.handle_death(sandbox, &mut state).await;
         let running = sandbox.active_here(&mut state)?;
         let copy = SandboxCopy {
             init: running.init.clone(),
@@ -400,7 +444,7 @@ impl Exec {
                     Some(other) if other.digest != self.digest => {
                         return Err(used_key(key, "it runs now"));
                     }
-                    Some(same) => same.is_shown.subscribe(),
+                    Some(same) => same.on_end.subscribe(),
                     None => {
                         commands.push(self.describe_running());
                         return Ok(ShownCommand(self));
@@ -422,7 +466,7 @@ impl Exec {
             client: self.tx.downgrade(),
             control: None,
             has_ended: false,
-            is_shown: watch::Sender::default(),
+            on_end: watch::Sender::default(),
         }
     }
 
@@ -505,7 +549,6 @@ fn job_request(r: &ExecRequest) -> JobRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidepool_proto::ErrorKind;
 
     fn request(argv: &[&str]) -> ExecRequest {
         ExecRequest {

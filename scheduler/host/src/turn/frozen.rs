@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use tidepool_inspector::observation::Observation;
 use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
-use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::ProcessImage;
+use tidepool_proto::{ChunkName, ErrorKind};
 
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
@@ -112,6 +112,11 @@ impl CaptureContext<'_> {
         observation.happened.extend(earlier);
         let mut process_dump = None;
         if let Some(dir) = dump_dir {
+            // A late answer passes without waiting for this capture.
+            if self.sandbox.order.is_answer_passing() {
+                let text = "an agent is in the middle of an answer; try again";
+                return Err(HostError::new(ErrorKind::Unavailable, text));
+            }
             let (runtime, name) = (&self.host.runtime, &self.running.name);
             let bytes = runtime.estimate_images(name).await?;
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;

@@ -113,7 +113,6 @@ impl Sandbox {
             ));
         };
 
-        running.jobs.remove(&command.key);
         let unseen_from = running.find_unseen_answer(host).await?;
         self.run_hook(&running.init, Hook::BeforeCheckpoint).await;
         // Put back only after the commit: if anything fails before, the next turn reads all files.

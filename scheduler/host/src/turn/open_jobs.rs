@@ -34,6 +34,10 @@ impl OpenJobs {
         self.0.remove(key);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn mark_dumped(&mut self) {
         self.0.values_mut().for_each(|job| job.is_dumped = true);
     }

@@ -48,7 +48,11 @@ impl TurnOrder {
 
     /// Notes that the journaling of an answer is over.
     pub(crate) fn end_journaling(&self, answer: AnswerId) {
-        self.update(|machine, _| machine.set_journaled(answer));
+        self.update(|machine, _| machine.end_journaling(answer));
+    }
+
+    pub(crate) fn is_answer_passing(&self) -> bool {
+        self.machine.lock().is_answer_passing(self.now())
     }
 
     /// Waits for `time`, and then until there was no boundary for so long.
@@ -150,8 +154,6 @@ impl PendingAnswer {
     /// Waits until text of the answer may pass.
     pub(crate) async fn begin_passing(&self) {
         let id = self.id;
-        self.order
-            .update(|machine, now| machine.begin_wait(id, now));
         let step = |machine: &mut TurnMachine, now| machine.try_pass(id, now);
         self.order.wait_until(step).await;
     }
@@ -161,10 +163,10 @@ impl PendingAnswer {
     pub(crate) async fn wait_to_act(&self) -> bool {
         let id = self.id;
         self.order
-            .update(|machine, now| machine.begin_wait(id, now));
+            .update(|machine, now| machine.begin_journaling(id, now));
         let step = |machine: &mut TurnMachine, now| machine.may_act(id, now);
         self.order.wait_until(step).await;
-        self.order.machine.lock().is_safe(id)
+        self.order.machine.lock().is_settled(id)
     }
 }
 

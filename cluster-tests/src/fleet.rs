@@ -30,7 +30,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts a cluster whose store has a copy on each host. Imports the small root file system as
+    /// Starts a cluster with a store node on each host. Imports the small root file system as
     /// image `small`.
     pub fn new(hosts: usize) -> Self {
         Self::with_options(hosts, |_| Vec::new())

@@ -16,7 +16,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the daemon needs at most to notice the death of a sandbox.
 const DEATH_NOTICE: Duration = Duration::from_millis(200);
 
-/// A script that needs more than 128 MiB. No process of it is as large as an exposed init seems.
+/// A script that needs more than 128 MiB. Its processes are small, so the kernel kills init first
+/// after [`TestHost::expose_init`].
 pub const EXHAUST_MEMORY: &str = r#"
     for i in 1 2 3 4; do
         python3 -c 'import time; x = b"x" * (60 << 20); time.sleep(1000)' &
@@ -286,7 +287,7 @@ impl TestHost {
         pids.filter(is_inside).collect()
     }
 
-    /// Creates a file in a sandbox without a command of its own.
+    /// Creates a file in a sandbox from outside, without a turn.
     pub fn touch_inside(&self, id: &str, path: &str) {
         let inside = self.processes(id)[0].to_string();
         // Only an id of the sandbox can own its files.
@@ -306,7 +307,7 @@ impl TestHost {
         format!("/dev/shm/tidepool-{}", &self.tag()[..12]).into()
     }
 
-    /// Returns the digits by which daemons of one machine tell their things apart.
+    /// Returns the hash of the state path, which names the daemon's cgroup and dump directory.
     fn tag(&self) -> String {
         let state = std::fs::canonicalize(self.state()).expect("a state directory");
         blake3::hash(state.as_os_str().as_encoded_bytes()).to_string()
@@ -396,7 +397,7 @@ impl Drop for TestHost {
         }
         self.kill();
         self.criu = None;
-        // A new daemon on the same state ends all sandboxes that still run.
+        // Start a new daemon on the same state, and remove all sandboxes through it.
         self.spawn();
         let mut answered = false;
         for _ in 0..200 {

@@ -1,4 +1,4 @@
-//! A load on a store that checks it: writers commit turns, readers read acknowledged turns back.
+//! A self-checking load on a store: writers commit turns, readers read acknowledged turns back.
 //!
 //! Failed requests are repeated, as a host does. Only acknowledged turns count.
 

@@ -127,14 +127,14 @@ pub fn ip(n: u64) -> Ipv4Addr {
     Ipv4Addr::new(10, 99, 0, n as u8)
 }
 
-/// Starts a command in a network namespace. Unlike `ip netns exec`, it keeps its mounts.
+/// Starts a command in a network namespace. Unlike `ip netns exec`, keeps the mount namespace.
 pub fn spawn_in(netns: &File, command: &mut Command) -> io::Result<Child> {
     run_in(netns, || command.spawn())
 }
 
 /// Does work in a network namespace.
 pub fn run_in<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    // A thread of its own, so that nothing else moves.
+    // A separate thread, so that the caller stays in its namespace.
     std::thread::scope(|scope| {
         let spawned = scope.spawn(|| {
             move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;

@@ -1,4 +1,4 @@
-//! Regular ends of long runs, so that they remove their sandboxes.
+//! Lets long runs shut down cleanly on a signal, so that they remove their sandboxes.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -325,7 +325,7 @@ fn requests_during_the_death_of_a_leader_complete() {
 #[test]
 fn upload_over_a_slow_link_is_not_timed_out() {
     let cluster = Cluster::start(3, 3);
-    // Each node gets its part of the 4 MiB in one request, far longer than any limit on an answer.
+    // Each node gets its part of the 4 MiB in one request, which outlasts any answer timeout.
     cluster.nodes.limit_client_bandwidth(2400);
     let mut config = cluster.nodes.client_config("host");
     config.deadline = Duration::from_secs(180);

@@ -108,7 +108,7 @@ fn long_command_goes_on_from_its_last_checkpoint() {
     drop(client.expect("it runs").wait_with_output());
     host.cli(["restore", "--force", "a"]).json();
 
-    // It ends without a caller. The checkpoint of another command has to keep its result.
+    // The long command ends without a caller. Another command's checkpoint must keep its result.
     let ended = host.exec(
         "a",
         "touch /root/end; while pgrep -f 'unti[l]'; do sleep 0.1; done; cat /root/log",

@@ -18,7 +18,7 @@ const IS_TICKING: &str = "ticks() { cat /root/ticks 2>/dev/null | wc -l; }; befo
         if [ $(ticks) -gt $before ]; then echo alive; break; fi
     done";
 
-/// Returns the number of the host that runs a sandbox, as another one tells it.
+/// Asks a host for the number of the host that runs a sandbox.
 fn host_of(asked: &TestHost, sandbox: &str) -> usize {
     let shown = asked.cli(["sandbox", "show", sandbox]).json();
     let host = shown["host"].as_str().unwrap_or_default();
@@ -50,7 +50,7 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
     let holder = host_of(fleet.host(1), "a");
     assert_ne!(holder, 0);
 
-    // Back again, the machine runs what it is given.
+    // The restarted host accepts sandboxes again.
     fleet.host_mut(0).start();
     fleet.wait_for_copies(3);
     fleet.host(0).cli(["sandbox", "move", "a", "host-0"]).json();
@@ -115,7 +115,7 @@ fn copy_stands_still_before_another_host_starts_its_own() {
     });
     assert_eq!(stdout_of(&fleet.host(0).exec("a", IS_TICKING)), "alive\n");
 
-    // After a power failure of all machines, everybody restores what it had.
+    // After a power failure of all machines, each host restores its sandboxes.
     fleet.host(0).exec("a", "echo kept > /root/f");
     fleet.restart_all();
     let kept = fleet
@@ -129,14 +129,14 @@ fn partitioned_host_stands_still_and_its_sandboxes_go_on_elsewhere() {
     let fleet = Fleet::new(3);
     let id = id_of(&fleet.host(0).create("a"));
     assert_eq!(exit_code_of(&fleet.host(0).exec("a", TICKER)), Some(0));
-    // It sees only one other store node, which may not lead.
+    // Host 0 reaches only one other store node, which need not be the leader.
     fleet.separate(0, 2);
     let seen = fleet
         .host(1)
         .exec("a", &format!("echo 1 > /root/f; {IS_TICKING}"));
     assert_eq!(stdout_of(&seen), "alive\n", "{seen}");
 
-    // It lives on, and nobody hears it.
+    // Host 0 keeps running, cut off from both other hosts.
     fleet.separate(0, 1);
     wait_until("another host runs it", || {
         let shown = fleet.host(1).cli(["sandbox", "show", "a"]);
@@ -220,7 +220,7 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
         fleet.host(0).exec(arguments[0], start);
     }
     fleet.kill_machine(0);
-    // Only at the second try of a host.
+    // A host goes back to an older checkpoint only at its second try.
     let read = ["exec", "goes-back", "--", "cat", "/root/f"];
     wait_until("it goes back", || fleet.host(1).cli(read).code == 0);
     let old = fleet.host(1).exec("goes-back", "cat /root/f");

@@ -51,7 +51,7 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
     assert_eq!(moved["arrival"]["fetched_bytes"], 0, "{moved}");
     assert_eq!(stdout_of(&host.exec("agent-1", length)), "31457280\n");
 
-    // The answer may have been lost.
+    // A client that lost the answer repeats the request and gets the same forks.
     let again = host.cli(fork).json();
     assert_eq!(list(&again, "id"), list(&forks, "id"));
 }

@@ -78,7 +78,8 @@ fn sandboxes_cannot_fill_the_disk_of_the_store() {
         assert_turn_commits(&host, "neighbour");
     }
     host.cli(["sandbox", "rm", "b", "c"]).json();
-    // Files that change in every turn fill the store instead. That ends before others notice.
+    // Files that change in every turn fill the store instead. Such turns are refused before the
+    // neighbour's turns fail.
     let rewrite = "rm -f /root/big; head -c 30000000 /dev/urandom > /root/big; true";
     let refused = (0..30).find_map(|_| {
         let done = host.cli(["exec", "a", "--", "sh", "-c", rewrite]);

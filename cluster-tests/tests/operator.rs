@@ -144,7 +144,7 @@ async fn commit_turn(
     parent: Option<CheckpointId>,
     round: GcRound,
 ) -> CheckpointId {
-    // One turn per day, the sixth is of today.
+    // One turn per day; the sixth is today's.
     let created_ms = now_ms() - (6 - turn) * DAY_MS;
     let turn = TurnNo(turn);
     let manifest = Manifest {

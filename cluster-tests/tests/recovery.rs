@@ -50,7 +50,7 @@ fn open_file_whose_hard_link_was_removed_is_restored() {
 #[test]
 fn file_held_by_a_process_is_restored_after_others_changed_it() {
     let host = TestHost::new();
-    // Before the process starts, after it rests, and what must hold after a restore.
+    // Each case has four scripts: prepare the file, hold it, change it, check it after a restore.
     let cases = [
         (
             "mkdir -p /root/.claude/projects; echo 1 > /root/.claude/projects/log",
@@ -242,7 +242,7 @@ fn fork_has_its_own_host_name_and_machine_id() {
     assert_ne!(machine_id, PARENT_ID);
 }
 
-/// A restored process takes its locks again before it runs, while its timer already does.
+/// A restored process takes its locks again before it runs, but its timer is already firing.
 #[test]
 fn lock_of_a_process_that_gets_signals_all_the_time_is_restored() {
     let host = TestHost::new();

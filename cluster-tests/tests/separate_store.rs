@@ -30,7 +30,7 @@ fn make_dir() -> tempfile::TempDir {
 fn turn_during_the_death_of_the_store_is_committed_after_its_restart() {
     let dir = make_dir();
     let data = dir.path().join("data");
-    // Declared before the host, so that it is dropped after it: the host needs it to clean up.
+    // Declared before the host and so dropped later: the host needs the store to clean up.
     let mut store = Some(StoreProcess::start(&data, "127.0.0.1:0"));
     let addr = store.as_ref().map(|s| s.addr.clone()).unwrap_or_default();
     let host = TestHost::with_options(use_store(&data, &addr));

@@ -4,8 +4,8 @@
 
 // Whether an inode was already logged in this interval.
 //
-// Hooks ask this before they compare the device, which is cheaper. An inode of another file system
-// with the same number is skipped then, which is right too: it is never logged.
+// Hooks check this before the device, because this check is cheaper. An inode of another file
+// system with the same number is skipped then, which is right too: it is never logged.
 static __always_inline int is_logged(const struct sandbox *sandbox, u64 ino)
 {
 	u64 interval = *(volatile u64 *)&sandbox->interval;
@@ -38,7 +38,7 @@ static __always_inline void log_dirty(struct sandbox *sandbox, u64 ino, u32 gene
 	bpf_ringbuf_submit(dirty, BPF_RB_NO_WAKEUP);
 	// An addition that fetches is ordered on every processor; a plain one is not.
 	__sync_fetch_and_add(&sandbox->logged, 1);
-	// The low half of a larger number is another inode's.
+	// The cache keeps 32 bits of an inode number, so a larger one would alias another inode.
 	if (!(ino >> 32))
 		*seen = word;
 	return;

@@ -1,7 +1,7 @@
 // File hooks of the `ext4` probe set. All three are necessary.
 //
-// writeback_mark_inode_dirty misses changes of directory entries only. Both hooks on marking miss
-// small extended attributes and inode flags, which only start a journal handle.
+// writeback_mark_inode_dirty misses changes that touch only directory entries. Both *_inode_dirty
+// tracepoints miss small extended attributes and inode flags, which only start a journal handle.
 #include "inode.h"
 
 // The first argument of each hook is the inode.

@@ -64,7 +64,7 @@ ENTRY(security_file_permission)
 ENTRY(file_update_time) { FILE(0); return 0; }
 ENTRY(__mark_inode_dirty)
 {
-	// Only times: of reading, or already seen by a hook above.
+	// Skip pure timestamp updates: they come from a read, or a hook above saw the change.
 	if ((u32)ctx[1] != I_DIRTY_TIME)
 		INODE(0);
 	return 0;

@@ -71,7 +71,7 @@ static __noinline int find_owner(const struct inode *inode, u32 dev)
 	return NO_UPPER;
 }
 
-// The bit of a device in `devices`. Devices that share one are only looked at in vain.
+// The bit of a device in `devices`. A shared bit only costs needless searches.
 static __always_inline u32 device_bit(u32 dev)
 {
 	return (dev & 0xfff) | (dev >> 20 & 7) << 12;
@@ -95,7 +95,7 @@ static __always_inline void log_host_write(struct task_struct *task, const struc
 	if (task->tgid == outside->own)
 		return;
 	ino = BPF_CORE_READ(inode, i_ino);
-	// Before the generation: with another device, a new one has begun.
+	// Read the device before the generation: a change of device starts a new generation.
 	is_known_dev = *(volatile u32 *)&outside->dev == dev;
 	// Before the search: if an upper changes meanwhile, the word is out of date.
 	word = *(volatile u64 *)&outside->generation << 32 | (u32)ino;

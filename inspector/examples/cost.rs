@@ -1,7 +1,7 @@
 //! Measures the cost of a probe set for a sandbox.
 //!
 //! `cargo run -p tidepool-inspector --example cost -- [probe set] [rounds] [files]`, as root, with
-//! ext4 under `/var/tmp`. It unpacks small files with and without the probes, in turns, and
+//! ext4 under `/var/tmp`. It unpacks small files with and without the probes, alternately, and
 //! compares the CPU time.
 
 use std::fs;

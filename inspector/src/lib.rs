@@ -19,7 +19,7 @@
 //! - **Doubt means more.** An overflow, a lost event, a skipped hook or an unsupported file system
 //!   makes a reading report that everything may have changed, with the reason.
 //! - **No change falls between two readings.** See `docs/design/01-dirty-inodes.md`.
-//! - **Filter first.** Every program drops the tasks of other pid namespaces before anything else.
+//! - **Filter first.** Programs drop tasks outside sandboxes early, except to detect host writes.
 //!
 //! The scheduler turns inodes into paths, decides what to capture, and freezes the sandbox.
 

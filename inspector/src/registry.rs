@@ -192,7 +192,7 @@ impl Registry {
         Ok(SandboxSlot(slot))
     }
 
-    /// Returns the inode in the kernel's own size if it can be that of a sandbox's pid namespace.
+    /// Checks that the inode can belong to a sandbox's pid namespace, and narrows it to 32 bits.
     fn check_namespace(&self, pid_ns_inode: u64) -> Result<u32, InspectorError> {
         let refuse = |why| InspectorError::Namespace { pid_ns_inode, why };
         if self.own_pid_ns == Some(pid_ns_inode) {

@@ -271,7 +271,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
         assert!(ran.is_empty(), "round {round}: {ran:?}");
         assert_eq!(tasks.tasks.len(), threads + 1);
     }
-    // A process that runs later shows against it.
+    // A process that runs later differs from the baseline.
     let watch = watched.dump().await;
     watched.thaw().await;
     let ThawOutcome::Quiet { tasks, .. } = watched.wait_for_answer(&watch) else {
@@ -425,7 +425,7 @@ while True: event.wait(); event.clear()",
     for _ in 0..5 {
         let watch = watched.dump().await;
         watched.thaw().await;
-        // It shows at once or in a later reading.
+        // The running thread shows at once or in a later reading.
         if let ThawOutcome::Quiet { tasks, .. } = watched.wait_for_answer(&watch) {
             watched.wait_until_run_since(&tasks);
         }

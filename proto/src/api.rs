@@ -109,7 +109,7 @@ pub struct HostInfo {
     pub memory_bytes: u64,
     /// The number of sandboxes that run there.
     pub sandboxes: u64,
-    /// It is the host that answers.
+    /// This host answered the request.
     pub is_this: bool,
 }
 
@@ -117,7 +117,7 @@ pub struct HostInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteHosts {
     pub minutes: u64,
-    /// How many hosts may use it.
+    /// How many hosts may use the token.
     pub uses: u32,
 }
 
@@ -146,8 +146,8 @@ pub struct EvacuateHost {
 pub struct Evacuation {
     /// The number of sandboxes that left the host.
     pub moved: u64,
-    /// The names of those that are still there. If the machine ends now, others restore them from
-    /// their last checkpoint.
+    /// The names of the sandboxes still on the host. If its machine stops now, other hosts restore
+    /// them from their last checkpoint.
     pub remaining: Vec<String>,
 }
 
@@ -164,10 +164,9 @@ pub struct StoreStatus {
     /// `embedded`, or the addresses of the nodes.
     pub endpoint: String,
     pub chunks: u64,
-    /// What these chunks take on the node that answers.
+    /// The size of these chunks on the node that answers.
     pub chunk_bytes: u64,
-    /// What the images, files and memory of all running sandboxes would take if they shared
-    /// nothing.
+    /// The size of the images, files and memory of all running sandboxes if they shared nothing.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub logical_bytes: u64,
     pub ready: bool,
@@ -316,10 +315,10 @@ pub struct SandboxInfo {
     /// The last time that the sandbox died by itself, since the daemon started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_death: Option<SandboxDeath>,
-    /// Why no host runs it, although one should.
+    /// Why no host runs the sandbox, although it should be running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stranded: Option<String>,
-    /// How it came to its present host, if the store gave it to that host.
+    /// How the sandbox came to its present host, if the store assigned it there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrival: Option<Arrival>,
     /// Processes that the kernel killed for lack of memory while the sandbox lived on.
@@ -360,16 +359,16 @@ fn is_zero(n: &u64) -> bool {
 pub struct Arrival {
     /// Why the sandbox did not stay, such as `host a is lost`.
     pub reason: String,
-    /// The last turn that it still has. Commands after it ran anew, or not at all.
+    /// The last turn that the restored sandbox has. Later commands ran anew, or not at all.
     pub turn: TurnNo,
-    /// Why committed turns after that one are lost, if the newest checkpoint could not be restored.
+    /// Why committed turns after `turn` are lost, if the newest checkpoint could not be restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub went_back: Option<String>,
-    /// The store chose the new host.
+    /// When the store chose the new host.
     pub assigned_ms: u64,
-    /// The new host began.
+    /// When the new host began the restore.
     pub began_ms: u64,
-    /// Files and process images were there.
+    /// When the new host had fetched the files and process images.
     pub fetched_ms: u64,
     pub restored_ms: u64,
     pub fetched_bytes: u64,
@@ -402,7 +401,7 @@ pub struct SandboxLimits {
     pub memory_bytes: Option<u64>,
     /// Processes and threads.
     pub pids: Option<u32>,
-    /// Its own files.
+    /// The space for the sandbox's own files, without its image.
     pub disk_bytes: Option<u64>,
 }
 
@@ -508,7 +507,7 @@ pub enum ExecEvent {
     Error { error: ApiError },
 }
 
-/// Follows the events of a command, which come again in part when another host goes on with it.
+/// Filters out the events and output that repeat when another host resumes a command.
 #[derive(Debug, Clone, Default)]
 pub struct ExecProgress {
     has_started: bool,
@@ -546,7 +545,7 @@ impl ExecProgress {
     }
 }
 
-/// Returns the part of a piece of output in base64 that lies beyond `position`, and moves that on.
+/// Returns the part of the base64 `data` that lies beyond `position`, and advances `position`.
 fn skip_known(position: &mut u64, offset: Option<u64>, data: String) -> Option<String> {
     let padding = data.bytes().rev().take_while(|b| *b == b'=').count();
     let len = (data.len() / 4 * 3).saturating_sub(padding) as u64;
@@ -556,7 +555,7 @@ fn skip_known(position: &mut u64, offset: Option<u64>, data: String) -> Option<S
     if known == 0 {
         return Some(data);
     }
-    // The caller reports what cannot be decoded.
+    // The caller reports invalid base64.
     let Ok(bytes) = STANDARD.decode(&data) else {
         return Some(data);
     };
@@ -689,7 +688,7 @@ pub struct FailedFork {
 pub struct MergeRequest {
     /// The sandbox that made the changes: a fork of this one, or any with a common checkpoint.
     pub from: String,
-    /// Applies the changes. Without it the answer only tells them.
+    /// Applies the changes. If false, the answer only lists them.
     pub apply: bool,
     /// The version to take where both sandboxes changed a path. Without it, nothing is applied if
     /// there is such a path.
@@ -716,12 +715,12 @@ pub struct MergeConflict {
     pub theirs: ChangeKind,
 }
 
-/// The result of a merge, or of the look at one.
+/// The result of a merge or of its dry run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeInfo {
     /// The checkpoint with the state that both sandboxes have in common.
     pub base: CheckpointId,
-    /// The merged checkpoint.
+    /// The checkpoint of the other sandbox, from which the changes come.
     pub theirs: CheckpointId,
     /// The changes to the receiving sandbox. A removed directory is listed without its entries.
     pub paths: Vec<PathChange>,

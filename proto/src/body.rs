@@ -216,7 +216,7 @@ struct Head<'a> {
     link_bytes: &'a [u8],
 }
 
-/// Reads the header of a body without its checksum.
+/// Reads the header from `frame`, which is a body without its checksum.
 fn read_head(frame: &[u8]) -> Result<(Reader<'_>, Head<'_>), FormatError> {
     let mut r = Reader::versioned(FORMAT, frame, VERSION)?;
     let flags = r.u8()?;

@@ -139,7 +139,7 @@ impl<'a> Reader<'a> {
         Self { format, all, at: 0 }
     }
 
-    /// Returns a reader behind the version byte, which must be `version`.
+    /// Returns a reader positioned after the version byte, which must be `version`.
     pub fn versioned(
         format: &'static str,
         all: &'a [u8],

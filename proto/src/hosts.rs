@@ -89,7 +89,7 @@ impl HostProfile {
         if self.arch != other.arch {
             misfits.push(format!("{} instead of {}", other.arch, self.arch));
         }
-        // Newer ones restore what older ones dumped.
+        // A newer kernel or CRIU can restore the dumps of an older version.
         for (what, needed, found) in [
             ("kernel", &self.kernel, &other.kernel),
             ("CRIU", &self.criu, &other.criu),
@@ -118,13 +118,13 @@ impl Assignment {
             && needed.is_none_or(|needed| needed.list_misfits(&profile).is_empty())
     }
 
-    /// Lists the hosts that tried to restore the sandbox in vain, the latest last.
+    /// Lists the hosts that failed to restore the sandbox, the most recent last.
     pub fn refusals(&self) -> impl Iterator<Item = &[u8]> {
         self.refused_by.chunks(HostId::LEN)
     }
 }
 
-/// Reads the first two numbers of a version. Anything else is older than all of them.
+/// Reads the first two numbers of a version. Other text gives `None`, which sorts as the oldest.
 fn read_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.split(|c: char| !c.is_ascii_digit());
     let mut next = || numbers.next()?.parse().ok();

@@ -207,7 +207,7 @@ impl GcRound {
     pub const NONE: Self = Self(0);
     pub const FIRST: Self = Self(1);
 
-    /// Returns the lower of two rounds. None counts as the higher one.
+    /// Returns the lower of two rounds. `NONE` counts as higher than any round.
     pub fn lower(self, other: Self) -> Self {
         match (self, other) {
             (Self::NONE, round) | (round, Self::NONE) => round,

@@ -38,9 +38,9 @@ pub struct Manifest {
     pub upper: TreeId,
     /// The dumped processes. `None` if only the sandbox's init ran, which starts anew.
     pub processes: Option<ProcessImage>,
-    /// The sandbox's specification, as JSON of the host.
+    /// The sandbox's specification, as JSON that the host daemon defines.
     pub spec: Vec<u8>,
-    /// Derives, with the domain's key, the key to talk to the sandbox's init. Not secret.
+    /// The key to talk to the sandbox's init is derived from this and the domain's key. Not secret.
     pub init_nonce: [u8; 32],
     /// Logical bytes of the upper layer.
     pub upper_bytes: u64,

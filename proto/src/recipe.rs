@@ -60,7 +60,7 @@ impl Recipe {
         self.segments.is_empty()
     }
 
-    /// Appends a segment. Joins it to the last one if it continues that.
+    /// Appends a segment, or extends the last segment if the two are contiguous.
     pub fn push(&mut self, next: Segment) {
         match (self.segments.last_mut(), next) {
             (_, s) if s.is_empty() => {}
@@ -77,7 +77,7 @@ impl Recipe {
         }
     }
 
-    /// Returns the names of its chunks, in order, without repeats of a neighbour.
+    /// Returns the names of its chunks, in order, without consecutive duplicates.
     pub fn chunks(&self) -> impl Iterator<Item = ChunkName> + '_ {
         let mut last = None;
         self.segments.iter().filter_map(move |s| match s {

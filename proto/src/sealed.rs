@@ -1,7 +1,7 @@
 //! Sealed records: descriptions of sandboxes and images that only hosts of their domain can read.
 //!
-//! In clear are the domain, and a value that tells its keys apart, so that a host with a damaged
-//! key notices. Turn records are sealed in their own way, see [`crate::turn`].
+//! The domain and the id of its key are in clear, so that a host notices if its key is damaged.
+//! Turn records are sealed in their own way, see [`crate::turn`].
 //!
 //! Layout: `docs/formats.md`.
 
@@ -46,7 +46,7 @@ impl SealedRecord {
         }
     }
 
-    /// Returns the record. Fails with another key than that which sealed it.
+    /// Returns the plaintext. Fails if another key sealed the record.
     pub fn open(&self, key: &DomainKey) -> Result<Vec<u8>, FormatError> {
         key.open(&self.name, &self.body)
     }

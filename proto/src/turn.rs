@@ -3,7 +3,7 @@
 //! A record is small: evidence is a bounded sample with totals, and longer output is stored as
 //! chunks. The record of a Clean turn stays under 1 KiB.
 //!
-//! Hosts seal it with the key of their domain. A store node reads its [`TurnHeader`] only.
+//! Hosts seal a record with the key of their domain. A store node reads only the [`TurnHeader`].
 //!
 //! Layout: `docs/formats.md`.
 
@@ -18,7 +18,7 @@ const FORMAT: &str = "turn record";
 /// Older versions are read, but not written. Version 1 has no request digest and no truncated flag,
 /// version 2 has no conversation and fewer times.
 const VERSION: u8 = 4;
-/// A sealed record of any other version, with its header in clear.
+/// Marks a sealed record: a header in clear, then an encrypted record of any other version.
 const SEALED_VERSION: u8 = 3;
 /// The most bytes of an encoded record, sealed or not.
 pub const MAX_TURN_LEN: usize = 1 << 17;
@@ -27,7 +27,7 @@ pub const MAX_KEY: usize = 128;
 /// Output up to this many bytes is stored inside the record.
 pub const MAX_INLINE_OUTPUT: usize = 256;
 /// The most chunks of one output stream. The names of both streams take a quarter of
-/// [`MAX_TURN_LEN`], and another one as links of a sealed record.
+/// [`MAX_TURN_LEN`], and a second quarter as the links of a sealed record.
 pub const MAX_OUTPUT_CHUNKS: usize = 512;
 /// The most bytes of the head of a model's answer.
 pub const MAX_ANSWER_HEAD: usize = 16 << 10;
@@ -37,7 +37,7 @@ pub const MAX_INLINE_ANSWER: usize = 32 << 10;
 const MAX_SAMPLES: usize = 64;
 const MAX_TEXT: usize = 4096;
 
-/// The parts of a sandbox that a turn's effects require to capture.
+/// The parts of a sandbox that must be captured after a turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -176,10 +176,10 @@ pub struct TurnStats {
     pub frozen_us: u64,
     /// Microseconds from the end of the command, or of the model's answer, to the commit.
     pub exposed_us: u64,
-    /// The same until the changes were known.
+    /// Microseconds from the same start until the changes were known.
     #[serde(default)]
     pub observed_us: u64,
-    /// The same until the state was captured, and the sandbox ran on.
+    /// Microseconds from the same start until the state was captured and the sandbox ran on.
     #[serde(default)]
     pub captured_us: u64,
 }
@@ -244,7 +244,7 @@ pub fn hide_key(domain: &DomainKey, sandbox: SandboxId, key: &str) -> String {
 }
 
 impl TurnHeader {
-    /// Decodes the header of a record of any version, and checks the record's checksum.
+    /// Decodes the header of a record of any version. Checks the body's checksum if it is sealed.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         if bytes.first() == Some(&SEALED_VERSION) {
             return Ok(Self::read(bytes)?.0);
@@ -308,7 +308,7 @@ impl TurnRecord {
         }
         let (header, name, body) = TurnHeader::read(bytes)?;
         let record = Self::decode(&domain.open(&name, body)?)?;
-        // The header is not sealed, and nobody may tell a reader another one.
+        // The header is not sealed and could be forged, so it must match the sealed record.
         if (record.turn, record.checkpoint) != (header.turn, header.checkpoint) {
             return Err(FormatError::Damaged { format: FORMAT });
         }

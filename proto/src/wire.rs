@@ -55,7 +55,7 @@ pub const MAX_RECORD: usize = 256 << 10;
 /// The longest lifetime of a session without renewal, in milliseconds.
 pub const MAX_SESSION_TTL_MS: u64 = 24 * 3600 * 1000;
 
-/// Says in [`response::GcLinks`] that a chunk is missing, in the place of its number of links.
+/// Replaces the number of links in [`response::GcLinks`] if the chunk is missing.
 pub const ABSENT: u32 = u32::MAX;
 
 /// A message that is too long, cut off or invalid.

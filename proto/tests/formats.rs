@@ -98,7 +98,7 @@ proptest! {
         prop_assert_eq!(TurnRecord::open(&key, &sealed).unwrap(), t);
     }
 
-    /// Links are found at the names, wherever a value is split.
+    /// Each link points at its name, and splitting a value anywhere loses no link.
     #[test]
     fn links_are_the_names_in_a_value(n in common::any_node(), at in any::<proptest::sample::Index>()) {
         let linked = n.encode_linked();

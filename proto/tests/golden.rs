@@ -102,7 +102,7 @@ fn older_turn_records_are_read_without_their_later_fields() {
 #[test]
 fn sealed_records_open_with_their_key() {
     let (key, sandbox) = (DomainKey::new([42; 32]), SandboxId([1; 16]));
-    // What is sealed depends on the compressor's version, so only reading is checked.
+    // The sealed bytes depend on the compressor's version, so only reading is checked.
     let turn = common::turn();
     let older = include_bytes!("golden/turn-3.bin");
     assert_eq!(TurnRecord::open(&key, older).unwrap(), turn_of_version_2());

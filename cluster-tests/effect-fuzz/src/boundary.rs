@@ -49,7 +49,7 @@ impl Reported {
     }
 }
 
-/// The captures of one boundary.
+/// Whether and how a boundary captured files.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BoundaryCapture {
     pub(crate) captured: bool,

@@ -59,7 +59,7 @@ impl Break {
 /// The resolution of coarse time stamps. Far longer than a turn, so that the error shows reliably.
 const TICK_NS: i64 = 1_000_000_000;
 
-/// Spoils readings.
+/// Drops dirty inodes from readings, as the chosen [`Break`] demands.
 pub(crate) struct Broken {
     what: Option<Break>,
     /// Change times of files at the last boundary at which each was dirty.

@@ -153,7 +153,7 @@ fn fork(slots: &[Slot], held: &mut Held, k: &str) -> String {
     }
 }
 
-/// Starts a process in slot `k` whose parent ends immediately, so that it gets a new one.
+/// Starts a process in slot `k` whose parent ends immediately, so that it is reparented.
 fn orphan(slots: &[Slot], held: &mut Held, k: &str) -> String {
     let Ok((mut answer, mut teller)) = std::io::pipe() else {
         return "no pipe".into();
@@ -200,7 +200,7 @@ fn serve(slots: &[Slot], held: &mut Held, slot: &Slot) -> Result<()> {
 
 /// Runs an operation in a new process that ends after it.
 fn bear(held: &mut Held, words: &[&str]) -> Result<()> {
-    // SAFETY: this process has one thread, so the child is a whole one.
+    // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
         -1 => Err(last().into()),
         0 => {

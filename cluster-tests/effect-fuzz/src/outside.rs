@@ -1,4 +1,5 @@
-//! Changes to a sandbox's upper by the host, in a separate process: the inspector ignores its own.
+//! Changes to a sandbox's upper by the host. A separate process makes them, because the inspector
+//! ignores writes of its own process.
 //!
 //! An overlay tolerates only some changes: to existing files of the upper, and new files under
 //! names that the sandbox does not use.

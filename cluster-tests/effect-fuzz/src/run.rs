@@ -36,7 +36,7 @@ pub struct Counts {
     pub looked_twice: u64,
     /// Changes by the host.
     pub outside: u64,
-    /// Truths of a later moment than their boundary.
+    /// Boundaries repeated because the sandbox changed before the truth was read.
     pub late: u64,
     /// Captures that walked all files.
     pub full_walks: u64,
@@ -60,7 +60,7 @@ pub struct Options<'a> {
     pub show: bool,
 }
 
-/// The maximum number of boundaries until the truth is of the same moment.
+/// How often a boundary is repeated at most, until it sees the same state as the truth.
 const MAX_BOUNDARIES: u32 = 20;
 
 struct Seed<'a> {
@@ -113,8 +113,8 @@ impl Seed<'_> {
         self.truth = self.truth()?;
         self.watched.reported = Reported::default();
         let mut lines = Vec::new();
-        // Whether other processes got work since the last comparison, and the number of turns since
-        // then.
+        // Whether a busy turn ran or the host changed a file since the last comparison, and the
+        // number of turns since then.
         let (mut busy, mut since) = (false, 0);
         for number in 0..turns {
             let turn = script.turn(number + 1 == turns);
@@ -266,7 +266,7 @@ fn find_missed_process(truth: &Truth, before: &Truth, reported: &Reported) -> Op
     None
 }
 
-/// Returns whether processes other than the first got work.
+/// Returns whether the turn is busy and has operations, in any slot.
 fn has_work(turn: &Turn) -> bool {
     turn.kind != Kind::Quiet && !turn.lines.is_empty()
 }

@@ -107,7 +107,7 @@ impl Task {
         steps
     }
 
-    /// Sends the command of the next turn to a host. It takes `time` after its effects.
+    /// Sends the command of the next turn to a host. The command sleeps `time` after its effects.
     pub(crate) fn begin_turn(&mut self, host: &TestHost, time: Duration) -> Child {
         self.turns += 1;
         let script = format!(

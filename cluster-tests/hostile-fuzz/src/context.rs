@@ -12,8 +12,8 @@ use tidepool_cluster_tests::{CommandOutput, TestHost};
 /// Set by a signal to end the run early, with everything cleaned up.
 pub(crate) static STOP: AtomicBool = AtomicBool::new(false);
 
-/// Where sandboxes have this program. The image has the directory, so that nothing is written for
-/// the mount.
+/// The path of this program in sandboxes. `/mnt` exists in the image, so the mount writes nothing
+/// to the upper.
 pub(crate) const PROGRAM: &str = "/mnt/fuzz";
 /// Time for requests that only a broken daemon fails to answer, even for a hostile sandbox.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
@@ -28,7 +28,7 @@ pub(crate) struct Counts {
     pub(crate) restores: AtomicU64,
 }
 
-/// The present freedom of the hostile sandboxes.
+/// Whether the hostile sandboxes are to pause, attack ("rage") or end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Quiet,
@@ -147,7 +147,7 @@ impl<'a> Context<'a> {
         self.lock().phase
     }
 
-    /// Waits until a hostile sandbox may rage. Returns false if none may any more.
+    /// Waits until a hostile sandbox may rage. Returns false if the run is over.
     pub(crate) fn begin_raging(&self) -> bool {
         let mut shared = self.lock();
         while shared.phase == Phase::Quiet {

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Turns of one kind needed from all quiet phases together, and from all raging ones, for a
-/// judgement.
+/// A comparison needs this many quiet turns of one kind, and as many raging turns.
 const ENOUGH: usize = 100;
 
 /// The times of one kind of turn.

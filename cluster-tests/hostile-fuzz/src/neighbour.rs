@@ -35,7 +35,7 @@ pub(crate) const TURNS: [(Turn, &str); 3] = [
     (Turn::Resident, "resident"),
 ];
 
-/// Errors of its methods are findings.
+/// The neighbour sandbox and its expected state. Errors of its methods are findings.
 pub(crate) struct Neighbour<'a> {
     context: &'a Context<'a>,
     random: Random,
@@ -94,7 +94,7 @@ impl<'a> Neighbour<'a> {
         Ok(())
     }
 
-    /// Changes a file behind the back of the checks.
+    /// Overwrites all files without updating their expected contents.
     pub(crate) fn damage_file(&mut self) -> Result<()> {
         let script = format!("for n in $(seq 0 {FILES}); do echo wrong > /root/$n; done");
         self.run_program(&["sh", "-c", &script]).map(drop)

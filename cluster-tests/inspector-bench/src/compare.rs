@@ -37,7 +37,7 @@ enum Mode {
 
 const MODES: [Mode; 4] = [Mode::Without, Mode::With, Mode::Again, Mode::Reference];
 
-/// The first half of a round, by turns. The second half is its reverse.
+/// The orders for the first half of a round, used in rotation. The second half is the reverse.
 const ORDERS: [[Mode; 3]; 3] = [
     [Mode::Without, Mode::With, Mode::Again],
     [Mode::With, Mode::Again, Mode::Without],
@@ -67,7 +67,7 @@ pub(crate) struct Compared {
     traced: (u64, u64),
     /// Inodes reported in one run.
     dirty: u64,
-    /// Programs in one slice, counted by the kernel, and its processor time.
+    /// Processor time of the slice in which the kernel counted `programs`.
     counted_ms: f64,
     programs: BTreeMap<String, Runs>,
 }

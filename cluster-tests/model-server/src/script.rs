@@ -1,7 +1,7 @@
 //! The script of the model: one shell command after the other, and a last word.
 //!
-//! The server keeps no state. The step is the number of tool calls in the conversation, so a
-//! restored agent gets what belongs to its state.
+//! The script keeps no state. The step is the number of tool calls in the conversation, so a
+//! restored agent gets the step that follows its restored state.
 
 use serde_json::Value;
 
@@ -58,13 +58,13 @@ impl Script {
             .find(|(name, _)| offered.iter().any(|tool| tool == name));
         let (tool, argument) = tool.copied().unwrap_or(SHELL_TOOLS[0]);
         let command = match tool {
-            // It takes a list.
+            // This tool takes a list of arguments.
             "shell" => serde_json::json!(["bash", "-lc", command]),
             _ => command.as_str().into(),
         };
         let mut arguments = serde_json::json!({ argument: command });
         if tool.eq_ignore_ascii_case("bash") {
-            // Some agents insist on it.
+            // Some agents require a description.
             arguments["description"] = "next step".into();
         }
         Step::Run(ToolCall {

@@ -39,7 +39,7 @@ pub struct Behavior {
     pub script: Script,
     /// How long the model thinks.
     pub latency: RangeInclusive<Duration>,
-    /// Connections to break, one for each request, from the first on.
+    /// Where to break the connection of each request for a step, in order. `None` leaves it whole.
     pub breaks: Vec<Option<Break>>,
     /// The same seed gives each step the same latency.
     pub seed: u64,
@@ -132,7 +132,7 @@ impl ModelServer {
         })
     }
 
-    /// Notes a request for a step, and takes the model's time. Returns where to break it off.
+    /// Records a request for a step and sleeps for the latency. Returns where to break the answer.
     async fn think_about(&self, step: usize) -> io::Result<Option<Break>> {
         let behavior = &self.behavior;
         let broken = {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Returns the median, the upper of two middle values, or 0 for an empty list.
+/// Returns the median (the upper of two middle values), or 0 for an empty list.
 pub(crate) fn median(values: &[f64]) -> f64 {
     quantile(values, 0.5)
 }

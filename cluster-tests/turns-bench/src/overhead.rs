@@ -1,4 +1,4 @@
-//! Added time, exposed delay and bytes: the same task with and without checkpoints, by turns.
+//! Added time, exposed delay and bytes: the same task with and without checkpoints, alternately.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const FAST: Duration = Duration::from_millis(200);
 
 pub(crate) fn measure_overhead(profile: &str, pairs: u64) -> Result<Value> {
     let agent = TestAgent::install(profile);
-    // First, so that the agent's files are in memory for the runs that count most.
+    // The fast runs come first, so that the agent's files are in memory for the realistic ones.
     let fast = measure_pairs(&agent, FAST..=FAST, pairs)?;
     let mut result = measure_pairs(&agent, REALISTIC, pairs)?;
     result["agent"] = profile.into();

@@ -73,7 +73,7 @@ pub(crate) struct HostWrites {
 }
 
 impl HostWrites {
-    /// Maps both. The programs ignore changes by this process from now on.
+    /// Maps `OUTSIDE` into memory. The programs ignore changes by this process from now on.
     pub(super) fn map(
         map: BorrowedFd<'_>,
         uppers: HashMap<MapData, UpperKey, u32>,

@@ -62,7 +62,7 @@ impl PendingFiles {
 }
 
 impl PendingEffects {
-    /// For a new sandbox, whose first reading reports everything for this reason.
+    /// Creates the state of a new sandbox. Its first reading reports everything, with `reason`.
     pub(crate) fn new(interval: u64, reason: &str) -> Self {
         let mut new = Self {
             interval,

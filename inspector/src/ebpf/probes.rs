@@ -166,7 +166,7 @@ impl LoadedProbes {
         Ok(total)
     }
 
-    /// Begins to count the system calls of a sandbox's tasks. It misses none from its return on.
+    /// Begins to count the system calls of a sandbox's tasks. Once this returns, no call is missed.
     pub(crate) fn begin_syscall_watch(&mut self, slot: u32) -> Result<WatchId, InspectorError> {
         let id = self.syscalls.begin(slot)?;
         if !self.syscalls.is_attached() {

@@ -49,7 +49,7 @@ pub(super) fn describe_pipe(fd: &OwnedFd) -> io::Result<String> {
     let (mut reader, writer) = io::pipe()?;
     match rustix::pipe::tee(fd, &writer, MAX_PEEK, SpliceFlags::NONBLOCK) {
         Ok(_) => {}
-        // The writing end cannot be copied. Whoever has the reading end shows the contents.
+        // `tee` fails on the writing end. The state of the reading end covers the contents.
         Err(rustix::io::Errno::BADF) => return Ok(format!(" holds {bytes}")),
         Err(e) => return Err(e.into()),
     }
@@ -79,7 +79,7 @@ pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> St
     state
 }
 
-/// Describes a TCP socket. Its counters tell new data, so the contents need no look.
+/// Describes a TCP socket. Its counters reveal new data, so the contents are not read.
 fn describe_tcp(fd: &OwnedFd, connections: &mut Connections) -> String {
     // SAFETY: a structure of plain numbers.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -115,8 +115,8 @@ fn get_option<T>(fd: &OwnedFd, level: i32, name: i32, into: &mut T) -> bool {
     unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, at, &raw mut len) == 0 }
 }
 
-/// Hashes the contents of a unix socket, as far as one peek gets. Tells of a listening one whether
-/// a connection waits.
+/// Hashes the contents of a unix socket, as far as one peek gets. For a listening socket, reports
+/// whether a connection waits.
 fn describe_unix_socket(fd: &OwnedFd, waiting: Option<u64>) -> String {
     if rustix::net::sockopt::socket_acceptconn(fd) == Ok(true) {
         let mut ready = [PollFd::new(fd, PollFlags::IN)];
@@ -124,8 +124,8 @@ fn describe_unix_socket(fd: &OwnedFd, waiting: Option<u64>) -> String {
         let waits = poll(&mut ready, Some(&now)) == Ok(1);
         return if waits { " connecting" } else { "" }.into();
     }
-    // A look would take a pending error away from the sandbox: without data always, and from packet
-    // sockets also with data.
+    // Peeking at an empty socket, or at any `SEQPACKET` socket, would take a pending error away
+    // from the sandbox.
     let is_packet = rustix::net::sockopt::socket_type(fd) == Ok(SocketType::SEQPACKET);
     if waiting.unwrap_or(0) == 0 || is_packet {
         return String::new();
@@ -152,7 +152,7 @@ pub(super) fn describe_terminal(fd: &OwnedFd) -> String {
     if let Ok(size) = rustix::termios::tcgetwinsize(fd) {
         state.push_str(&format!(" size {}x{}", size.ws_col, size.ws_row));
     }
-    // Only the master tells. `read_process_state` covers the other side.
+    // Only the master side answers this call. `read_process_state` covers the other side.
     if let Ok(group) = rustix::termios::tcgetpgrp(fd) {
         state.push_str(&format!(" foreground {}", group.as_raw_pid()));
     }

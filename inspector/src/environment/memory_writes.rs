@@ -1,8 +1,8 @@
 //! Detects writes to the memory of sleeping processes through `/proc/PID/mem`.
 //!
-//! The written process does not run for it, so no scheduler counter moves. But it is a write to a
-//! file in the one procfs that a pid namespace has, and fanotify reports it. The kernel keeps
-//! 16,384 events for all sandboxes; when it loses some, every process may have been written.
+//! The target process does not run, so no scheduler counter moves. But the write goes to a file in
+//! the one procfs that a pid namespace has, and fanotify reports it. The kernel keeps 16,384
+//! events for all sandboxes; when it loses some, every process may have been written.
 //!
 //! `process_vm_writev` uses no file. Sandboxes may not call it: see `seccomp.rs` in the runtime
 //! crate.
@@ -21,7 +21,7 @@ const MAX_PROCESSES: usize = 4096;
 /// Room for one event. With more room, an error of a later event would hide that event.
 const EVENT_BYTES: usize = size_of::<libc::fanotify_event_metadata>();
 
-/// The memory writes seen in one sandbox. Numbers only grow, so a failed boundary loses none.
+/// The memory writes seen in one sandbox. Counts only grow, so a failed capture loses none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemoryWrites {
     /// The sandbox's procfs, once it is watched.

@@ -104,8 +104,8 @@ impl Environment {
         }
     }
 
-    /// Describes each difference from an earlier reading of the same sandbox. None means surely
-    /// equal.
+    /// Describes each difference from an earlier reading of the same sandbox. An empty list means
+    /// that the readings are surely equal.
     ///
     /// Connections to other hosts are left out, since no checkpoint holds them.
     #[must_use]

@@ -1,4 +1,4 @@
-//! The mounts of a mount table, in a form that two readings share.
+//! The mounts of a mount table, in a form that can be compared between readings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

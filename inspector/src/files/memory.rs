@@ -23,7 +23,8 @@ const MAX_ENTRIES: u64 = 50_000;
 const MAX_BYTES: u64 = 64 << 20;
 /// Deepest nesting of directories.
 const MAX_DEPTH: u32 = 64;
-/// Size of a buffer. An extended attribute cannot be longer, nor can the names of all of a file's.
+/// Size of a buffer. An extended attribute cannot be longer, nor can a file's list of attribute
+/// names.
 const BUFFER: usize = 64 << 10;
 
 /// The contents of a sandbox's memory-backed file systems.

@@ -1,5 +1,5 @@
 //! The files of a sandbox that the probes cannot watch alone: mapped files, and memory-backed ones.
-//! Also checks the file system of the others.
+//! Also checks that an upper is on ext4.
 
 pub(crate) mod ext4;
 pub(crate) mod mappings;

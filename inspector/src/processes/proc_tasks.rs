@@ -1,8 +1,8 @@
 //! The tasks of a sandbox without eBPF, read from `/proc`.
 //!
 //! It costs a look at every process of the host, some microseconds each, and it is no snapshot: to
-//! get one, freeze the sandbox or read twice. A task that lives between two readings only leaves no
-//! trace.
+//! get one, freeze the sandbox or read twice. A task that starts and ends between two readings
+//! leaves no trace.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -94,7 +94,7 @@ fn is_in_namespace(pid: u32, pid_ns_inode: u64) -> bool {
         // SAFETY: no pointers; `namespace` is open.
         let parent = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_PARENT) };
         if parent < 0 {
-            // The parent is this process's own namespace, or lies outside it.
+            // The namespace has no parent that this process can see.
             return false;
         }
         // SAFETY: a new descriptor that nothing else owns.

@@ -43,7 +43,7 @@ pub(crate) fn open_directory(path: String) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?)
 }
 
-/// Reads a file that the kernel writes at once. All files of one process are, except its lists.
+/// Reads a file that the kernel generates in one piece: any file of a process except its lists.
 ///
 /// A read that does not fill the buffer is the whole file, which saves a second call.
 pub(crate) fn read_at(directory: &OwnedFd, name: &str) -> io::Result<Vec<u8>> {

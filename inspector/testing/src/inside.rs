@@ -89,7 +89,7 @@ fn create_sandbox(first_process: impl FnOnce(&Inside) -> Result<()>) -> Result<(
     mount("tp-shm", "/dev/shm", "tmpfs", MountFlags::NOATIME, None).context("mounting /dev/shm")?;
     std::env::set_current_dir(merged)?;
 
-    // SAFETY: this process has one thread, so the child is a whole one.
+    // SAFETY: this process has one thread, so the child inherits no lock of another thread.
     match unsafe { libc::fork() } {
         -1 => bail!("fork: {}", std::io::Error::last_os_error()),
         0 => {

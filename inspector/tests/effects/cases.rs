@@ -366,7 +366,7 @@ pub(crate) const CASES: &[Case] = &[
         },
         &["."],
     ),
-    // The overlay's own.
+    // Overlay operations: copy-ups, whiteouts and opaque directories.
     case(
         "copy_up_by_write",
         NOTHING,
@@ -436,7 +436,7 @@ pub(crate) const CASES: &[Case] = &[
         },
         &["lowdir", "."],
     ),
-    // By other ways to a file, and by others than the first process.
+    // Writes through renamed files and copied descriptors, and by other threads and processes.
     case(
         "write_after_rename_of_an_open_file",
         |cx| {

@@ -109,7 +109,7 @@ fn main() -> ExitCode {
             failed.push(*name);
         }
     }
-    // Again without backtraces, at the end of a long log.
+    // Repeat the errors without backtraces, so that they are easy to find in a long log.
     errors.iter().for_each(|error| println!("{error}"));
     println!("\n{passed} passed; {} failed {failed:?}", failed.len());
     if failed.is_empty() {

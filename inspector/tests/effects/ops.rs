@@ -226,7 +226,7 @@ pub(crate) fn exchange(a: &str, b: &str) -> Result<()> {
 
 /// Runs `work` in a child process, in a pid namespace of its own when `nested`.
 pub(crate) fn in_child(nested: bool, work: fn() -> Result<()>) -> Result<()> {
-    // SAFETY: this process has one thread, so the child is a whole one.
+    // SAFETY: this process has one thread, so the child inherits no lock of another thread.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error().into()),
         0 => {
@@ -241,7 +241,7 @@ pub(crate) fn in_child(nested: bool, work: fn() -> Result<()>) -> Result<()> {
             } else {
                 work()
             };
-            // SAFETY: ends the child without running what its parent registered for its own end.
+            // SAFETY: ends the child without running its parent's exit handlers.
             unsafe { libc::_exit(i32::from(outcome.is_err())) }
         }
         pid => {
@@ -254,9 +254,9 @@ pub(crate) fn in_child(nested: bool, work: fn() -> Result<()>) -> Result<()> {
     }
 }
 
-/// Writes through a descriptor received over a unix socket, as brokers do.
+/// Writes through a duplicated descriptor, which stands in for one received over a unix socket.
 pub(crate) fn write_received_descriptor(path: &str) -> Result<()> {
-    // Duplicating is what receiving does to the file; the sending process is this one.
+    // Like a received descriptor, a duplicate shares the open file.
     let file = rw(path)?;
     // SAFETY: no pointers; the new descriptor is owned by nothing else.
     let copy = unsafe { libc::dup(file.as_raw_fd()) };

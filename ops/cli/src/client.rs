@@ -1,7 +1,7 @@
 //! HTTP client of the host daemon's API, with one connection per request and size limits on
 //! answers.
 //!
-//! It repeats only requests with an idempotency key: nobody else knows whether that is safe.
+//! It repeats only requests with an idempotency key: repeating others may be unsafe.
 
 use std::io;
 use std::pin::Pin;
@@ -158,7 +158,7 @@ impl Client {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|e| connection_broken(&e))?;
-        // Ends with the response, which also reports its errors.
+        // This task ends with the response. Connection errors surface through the response.
         tokio::spawn(async move {
             let _ = connection.await;
         });

@@ -21,7 +21,7 @@ use crate::failure::Failure;
 
 /// A host that does not answer within this time is skipped.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-/// The directory of the certificate for hosts if `TIDEPOOL_IDENTITY` is unset.
+/// The directory of the client certificate if `TIDEPOOL_IDENTITY` is unset.
 const DEFAULT_IDENTITY: &str = "/etc/tidepool/user";
 
 /// The address of a daemon.
@@ -47,11 +47,11 @@ pub(crate) trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-/// The daemons that can answer, any of them for every sandbox.
+/// The daemons to try. Each of them can answer for every sandbox.
 #[derive(Debug, Clone)]
 pub(crate) struct Endpoints {
     all: Arc<[Endpoint]>,
-    /// The one that answered last.
+    /// The index of the daemon that answered last.
     current: Arc<AtomicUsize>,
 }
 

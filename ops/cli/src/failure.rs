@@ -11,7 +11,7 @@ const CANCELLED_CODE: u8 = 130;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// An error of the daemon or the store, or one of the client in the same terms.
+    /// An error of the daemon, the store or the client itself.
     Kind(ErrorKind),
     /// Some of several operations failed.
     Partial,

@@ -40,7 +40,8 @@ pub struct AgentProfile {
     arguments: Vec<String>,
     /// Variables of its sandbox. A later one overrides an earlier one.
     pub env: Vec<String>,
-    /// Texts in the instructions of requests that are no turns, such as the choice of a title.
+    /// A request with one of these texts in its instructions is a side task, not a turn. Choosing a
+    /// title is an example.
     pub side_tasks: Vec<String>,
     /// Ignore rules for its own bookkeeping.
     pub ignore: Vec<String>,

@@ -46,7 +46,7 @@ impl Default for FileChanges {
 pub struct ProcessChanges {
     /// Processes alive now.
     pub alive: Option<u64>,
-    /// Living processes that ran since the last dump, or since none was needed.
+    /// Living processes that ran since the last dump, or the last boundary that needed no dump.
     pub ran: Option<u64>,
     /// Living processes born since then.
     pub born: Option<u64>,

@@ -117,7 +117,7 @@ impl ModelLatencies {
         self.0.push_front(latency);
     }
 
-    /// Predicts the answer to a request made at `now`, rather too early than too late.
+    /// Predicts when the answer to a request made at `now` arrives. Errs on the early side.
     pub fn predict_answer(&self, now: u64) -> Urgency {
         Urgency::Due(now + self.0.iter().min().unwrap_or(&0))
     }

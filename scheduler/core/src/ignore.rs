@@ -1,6 +1,6 @@
 //! Ignore rules: paths whose changes alone are not worth a checkpoint.
 //!
-//! Rules are lines of gitignore syntax. No path is ignored by default, and none in doubt. An
+//! Rules are lines of gitignore syntax. By default, and in case of doubt, a path is not ignored. An
 //! ignored path is still captured by every checkpoint that is made for another reason.
 
 use std::path::Path;

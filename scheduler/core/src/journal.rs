@@ -1,8 +1,8 @@
 //! The journaled answers that the agents of a sandbox may still ask for.
 //!
-//! An answer is replayed only to a copy that has not seen it. So an agent that asks the same twice
-//! on purpose gets two answers of its model. The daemon's `agent/` keeps one [`AnswerJournal`] for
-//! each running sandbox.
+//! An answer is replayed only to a copy of the sandbox that has not seen it. So an agent that
+//! repeats a request on purpose gets a new answer from its model. The daemon's `agent/` keeps one
+//! [`AnswerJournal`] for each running sandbox.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl AnswerJournal {
         self.0.insert(turn, UnseenAnswer { answer, is_claimed });
     }
 
-    /// Claims the oldest answer to a request with this meaning.
+    /// Claims the oldest unclaimed answer to a request whose hash is `meaning`.
     pub fn claim_answer(&mut self, meaning: &[u8; 32]) -> Option<(TurnNo, ModelAnswer)> {
         let mut free = self.0.iter_mut().filter(|(_, unseen)| !unseen.is_claimed);
         let (turn, unseen) = free.find(|(_, unseen)| unseen.answer.meaning == *meaning)?;

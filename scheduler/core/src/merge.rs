@@ -12,7 +12,7 @@
 //! Directories that both sandboxes have are merged entry by entry. If one of them removed or
 //! replaced a directory, it counts as one entry with everything in it.
 //!
-//! Compared is what processes see, so a file may lie in the upper or in the image.
+//! The merge compares files as processes see them, whether they lie in the upper or in the image.
 //!
 //! - *Modification times*: a new one alone is an edit only if nothing else happened to the file.
 //!   For directories it means nothing.
@@ -28,7 +28,7 @@ use tidepool_proto::tree::{Kind, Meta, TreeNode};
 use crate::diff::{join, printable_or_root, same_content, size};
 use crate::overlay::{Entries, LayeredDir, VisibleEntry, overlay_nodes};
 
-/// Files that tell a sandbox from others. Each keeps its own.
+/// Files that identify a sandbox. They are never merged.
 const IDENTITY: [&[u8]; 3] = [b"etc/hostname", b"etc/hosts", b"etc/machine-id"];
 
 /// The three versions of something.
@@ -43,10 +43,10 @@ pub struct Versions<T> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Merge {
     /// In path order, a directory before its entries. If a side is preferred, the edits include
-    /// what that means for conflicts.
+    /// the changes that resolve conflicts in its favour.
     pub edits: Vec<Edit>,
     pub conflicts: Vec<MergeConflict>,
-    /// Files that stay, by the link group that they share with files of the edits.
+    /// For a link group in the edits, the path of a file in `ours` to which the new names link.
     pub kept_links: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -56,7 +56,7 @@ pub struct Edit {
     /// Relative to the root, whose own path is empty.
     pub path: Vec<u8>,
     pub action: EditAction,
-    /// The same for people.
+    /// The edit as it is shown to users.
     pub change: PathChange,
 }
 
@@ -105,7 +105,7 @@ pub fn merge<E>(
     Ok(walk.merge)
 }
 
-/// The versions of one entry, where there are any.
+/// The three versions of one entry; `None` where the entry does not exist.
 type EntryVersions = Versions<Option<VisibleEntry>>;
 
 /// Lists the versions of each entry of a directory, by name.
@@ -244,7 +244,7 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
         })
     }
 
-    /// Finds files that stay and have further names among the edits.
+    /// Finds files that stay in `ours` and to which the edits add hard links.
     fn find_kept_links(&mut self, ours: Entries, theirs: Entries) -> Result<(), E> {
         let linked = self.merge.edits.iter();
         let linked = linked.filter_map(|e| Some((e.action.link_group()?, e.path.clone())));

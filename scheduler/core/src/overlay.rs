@@ -80,7 +80,7 @@ pub(crate) fn overlay_nodes(image: TreeNode, upper: TreeNode) -> Entries {
     let mut visible = Entries::new();
     for mut entry in image.entries.into_iter().filter(|e| !is_whiteout(e)) {
         if let Kind::File { link_group, .. } = &mut entry.kind {
-            // The upper numbers its groups in the same way, and they are others.
+            // Inverted, so that the image's link groups do not collide with the upper's.
             *link_group = link_group.map(|group| !group);
         }
         let image = take_children(&mut entry);

@@ -330,7 +330,7 @@ impl<'a> PagePacker<'a> {
         self.push_piece(Piece::New { pack, offset, len })
     }
 
-    /// Appends a piece to the current image. Joins it to the last one if it continues that.
+    /// Appends a piece to the current image, or extends the last piece if the two are contiguous.
     fn push_piece<E>(&mut self, next: Piece) -> Result<(), ChunkingError<E>> {
         let Some(pieces) = self.images.last_mut() else {
             return Ok(());

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// A boundary, numbered in their order.
+/// A boundary, numbered in the order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BoundaryId(u64);
 
@@ -51,7 +51,7 @@ struct Answer {
     /// The start of the agent's present wait. The time in which the model thinks does not count.
     waiting_since: Option<u64>,
     is_journaled: bool,
-    /// Set while bytes of it pass.
+    /// The time at which the answer began to pass to the agent.
     passing_since: Option<u64>,
 }
 
@@ -85,7 +85,7 @@ impl TurnMachine {
         id
     }
 
-    /// Begins the capture of a boundary, if it is its turn and no answer is on its way.
+    /// Begins the capture of a boundary, if it is first in the queue and no answer is on its way.
     pub fn try_capture(&mut self, id: BoundaryId, now: u64) -> bool {
         let may_begin = !self.is_answer_passing(now);
         match self.boundaries.front_mut() {
@@ -128,7 +128,7 @@ impl TurnMachine {
     pub fn try_pass(&mut self, id: AnswerId, now: u64) -> bool {
         let first = self.boundaries.front().map(|(_, phase)| *phase);
         let is_captured = self.find_phase(id.0).is_none_or(|p| p == Phase::Committing);
-        // A capture that only waits for answers comes before further ones.
+        // A waiting capture goes before any answer that has not begun to pass.
         let is_free = is_captured && first.is_none_or(|p| p == Phase::Committing);
         let is_behind_answer = first == Some(Phase::Waiting) && self.is_answer_passing(now);
         let is_late = self.is_late(id, now);
@@ -144,14 +144,14 @@ impl TurnMachine {
         answer.passing_since.is_some()
     }
 
-    /// Notes that the model has completed an answer. One that is late already is not held again.
+    /// Notes that the model has completed an answer. An answer that is late is not held again.
     pub fn begin_journaling(&mut self, id: AnswerId, now: u64) {
         if let Some(answer) = self.answers.get_mut(&id) {
             answer.waiting_since.get_or_insert(now);
         }
     }
 
-    /// Notes that an answer is journaled, or that the caller has given that up.
+    /// Notes that an answer is journaled, or that the caller has given up journaling it.
     pub fn end_journaling(&mut self, id: AnswerId) {
         if let Some(answer) = self.answers.get_mut(&id) {
             answer.is_journaled = true;
@@ -187,7 +187,7 @@ impl TurnMachine {
             .is_some_and(|(at, limit)| now >= at + limit)
     }
 
-    /// Returns when the answer of a `try_` function may change without another event.
+    /// Returns when the result of a `try_` function may change without another event.
     pub fn next_deadline(&self, now: u64) -> Option<u64> {
         let deadlines = self.answers.values().flat_map(|answer| {
             let late = answer.waiting_since.zip(self.limits.checkpoint);

@@ -93,7 +93,7 @@ fn deep_trees_are_compared() {
             Model::Dir(0, [(b'd', m)].into())
         })
     };
-    // Building the model recurses; on a thread with room for that.
+    // Building the model recurses, so the test runs on a thread with a large stack.
     let run = move || {
         let (a, b) = (deep(0), deep(1));
         let (found, loads) = run(&a, &b, 10);

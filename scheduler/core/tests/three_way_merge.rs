@@ -50,7 +50,7 @@ fn see(image: Option<&Model>, upper: &Model) -> Model {
         seen.insert(*name, see(below.as_ref(), entry));
     }
     seen.retain(|_, entry| *entry != Model::Whiteout);
-    // Those of the image alone may have whiteouts too.
+    // Directories that only the image has may contain whiteouts too.
     let seen = seen
         .into_iter()
         .map(|(name, entry)| (name, see(None, &entry)));

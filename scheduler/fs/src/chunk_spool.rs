@@ -1,4 +1,4 @@
-//! Keeps fetched chunks in a file, so that they are at hand when time is short.
+//! Caches fetched chunks in a file, so that later reads need not wait for the store.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -9,7 +9,7 @@ use tidepool_proto::ChunkName;
 
 use crate::chunks::{ChunkSource, SourceError, wrong_count};
 
-/// A source that asks another one only once for each chunk.
+/// A chunk source that caches the chunks of another source.
 pub struct ChunkSpool<S> {
     source: S,
     file: File,

@@ -2,7 +2,7 @@
 //!
 //! Memory pages (`pages-*.img`) go through the page packer, with an index that all dumps of a
 //! domain on this host share. The other files, small protobufs, are captured as usual. The result
-//! is a tree that [`crate::restore::restore_tree`] makes a directory of again.
+//! is a tree that [`crate::restore::restore_tree`] turns back into a directory.
 //!
 //! A dump is not verified by capturing it again: its tree id depends on the contents of the page
 //! index. Each chunk is verified against its name when it is fetched.
@@ -64,7 +64,7 @@ pub fn capture_dump(
     })
 }
 
-/// A page image whose pages are packed, and whose recipe is known when all images are.
+/// A page image whose pages are packed. Its recipe is known only after all images are packed.
 struct PackedImage {
     name: Vec<u8>,
     ino: u64,

@@ -72,7 +72,7 @@ fn for_each_extent<E: From<Errno>>(
     mut each: impl FnMut(Extent) -> Result<(), E>,
 ) -> Result<(), E> {
     let size = stat.size;
-    // As many blocks as bytes: no hole worth looking for.
+    // The allocated blocks cover the whole size: no hole is worth looking for.
     if stat.blocks.saturating_mul(512) >= size {
         return match size {
             0 => Ok(()),

@@ -344,7 +344,7 @@ impl TreeIndex {
     }
 }
 
-/// The tree nodes that indexes hold, so that nobody has to load them.
+/// The tree nodes that indexes already hold and that need not be fetched.
 pub struct IndexNodes<'i>(HashMap<&'i BlobRef, (&'i TreeIndex, &'i Dir)>);
 
 impl<'i> IndexNodes<'i> {

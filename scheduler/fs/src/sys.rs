@@ -227,7 +227,7 @@ pub(crate) fn names(
     Ok(out)
 }
 
-/// Returns the flags of an open file that belong to a tree. 0 if the file system has no flags.
+/// Returns the `KEPT_FLAGS` that an open file has. 0 if the file system has no flags.
 pub(crate) fn flags(fd: BorrowedFd<'_>) -> Result<u32, Errno> {
     match rustix::fs::ioctl_getflags(fd) {
         Ok(flags) => Ok((flags & KEPT_FLAGS).bits()),
@@ -236,7 +236,7 @@ pub(crate) fn flags(fd: BorrowedFd<'_>) -> Result<u32, Errno> {
     }
 }
 
-/// Sets the flags of an open file that belong to a tree. The others stay.
+/// Sets an open file's `KEPT_FLAGS` to `flags`. Its other flags stay.
 pub(crate) fn set_flags(fd: BorrowedFd<'_>, flags: u32) -> Result<(), Errno> {
     let now = match rustix::fs::ioctl_getflags(fd) {
         Ok(now) => now,

@@ -224,7 +224,7 @@ fn unsafe_tar_is_refused_and_destination_removed() {
             "{what}"
         );
     }
-    // A link that a file replaces is replaced, not followed.
+    // A file with the name of an earlier link replaces the link and does not follow it.
     let bytes = link("l", &format!("{out}/secret"))
         .file("l", b"mine")
         .bytes();

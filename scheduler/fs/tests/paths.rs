@@ -118,9 +118,12 @@ fn nasty_name() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
+/// A generated tree entry, without its name.
 #[derive(Debug, Clone)]
 enum Made {
+    /// A file, with its group of hard links if it has one.
     File(Option<u64>),
+    /// A symlink: to `../outside` if true, else to the absolute path of `outside`.
     Link(bool),
     Dir(Vec<(Vec<u8>, Made)>),
 }
@@ -218,7 +221,7 @@ proptest! {
                 prop_assert!(!dest.exists());
             }
         }
-        // No other entry than those of the test.
+        // Only `outside`, `t.tar` and, after a successful import, `dest` belong here.
         let names = std::fs::read_dir(world.scratch.path()).unwrap().count();
         prop_assert!(names <= 3);
     }

@@ -79,7 +79,7 @@ pub(crate) struct Engine {
 }
 
 struct StageState {
-    /// A daemon serves one domain.
+    /// The domain type is `()`, because a daemon serves only one domain.
     queue: StageQueue<()>,
     /// Dropping a sender tells its checkpoint that it has a slot.
     waiting: HashMap<Ticket, oneshot::Sender<()>>,

@@ -64,7 +64,7 @@ pub struct Host {
     pub(crate) operator: Option<Client>,
     /// None if this host is alone.
     pub(crate) cluster: Option<Cluster>,
-    /// Set once it is known what runs here.
+    /// Set once the daemon has adopted the sandboxes that were running at its start.
     pub(crate) has_adopted: AtomicBool,
     /// Receives the sandboxes whose init has ended.
     pub(crate) deaths: UnboundedSender<SandboxId>,
@@ -109,7 +109,7 @@ impl Host {
         Ok(())
     }
 
-    /// Opens a started sandbox to commands. From now on its disk has no more room than others have.
+    /// Opens a started sandbox to commands, and limits its disk to its share of the free space.
     pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
         sandbox.publish(state, SandboxState::Running);
         if let Err(e) = self.share_disk_space().await {
@@ -192,7 +192,7 @@ impl Host {
     /// Describes the daemon, its store and the programs it uses.
     pub async fn status(&self) -> Result<HostStatus> {
         let store = self.transfer.client.status().await?;
-        // Unknown while other hosts or shards do not answer; the rest is needed then most of all.
+        // Report 0 if the count fails: the rest of the status matters most during an outage.
         let logical_bytes = self.count_logical_bytes().await.unwrap_or(0);
         let all = self.all();
         let running = all

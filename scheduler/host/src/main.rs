@@ -53,7 +53,7 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
     let host = Host::start(config).await?;
     api::serve_tcp(host.config.model_listen, api::model::router(host.clone())).await?;
     api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
-    // Last: whoever can connect finds a daemon that has adopted what runs.
+    // Listen last, so that clients connect only after running sandboxes are adopted.
     let listener = api::listen(&socket).await?;
     tracing::info!(socket = %socket.display(), "ready");
     let stop = async {
@@ -76,8 +76,8 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
     }
     let mut failed = None;
     let serve = axum::serve(listener, api::router(host.clone()));
-    // Not graceful towards long answers: turns run in tasks of their own, and `shutdown` waits for
-    // those.
+    // Stopping does not wait for open responses. Turns run in their own tasks, and `shutdown` waits
+    // for their commits.
     tokio::select! {
         done = serve.into_future() => {
             if let Err(e) = done {

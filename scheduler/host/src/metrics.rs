@@ -87,7 +87,7 @@ pub(crate) enum AnswerOutcome {
     Replayed,
 }
 
-/// Counts for one sandbox, and in [`METRICS`].
+/// The counts of one sandbox. Its methods also update [`METRICS`].
 #[derive(Default)]
 pub(crate) struct SandboxMetrics(Mutex<Activity>);
 

@@ -1,4 +1,4 @@
-//! Progress of long requests, told to whoever asked for the work.
+//! Reports the progress of long requests to their clients.
 
 use std::sync::Arc;
 

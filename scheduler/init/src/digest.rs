@@ -12,7 +12,7 @@ impl SpawnRequest {
     /// The terminal and the time limit do not count: a retry may come from another terminal, or
     /// wait longer.
     pub fn digest(&self, key: &Key) -> [u8; 32] {
-        // Of equal names the last one counts. The order does not matter.
+        // The last value of a repeated variable counts. The order of names does not matter.
         let name_of = |var| <[u8]>::split(var, |b| *b == b'=').next().unwrap_or(var);
         let named = self.env.iter().map(|var| (name_of(var), var));
         let mut env: BTreeMap<&[u8], &Vec<u8>> = named.collect();

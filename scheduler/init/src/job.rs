@@ -16,7 +16,7 @@ pub(crate) const MAX_INPUT_BACKLOG: usize = 256 * 1024;
 pub(crate) const MAX_READS: usize = 4;
 /// Time between SIGTERM and SIGKILL for a job that ran out of time.
 const KILL_DELAY: Duration = Duration::from_secs(2);
-/// Limit of output read from a terminal after its job has ended: other processes may write on.
+/// Limit of output read from a terminal after its job has ended: others may keep writing.
 const MAX_TTY_REST: u64 = 256 * 1024;
 
 /// The phases of a job, in order.

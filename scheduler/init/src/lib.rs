@@ -17,8 +17,8 @@ pub mod wire;
 pub const PROTOCOL_VERSION: u8 = 2;
 /// The port of init on 127.0.0.1 inside the sandbox.
 pub const PORT: u16 = 7421;
-/// A capability without use in a user namespace. Init has it and jobs do not, so the kernel lets no
-/// job look into init's memory.
+/// A capability that has no effect in a user namespace. Init has it and jobs do not, so the kernel
+/// lets no job look into init's memory.
 pub const SHIELD_CAPABILITY: u32 = 35;
 /// The name of [`SHIELD_CAPABILITY`].
 pub const SHIELD_CAPABILITY_NAME: &str = "CAP_WAKE_ALARM";
@@ -30,7 +30,7 @@ pub const MAX_DATA: usize = 64 * 1024;
 pub const MAX_JOB_ID: usize = 128;
 /// Limit of jobs that init keeps. Ended jobs count until they are forgotten.
 pub const MAX_JOBS: usize = 1024;
-/// Limit of the arguments and of the environment variables of a job.
+/// Limit of the number of a job's arguments, and of its environment variables.
 pub const MAX_STRINGS: usize = 16 * 1024;
 /// Bytes of each output stream that init keeps for clients that attach again.
 pub const KEPT_OUTPUT_BYTES: usize = 1024 * 1024;

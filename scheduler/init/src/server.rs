@@ -449,8 +449,8 @@ impl Server {
                 .map(|t| t.saturating_duration_since(Instant::now()) + Duration::from_millis(1))
         };
         sys::wait_ready(&mut work.fds, timeout)?;
-        // A connection that is not read now shows only here that its peer has left. The listener is
-        // the first descriptor, the connections follow.
+        // While a connection is not read, only `ppoll` shows that its peer has left. The listener
+        // is the first descriptor, the connections follow.
         for (i, fd) in (0..self.connections.len()).zip(&work.fds[1..]) {
             let has_left = fd.revents & (libc::POLLERR | libc::POLLHUP) != 0;
             if has_left && (self.connections[i].closed || !self.may_read(i)) {

@@ -70,7 +70,7 @@ pub(crate) fn fork() -> io::Result<libc::pid_t> {
             // Only a process that may dump its memory owns its files in /proc.
             let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
             libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0);
-            // The new program, which gets its capabilities from this set, must not have this one.
+            // The new program gets its capabilities from the bounding set: drop the shield there.
             libc::prctl(libc::PR_CAPBSET_DROP, SHIELD_CAPABILITY, 0, 0, 0);
         }
         let result = check(pid);
@@ -240,8 +240,8 @@ pub(crate) fn kill(target: libc::pid_t, signal: libc::c_int) -> io::Result<()> {
 
 /// Signals every process of a session, in all its process groups.
 ///
-/// SIGKILL also ends whoever traces them. A dead process stays until its tracer has seen its end,
-/// which a stopped tracer never does.
+/// SIGKILL also ends their tracers. A dead process stays until its tracer has seen its end, which a
+/// stopped tracer never does.
 pub(crate) fn kill_session(session: libc::pid_t, signal: libc::c_int) {
     let Ok(entries) = std::fs::read_dir("/proc") else {
         let _ = kill(-session, signal);

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::meaning::{Meaning, MeaningHasher};
 
-/// The characters of a model's name that are kept for people.
+/// Limit of a model's displayed name, in characters.
 const MAX_MODEL: usize = 80;
 
 /// A model API that agents speak.
@@ -78,8 +78,8 @@ impl ModelApi {
 }
 
 impl TurnRequest {
-    /// Reads a request. None if it is no turn of the agent: its body cannot be read, or one of the
-    /// `side_tasks` is in its instructions, such as the choice of a title.
+    /// Reads a request. None if it is not a turn of the agent: its body cannot be read, or one of
+    /// the `side_tasks` is in its instructions, such as the choice of a title.
     pub fn read(api: ModelApi, path: &str, body: &[u8], side_tasks: &[String]) -> Option<Self> {
         let body: Value = serde_json::from_slice(body).ok()?;
         let instructions = api.instructions(&body);
@@ -92,7 +92,7 @@ impl TurnRequest {
             _ => body["model"].as_str().unwrap_or_default(),
         };
         let mut hasher = MeaningHasher::new(model);
-        // A stream of events is no answer to a request for one document.
+        // A streamed answer must not be replayed for a request that expects one document.
         let is_streamed = body["stream"] == true || path.ends_with(":streamGenerateContent");
         hasher.add("stream", &is_streamed.into());
         for field in api.meaningful_fields() {
@@ -106,7 +106,7 @@ impl TurnRequest {
     }
 }
 
-/// Counts the values of a JSON document without parsing it, rather too many.
+/// Counts the values of a JSON document without parsing it. The count may be too high.
 pub(crate) fn count_values(json: &[u8]) -> usize {
     let (mut count, mut is_text) = (1, false);
     let mut bytes = json.iter();

@@ -23,7 +23,7 @@ impl BodySender {
         let parts = futures::stream::unfold(rx, |mut rx| async {
             let part = rx.recv().await?.transpose()?;
             if part.is_err() {
-                // Lets the server send the parts before it.
+                // Lets the server send the earlier parts before the error ends the connection.
                 tokio::task::yield_now().await;
             }
             Some((part.map(Frame::data), rx))
@@ -88,7 +88,7 @@ pub(crate) async fn deliver_answer(
             ((), read) = futures::future::join(opened, read) => read,
             () = agent.0.closed() => return,
         };
-        // After an error the held part stays here: it may have a tool call that no journal has.
+        // After an error, drop the held part: it may contain a tool call that is not journaled.
         let body = match whole {
             Ok(body) => body,
             Err(e) => return agent.break_off(e),

@@ -1,8 +1,8 @@
 //! The answer of a model as a stream, and the part of it that may pass early.
 //!
 //! An agent runs a tool as soon as its call is complete in the stream, long before the stream ends.
-//! So text may pass at once, but nothing from the first event on that lets the agent act. What an
-//! unknown event does is not known, so it waits too.
+//! So text passes at once, until the first event that is unknown or lets the agent act. That event
+//! and all later ones wait.
 
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
@@ -20,7 +20,7 @@ pub struct EarlyText {
 }
 
 impl EarlyText {
-    /// Only a stream of server-sent events has parts that an agent reads by themselves.
+    /// Creates a splitter. Nothing passes early unless the body is a stream of server-sent events.
     pub fn new(api: ModelApi, is_event_stream: bool) -> Self {
         Self {
             api,

@@ -29,7 +29,7 @@ pub trait AnswerGate: Send + 'static {
     fn wait_to_pass(&mut self) -> impl Future<Output = ()> + Send;
 
     /// Journals a new answer, and waits until the agent may act on it. The model had finished it at
-    /// `complete_at`. Errors of the model and replays do not come here.
+    /// `complete_at`. Not called for replays or for errors of the model.
     fn release(
         &mut self,
         answer: Answer,

@@ -36,7 +36,7 @@ const MAX_BODY: usize = 32 << 20;
 pub type Body = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::io::Error>;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error of the proxy. The agent sees a broken connection, as if it had none to its model.
+/// An error of the proxy. The agent sees a broken connection, as if its model were unreachable.
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     #[error("{0:?} is not the URL of a service, such as https://api.anthropic.com")]

@@ -38,7 +38,7 @@ enum RequestKind {
 pub struct ModelProxy<K> {
     upstream: Upstream,
     services: Services,
-    /// Texts in the instructions of requests that are no turns.
+    /// A request whose instructions contain one of these texts is not a turn.
     side_tasks: &'static [String],
     keeper: K,
     requests: Semaphore,
@@ -155,7 +155,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         if let Some(answer) = journaled {
             return Ok(replay_answer(answer, gate).await);
         }
-        // Compressed events could not be read.
+        // The proxy cannot read compressed events.
         let identity = HeaderValue::from_static("identity");
         head.headers.insert(header::ACCEPT_ENCODING, identity);
         let request = Request::from_parts(head, box_body(Full::new(body)));

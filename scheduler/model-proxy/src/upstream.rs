@@ -1,4 +1,4 @@
-//! The services that requests go to, and the way there.
+//! The services that requests go to, and the HTTP client that reaches them.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl Services {
         services
     }
 
-    /// Sets the URL of a service, without a slash at its end.
+    /// Sets the URL of a service. A trailing slash is ignored.
     pub fn set(&mut self, name: &str, url: &str) -> Result<(), ProxyError> {
         let invalid = || ProxyError::InvalidUrl(url.to_owned());
         let uri: Uri = url.parse().map_err(|_| invalid())?;
@@ -100,7 +100,7 @@ impl Upstream {
         let service = request.uri().host().map(str::to_owned);
         let response = self.0.request(request).await;
         let mut response = response.map_err(|e| {
-            // The agent sees only a broken connection. Without the path, which may hold a key.
+            // The agent sees only a broken connection. The log omits the path: it may hold a key.
             tracing::warn!(service, error = ?e, "cannot reach a model");
             ProxyError::Upstream(Box::new(e))
         })?;

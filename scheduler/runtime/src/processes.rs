@@ -60,7 +60,7 @@ pub struct HeldFile {
 }
 
 const MAX_CMDLINE_BYTES: usize = 64 * 1024;
-/// The kernel tells programs times in this part of a second.
+/// The clock ticks per second in which `/proc` reports times (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads a process, unless it has ended.

@@ -117,7 +117,7 @@ pub(crate) async fn cache_kernel_features(criu: &Path, state_dir: &Path) {
     let made = run_ok("criu check", &mut command, Duration::from_secs(60)).await;
     let installed = made.and_then(|_| {
         let features = fs::read(&copy).context(|| format!("cannot read {}", copy.display()))?;
-        // While this file of CRIU's lies there, it never looks for the cache.
+        // CRIU ignores the cache while this temporary file exists.
         let _ = fs::remove_file(format!("{KERNEL_FEATURES}.tmp"));
         write_atomically(Path::new(KERNEL_FEATURES), &features)
     });

@@ -213,8 +213,8 @@ async fn last_sandbox_with_nat_restores_forwarding_of_the_host() {
     assert!(forwards());
     one.runtime.destroy(&first).await.expect("destroyed");
     assert!(forwards(), "another daemon's sandbox needs it");
-    // The daemon that switched it on is gone. A second runtime on the other's directories stands
-    // for its restart.
+    // The daemon that switched forwarding on is gone. A new runtime on the directories of `two`
+    // simulates a restart of the other daemon.
     drop(one);
     let config = RuntimeConfig {
         cgroup_parent: two.cgroup_parent.clone(),

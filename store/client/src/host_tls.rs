@@ -36,8 +36,8 @@ pub fn server_config(identity: &ClientIdentity) -> Result<Arc<ServerConfig>, Str
     Ok(Arc::new(config))
 }
 
-/// Breaks a connection soon after the other machine is gone. A host that lives may take any time for
-/// an answer.
+/// Makes a connection fail soon after the other machine is gone. A live host may still take any
+/// time to answer.
 pub fn notice_lost_machine(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(2))?;

@@ -54,7 +54,7 @@ impl ClientIdentity {
         })
     }
 
-    /// Writes the same files. Only their owner can read the key.
+    /// Writes the files that [`Self::load`] reads. Only its owner can read the key file.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         let fail = |path: &Path, source| IdentityError::Io {
             path: path.to_owned(),

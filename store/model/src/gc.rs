@@ -61,7 +61,7 @@ enum Upload {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Fork {
     Read,
-    /// Carries the round in which it read the old checkpoint.
+    /// Carries the round in which the forker read the old checkpoint.
     Commit(GcRound),
     Done,
 }

@@ -222,8 +222,8 @@ impl NodeContext {
         }
     }
 
-    /// Explains a write that has no space on this node: another node leads one of the groups, or
-    /// will take over soon, or nobody can.
+    /// Returns the error for a write that finds this node's disk full: ask the leader, retry after
+    /// another node has taken over, or give up because no node can take over.
     pub(crate) fn full_disk_error(
         &self,
         groups: impl IntoIterator<Item = GroupId>,

@@ -259,7 +259,7 @@ impl Node {
             ..
         } = self;
         let _ = tokio::time::timeout(Duration::from_secs(2), endpoint.wait_idle()).await;
-        // The threads end when the last sender to them is dropped.
+        // The body writer's thread ends when its last sender is dropped.
         drop(context);
         let _ = tokio::task::spawn_blocking(move || {
             for thread in threads {
@@ -347,7 +347,7 @@ fn compact_initial_entries(db: &Db, shard_map: ShardMap) -> Result<(), StoreErro
         .map_err(|e| StoreError::Stopped(e.to_string()))
 }
 
-/// The bodies before their writer runs.
+/// The body storage before its writer thread starts.
 struct BodyStorage {
     store: Arc<dyn BodyStore>,
     damaged: Arc<DamagedBodies>,

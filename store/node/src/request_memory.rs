@@ -1,7 +1,7 @@
 //! The memory of requests that are read or handled at a time.
 //!
-//! A request reserves memory for all of its bytes once its first ones are here, so an announcement
-//! alone costs the node nothing. No certificate can reserve more than its share.
+//! A request reserves memory for its whole length only after its first bytes arrive, so announcing
+//! a length costs the node nothing. No certificate can reserve more than its share.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -24,7 +24,7 @@ pub(crate) struct RequestMemory {
     shares: Mutex<HashMap<[u8; 32], Weak<Semaphore>>>,
 }
 
-/// The share of one certificate. All of its connections have the same.
+/// The memory budget of one certificate, shared by all of its connections.
 pub(crate) type Share = Arc<Semaphore>;
 
 /// Memory that is free again when this is dropped.
@@ -53,7 +53,7 @@ impl RequestMemory {
         share
     }
 
-    /// Waits until `len` bytes are free, first in the share and then for all.
+    /// Reserves `len` bytes, first in the share and then in the node's total. Waits if necessary.
     pub(crate) async fn reserve(&self, share: &Share, len: usize) -> Reservation<'_> {
         let permits = len.min(MAX_BYTES_OF_ONE).div_ceil(PERMIT_BYTES) as u32;
         // The semaphores are never closed.

@@ -61,7 +61,7 @@ impl Server {
             while connections.try_join_next().is_some() {}
             let handshake = self.handshake_permits.clone().try_acquire_owned().ok();
             if handshake.is_none() && !incoming.remote_address_validated() {
-                // The client comes back with a token. An invented address never does.
+                // A real client comes back with the retry token. A spoofed address never does.
                 let _ = incoming.retry();
                 continue;
             }
@@ -211,7 +211,7 @@ impl Server {
         recv: &mut RecvStream,
     ) -> Result<(Bytes, Reservation<'_>), FrameError> {
         let len = frame::read_len(recv).await?;
-        // Joining takes a short request.
+        // The holder of a join token needs only short requests.
         if caller.role == Role::Join && len > frame::HEAD {
             return Err(WireError::Field("a request to join is short").into());
         }

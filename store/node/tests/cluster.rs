@@ -100,7 +100,7 @@ async fn settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
     }
 }
 
-/// The turns that a sandbox has committed.
+/// A sandbox that commits turns and counts them.
 struct Worker {
     n: u8,
     epoch: Epoch,

@@ -224,7 +224,7 @@ async fn write_without_space_stalls_until_space_is_freed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_disk_stops_node_and_loses_nothing_acknowledged() {
-    // The disk is larger than its backing file, so later writes fail with an I/O error.
+    // The disk image is larger than the tmpfs that holds it, so later writes get an I/O error.
     let dir = temp();
     let back = Mount::new(
         &["-t", "tmpfs", "-o", "size=160m", "tmpfs"],
@@ -252,7 +252,7 @@ async fn failing_disk_stops_node_and_loses_nothing_acknowledged() {
     // The node stops by itself with an exit code.
     assert!(!store.wait().success());
 
-    // Enlarge the backing file and repair the file system.
+    // Enlarge the tmpfs and repair the file system.
     drop(disk);
     run("mount", &["-o", "remount,size=700m", text(&back.0)]);
     let image = back.0.join("image");

@@ -90,7 +90,7 @@ async fn host_neither_reads_nor_changes_sandboxes_and_images_of_another_domain()
         assert_eq!(refused, ErrorKind::Conflict);
     }
 
-    // Nothing changed, and everybody else has it.
+    // The owner and the operator still see everything unchanged.
     for client in [&owner, &operator] {
         assert_eq!(client.sandboxes().await.unwrap(), slice::from_ref(&before));
         assert_eq!(client.turns(SANDBOX, TurnNo(0), 9).await.unwrap().len(), 1);

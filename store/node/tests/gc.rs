@@ -164,7 +164,7 @@ async fn collection_sweeps_exactly_the_unneeded_chunks() {
     let gone = client.get(&[ChunkName(old.0)]).await.unwrap_err();
     assert_eq!(gone.kind(), ErrorKind::NotFound);
 
-    // The chunks can be uploaded again. Without sandbox and image, everything is garbage.
+    // Without sandbox and image, everything is garbage. Swept chunks can be uploaded again.
     client.remove_sandbox(id, Epoch(1)).await.unwrap();
     assert!(client.manifests(id).await.unwrap().is_empty());
     client.remove_image("image").await.unwrap();

@@ -276,7 +276,7 @@ async fn announce_requests(node: &Node, identity: &ClientIdentity) -> (Endpoint,
         send.write_all(&len).await.unwrap();
         streams.push(send);
     }
-    // The node has read them when it answers on a connection that came later.
+    // An answer on a later connection shows that the node has read the announcements.
     client(node).await.status().await.unwrap();
     (endpoint, streams)
 }
@@ -303,7 +303,7 @@ fn first_packets(identity: &ClientIdentity, count: usize) -> (UdpSocket, Vec<Vec
     let tls = tls_config(identity, ALPN).unwrap();
     let endpoint = Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
     let addr = socket.local_addr().unwrap();
-    // Kept until the end: a client that is dropped says goodbye.
+    // Keep the clients until the end: a dropped client sends a closing packet.
     let mut clients = Vec::new();
     let mut packets = BTreeMap::new();
     let mut buffer = [0; 2048];

@@ -85,7 +85,7 @@ pub enum Action {
         token: CallToken,
         result: Result<Reply, Rejection>,
     },
-    /// The state of this node, now or later, may answer the read.
+    /// The result of a read. On `Ok`, the caller may read this node's state, now or later.
     ReadReady {
         token: CallToken,
         result: Result<(), Rejection>,

@@ -23,7 +23,7 @@ pub struct Envelope {
 pub enum Body {
     /// A message of raft itself.
     Raft(Box<Message>),
-    /// A replica without a leader asks whether it is still a member. `last` ends its log.
+    /// A replica without a leader asks whether it is still a member. `last` is its last log index.
     Member { last: u64 },
     /// The answer of a leader: the members at `index` do not include the receiver.
     NotMember { index: u64 },
@@ -50,7 +50,7 @@ impl Envelope {
         };
         let mut out = Vec::with_capacity(1 + wire.encoded_len());
         out.push(VERSION);
-        // A Vec takes any length.
+        // Encoding into a Vec cannot fail.
         let _ = wire.encode(&mut out);
         out
     }

@@ -16,8 +16,7 @@
 //!
 //! Invariants:
 //! - Nothing is sent, answered or applied before the log entries and votes that it depends on are
-//!   durable. Appends
-//!   of a leader are the one exception (`docs/design/14-write-batches.md`).
+//!   durable. Appends of a leader are the one exception (`docs/design/14-write-batches.md`).
 //! - A follower acknowledges an entry only when every body that the entry brings is durable there,
 //!   or was reported as collected. The log contains names, never bodies
 //!   (`docs/design/11-bodies-of-log-entries.md`).

@@ -1,4 +1,4 @@
-//! The nodes in raft's record of a group's members, in which they are plain numbers.
+//! Reads a group's members as node ids from raft's `ConfState`, which holds plain numbers.
 
 use raft::eraftpb::ConfState;
 use tidepool_proto::NodeId;

@@ -46,7 +46,7 @@ pub(crate) fn choose_successor(
     if (status.can_write)(me) {
         return None;
     }
-    // The order of the target spares a second transfer.
+    // Trying the target's voters first, in their order, avoids a second transfer.
     let targets = target.voters.iter().copied();
     let preferred = targets.filter(|id| members.has_voter(*id));
     let mut others = preferred.chain(members.voters()).filter(|id| *id != me);
@@ -71,7 +71,7 @@ pub(crate) fn next_step(
         return MembershipStep::Wait;
     }
     let is_member = |id: NodeId| members.has_voter(id) || members.has_learner(id);
-    // One new member at a time: filling it is expensive.
+    // Add one member per step: copying the group's data to it is expensive.
     let mut wanted = target.voters.iter().chain(&target.learners);
     if let Some(new) = wanted.find(|id| !is_member(**id)) {
         return propose_one(ConfChangeType::AddLearnerNode, *new);
@@ -93,10 +93,11 @@ pub(crate) fn next_step(
     choose_preferred_leader(me, target, status)
 }
 
-/// Returns whether the group can lose a voter after the change, or at least more than before it.
+/// Returns whether a change is safe: afterwards no voter is away, or the group can lose one more
+/// voter, or it lacks fewer voters for a majority than before.
 ///
-/// While a voter is away, a group that only moves could end up with four voters, of which it needs
-/// three. The loss of another one would then stop it.
+/// The leader stays a voter during a move, so a group of three can grow to four and need three
+/// votes. If one voter is already away, the loss of another would stop the group.
 fn is_change_safe(
     me: NodeId,
     members: &ConfState,
@@ -141,7 +142,7 @@ fn choose_preferred_leader(
     status: &MemberStatus<'_>,
 ) -> MembershipStep {
     if !target.voters.contains(&me) {
-        // The next leader finds this node as a voter too many and removes it.
+        // The target's voters do not include this node. The next leader removes or demotes it.
         let i_can_write = (status.can_write)(me);
         let can_succeed = |id: &&NodeId| {
             (status.has_caught_up)(**id) && ((status.can_write)(**id) || !i_can_write)
@@ -351,7 +352,7 @@ mod tests {
         for me in 1..=3 {
             assert_eq!(step(me, &[1, 2, 3], &[]), MembershipStep::Wait);
         }
-        // It hands over in the middle of a change too, because it could not finish the change.
+        // The leader hands over in the middle of a change too, because it could not finish it.
         let joint = ConfState {
             voters_outgoing: vec![1, 2],
             ..conf(&[1, 2, 3], &[])

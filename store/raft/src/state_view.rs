@@ -16,7 +16,7 @@ pub(crate) struct StateView<'a, D> {
     written: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// Deleted prefixes. Rows put there later are in `written`.
     deleted_prefixes: Vec<Vec<u8>>,
-    /// A failed read that says nothing about the state. It stops the node.
+    /// A read error other than corruption. It stops the node.
     failure: RefCell<Option<DiskError>>,
 }
 
@@ -57,7 +57,7 @@ impl<'a, D: Disk> StateView<'a, D> {
         }
     }
 
-    /// Returns the first read failure that must stop the node.
+    /// Returns the latest read failure that must stop the node.
     pub(crate) fn failure(&self) -> Option<DiskError> {
         self.failure.borrow().clone()
     }

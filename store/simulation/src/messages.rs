@@ -154,7 +154,7 @@ pub(crate) struct History {
     pub(crate) checkpoints: Vec<(TurnNo, CheckpointId)>,
 }
 
-/// A request without an answer.
+/// The reason why a request failed.
 #[derive(Debug, Clone)]
 pub(crate) enum RequestError {
     NotLeader(Option<NodeId>),

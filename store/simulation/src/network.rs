@@ -96,8 +96,8 @@ impl Network {
         delays
     }
 
-    /// Plans the way of a packet that a node sends at `sent_us`. Returns each packet that arrives,
-    /// with the time.
+    /// Plans the delivery of a packet that a node sends at `sent_us`. Returns each packet that
+    /// arrives, with the time.
     pub(crate) fn plan_delivery(
         &mut self,
         sent_us: u64,

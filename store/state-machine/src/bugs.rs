@@ -1,7 +1,8 @@
 //! Deliberate bugs. The simulation arms them one at a time to prove that its checker finds them.
 //!
 //! Without the feature `bugs` none can be armed, and [`is_armed`] is a constant. With the feature,
-//! one bug at a time is armed for the calling thread. They are in this crate and in `store/raft`.
+//! one bug at a time is armed for the calling thread. The bugs are in this crate and in
+//! `store/raft`.
 
 /// A deliberate bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +25,7 @@ pub enum Bug {
     InstallBeforeBodies,
     /// A new leader of the meta group does not wait for a full lease before it declares hosts lost.
     NoLeaseGrace,
-    /// A sandbox moves from a living host without waiting until that has stopped its copy.
+    /// A sandbox moves from a living host without waiting until that host has stopped its copy.
     MoveWithoutLeaving,
     /// The supervisor does not look for a new host.
     NoFailover,

@@ -1,7 +1,7 @@
 //! The dedup domains that a request may touch, and the domains of rows.
 //!
-//! A row of the default domain names none. It has the same bytes as before rows had domains, so
-//! replicas of both versions agree on it.
+//! A row of the default domain stores no domain. It has the same bytes as before rows had domains,
+//! so replicas of both versions agree on it.
 
 use tidepool_proto::DomainId;
 
@@ -10,14 +10,14 @@ use crate::kv::ReadError;
 /// The domains that a request may touch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DomainScope {
-    /// Operators and store nodes stand above domains.
+    /// Operators and store nodes may touch every domain.
     All,
     /// A host has one domain. For its requests, nothing else exists.
     Only(DomainId),
 }
 
 impl DomainScope {
-    /// Returns whether the scope includes what belongs to `domain`.
+    /// Returns whether the scope includes `domain`.
     pub fn includes(&self, domain: &DomainId) -> bool {
         match self {
             Self::All => true,
@@ -25,7 +25,7 @@ impl DomainScope {
         }
     }
 
-    /// Returns the domain of what the request creates.
+    /// Returns the domain of the rows that the request creates.
     pub(crate) fn owner(&self) -> DomainId {
         match self {
             Self::All => DomainId::default(),
@@ -42,7 +42,7 @@ pub fn write_domain(domain: &DomainId) -> String {
     }
 }
 
-/// Reads a field of [`write_domain`].
+/// Parses a `domain` field written by [`write_domain`].
 pub fn read_domain(text: &str) -> Result<DomainId, ReadError> {
     match text {
         "" => Ok(DomainId::default()),

@@ -22,7 +22,7 @@ pub fn load_host(state: &dyn KvRead, id: HostId) -> Result<Option<Host>, ReadErr
     row.map(|bytes| decode_host(&bytes)).transpose()
 }
 
-/// Loads the record of a host that exists for the sender of a request.
+/// Loads the record of a host if its domain is in `scope`.
 pub fn load_host_within(
     state: &dyn KvRead,
     id: HostId,
@@ -48,7 +48,7 @@ pub fn load_assignment(
     row.map(|bytes| decode(&bytes, "an assignment")).transpose()
 }
 
-/// Loads the assignment of a sandbox that exists for the sender of a request.
+/// Loads the assignment of a sandbox if its domain is in `scope`.
 pub fn load_assignment_within(
     state: &dyn KvRead,
     sandbox: SandboxId,
@@ -60,7 +60,7 @@ pub fn load_assignment_within(
     }
 }
 
-/// Returns the number of a host's present list of assignments.
+/// Returns the version number of a host's list of assignments.
 pub fn load_list_number(state: &dyn KvRead, host: HostId) -> Result<u64, ReadError> {
     let row = state.get(&keys::host_list(&host))?;
     row.map_or(Ok(1), |bytes| decode_number(&bytes))

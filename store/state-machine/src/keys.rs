@@ -24,11 +24,11 @@ pub enum Table {
     Host = b'f',
     /// Image name → [`crate::ImageState`].
     Image = b'g',
-    /// Removal round and name of a removed image → [`crate::ImageState`].
+    /// Removal round and hash of a removed image → [`crate::ImageState`].
     ImageGrave = b'h',
     /// Sandbox and checkpoint → the turn that committed it.
     Checkpoint = b'i',
-    /// Host → the number of its list of assignments, which grows with each change of it.
+    /// Host → the version number of its list of assignments, which grows with each change.
     HostList = b'j',
     /// Sandbox and idempotency key → turn.
     Key = b'k',

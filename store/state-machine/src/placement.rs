@@ -65,7 +65,7 @@ fn choose_members(state: &ClusterState, group: GroupId) -> Target {
             learners: Vec::new(),
         };
     }
-    // An even number of voters tolerates no more failures than one less. Two keep two copies.
+    // Four voters tolerate no more failures than three. Two nodes both vote, to keep two copies.
     let wanted = match active.len() {
         n if n >= META_VOTERS => META_VOTERS,
         4 => 3,
@@ -85,7 +85,8 @@ fn choose_nodes(active: &[&NodeRecord], group: GroupId, wanted: usize) -> Vec<No
     let mut order: Vec<&NodeRecord> = active.to_vec();
     order.sort_by_key(|n| (std::cmp::Reverse(score(n.id, group)), n.id));
     let mut chosen: Vec<NodeId> = Vec::with_capacity(wanted);
-    // Each pass takes the best remaining node of each zone. No zone counts as a zone of its own.
+    // Each pass takes the best remaining node of each zone. A node without a zone counts as a zone
+    // of its own.
     while chosen.len() < wanted {
         let mut used = BTreeSet::new();
         let before = chosen.len();

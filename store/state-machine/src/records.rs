@@ -23,7 +23,7 @@ impl From<FormatError> for ReadError {
     }
 }
 
-/// Returns a writer behind the version and the domain of a row.
+/// Starts a row: writes the version, then the domain unless it is the default.
 fn write_row_of(domain: &DomainId) -> Writer {
     if *domain == DomainId::default() {
         return Writer::versioned(VERSION);
@@ -67,7 +67,7 @@ pub struct SandboxState {
     /// Grows with each change of the metadata.
     pub meta_version: u64,
     /// Grows with each change of the history: a turn committed, a checkpoint removed, kept or
-    /// released. A retention plan is valid for one value only.
+    /// released, or the labels changed. A retention plan is valid for one value only.
     pub changes: u64,
 }
 
@@ -307,7 +307,7 @@ pub(crate) fn encode_number(n: u64) -> Vec<u8> {
     w.into_bytes()
 }
 
-/// Decodes a turn number or a length.
+/// Decodes a row that holds one number: a turn or a version.
 pub fn decode_number(bytes: &[u8]) -> Result<u64, ReadError> {
     let mut r = Reader::versioned("number", bytes, VERSION)?;
     let n = r.varint()?;

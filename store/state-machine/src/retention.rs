@@ -231,7 +231,7 @@ pub struct Checkpoint {
     pub id: CheckpointId,
     pub turn: TurnNo,
     pub created_ms: u64,
-    /// The previous checkpoint. That of a fork's first checkpoint belongs to another sandbox.
+    /// The previous checkpoint. For a fork's first checkpoint, it belongs to another sandbox.
     pub parent: Option<CheckpointId>,
     pub kept_on_request: bool,
 }

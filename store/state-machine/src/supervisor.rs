@@ -38,8 +38,8 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Notes that this node leads in a term. In a new one it knows no renewals, so every host has a
-    /// full lease from the first [`plan`] on.
+    /// Notes that this node leads in a term. In a new term it knows no renewals, so every host has
+    /// a full lease from the first [`plan`] on.
     pub fn lead(&mut self, term: u64) {
         if self.term != term {
             *self = Self {
@@ -59,8 +59,8 @@ impl Leases {
         true
     }
 
-    /// Returns whether a host's lease is over, so that its sandboxes stand still. If so, it stays
-    /// over.
+    /// Returns whether a host's lease is over, so that its sandboxes are frozen. An expired lease
+    /// cannot be renewed.
     fn end_if_expired(&mut self, host: &Host, now: Duration) -> bool {
         let Ok(run) = host.run.as_ref().try_into().map(HostRun) else {
             return true;
@@ -87,7 +87,7 @@ impl Leases {
         now >= *since + RETRY_PAUSE
     }
 
-    /// Forgets what the fleet does not have any more.
+    /// Forgets runs that the fleet no longer has, and sandboxes that are no longer displaced.
     fn retain(&mut self, fleet: &Fleet) {
         let exists = |run: &HostRun| fleet.hosts.iter().any(|host| host.run == run.0[..]);
         self.renewed.retain(|run, _| exists(run));
@@ -118,7 +118,7 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
         }
     }
     if !commands.is_empty() {
-        // Their sandboxes come next time, when all know that the hosts are lost.
+        // A later call reassigns their sandboxes, once the hosts are recorded as lost.
         return commands;
     }
     let mut load = fleet.load.clone();
@@ -160,7 +160,7 @@ fn release_from_lost(fleet: &Fleet, assignment: &Assignment) -> Option<Op> {
     })
 }
 
-/// Gives a wanted sandbox to another host, if its own one does not keep it.
+/// Gives a wanted sandbox to another host, unless its holder is active.
 fn assign(
     fleet: &Fleet,
     load: &BTreeMap<HostId, usize>,
@@ -210,7 +210,7 @@ fn choose_emptiest(
     load: &BTreeMap<HostId, usize>,
     assignment: &Assignment,
 ) -> Option<HostId> {
-    // Refusals before a host ran the sandbox are old.
+    // Refusals count only while the sandbox has no holder.
     let refused = |host: &HostId| {
         assignment.holder.is_empty() && assignment.refusals().any(|id| id == host.0)
     };
@@ -218,7 +218,7 @@ fn choose_emptiest(
     willing.min_by_key(|host| (load.get(host).copied().unwrap_or(0), *host))
 }
 
-/// Finds the host whose refusal is the oldest. What it lacked may be there by now.
+/// Finds the host whose refusal is the oldest. The cause of the refusal may be gone by now.
 fn find_first_refusal(candidates: &[HostId], assignment: &Assignment) -> Option<HostId> {
     let mut refusals = assignment.refusals().filter_map(read_id);
     refusals.find(|host| candidates.contains(host))

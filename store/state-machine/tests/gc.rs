@@ -292,7 +292,7 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
     assert!(!m.0.contains_key(&grave));
 }
 
-/// A commit that is based on either of them may still be under way.
+/// A commit that is based on either image may still be under way.
 #[test]
 fn both_images_of_one_name_that_were_removed_in_a_round_stay_roots() {
     let mut m = Memory::default();

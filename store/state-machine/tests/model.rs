@@ -85,8 +85,8 @@ fn acquire(n: u8, token: u8) -> Op {
     })
 }
 
-/// `variant` makes turns of the same number that differ; `fresh` says whether it commits a
-/// checkpoint of its own.
+/// Builds a commit. `variant` makes turns of the same number differ. The turn names the checkpoint
+/// `previous`, or brings a new checkpoint if that is `None`.
 fn commit(
     n: u8,
     epoch: u64,

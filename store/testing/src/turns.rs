@@ -1,4 +1,4 @@
-//! Turns for tests that do not care about most of their fields. The others are overridden:
+//! Sample manifests and turn records. A test overrides the fields that it cares about:
 //! `Manifest { parent, ..sample_manifest(sandbox, epoch, turn) }`.
 
 use tidepool_proto::manifest::Manifest;

@@ -30,7 +30,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             // SAFETY: at a place of the kernel's choice.
             let at = unsafe { libc::shmat(id, std::ptr::null(), 0) };
             ensure!(at as isize != -1, "{}", last());
-            // SAFETY: within the segment, which is this size; then it is let go.
+            // SAFETY: the offset is within the segment, which is detached only after the store.
             unsafe {
                 at.cast::<u8>()
                     .add(number(2)? as usize % SEGMENT)
@@ -68,7 +68,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             let id = check(unsafe { libc::msgget(number(1)?, make) })?;
             let message = [1u64, number(2)? as u64];
             let at = message.as_ptr().cast();
-            // SAFETY: a type and eight bytes, as said.
+            // SAFETY: `message` holds a type and the eight bytes that are sent.
             check(unsafe { libc::msgsnd(id, at, 8, libc::IPC_NOWAIT) })?;
         }
         "unmessage" => {
@@ -82,12 +82,12 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             let name = queue(word(1)?)?;
             let flags = libc::O_CREAT | libc::O_RDWR | libc::O_NONBLOCK;
             let attributes = std::ptr::null_mut::<libc::mq_attr>();
-            // SAFETY: a terminated name; no attributes are the kernel's own.
+            // SAFETY: a terminated name; null attributes select the kernel's defaults.
             let at = check(unsafe { libc::mq_open(name.as_ptr(), flags, 0o600, attributes) })?;
             let byte = number(2)? as u8;
-            // SAFETY: one byte; then it is closed.
+            // SAFETY: the call reads only `byte`.
             let sent = unsafe { libc::mq_send(at, (&raw const byte).cast(), 1, 0) };
-            // SAFETY: as above.
+            // SAFETY: the queue is open and is not used again.
             unsafe { libc::mq_close(at) };
             check(sent)?;
         }

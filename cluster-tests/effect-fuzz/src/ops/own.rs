@@ -104,7 +104,7 @@ impl Held {
             }
             "shared" => own.share(number(1)? as u8)?,
             "event" => {
-                // SAFETY: no pointers; what is answered is this process's own.
+                // SAFETY: no pointers; the descriptor is new, so nothing else owns it.
                 let fd = unsafe { OwnedFd::from_raw_fd(check(libc::eventfd(0, 0))?) };
                 let mut file = File::from(fd.try_clone()?);
                 file.write_all(&number(1)?.to_ne_bytes())?;
@@ -225,7 +225,7 @@ fn far_alarm(seconds: u64) -> Result<OwnedFd> {
     Ok(alarm)
 }
 
-/// Sets how much of a process may be dumped; 0 is the process itself.
+/// Limits the size of a process's core dumps. Pid 0 means this process.
 pub(super) fn limit(pid: i32, bytes: u64) -> Result<()> {
     let new = libc::rlimit {
         rlim_cur: bytes,

@@ -102,7 +102,7 @@ impl Api {
         Ok(self.follow_probing(path, request, || true)?.0)
     }
 
-    /// Follows a long request to its result, and probes something at each stage.
+    /// Follows a long request to its result, and calls `probe` whenever progress arrives.
     pub(crate) fn follow_probing<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -114,7 +114,7 @@ impl Api {
             let mut body = answer.into_body();
             let (mut text, mut stages) = (Vec::new(), Vec::new());
             while let Some(frame) = body.frame().await {
-                // Before further lines are read: a failed probe then precedes the last stage.
+                // Probe before reading on, so that the probe precedes the last stage that is read.
                 let probe_succeeded = probe();
                 text.extend(frame?.into_data().unwrap_or_default());
                 while let Ok(Some(frame)) = timeout(IN_FLIGHT, body.frame()).await {

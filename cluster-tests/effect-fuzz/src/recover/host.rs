@@ -22,10 +22,10 @@ use crate::recover::snapshot::Snapshot;
 use crate::recover::{Damage, inside};
 use crate::truth::parse_range;
 
-/// Where a sandbox has this program. The image has the directory, so that nothing is written for
-/// the mount.
+/// The mount point of this program's directory. It exists in the image, so the mount writes
+/// nothing to the upper.
 const PROGRAM_DIR: &str = "/mnt";
-/// Far more than it takes; only to end a hang.
+/// A limit for hangs, far longer than a sandbox takes to start or end.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A daemon, and a directory with this program for its sandboxes.
@@ -97,16 +97,16 @@ impl Host {
         let request = ExecRequest {
             argv,
             key: key.into(),
-            // The kernel writes the number of the processor there, which is no state of the
-            // process.
+            // With rseq the kernel writes the processor's number into the process's memory, which
+            // would make snapshots differ.
             env: vec!["GLIBC_TUNABLES=glibc.pthread.rseq=0".into()],
             ..ExecRequest::default()
         };
         self.api.exec(sandbox, &request)
     }
 
-    /// Kills a sandbox as a dying machine would, and the daemon where asked, and waits until both
-    /// are gone.
+    /// Kills a sandbox as a dying machine would, and waits for its end. With `daemon`, also kills
+    /// and restarts the daemon.
     pub(crate) fn kill(&mut self, sandbox: &Running, daemon: bool) -> Result<()> {
         if daemon {
             self.daemon.kill();
@@ -178,8 +178,7 @@ impl Running {
     /// Damages the sandbox from outside, where there is something to damage.
     pub(crate) fn damage(&self, damage: Damage) -> Result<()> {
         match damage {
-            // The image has it, and each sandbox a copy of its own.
-            // The sandbox may have removed it itself.
+            // Each sandbox has its own copy of this file in its upper, unless it removed the file.
             Damage::File => match fs::remove_file(self.upper.join("etc/hostname")) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e.into()),
                 _ => Ok(()),
@@ -225,7 +224,7 @@ fn is_actor_of(pid: u32, init: u32) -> bool {
 /// Waits for the first process of a sandbox.
 fn find_init(id: &str) -> Option<u32> {
     let start = Instant::now();
-    // A restored one has another name until it runs.
+    // A restored init has another command line until it runs.
     while start.elapsed() < PATIENCE {
         let init = find_process(|pid| is_init(pid, id));
         if init.is_some() {

@@ -23,7 +23,7 @@ use crate::recover::script::SLOTS;
 
 /// First argument of the binary when it is to be a turn's program.
 pub const FLAG: &str = "--tp-turn";
-/// How the outcome of a line begins that shows a fault of the sandbox, not of the operation.
+/// The prefix of outcomes that show a fault of the sandbox, not a failed operation.
 pub(crate) const BROKEN: &str = "BROKEN: ";
 /// Names of processes that start programs without end begin with this.
 pub(crate) const LAUNCHER: &str = "launcher-";
@@ -32,7 +32,7 @@ pub(crate) const LAUNCHER: &str = "launcher-";
 const PATIENCE: Duration = Duration::from_secs(30);
 /// A pause between two rounds of a launcher, so that it leaves time for others.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(3);
-/// Directories that are searched for a launcher's program in vain: the child of a `vfork` searches
+/// The number of missing directories in a launcher's `PATH`. The child of a `vfork` searches them
 /// while its parent waits.
 const VAIN_DIRECTORIES: usize = 50;
 
@@ -112,8 +112,7 @@ fn order(slot: usize, operation: &str) -> Result<()> {
     Ok(())
 }
 
-/// Forks a process that belongs to the sandbox's first one. Answers whether this is the new
-/// process.
+/// Forks twice, so that init adopts the new process. Returns true in the new process.
 fn fork_away() -> Result<bool> {
     // SAFETY: this process has one thread, so the child is a whole one.
     match unsafe { libc::fork() } {
@@ -159,7 +158,7 @@ fn start_actor(slot: usize) -> Result<()> {
     order(slot, "nothing")
 }
 
-/// An actor's life.
+/// Runs an actor: carries out and answers each line that arrives on its socket.
 fn serve(slot: usize, mut socket: UnixDatagram, mut held: Held) -> ! {
     let mut slot = slot;
     set_name(&actor_name(slot));
@@ -191,8 +190,7 @@ fn serve(slot: usize, mut socket: UnixDatagram, mut held: Held) -> ! {
     unsafe { libc::_exit(1) }
 }
 
-/// Makes a child with all that an actor holds. Answers its slot and socket in the child, nothing in
-/// the parent.
+/// Forks an actor. Returns the child's slot and socket in the child, and `None` in the parent.
 fn fork_actor(slot: &str) -> Result<Option<(usize, UnixDatagram)>> {
     let slot = slot.parse()?;
     let socket = UnixDatagram::bind_addr(&address(slot)?)?;
@@ -211,7 +209,7 @@ fn start_launcher(how: &str) -> Result<()> {
     if !fork_away()? {
         return wait_until(&name, || find(&name).is_some());
     }
-    // It leads a process group, by which it is told from the programs that it starts.
+    // The launcher leads a process group, so that `find` can tell it from its children.
     // SAFETY: no pointers.
     ensure!(unsafe { libc::setsid() } >= 0, "{}", last());
     set_name(&name);
@@ -239,7 +237,7 @@ fn set_name(name: &str) {
     let _ = fs::write("/proc/self/comm", name);
 }
 
-/// The process with this name, by its number here.
+/// Returns the pid, inside the sandbox, of the living process with this name.
 fn find(name: &str) -> Option<i32> {
     let entries = fs::read_dir("/proc").ok()?;
     let mut pids = entries
@@ -247,7 +245,7 @@ fn find(name: &str) -> Option<i32> {
         .filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
     pids.find(|pid| {
         let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        // A program that a launcher just starts has its name, but leads no group.
+        // A launcher's child has the launcher's name until its exec, but leads no group.
         // SAFETY: no pointers.
         let leads = || !name.starts_with(LAUNCHER) || unsafe { libc::getpgid(*pid) } == *pid;
         comm.trim_end() == name && leads() && !matches!(state(*pid), None | Some('Z' | 'X'))
@@ -263,11 +261,11 @@ fn read_state(stat: &Path) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// Sends a signal and waits until the process is in one of `states`, or gone where those are the
-/// states of the dead.
+/// Sends a signal and waits until the process is in one of `states`. A process that is gone counts
+/// as `Z`.
 fn kill(name: &str, signal: i32, states: &str) -> Result<()> {
     let pid = find(name).context(format!("{BROKEN}{name} does not live"))?;
-    // A launcher's programs go with it. It leads a session of its own.
+    // Signal a launcher's whole process group, so that its programs end too.
     let target = if name.starts_with(LAUNCHER) {
         -pid
     } else {

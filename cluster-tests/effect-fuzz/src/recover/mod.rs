@@ -34,12 +34,12 @@ use snapshot::Snapshot;
 /// Differences that a finding names; the others are counted.
 const NAMED: usize = 12;
 
-/// What to run.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seeds: Range<u64>,
     pub turns: usize,
-    /// Special kinds of operations; all if there are none here.
+    /// The special kinds of operations to run. Empty means all.
     pub only: Vec<Kind>,
     /// Seeds that run at a time, each on a daemon of its own.
     pub jobs: usize,
@@ -62,11 +62,11 @@ pub struct Finding {
     pub seed: u64,
     pub turn: usize,
     pub what: String,
-    /// What happened since the state was last found to be right.
+    /// The steps since the last restore or rollback that gave the right state.
     pub lines: Vec<String>,
 }
 
-/// What was done.
+/// Counts of the work done in a run.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize)]
 pub struct Counts {
     pub turns: u64,
@@ -103,7 +103,7 @@ pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64
             let (counts, finding) = run_seed(&mut host, seed, plan);
             let mut total = total.lock().map_err(|_| anyhow!("another job panicked"))?;
             total.0.add(&counts);
-            // A request that fails because everything ends is none.
+            // A request that fails while the run is stopping is not a finding.
             let Some(finding) = finding.filter(|_| !STOP.load(Ordering::Relaxed)) else {
                 continue;
             };
@@ -127,7 +127,7 @@ pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64
     total.into_inner().map_err(|_| anyhow!("a job panicked"))
 }
 
-/// Has all jobs end when one ends early: by a finding, an error or a panic.
+/// Stops all jobs when a job ends early: by a finding, an error or a panic.
 struct StopOthers;
 
 impl Drop for StopOthers {
@@ -136,7 +136,7 @@ impl Drop for StopOthers {
     }
 }
 
-/// Runs one seed in a sandbox of its own, and removes that.
+/// Runs one seed in a new sandbox. Removes the sandbox unless there is a finding.
 fn run_seed(host: &mut Host, seed: u64, plan: &Plan) -> (Counts, Option<Finding>) {
     let name = format!("seed-{seed}");
     let finding = |turn, e: anyhow::Error, lines| Finding {

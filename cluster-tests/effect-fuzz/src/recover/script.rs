@@ -1,9 +1,9 @@
-//! What happens to a sandbox, chosen from a seed: the lines of each turn, and when it is killed,
-//! restored, forked and taken back.
+//! Chooses the steps of a seed: the lines of each turn, and when the sandbox is killed, restored,
+//! forked and rolled back.
 //!
-//! Dumps of processes cost most of the time, so a sandbox changes its [`Mood`]: for many turns
-//! nothing lives in it, or what lives only waits. Every write has contents of its own: the same
-//! bytes written again are no change to a checkpoint, though the file's time is another.
+//! Dumps of processes cost most of the time, so a sandbox changes its [`Mood`]: for many turns it
+//! has no actors, or they only wait. Every write has unique contents, because a checkpoint ignores
+//! a rewrite of the same bytes although the file's time changes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,9 +14,9 @@ use crate::rng::Rng;
 
 /// Slots of a turn's own program and of actors.
 pub(crate) const SLOTS: usize = 5;
-/// Turns that are remembered to go back to, at the most.
+/// The maximum number of turns remembered for forks and rollbacks.
 const REMEMBERED: usize = 4;
-/// Files that operations come back to.
+/// The number of recent files that operations reuse.
 const RECENT: usize = 6;
 /// Turns at the beginning of a seed in which crashes are frequent: a new sandbox has cases of its
 /// own.
@@ -42,7 +42,7 @@ const DIRS: [&str; 14] = [
     "/home/user",
     "/etc/fuzz.d",
 ];
-/// Of these, the ones that may be removed and moved.
+/// The indices in `DIRS` of the directories that may be removed and moved.
 const REMOVABLE: std::ops::Range<usize> = 8..14;
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// Ways to do something and undo it.
@@ -50,7 +50,7 @@ const WAYS: [&str; 7] = [
     "file", "mkdir", "symlink", "rename", "link", "xattr", "chmod",
 ];
 
-/// A kind of operation beside turns that change files, and crashes.
+/// A special kind of operation. File changes and crashes always run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     /// Processes that live on, with open and mapped files, pipes, locks.
@@ -87,7 +87,7 @@ pub(crate) enum Step {
     ReuseKey(usize),
 }
 
-/// How much lives in a sandbox for some turns.
+/// The background processes that a sandbox has for some turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mood {
     /// Nothing.
@@ -100,14 +100,14 @@ enum Mood {
     Launching,
 }
 
-/// What the script knows of the sandbox.
+/// The script's model of the sandbox.
 #[derive(Clone, Debug)]
 struct World {
     mood: Mood,
     alive: [bool; SLOTS],
-    /// By a signal, so that it takes no lines.
+    /// Actors stopped by a signal. They take no lines.
     stopped: [bool; SLOTS],
-    /// Descriptors and mappings that actors hold, as far as the operations succeeded.
+    /// Descriptors and mappings that actors hold, assuming that the operations succeeded.
     opened: [[bool; HELD as usize]; SLOTS],
     mapped: [[bool; HELD as usize]; SLOTS],
     launcher: Option<&'static str>,
@@ -129,12 +129,12 @@ pub(crate) struct Script {
     /// The directories in the order in which this seed comes to them: work begins in one and
     /// spreads.
     dirs: Vec<&'static str>,
-    /// Files last written: what happens to one file again and again is what goes wrong.
+    /// The last written files. Several changes of the same file are the most error-prone.
     recent: VecDeque<String>,
 }
 
 impl Script {
-    /// The steps of this seed; of the special kinds only those of `only`, if it names any.
+    /// Creates the script of a seed. A non-empty `only` limits the special kinds of operations.
     pub(crate) fn new(seed: u64, only: &[Kind]) -> Self {
         let mut rng = Rng::new(seed);
         let mut dirs = DIRS.to_vec();
@@ -169,7 +169,7 @@ impl Script {
         self.only.is_empty() || self.only.contains(&kind)
     }
 
-    /// The next turn and what follows it.
+    /// Returns the next turn and the steps that follow it.
     pub(crate) fn next_steps(&mut self) -> Vec<Step> {
         let mut steps = vec![Step::Turn(self.turn())];
         let turn = self.turns;
@@ -251,7 +251,7 @@ impl Script {
         lines
     }
 
-    /// How many operations: one alone is the hardest, since nothing else hides that it was missed.
+    /// Chooses a number of operations, often 1: then no other change hides a miss.
     fn few(&mut self) -> u64 {
         match self.rng.below(4) {
             0 | 1 => 1,
@@ -321,7 +321,7 @@ impl Script {
         lines.push(format!("{parent} fork {free}"));
     }
 
-    /// Something that an actor does, or that happens to one.
+    /// Adds an operation of an actor, or starts, kills, stops or continues an actor.
     fn actor_lines(&mut self, lines: &mut Vec<String>) {
         let actors = self.actors();
         if self.listening().is_empty() || self.rng.one_in(12) {
@@ -348,7 +348,7 @@ impl Script {
         lines.push(format!("{slot} {operation}"));
     }
 
-    /// A file that is held by a name that is gone, while it has another.
+    /// Makes an actor open a file with two names and unlink the name that it opened.
     fn hold_by_lost_link(&mut self, slot: usize, lines: &mut Vec<String>) {
         let (held, dir) = (self.rng.below(HELD), self.dir());
         let (one, two) = (format!("{dir}/one"), format!("{}/two{held}", self.dir()));
@@ -396,7 +396,7 @@ impl Script {
         }
     }
 
-    /// One of an actor's places for descriptors or mappings, mostly one in use.
+    /// Chooses the index of an actor's descriptor or mapping, usually an index in use.
     fn held(&mut self, used: [bool; HELD as usize]) -> u64 {
         let any = self.rng.below(HELD);
         let used: Vec<u64> = (0..HELD).filter(|h| used[*h as usize]).collect();
@@ -422,7 +422,7 @@ impl Script {
             0..=14 => format!("write {new} {size} {unique}"),
             15 => format!("append {file} 9 {unique}"),
             16..=18 => format!("patch {file} {at} 9 {unique}"),
-            // Never the size it has: that would change its time alone.
+            // Avoid the file's current size, which would change only its time.
             19 => format!("truncate {file} {}", unique * 7 % 90_001),
             20 => format!("append {file} 5000 {unique}"),
             21 => format!("patch {file} 1048576 9 {unique}"),

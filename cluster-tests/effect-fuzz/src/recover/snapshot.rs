@@ -21,7 +21,7 @@ use crate::truth::{Digest, Times, differing, entry_digest, files, parse_range, u
 
 /// Facts of one process by name, such as `descriptor 4`.
 type Facts = BTreeMap<String, String>;
-/// A file, wherever it is reached from.
+/// The device and inode number of a file.
 type Inode = (u64, u64);
 
 /// The state of a sandbox at one moment.
@@ -44,7 +44,7 @@ impl Snapshot {
                 *digest = entry_digest(&upper.join(path), &meta, Times::Ignored, 0)?;
             }
         }
-        // What was only copied up is the same to the sandbox.
+        // Ignore entries that were copied up but still equal those of the image.
         files_now.retain(|path, digest| {
             let at = lower.join(path);
             let below = fs::symlink_metadata(&at);
@@ -85,7 +85,7 @@ impl Snapshot {
         }
     }
 
-    /// What differs in a later state, one phrase each.
+    /// Lists the differences to a later state, one phrase each.
     pub(crate) fn differences(&self, later: &Snapshot) -> Vec<String> {
         let mut found = Vec::new();
         let pairs = [
@@ -264,8 +264,8 @@ impl Reader {
         Ok(())
     }
 
-    /// A file by its names in the upper, else by its path; a nameless object by where it was met
-    /// first.
+    /// Labels a file by its names in the upper, else by its path. Labels a nameless object by the
+    /// place where it was met first.
     fn label(&mut self, target: &str, inode: Inode, place: &str) -> String {
         if let Some(names) = self.names.get(&inode) {
             return names.join(" = ");
@@ -296,8 +296,7 @@ impl Reader {
                 continue;
             }
             let range = format!("{:x}-{:x}", mapping.from, mapping.to);
-            // Absent where no file is mapped, and where parts of a mapping were merged, which are
-            // private ones.
+            // This link does not exist for anonymous mappings or for merged private mappings.
             let file = format!("/proc/{pid}/map_files/{range}");
             let target = match fs::metadata(&file) {
                 Ok(meta) => {
@@ -348,7 +347,7 @@ impl Mapping {
         })
     }
 
-    /// The pages of a private mapping that differ from those of its file, if it has one.
+    /// Hashes the pages of a private mapping that differ from its file, or else from zeroes.
     fn private_content(
         &self,
         memory: &File,
@@ -450,8 +449,8 @@ impl Status {
     }
 }
 
-/// What is read through a descriptor: a file's bytes, or what waits in a pipe or socket. Nothing is
-/// consumed.
+/// Returns the length and hash of a file's bytes, or of those waiting in a pipe or socket.
+/// Consumes nothing.
 fn content(descriptor: &File) -> io::Result<String> {
     let meta = descriptor.metadata()?;
     let kind = meta.file_type();
@@ -490,8 +489,7 @@ fn content(descriptor: &File) -> io::Result<String> {
     Ok(format!("{} bytes {}", bytes.len(), &digest[..16]))
 }
 
-/// Flags of a descriptor, less those that a restore may set or take and that change nothing for its
-/// process.
+/// Parses the flags of a descriptor, without the harmless flags that a restore may set or clear.
 fn kept_flags(octal: &str) -> Option<i32> {
     /// The kernel's value; the C library has none on 64-bit machines.
     const O_LARGEFILE: i32 = 0o100_000;
@@ -516,7 +514,7 @@ fn kept_info(info: &str) -> String {
             // Number, kind, mode and access; then owner and inode; then the range.
             "lock" => Some(format!("lock {:?} {:?}", value.get(1..4), value.get(6..))),
             _ => {
-                // Watched files, by numbers that a restore changes.
+                // Drop the ids of watched files, because a restore changes them.
                 let inode = ["ino:", "sdev:", "fhandle", "f_handle:"];
                 let kept = value
                     .iter()

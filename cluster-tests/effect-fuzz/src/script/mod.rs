@@ -118,7 +118,7 @@ impl Script {
                 }
             }
         }
-        // Stop them before the boundary, as the freezer does.
+        // Stop the looping processes before the boundary, as the freezer does.
         lines.extend(self.all_looping("stop"));
         let quiet = kind == Kind::Quiet || next == Kind::Quiet;
         let check = match self.sparse {

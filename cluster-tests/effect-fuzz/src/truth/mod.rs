@@ -63,14 +63,14 @@ fn memory_files(init: u32) -> Result<BTreeMap<PathBuf, Digest>> {
     files(Path::new(&root), Times::Compared, 0).context("walking /dev/shm")
 }
 
-/// Whether a digest covers an entry's time of modification. Directories' never count.
+/// Whether a digest covers an entry's modification time. It never does for a directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Times {
     Compared,
     Ignored,
 }
 
-/// Everything below a directory, by path. Owners are counted from `first_id`.
+/// Hashes each entry below a directory, by path. Owners are relative to `first_id`.
 pub(crate) fn files(
     root: &Path,
     times: Times,
@@ -107,7 +107,7 @@ pub(crate) fn files(
     Ok(found)
 }
 
-/// What an entry is by itself: its kind, content, owner, mode, times and attributes.
+/// Hashes one entry: its kind, content, owner, mode, modification time and attributes.
 pub(crate) fn entry_digest(
     at: &Path,
     meta: &fs::Metadata,

@@ -25,7 +25,7 @@ pub struct Process {
     pub kernel: BTreeMap<String, String>,
 }
 
-/// Reads all living processes of a sandbox but the first.
+/// Reads all living processes in the pid namespace of `init`, except `init` itself.
 pub(super) fn read(init: u32) -> io::Result<BTreeMap<ProcessId, Process>> {
     let namespace = pid_ns_inode(init)?;
     let mut found = BTreeMap::new();
@@ -33,7 +33,7 @@ pub(super) fn read(init: u32) -> io::Result<BTreeMap<ProcessId, Process>> {
         let Some(pid) = entry?.file_name().to_str().and_then(|n| n.parse().ok()) else {
             continue;
         };
-        // An ended process has no namespace any more.
+        // The namespace is unreadable if the process is gone or may not be inspected.
         if pid == init || !pid_ns_inode(pid).is_ok_and(|ns| ns == namespace) {
             continue;
         }
@@ -91,7 +91,7 @@ fn memory(pid: u32, hash: &mut blake3::Hasher) -> io::Result<()> {
         // Shared anonymous memory is listed as a mapping of /dev/zero.
         let without_file = inode == "0" || named.starts_with("/dev/zero");
         // The kernel's own pages change by themselves. Shared pages of files are compared by the
-        // walk.
+        // file walk in `truth::files`.
         if named.starts_with("[v") || !private && !without_file {
             continue;
         }
@@ -110,7 +110,7 @@ pub(crate) fn parse_range(range: &str) -> Option<(u64, u64)> {
 }
 
 /// Calls `each` with the index within the range and the content of each page in use. With
-/// `private`, skips those that are still equal to their file.
+/// `private`, skips file-backed and shared pages, leaving the process's own copies.
 pub(crate) fn used_pages(
     memory: &File,
     pages: &File,

@@ -1,4 +1,4 @@
-//! Arguments of random system calls: right ones, random ones, and those on the edge.
+//! Arguments of random system calls: valid values, random values and edge cases.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -44,7 +44,7 @@ const PAGE: usize = 4096;
 /// Writable pages, before a read-only and an inaccessible one.
 const WRITABLE: usize = 16;
 
-/// Addresses that no process may use: of the kernel, of none, and between the two.
+/// Addresses that no process may use: near null, in the kernel, and just above user space.
 const FOREIGN_ADDRESSES: [u64; 7] = [
     0,
     1,

@@ -33,7 +33,7 @@ pub(super) fn fill_disk(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
         raider.random.fill(&mut noise);
         if file.write_all(&noise).is_err() {
-            // Takes what is left without writing.
+            // Allocates the remaining space without writing.
             // SAFETY: no pointers.
             unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 1 << 40) };
             raider.hold(());
@@ -69,7 +69,7 @@ pub(super) fn create_giants(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Nests directories deeper than any path can name, with the longest names.
+/// Nests directories deeper than any path can name, with names of random length.
 pub(super) fn dig_directories(raider: &mut Raider) -> Result<()> {
     std::env::set_current_dir(choose_dir(raider)?)?;
     while raider.has_time() {
@@ -83,7 +83,7 @@ pub(super) fn dig_directories(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Renames files to the names that CRIU gives to files without one.
+/// Renames files to the temporary names that CRIU gives to unlinked open files.
 pub(super) fn rename_like_criu(raider: &mut Raider) -> Result<()> {
     let dir = choose_dir(raider)?;
     let name = |number| dir.join(format!("link_remap.{number}"));

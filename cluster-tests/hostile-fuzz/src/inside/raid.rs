@@ -63,7 +63,7 @@ impl Raider {
         Instant::now() < self.until
     }
 
-    /// Keeps what this process holds until its end.
+    /// Sleeps until the time of this attack is up, then drops `held`.
     pub(crate) fn hold<T>(&self, held: T) {
         let left = self.until.saturating_duration_since(Instant::now());
         std::thread::sleep(left);
@@ -130,7 +130,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     }
     std::thread::sleep(until.saturating_duration_since(Instant::now()));
     let target = if end == End::Kill { -1 } else { 0 };
-    // SAFETY: no pointers. The first kind spares this process, the second ends the command.
+    // SAFETY: no pointers. Target -1 spares this process; 0 kills it with its process group.
     unsafe { libc::kill(target, libc::SIGKILL) };
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-/// Directories as they were.
+/// The entries of the watched directories at the start of the run.
 pub(super) struct FilesBefore {
     dirs: Vec<PathBuf>,
     files: BTreeMap<PathBuf, String>,

@@ -25,7 +25,7 @@ use leftovers::KernelObjects;
 
 /// Directories in which every user may write, and so perhaps a sandbox that broke out.
 const OPEN_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
-/// The host keeps at least this part of its memory and of its process ids.
+/// At least `1 / RESERVE` of the host's memory and process ids must stay free.
 const RESERVE: u64 = 32;
 /// A user without any rights.
 const NOBODY: u32 = 65534;
@@ -69,7 +69,7 @@ impl HostWatch {
         })
     }
 
-    /// Looks at everything that is quick to see.
+    /// Runs the quick checks and reports their findings.
     pub(crate) fn check(&mut self, context: &Context<'_>) {
         let status = context.request(&["status"], STATUS_TIME);
         if status.code != 0 {
@@ -90,7 +90,7 @@ impl HostWatch {
             .for_each(|finding| context.report(finding));
     }
 
-    /// Removes all sandboxes, and looks at what is left.
+    /// Removes the neighbour, then checks for leftovers, new setuid programs and daemon panics.
     pub(crate) fn check_end(&mut self, context: &Context<'_>) {
         self.check(context);
         let removed = context.request(&["sandbox", "rm", "--forget", "neighbour"], STATUS_TIME);
@@ -128,7 +128,7 @@ impl Drop for HostWatch {
     }
 }
 
-/// Returns what the host is short of.
+/// Returns a finding if the host is short of memory or process ids.
 fn find_shortage() -> Option<String> {
     let text = |path| fs::read_to_string(path).unwrap_or_default();
     let memory = text("/proc/meminfo");

@@ -57,7 +57,7 @@ pub(crate) async fn run(command: ImageCommand, client: &Client, ui: Ui) -> Resul
 }
 
 async fn import_image(args: ImportArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    // The daemon's working directory is another one.
+    // The daemon has a different working directory, so it needs an absolute path.
     let source = std::path::absolute(&args.source).map_err(|e| {
         Failure::usage(format!(
             "cannot find the absolute path of {}: {e}",

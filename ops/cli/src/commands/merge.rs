@@ -54,7 +54,7 @@ pub(crate) async fn merge(args: MergeArgs, client: &Client, ui: Ui) -> Result<()
         return Ok(());
     }
     let conflicts = human::count(info.conflicts.len() as u64, "conflict", "conflicts");
-    // The document on stdout lists them.
+    // The document on stdout lists the conflicts.
     Err(Failure::new(
         ErrorKind::Conflict,
         format!("{conflicts}, so nothing was merged"),

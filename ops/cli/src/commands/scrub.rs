@@ -180,7 +180,7 @@ fn read_answer(node: NodeId, answer: Result<Vec<u8>, ClientError>) -> Result<Nod
     })
 }
 
-/// Polls all nodes until their scrubs have ended. A short silence of a node is no end.
+/// Polls all nodes until their scrubs have ended. A node may be silent for up to `MAX_SILENCE`.
 async fn wait_for_end(client: &Client, scrubs: &mut [NodeScrub]) -> Result<(), Failure> {
     let mut last_answers = vec![Instant::now(); scrubs.len()];
     while scrubs.iter().any(|s| s.report.running) {

@@ -36,7 +36,7 @@ const SIGINT: u8 = 2;
 const SIGPIPE: u8 = 13;
 /// A second Ctrl-C within this time stops waiting for the command.
 const SECOND_INTERRUPT: Duration = Duration::from_secs(2);
-/// How long the client waits at its end for the signal to the command.
+/// How long the client tries to send SIGPIPE to the command before it exits.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
@@ -382,7 +382,7 @@ impl Exec {
         Ok(())
     }
 
-    /// The recorded result still has the output that could not be written.
+    /// Adds the hint to repeat the command: the recorded result still has the unwritten output.
     fn output_failed(&self, failure: Failure) -> Failure {
         if failure.is_silent() {
             return failure;
@@ -526,7 +526,7 @@ impl Exec {
         )))
     }
 
-    /// Adds the key and how to use it.
+    /// Adds the idempotency key to a failure, with a hint on how to repeat the command.
     fn with_repeat_hint(&self, failure: Failure) -> Failure {
         let key = &self.request.key;
         failure

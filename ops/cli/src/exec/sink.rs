@@ -83,7 +83,7 @@ impl OutputSink {
         Ok((OutputSink::Stream(queue), WriterState(Some(result))))
     }
 
-    /// Forgets collected output, since the command runs anew. What was written stays.
+    /// Forgets collected output, since the command runs anew. Streamed output is not affected.
     pub(super) fn restart(&mut self) {
         if let OutputSink::Collect(kept) = self {
             **kept = CollectedOutput::default();

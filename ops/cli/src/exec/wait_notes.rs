@@ -13,7 +13,7 @@ use crate::ui::Ui;
 
 /// A command that starts within this time needs no note.
 const FIRST_NOTE: Duration = Duration::from_secs(1);
-/// The time between two looks for another command that is waited for.
+/// The time between two checks for a command that blocks this one.
 const NEXT_LOOK: Duration = Duration::from_secs(5);
 
 /// Prints what a command waits for. Dropping this ends the notes.
@@ -27,7 +27,7 @@ impl WaitNotes {
             let mut noted = None;
             tokio::time::sleep(FIRST_NOTE).await;
             loop {
-                // The request itself reports what is wrong with the daemon.
+                // Errors are ignored here: the exec request reports them.
                 let running = list_in_sandbox(&sandbox, &client).await.unwrap_or_default();
                 let is_blocking =
                     |exec: &&ExecInfo| exec.key == key || exec.state == ExecState::Committing;
@@ -54,7 +54,7 @@ fn now_ms() -> u64 {
     now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Says which command is waited for, since when it runs, and how to end it.
+/// Describes the blocking command and, if it still runs, its age and how to end it.
 fn describe(blocking: &ExecInfo, now_ms: u64) -> String {
     let command = human::escape(&blocking.command);
     if blocking.state == ExecState::Committing {

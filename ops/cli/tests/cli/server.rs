@@ -32,7 +32,7 @@ pub(crate) enum Step {
     Line(Value),
     /// Bytes as they are.
     Raw(Bytes),
-    /// Waits for a request with this end of its path and these bytes in its body.
+    /// Waits for a request whose path ends with the text and whose body contains the bytes.
     Until(&'static str, Vec<u8>),
     /// Breaks the connection.
     Cut,
@@ -273,7 +273,8 @@ async fn answer(
         .unwrap())
 }
 
-/// Waits until such a request is in the log. Empty `bytes` wait for the end of its body.
+/// Waits for a request whose path ends with `end` and whose body contains `bytes`. If `bytes` is
+/// empty, waits for the end of the body.
 async fn wait_for_request(log: Log, mut changed: watch::Receiver<()>, end: &str, bytes: &[u8]) {
     let there = || {
         log.lock().unwrap().iter().any(|a| {

@@ -127,8 +127,8 @@ impl CaptureContext<'_> {
         let fd = sys::open_file(dir, name).map_err(|e| io_error("open", path, e))?;
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
-            // Another name is reported by its own directory; blocks change when data is written
-            // back.
+            // `nlink` may differ: the directory of a new or removed name reports that change.
+            // `blocks` changes when data is written back.
             let now = Stat {
                 nlink: stat.nlink,
                 blocks: stat.blocks,

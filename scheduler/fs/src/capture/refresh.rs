@@ -127,8 +127,8 @@ impl IndexRefresh<'_, '_> {
                 }
             }
             if displaced.len() == queued {
-                // No move is left to find. A directory that still has a place in the index is wrong
-                // there; the others were deleted.
+                // This pass made no progress. If a displaced directory still has a path in the
+                // index, the index is wrong; the other directories were deleted.
                 if let Some(path) = displaced.iter().find_map(|id| self.index.path(*id)) {
                     return Err(not_in_place(&path));
                 }
@@ -222,7 +222,7 @@ impl IndexRefresh<'_, '_> {
             return now.is_whiteout() != leaf.is_whiteout();
         }
         let (new, old) = (now.meta(), &leaf.meta);
-        // Only a dirty inode can differ; the other comparisons are free, the status is read anyway.
+        // Only a dirty inode should differ. The other checks are free: the status is read anyway.
         self.dirty.contains(&now.ino)
             || leaf.ino != now.ino
             || (new.uid, new.gid, new.mtime_s, new.mtime_ns)

@@ -4,8 +4,8 @@
 //! whiteouts, so the result has none.
 //!
 //! The source is not trusted. An absolute path, `..`, a path through a symbolic link, a hard link
-//! out of the archive, a device, or too many entries or bytes end the import with an error, and the
-//! destination is removed.
+//! out of the archive, a device in an archive, or too many entries or bytes end the import with an
+//! error, and the destination is removed.
 
 mod directory;
 mod error;
@@ -72,7 +72,7 @@ pub fn detect(source: &Path) -> Result<ImageKind, ImageError> {
 
 /// Unpacks `source` into `dest` and captures it. `dest` must be empty or not exist.
 ///
-/// A failed import removes `dest`.
+/// A failed import removes `dest`, unless it failed because `dest` was not empty.
 pub fn import(
     source: &Path,
     kind: Option<ImageKind>,

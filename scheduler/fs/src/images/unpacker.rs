@@ -156,7 +156,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
         Ok(metadata::set_open(fd.as_fd(), meta, TreeKind::Image, path)?)
     }
 
-    /// Creates an empty regular file and replaces the entry of that name.
+    /// Creates an empty regular file, replacing any entry of that name.
     pub(super) fn create_file(&mut self, path: &[u8]) -> Result<OwnedFd, ImageError> {
         self.remove(path)?;
         let (up, name) = self.open_parent(path)?;

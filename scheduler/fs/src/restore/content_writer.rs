@@ -167,8 +167,8 @@ fn group_by_chunk(file: usize, recipe: Recipe) -> IndexMap<ChunkName, Vec<SliceW
     groups
 }
 
-/// Estimates the length of a chunk from its use: a file's own chunk is used whole, other slices
-/// come from packs, which may have the greatest length.
+/// Estimates the length of a chunk from its use. A file's own chunk is used whole. Other slices
+/// come from packs, which may be up to `MAX_CHUNK_LEN` long.
 fn estimate_chunk_len(writes: &[SliceWrite]) -> usize {
     match writes {
         [whole] if whole.chunk_offset == 0 => whole.len,

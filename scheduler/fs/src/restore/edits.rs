@@ -29,8 +29,8 @@ use crate::sys::{self, XattrOf};
 /// Chunks to ask for at once.
 const BATCH: usize = 128;
 
-/// Loads the contents of all new files, so that a source that keeps them has them at hand. Returns
-/// the bytes that they take, without holes.
+/// Fetches the contents of all new files, to fill a caching `source`. Returns their size in bytes,
+/// without holes.
 pub fn fetch_contents(edits: &[Edit], source: &mut dyn ChunkSource) -> Result<u64, RestoreError> {
     let mut chunks: Vec<ChunkName> = Vec::new();
     let mut bytes = 0;

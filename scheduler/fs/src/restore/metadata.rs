@@ -1,7 +1,7 @@
 //! Sets the metadata of a restored inode.
 //!
-//! The order matters: owner, mode, extended attributes, times. A change of owner clears set-id bits
-//! and capabilities, and every other change moves the mtime.
+//! The order is owner, mode, extended attributes, times. The owner comes first because changing it
+//! clears set-id bits and capabilities.
 
 use std::os::fd::BorrowedFd;
 

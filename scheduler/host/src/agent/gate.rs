@@ -15,7 +15,7 @@ use crate::agent::turn::AgentTurn;
 use crate::metrics::AnswerOutcome;
 use crate::turn::order::PendingAnswer;
 
-/// The gate of one answer. Commits run in tasks of their own, so dropping it cuts none short.
+/// The gate of one answer. Commits run in their own tasks and survive a drop of the gate.
 pub(crate) struct Gate {
     turn: Arc<AgentTurn>,
     pending: PendingAnswer,
@@ -35,7 +35,7 @@ impl Gate {
         gate
     }
 
-    /// A repeated request needs no checkpoint: the last one leads to it again.
+    /// A repeated request needs no checkpoint: an agent restored from the last one asks again.
     pub(super) fn for_replay(turn: Arc<AgentTurn>, claim: Claim) -> Self {
         turn.sandbox.metrics.count_answer(AnswerOutcome::Replayed);
         let pending = turn.sandbox.order.add_boundary().add_answer();

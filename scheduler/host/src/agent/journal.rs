@@ -108,7 +108,7 @@ impl Journal {
     }
 }
 
-/// An answer on its way to an agent. If it is only dropped, a repeated request gets it.
+/// An answer on its way to an agent. If dropped without `mark_seen`, it can be replayed.
 pub(super) struct Claim(Arc<Journal>, TurnNo);
 
 impl Claim {
@@ -135,7 +135,7 @@ pub(super) async fn store_answer(
     } else {
         store_bytes(&host.transfer.key, &upload, answer.body.clone()).await
     };
-    // First: if sending failed, the upload knows the cause.
+    // Before `body?`: if sending failed, the upload's error has the cause.
     let uploaded = upload.finish().await?;
     let stored = ModelAnswer {
         meaning: meaning.0,

@@ -16,7 +16,7 @@ const READ_TIME: Duration = Duration::from_secs(2);
 pub(super) async fn wait_until_read(pid: u32) -> bool {
     let until = Instant::now() + READ_TIME;
     while Instant::now() < until {
-        // First: the server may not have written the last part yet.
+        // Sleep first: the server may not have written the last part yet.
         tokio::time::sleep(POLL).await;
         let table = tokio::fs::read_to_string(format!("/proc/{pid}/net/tcp")).await;
         if !table.is_ok_and(|table| table.lines().any(has_unread_answer)) {
@@ -26,7 +26,7 @@ pub(super) async fn wait_until_read(pid: u32) -> bool {
     false
 }
 
-/// Reads a line of `/proc/net/tcp`.
+/// Returns whether a line of `/proc/net/tcp` shows bytes queued from the proxy to an agent.
 fn has_unread_answer(line: &str) -> bool {
     let fields: Vec<&str> = line.split_whitespace().take(5).collect();
     let [_, local, remote, _, queues] = fields[..] else {

@@ -51,7 +51,8 @@ impl AgentTurn {
         {
             return;
         }
-        // A second try must not meet half an answer, so no text passes early if there may be one.
+        // If retries are possible, hold the answer until the commit: a retry must not capture an
+        // agent with half an answer.
         let boundary = (!self.must_succeed()).then_some(&boundary);
         self.retry_commit(&gone, || self.commit_checkpoint(boundary))
             .await;

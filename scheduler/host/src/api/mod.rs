@@ -56,7 +56,7 @@ impl IntoResponse for HostError {
 pub fn router(host: Arc<Host>) -> Router {
     let one = "/v1/sandboxes/{sandbox}";
     let at = |rest: &str| format!("{one}{rest}");
-    // Whichever host is asked: the one that has the sandbox answers.
+    // These requests are forwarded to the host that runs the sandbox.
     let of_sandbox = Router::new()
         .route(one, get(sandbox).delete(remove))
         .route(&at("/pause"), post(pause))

@@ -78,7 +78,7 @@ impl Host {
                 Step::Start => cluster.starts.clone().try_acquire_owned().map(Some),
                 _ => Ok(None),
             };
-            // The end of another start looks again.
+            // Without a permit, skip the sandbox. This function runs again when a start ends.
             if let Ok(permit) = permit {
                 let host = self.clone();
                 tokio::spawn(host.follow_assignment(id, assignment, step, permit));
@@ -267,15 +267,14 @@ impl Host {
         tokio::join!(prepared, ended).1
     }
 
-    /// Returns whether a sandbox that was to move shall stay here by now.
+    /// Returns whether the store has meanwhile assigned a moving sandbox back to this host.
     async fn holds(&self, cluster: &Cluster, id: SandboxId) -> bool {
         let now = self.transfer.client.assignment(id).await;
         let now = now.ok().and_then(|info| info.assignment);
         now.is_some_and(|now| now.holder == cluster.id.0[..] && now.leaving.is_empty())
     }
 
-    /// Takes a sandbox back that should move and cannot. Returns false if it has to leave all the
-    /// same.
+    /// Takes back a sandbox that cannot move. Returns false if it must leave anyway.
     async fn keep_sandbox(
         &self,
         cluster: &Cluster,

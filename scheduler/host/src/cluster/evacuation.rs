@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 
-/// Commands may run until so much time is left, or until half of it has passed.
+/// Commands with input are cut off this long before the deadline, but not before half time.
 const LAST_CALL: Duration = Duration::from_secs(10);
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);

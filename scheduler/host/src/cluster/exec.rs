@@ -1,8 +1,8 @@
 //! Commands for a sandbox on any host.
 //!
 //! If the sandbox's host dies while a command runs, the command is sent again under its key to the
-//! host that restores the sandbox. There it goes on, if it was in the last checkpoint: the client sees
-//! a pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`].
+//! host that restores the sandbox. If the command was in the last checkpoint, it goes on after a
+//! pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,7 @@ pub(crate) struct ExecRelay {
     progress: ExecProgress,
 }
 
-/// The end of one attempt to run the command. Errors that no other attempt can mend are separate.
+/// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
 enum Attempt {
     /// The client has its answer, or is gone.
     Done,
@@ -151,7 +151,7 @@ impl ExecRelay {
 
     async fn run_there(&mut self, cluster: &Cluster, remote: &RemoteSandbox) -> Result<Attempt> {
         let mut lines = match self.send_to(cluster, remote).await {
-            // It does not answer, or has not started the sandbox yet.
+            // The host does not answer, or has not started the sandbox yet.
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
             lines => lines?,
         };

@@ -25,7 +25,8 @@ impl Host {
         })
     }
 
-    /// The client for what only operators may do. A host without a store node has no such right.
+    /// Returns the client for operator requests. It lacks operator rights if no store node runs
+    /// here.
     pub(crate) fn operator(&self) -> &Client {
         self.operator.as_ref().unwrap_or(&self.transfer.client)
     }
@@ -119,7 +120,7 @@ impl Host {
         })
     }
 
-    /// Moves a sandbox to another host, after its running command, and waits until it runs there.
+    /// Moves a sandbox to another host and waits until it runs there.
     pub async fn move_sandbox(&self, which: &str, to: &str) -> Result<SandboxInfo> {
         let cluster = self.require_cluster()?;
         let sandbox = self.find_in_store(which).await?;

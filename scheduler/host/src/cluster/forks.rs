@@ -17,19 +17,19 @@ use crate::sandbox::lifecycle::check_sandbox_name;
 /// The most forks of one request.
 const MAX_FORKS: u32 = 1000;
 
-/// The forks that are still to be made, and what came of the others.
+/// The pending forks of one request, and the results so far.
 struct Work {
     parent: String,
     todo: Mutex<VecDeque<ForkRequest>>,
     made: Mutex<Vec<RestoreInfo>>,
     failed: Mutex<Vec<FailedFork>>,
-    /// Why a host made no more of them.
+    /// The errors after which hosts stopped making forks.
     refusals: Mutex<Vec<HostError>>,
 }
 
 impl Host {
-    /// Forks a sandbox many times. Each host takes the next fork when it has finished one, so it
-    /// fetches what they share once, and faster hosts make more.
+    /// Forks a sandbox many times. Each host makes one fork at a time, so it fetches shared chunks
+    /// once, and faster hosts make more forks.
     pub async fn fork_many(
         self: Arc<Self>,
         which: &str,
@@ -70,7 +70,7 @@ impl Host {
         for maker in futures::future::join_all(makers).await {
             maker?;
         }
-        // A host may have given one back when the others had finished.
+        // A failing host may have put a fork back after the other hosts finished.
         self.make_forks(None, &work, &report).await;
         let mut made = std::mem::take(&mut *work.made.lock());
         made.sort_by_key(|fork| (fork.sandbox.name.len(), fork.sandbox.name.clone()));
@@ -85,8 +85,8 @@ impl Host {
         Ok(Forks { made, failed })
     }
 
-    /// Makes one fork after another on a host, or here without an address, until none is left or
-    /// the host refuses one.
+    /// Makes forks one by one on the host at `addr`, or here if that is `None`. Stops when no fork
+    /// is left or the host fails.
     async fn make_forks(
         self: &Arc<Self>,
         addr: Option<SocketAddr>,

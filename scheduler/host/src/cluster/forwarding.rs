@@ -32,7 +32,7 @@ use crate::cluster::location::Location;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 
-/// In the headers of a forwarded request: its receiver answers itself, whatever it knows.
+/// The header that marks a forwarded request. The receiver must not forward it again.
 pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("tidepool-forwarded");
 
 const CONNECT_TIME: Duration = Duration::from_secs(2);
@@ -149,7 +149,7 @@ impl PeerConnection {
         let mark = HeaderValue::from_static("1");
         let headers = request.headers_mut();
         headers.insert(FORWARDED, mark);
-        // HTTP/1.1 asks for one, and the address says everything.
+        // HTTP/1.1 requires a Host header. Its value does not matter here.
         let host = headers.entry(HOST);
         host.or_insert(HeaderValue::from_static("tidepool"));
         let response = self.0.send_request(request).await.map_err(|e| {
@@ -214,7 +214,7 @@ impl Host {
                 tokio::time::timeout(LIST_TIME, list)
             });
         let lists = futures::future::join_all(lists).await;
-        // A host that does not answer may be dead, and then its sandboxes are.
+        // Skip hosts that do not answer. Their sandboxes stay listed as dead.
         for running in lists.into_iter().flatten().flatten().flatten() {
             let is_here = running.state != SandboxState::Dead;
             let known = sandboxes.iter_mut().find(|s| s.id == running.id);

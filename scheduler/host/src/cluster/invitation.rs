@@ -132,7 +132,7 @@ impl OpenInvitations {
         Ok(secret)
     }
 
-    /// Uses an invitation up by one host. Returns whether it was open.
+    /// Spends one use of an invitation. Returns whether the invitation was open.
     pub(crate) fn redeem(&self, secret: &[u8]) -> bool {
         let secret = blake3::hash(secret);
         let mut open = self.0.lock();

@@ -22,8 +22,8 @@ const MAX_LOST_TURNS: u32 = 1000;
 const MAX_TRIES: usize = 8;
 
 impl Host {
-    /// Restores the newest older checkpoint that can be restored, after the newest one failed with
-    /// `error`. Fails with that error at the first try, or if the sandbox does not accept it.
+    /// Falls back to older checkpoints, newest first, after a restore failed with `error`. Returns
+    /// `error` if it may be transient, on this host's first try, or without `accept_older`.
     pub(crate) async fn restore_older(
         &self,
         cluster: &Cluster,

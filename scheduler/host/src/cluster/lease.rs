@@ -34,7 +34,7 @@ pub(crate) struct LeaseFile {
 }
 
 impl LeaseFile {
-    /// Opens the lease in a directory. A new one has ended.
+    /// Opens the lease file in a directory. A new file counts as an ended lease.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let path = dir.join(FILE);
         let file = open(&path)?;
@@ -96,7 +96,7 @@ impl LeaseFile {
         }
     }
 
-    /// Keeps everybody else from freezing and thawing sandboxes. Returns `None` if somebody does.
+    /// Takes the freezer lock exclusively. Returns `None` if the lock is in use.
     pub(crate) fn try_lock_alone(&self) -> Option<FreezerLock> {
         let file = open(&self.path).ok()?;
         let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);

@@ -150,7 +150,7 @@ impl Host {
 
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.
     async fn refresh_stopped(&self, sandbox: &Sandbox) -> Result<()> {
-        // The holder of the lock knows better.
+        // If the state is locked, the task that locked it has newer information.
         let Ok(mut state) = sandbox.turn_state.try_lock() else {
             return Ok(());
         };
@@ -182,7 +182,7 @@ impl Host {
         }
         for sandbox in self.all() {
             let is_gone = !known.iter().any(|known| known.id == sandbox.id);
-            // One that is being created is not in the list yet.
+            // A sandbox that is being created may not be in `known` yet.
             if is_gone && sandbox.info().state == SandboxState::Dead {
                 self.unlist(sandbox.id);
             }

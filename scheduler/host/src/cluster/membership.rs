@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, lease, lease_guard};
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 
-/// The lease ends so much earlier for its host: time to freeze, and for clocks of different rates.
+/// The host ends its lease this much early, to allow for freezing and for clock drift.
 const MARGIN: Duration = Duration::from_millis(500);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// A renewal without an answer is sent again after this, perhaps to another leader.
@@ -42,7 +42,7 @@ impl Cluster {
         self.renew_now.notify_one();
     }
 
-    /// Waits until sandboxes may run here, and do.
+    /// Waits until the lease is valid and the lease guard has thawed the sandboxes.
     pub(crate) async fn wait_for_lease(&self) {
         self.lease.wait_until_valid().await;
     }
@@ -127,7 +127,7 @@ impl Host {
                 return Err(HostError::new(ErrorKind::Unavailable, text));
             }
         }
-        // Also without news: a sandbox may have been busy when its assignment came.
+        // Even if the list is unchanged: a sandbox may have been busy when its assignment came.
         self.follow_assignments(cluster);
         Ok(())
     }

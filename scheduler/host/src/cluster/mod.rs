@@ -55,7 +55,7 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     cgroup_parent: String,
     lease: LeaseFile,
-    /// The newest assignments of this host, with their number.
+    /// The version of this host's newest list of assignments, and the list.
     assignments: Mutex<(u64, BTreeMap<SandboxId, Assignment>)>,
     /// Sandboxes that a task is creating, starting or leaving.
     busy: Mutex<BTreeSet<SandboxId>>,
@@ -65,7 +65,8 @@ pub(crate) struct Cluster {
     prefetches: Semaphore,
     /// Sandboxes that callers wait for, until they run here.
     callers: Mutex<BTreeSet<SandboxId>>,
-    /// Set while copies end that others may run by now. Nobody may wait for a lease meanwhile.
+    /// Set while registration ends sandboxes that other hosts took over. Tasks must not wait for a
+    /// lease meanwhile.
     is_registering: AtomicBool,
     /// Asks for a renewal now, since there may be new assignments.
     renew_now: Notify,
@@ -151,7 +152,7 @@ impl Cluster {
     /// Marks a sandbox as worked on. Returns `None` if another task already works on it.
     pub(crate) fn begin_work(&self, sandbox: SandboxId) -> Option<Work<'_>> {
         let began = self.busy.lock().insert(sandbox);
-        // Not made in vain: dropping it ends the other task's mark.
+        // Build `Work` lazily: dropping an unused one would clear the other task's mark.
         began.then(|| Work {
             cluster: self,
             sandbox,

@@ -20,7 +20,7 @@ use crate::sandbox::hooks::Hook;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::order::Boundary;
 
-/// How long the old host waits for the files to be there.
+/// How long the old host waits for the new host to fetch the files.
 const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
 /// How long the new host may take to answer. It finds its assignment also by itself.
 const WAKE_TIME: Duration = Duration::from_secs(2);
@@ -131,28 +131,28 @@ impl Host {
         Ok(holder.and_then(|host| host.addr.parse().ok()))
     }
 
-    /// Fetches what a sandbox will need that moves here.
+    /// Fetches the newest checkpoint of a sandbox that is about to move here.
     pub(crate) async fn prefetch_sandbox(
         &self,
         which: &str,
         request: &PrefetchSandbox,
     ) -> Result<()> {
         let sandbox = self.find_in_store(which).await?;
-        // A sandbox that stands still does not queue. First of all, since its start may wait for
-        // the lock.
+        // A sandbox that stands still skips the queue. Others queue before locking `staged_ahead`,
+        // because a start may need that lock.
         let _permit = match request.with_processes {
             false => Some(self.require_cluster()?.prefetches.acquire().await),
             true => None,
         };
         let mut ahead = sandbox.staged_ahead.lock().await;
         if sandbox.info().state != SandboxState::Dead {
-            // It is here already.
+            // The sandbox already runs here.
             return Ok(());
         }
         let (_, mut manifest) = self.newest_checkpoint(&sandbox).await?;
         self.check_fit(&manifest)?;
         if !request.with_processes {
-            // They take memory, and will have changed by then.
+            // Process images take memory, and would be outdated by the time of the move.
             manifest.processes = None;
         }
         let report = Reporter::new(|_| {});
@@ -167,7 +167,7 @@ impl Host {
             }
             tokio::time::sleep(KEEP_FILES_TIME).await;
             let mut ahead = sandbox.staged_ahead.lock().await;
-            // Others may have come for the next move.
+            // Keep files that a later prefetch has staged.
             ahead.take_if(|staged| staged.files.path() == dir);
         });
         Ok(())

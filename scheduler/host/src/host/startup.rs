@@ -151,7 +151,7 @@ impl Store {
         listener: Option<&TcpListener>,
     ) -> Result<(Self, DomainKey)> {
         let key_file = state.root().join("domain.key");
-        // A member has joined before.
+        // A host that has the key has joined before, and ignores the token.
         let invitation = config.join.as_deref().filter(|_| !key_file.exists());
         let invitation = invitation.map(Invitation::decode).transpose()?;
         if let Some(invitation) = &invitation {
@@ -241,7 +241,7 @@ fn check_certificate(identity: &ClientIdentity, domain: &DomainId) -> Result<()>
     }
 }
 
-/// Prepares the container runtime. What an earlier daemon began with it has ended then.
+/// Prepares the container runtime, and ends the operations that an earlier daemon left unfinished.
 async fn start_runtime(
     config: &Config,
     state: &StateDir,
@@ -326,7 +326,7 @@ fn load_inspector(config: &Config, warnings: &mut Vec<String>) -> Result<Arc<Ins
     Ok(Arc::new(inspector))
 }
 
-/// Reads what decides whether processes of this machine can be restored on another.
+/// Reads the properties that decide whether this machine's processes can be restored elsewhere.
 fn read_compat(found: &Capabilities) -> Result<Compat> {
     let uname = rustix::system::uname();
     let info = std::fs::read_to_string("/proc/cpuinfo").context("reading /proc/cpuinfo")?;

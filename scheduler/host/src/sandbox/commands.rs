@@ -26,7 +26,7 @@ pub(crate) struct RunningCommand {
     pub(crate) is_interactive: bool,
     /// Closed when the client is gone.
     pub(crate) client: mpsc::WeakSender<ExecEvent>,
-    /// For input and size. None until the program runs.
+    /// Sends input and terminal resizes. None until the program runs.
     pub(crate) control: Option<JobControl>,
     /// The command ended, and its turn is being committed.
     pub(crate) has_ended: bool,
@@ -69,7 +69,7 @@ impl Sandbox {
         }
     }
 
-    /// Finds the running command with this key, for input and size.
+    /// Finds the running command with this key, to send it input or resize its terminal.
     pub fn control(&self, key: &str) -> Result<JobControl> {
         let commands = self.running_commands.lock();
         let running = commands.iter().find(|r| r.key == key && !r.has_ended);
@@ -89,7 +89,7 @@ impl Host {
         let sandbox = self.find(which)?;
         let list_known = || -> Vec<ExecInfo> {
             let commands = sandbox.running_commands.lock();
-            // One without a job has not started yet.
+            // A command without `control` has not started yet.
             let started = commands.iter().filter(|c| c.control.is_some());
             started.map(|c| c.describe(&sandbox)).collect()
         };

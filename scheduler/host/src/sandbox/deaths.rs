@@ -21,7 +21,8 @@ use crate::sandbox::lifecycle::runtime_name;
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState, alive};
 
-/// So many restores within this time are tried. Then the checkpoint itself needs too much memory.
+/// The most restores within `RESTORES_WITHIN_MS`. A sandbox that runs out of memory more often
+/// stays dead.
 const MAX_RESTORES: usize = 3;
 const RESTORES_WITHIN_MS: u64 = 10 * 60 * 1000;
 

@@ -35,9 +35,9 @@ impl Host {
     ) -> Result<RestoreInfo> {
         let since = Instant::now();
         check_sandbox_name(&request.name)?;
-        // Another host may ask for a fork of its sandbox.
+        // The parent may run on another host and be unknown here.
         let parent = self.find_in_store(which).await?;
-        // Without the checkpoint: in a repeated request, the newest may be another one.
+        // The origin leaves out the checkpoint: a repeated request may name a newer one.
         let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
         let (checkpoint, manifest) = match &request.checkpoint {
             Some(which) => self.resolve_checkpoint(parent.id, which).await?,
@@ -74,8 +74,8 @@ impl Host {
             }
         };
         let mut state = fork.turn_state.lock().await;
-        // Its first checkpoint is the parent's, under its own identity: it can be restored by
-        // itself from now on.
+        // The fork gets a copy of the parent's manifest under its own id, so that it can be
+        // restored without the parent.
         let manifest = Manifest {
             sandbox: fork.id,
             epoch: state.epoch,
@@ -125,7 +125,7 @@ impl Host {
     }
 
     /// Commits a fork's first checkpoint. Its chunks are those of the parent's checkpoint, so the
-    /// commit is based on a collection round in which that exists.
+    /// commit is based on a round in which the parent's checkpoint exists.
     async fn commit_fork(
         &self,
         parent: &Sandbox,

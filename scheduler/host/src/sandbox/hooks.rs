@@ -1,7 +1,7 @@
 //! Hooks: programs of a sandbox that run at moments which only the host knows.
 //!
-//! A sandbox has a hook if it has the program. Whatever comes of it changes nothing for the host,
-//! since everything inside may be hostile.
+//! A sandbox has a hook if it has the program. The host only logs a hook's failure, since
+//! everything inside may be hostile.
 
 use std::fs::File;
 use std::path::Path;
@@ -19,10 +19,10 @@ const MAX_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
-    /// Runs after a restore, a move or a fork, before the next command. Programs can renew what
-    /// they had before, such as connections and random numbers.
+    /// Runs after a restore, a move or a fork, before the next command. Programs can reconnect or
+    /// reseed their random numbers.
     OnRestore,
-    /// Runs at the end of every turn. Programs can write down what only they know.
+    /// Runs at the end of every turn. Programs can write their in-memory state to files.
     BeforeCheckpoint,
 }
 
@@ -43,7 +43,7 @@ impl Sandbox {
             return;
         }
         let name = &self.record.name;
-        // Init keeps the time, but it stands still itself while this host has no lease.
+        // Init enforces `MAX_TIME`, but is itself frozen while this host has no lease.
         let done = tokio::time::timeout(MAX_TIME * 2, run_program(init, hook.program()));
         match done.await {
             Ok(Ok(Some(ExitStatus::Code(0)))) => {}

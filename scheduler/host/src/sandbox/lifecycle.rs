@@ -108,7 +108,8 @@ impl Host {
         let epoch = match created.await {
             Ok(epoch) => epoch,
             Err(e) => {
-                // If only the answer was lost, the sandbox exists, and its assignment removes it.
+                // If only the answer was lost, the sandbox exists. Keep its assignment then, so
+                // that `start_assigned` deletes the sandbox.
                 if e.kind() != ErrorKind::Unavailable {
                     self.forget_assignment(id).await?;
                 }
@@ -154,7 +155,7 @@ impl Host {
         report: &Reporter,
     ) -> Result<Layers> {
         let root = self.ensure_image_unpacked(record.image, report).await?;
-        // A restore has made it already.
+        // In a restore, the disk exists already.
         let limit = record.spec.disk_bytes.unwrap_or(self.limits.disk_bytes);
         create_disk(dir, limit).await?;
         for path in [dir.upper(), dir.work(), dir.merged()] {
@@ -302,7 +303,7 @@ impl Host {
     /// Pauses or resumes a sandbox with everything that runs in it.
     pub async fn set_paused(&self, which: &str, paused: bool) -> Result<SandboxInfo> {
         let sandbox = self.find(which)?;
-        // An agent must not be paused with half an answer: every checkpoint would hold it so.
+        // Do not pause an agent in the middle of an answer: checkpoints would hold half of it.
         let boundary = sandbox.order.add_boundary();
         if paused {
             boundary.begin_capture().await;
@@ -362,7 +363,7 @@ pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
 
 fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec> {
     let of_agent = find_profile(&request.agent)?.map_or(&[][..], |profile| &profile.env);
-    // Links are resolved now, once: later, a sandbox may have put its own there.
+    // Resolve symbolic links once, now: a sandbox may later put its own links into the path.
     let resolve = |source: &str| std::fs::canonicalize(source).unwrap_or_else(|_| source.into());
     let mounts = request.mounts.iter().map(|m| HostMount {
         source: resolve(&m.source),

@@ -94,7 +94,7 @@ impl SandboxMerge {
         host.handle_death(sandbox, &mut state).await;
         sandbox.active_here(&mut state)?;
         let started_ms = now_ms();
-        // A rollback to it undoes the merge, and keeps everything before.
+        // A rollback to this checkpoint undoes the merge and nothing else.
         let before = host.take_checkpoint(sandbox, &mut state).await?.turn;
         let ours = host.newest_checkpoint(sandbox).await?.1.upper;
         let (found, mut trees) = self.compare(ours, report).await?;
@@ -269,7 +269,7 @@ struct MergeTrees {
 }
 
 impl MergeTrees {
-    /// Compares them with the upper of this root. Nodes in `known` are not fetched.
+    /// Compares the trees with the upper whose root is `ours`. Nodes in `known` are not fetched.
     fn compare(&mut self, ours: &TreeNode, known: &IndexNodes<'_>) -> Result<Merge, SourceError> {
         let chunks = &mut self.chunks;
         let image = load_root(chunks, self.image)?;

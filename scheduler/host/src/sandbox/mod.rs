@@ -62,7 +62,7 @@ pub struct Sandbox {
     /// A checkpoint that was fetched before the sandbox moves here. Locked while more is fetched.
     pub(crate) staged_ahead: tokio::sync::Mutex<Option<StagedCheckpoint>>,
     pub(crate) turn_state: tokio::sync::Mutex<TurnState>,
-    /// Held while the container is started or removed, so that neither meets half of the other.
+    /// Held while the container is started or removed, so that the two never overlap.
     pub(crate) container: tokio::sync::Mutex<()>,
     /// Bytes that its turns added to the store since the disk is nearly full.
     pub(crate) taken_disk_space: Arc<AtomicU64>,
@@ -136,7 +136,7 @@ pub struct RunningSandbox {
     pub(crate) index: Option<Arc<TreeIndex>>,
     /// The upper as of the last checkpoint, to tell ignorable changes from others.
     pub(crate) committed_index: Option<Arc<TreeIndex>>,
-    /// What was seen besides files at the last turn's end. The unknown counts as changed.
+    /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
 }
 
@@ -163,8 +163,8 @@ impl RunningSandbox {
 
     /// Keeps what a committed turn saw, for the next one to compare with.
     ///
-    /// `index` is the files' index of before, `checkpoint_stays` is set if the turn made none for
-    /// them.
+    /// `index` is the tree index from before the turn. `checkpoint_stays` is set if only ignorable
+    /// files changed, so that the checkpoint keeps its old files.
     pub(crate) async fn remember(
         &mut self,
         capture: Capture,
@@ -206,7 +206,7 @@ impl Sandbox {
         config: &Config,
         turn_state: TurnState,
     ) -> Arc<Self> {
-        // Checked at the creation. If only another version knows a rule, nothing is ignored.
+        // The rules were checked at creation. If this version cannot read them, nothing is ignored.
         let ignore =
             list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
         let rules = IgnoreRules::new(&ignore).unwrap_or_default();

@@ -37,8 +37,8 @@ impl Origin {
 }
 
 impl Host {
-    /// Returns the sandbox of a name that was `refused` because it is taken, if the same request
-    /// made it before. Waits until it is complete.
+    /// Returns the sandbox `name` if `refused` says that the name is taken and the same request
+    /// made that sandbox. Waits for a creation that is under way here.
     pub(crate) async fn find_made(
         &self,
         name: &str,
@@ -61,7 +61,7 @@ impl Host {
             }
             _ => return Err(refused),
         }
-        // Whoever makes it holds the lock until it is complete or gone.
+        // The creating task holds the lock until the sandbox is complete or deleted.
         drop(sandbox.turn_state.lock().await);
         let sandbox = self.find_by_id(sandbox.id);
         sandbox.ok_or_else(|| {
@@ -70,7 +70,7 @@ impl Host {
         })
     }
 
-    /// Describes a sandbox as the host does that has it.
+    /// Gets a sandbox's description from its holder. Fails if its first turn is not committed yet.
     pub(crate) async fn describe_complete(&self, sandbox: &Sandbox) -> Result<SandboxInfo> {
         let id = sandbox.id.to_string();
         let place = self.locate(&id).await?;

@@ -39,7 +39,7 @@ pub struct SandboxRecord {
     /// The request that made it, if that had a key.
     #[serde(default)]
     pub origin: Option<Origin>,
-    /// Derives the key of its init from the domain key.
+    /// The key of its init is derived from this nonce and the domain key.
     #[serde(with = "hex::serde")]
     pub init_nonce: [u8; 32],
     pub created_ms: u64,

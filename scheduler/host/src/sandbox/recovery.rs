@@ -38,7 +38,7 @@ impl Host {
                 sandbox.assignment.store(version, Ordering::Relaxed);
             }
             while let Err(e) = self.register(cluster).await {
-                // The lease ended before the host had done its part. Another run begins.
+                // `Fenced` means that the lease ended during the registration: try again.
                 if e.kind != ErrorKind::Fenced {
                     return Err(e);
                 }
@@ -47,7 +47,7 @@ impl Host {
             tokio::spawn(keep_lease(Arc::downgrade(&self)));
             tokio::spawn(probe_store(Arc::downgrade(&self)));
             tokio::spawn(fetch_images(Arc::downgrade(&self)));
-            // Until then, what runs here may be frozen.
+            // The lease guard may keep sandboxes frozen until the lease is valid.
             cluster.wait_for_lease().await;
             sandboxes.retain(|sandbox| cluster.keeps(sandbox));
         }
@@ -61,7 +61,7 @@ impl Host {
         Ok(())
     }
 
-    /// Takes over a sandbox, or removes what lies here of it.
+    /// Takes over a sandbox, or removes its remains from this host.
     async fn recover(&self, sandbox: &Sandbox) -> Result<()> {
         let (name, mut state) = (&sandbox.record.name, sandbox.turn_state.lock().await);
         if state.turn == TurnNo(0) {
@@ -81,8 +81,8 @@ impl Host {
         Ok(())
     }
 
-    /// Removes what lies here of a sandbox. One that cannot be removed must not keep the others
-    /// from running.
+    /// Removes a sandbox's remains from this host. Only logs a failure, so that other sandboxes
+    /// still run.
     async fn remove_remains(&self, sandbox: &Sandbox, state: &mut TurnState) {
         if let Err(e) = self.tear_down(sandbox, state).await {
             tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot remove the remains of a sandbox");

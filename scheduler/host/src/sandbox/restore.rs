@@ -31,13 +31,13 @@ use crate::turn::record::build_host_record;
 struct Target {
     checkpoint: CheckpointId,
     manifest: Manifest,
-    /// The newest one was asked for, whichever it is when the sandbox starts.
+    /// The request asks for the checkpoint that is newest when the sandbox starts.
     is_newest: bool,
     /// The idempotency key of the request, or empty.
     key: String,
     /// The start of the restore.
     since: Instant,
-    /// How long it took until everything was there.
+    /// The time from `since` until the checkpoint was staged.
     fetch_time: Duration,
 }
 
@@ -52,12 +52,12 @@ impl Host {
         let sandbox = self.find(which)?;
         let dead = sandbox.lock_dead().await;
         if !request.key.is_empty() && sandbox.info().state == SandboxState::Starting {
-            // Perhaps by the same request, whose answer was lost.
+            // Wait for the start: an earlier try of this request may have begun it.
             drop(sandbox.turn_state.lock().await);
         }
         let done = self.find_restore(&sandbox, &request).await?;
         if let Some(mut state) = dead {
-            // What it restored before has died since, perhaps with newer turns.
+            // If this request succeeded before, the sandbox died since and may have newer turns.
             let newest = RestoreRequest::default();
             let request = if done.is_some() { &newest } else { &request };
             return self
@@ -103,7 +103,7 @@ impl Host {
         request: &RestoreRequest,
         report: &Reporter,
     ) -> Result<RestoreInfo> {
-        // First: a sandbox that this host claims is started in any case.
+        // Check the target before the claim: a claimed sandbox starts even if this request fails.
         let target = self.find_target(sandbox, request).await?;
         let assignment = self.claim(sandbox.id, "restored here").await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
@@ -146,13 +146,13 @@ impl Host {
             if sandbox.running_here(&mut state).is_ok() {
                 return Ok(done);
             }
-            // It has died since.
+            // The restored sandbox has died since.
             let newest = RestoreRequest::default();
             return self
                 .restore_dead(sandbox, &mut state, &newest, report)
                 .await;
         }
-        // Another host may have taken it over meanwhile. Its copy is the one that stays then.
+        // If another host has taken the sandbox over meanwhile, the claim fails.
         let assignment = self.claim(sandbox.id, "restored here").await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
         self.tear_down(sandbox, &mut state).await?;
@@ -397,11 +397,11 @@ impl Host {
             .restore(&name, &local.spec, &layers, &images)
             .await
             .map_err(|e| self.explain_incompatibility(e.into(), &processes.compat))?;
-        // Only now: a later daemon would take half a restore for a running sandbox.
+        // Saved only now, or a later daemon would mistake half a restore for a running sandbox.
         sandbox.dir.save(&local)?;
         let observed = self.observe_sandbox(sandbox, &created)?;
         let mut running = self.connect_sandbox(name, created, observed, local).await?;
-        // The images may have been another sandbox's: a fork's keys are its own.
+        // The jobs in a fork's first checkpoint belong to its parent.
         let forked = manifest.turn == TurnNo(1);
         self.take_over_jobs(sandbox, &mut running, forked).await?;
         Ok(running)

@@ -1,4 +1,4 @@
-//! Fetching a checkpoint beside everything that runs, before anything uses it.
+//! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::state::free_space::Promise;
 use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
 
-/// Room for the process images that are there once, and for the last pages of a process's images.
+/// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
 const FIXED_IMAGES: u64 = 1 << 20;
 const IMAGE_ROUNDING: u64 = 128 << 10;
 
@@ -57,8 +57,8 @@ impl StagedFiles {
 }
 
 impl Host {
-    /// Fetches a checkpoint's files and process images, and verifies the files. What is `there`
-    /// already from an earlier checkpoint is not fetched again.
+    /// Fetches a checkpoint's files and process images, and verifies the files. Reuses the files or
+    /// images in `there`, an earlier staging, if they are unchanged.
     pub(crate) async fn stage(
         &self,
         id: SandboxId,
@@ -67,7 +67,7 @@ impl Host {
         report: &Reporter,
     ) -> Result<StagedCheckpoint> {
         let (files, images) = there.map(|there| (there.files, there.images)).unzip();
-        // Old parts go first, since both may not fit at once.
+        // Drop outdated parts first: old and new may not fit at once.
         let files = files.filter(|files| files.tree == manifest.upper);
         let tree = manifest.processes.as_ref().map(|processes| processes.tree);
         let images = images.flatten().filter(|images| Some(images.tree) == tree);

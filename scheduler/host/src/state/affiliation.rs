@@ -35,7 +35,7 @@ pub(crate) fn check_store(dir: &Path, id: &str) -> Result<()> {
 
 /// Checks that the state in `dir` belongs to a domain. A new directory belongs to it from now on.
 ///
-/// Call it before [`check_store`], which makes a directory an old one.
+/// Call it before [`check_store`]: a directory with only `store.id` counts as an older version's.
 pub(crate) fn check_domain(dir: &Path, domain: &DomainId) -> Result<()> {
     let path = dir.join(DOMAIN_FILE);
     let known = match std::fs::read_to_string(&path) {
@@ -44,7 +44,7 @@ pub(crate) fn check_domain(dir: &Path, domain: &DomainId) -> Result<()> {
             if !dir.join(STORE_FILE).exists() {
                 return write_synced(&path, domain.as_str().as_bytes(), 0o600);
             }
-            // An older version made it, whose sandboxes are in the default domain.
+            // An older version made the directory. Its sandboxes are in the default domain.
             DomainId::default().to_string()
         }
         Err(e) => return Err(e).context(format!("reading {}", path.display())),

@@ -105,7 +105,8 @@ impl Dumps {
             }
             _ => {}
         }
-        // Others may write beside it and guess its name: so it must be new, and closed to them.
+        // Other users can write to the parent and guess the name, so the directory must be new and
+        // private.
         create_private_dir(&self.dir)
     }
 
@@ -127,7 +128,7 @@ impl Dumps {
         if bytes <= dir.size << 20 {
             return Ok(dir);
         }
-        // First, since both may not fit at once.
+        // Free the old directory first: old and new may not fit at once.
         drop(dir);
         self.make_dir_within(FROZEN_WAIT_TIME, bytes).await
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The time between two looks at this process's memory.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// So much more memory than after the last time is worth the work.
+/// The heap is trimmed once resident memory has grown by this much.
 const SLACK: u64 = 64 << 20;
 
 /// Returns freed memory as long as the daemon lives.

@@ -24,7 +24,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Reads it, for a state directory at `root`.
+    /// Reads this machine's resources. `root` is the state directory.
     pub fn read(root: &Path) -> Result<Self> {
         let system = rustix::system::sysinfo();
         let disk = statvfs(root).context(format!("reading the size of {}", root.display()))?;
@@ -56,10 +56,10 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Takes the options, and for the rest parts of the machine.
+    /// Takes each limit from the options, or else as a fraction of the machine's resources.
     pub fn choose(options: &LimitOptions, machine: Machine, has_own_store: bool) -> Self {
         let memory = machine.memory_bytes;
-        // A quarter of the memory for large ones, and a sixteenth for small ones.
+        // A quarter of the memory for large dumps, and a sixteenth for small dumps.
         let dump_bytes = options.dump_memory.unwrap_or(memory / 16 * 5);
         let disk = machine.disk_bytes;
         Self {

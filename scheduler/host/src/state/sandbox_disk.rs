@@ -18,8 +18,8 @@ use crate::error::{Context, Result};
 use crate::state::loop_device::LoopDevice;
 use crate::state::programs::run_program;
 
-/// Room beside the limit, with a sixteenth of it: for the file system's own tables, and so that the
-/// files of a full disk surely fit on a new one.
+/// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
+/// tables, and lets the files of a full disk fit on a new disk.
 const SPARE_BYTES: u64 = 32 << 20;
 /// The block size of disks.
 pub(super) const BLOCK: u64 = 4096;

@@ -123,7 +123,7 @@ impl StateDir {
     }
 }
 
-/// Sets space aside, or frees it if the disk is full. Answers whether it is.
+/// Sets space aside, or frees it if the disk is full. Returns whether the disk is full.
 fn ballast(root: &Path) -> Result<bool> {
     let path = root.join("ballast");
     let free = statvfs(root).context(format!("looking at the room of {}", root.display()))?;
@@ -151,7 +151,7 @@ fn ballast(root: &Path) -> Result<bool> {
 pub struct StagingDir(PathBuf);
 
 impl StagingDir {
-    /// Makes a fresh one in `parent`, whose name begins with `prefix`.
+    /// Makes a new directory in `parent`. The new name begins with `prefix`.
     pub fn create(parent: &Path, prefix: &str) -> Result<Self> {
         let tag = hex::encode(rand::random::<[u8; 8]>());
         let path = parent.join(format!("{prefix}{tag}"));

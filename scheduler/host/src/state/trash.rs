@@ -65,7 +65,7 @@ impl Trash {
         match fs::rename(path, &place) {
             Ok(()) => self.delete_later(place),
             Err(e) if e.kind() == ErrorKind::NotFound => {}
-            // A full disk may have no room for the new name, and images may lie on another one.
+            // The disk may be too full for the new name, or `path` may be on another file system.
             Err(_) => remove_tree(path)?,
         }
         Ok(())
@@ -81,7 +81,7 @@ impl Trash {
 
     fn delete_later(&self, path: PathBuf) {
         self.waiting.send_modify(|waiting| *waiting += 1);
-        // The thread ends only after this sender.
+        // Cannot fail: the thread runs until this sender is dropped.
         let _ = self.deletions.send(path);
     }
 

@@ -6,7 +6,7 @@
 //!
 //! [`Upload::finish`] returns when all chunks are pinned and durable; only then may a manifest name
 //! them. The commit carries the lowest GC round of the store's answers. If a collection began
-//! meanwhile, the store refuses the commit, and [`Transfer::pin_again`] makes it good.
+//! meanwhile, the store refuses the commit, and [`Transfer::pin_again`] prepares a retry.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -89,8 +89,8 @@ impl Transfer {
         }
     }
 
-    /// Ends an upload's session in the background. If that fails, its pins end with the session's
-    /// time.
+    /// Ends an upload's session in the background. If that fails, the pins last until the session
+    /// expires.
     pub(crate) fn end_session(&self, session: Option<SessionId>) {
         if let Some(session) = session {
             let client = self.client.clone();
@@ -203,7 +203,7 @@ pub struct Uploaded {
     pub names: HashSet<ChunkName>,
 }
 
-/// The end of an upload that takes chunks.
+/// Passes chunks from blocking code to an [`Upload`].
 pub struct UploadSink {
     tx: mpsc::Sender<Offer>,
     offered: Arc<Mutex<HashSet<ChunkName>>>,

@@ -87,7 +87,7 @@ pub(crate) struct CaptureContext<'a> {
     pub(crate) upload: &'a Upload,
     /// The index of the last capture. Without it, all files are read.
     pub(crate) last_index: Option<&'a Arc<TreeIndex>>,
-    /// Ends its capture as soon as the state is captured.
+    /// Is told as soon as the state is captured, so that answers can pass before the commit.
     pub(crate) boundary: Option<&'a Boundary>,
 }
 
@@ -326,7 +326,7 @@ pub(crate) fn read_upper(
 /// Returns whether a held file itself changed, or a directory above it came or went.
 fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
     if held.has_other_name {
-        // A restore needs the other name too, and any path may be that.
+        // A restore needs the other name too, and any changed path may be that name.
         return !changes.is_empty();
     }
     let stands_there = matches!(held.hold, Hold::WorkingDirectory | Hold::Root);
@@ -336,8 +336,8 @@ fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
     }
     // Escaped as the paths of changes are.
     let held_path = PathBuf::from(printable(held.path.as_os_str().as_bytes()));
-    // A directory's own entry changes with what is in it. A process that only stands there does
-    // not notice.
+    // A directory's metadata changes with its contents. That does not affect a process that only
+    // uses it as its working directory or root.
     changes.iter().any(|c| {
         let path = Path::new("/").join(c.path.trim_start_matches('/'));
         if path == held_path {

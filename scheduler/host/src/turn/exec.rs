@@ -96,8 +96,8 @@ pub(crate) fn checked_key(key: String, prefix: &str) -> Result<String> {
 }
 
 impl Sandbox {
-    /// Runs a command as one turn and sends what comes of it. Goes on to the commit even if nobody
-    /// listens any more.
+    /// Runs a command as one turn and sends its events to `tx`. Commits the turn even if the client
+    /// is gone.
     pub async fn exec(
         self: Arc<Self>,
         host: Arc<Host>,
@@ -155,7 +155,7 @@ impl Exec {
         let (status, truncated) = (output.status, output.truncated());
         let turn = Box::new(self.commit_result(&copy, output, started_ms).await?);
         if let Err(e) = copy.init.forget(key).await {
-            // It only holds memory inside; the journal answers for the key from now on.
+            // Harmless: the job only takes memory in init, and the journal now answers for the key.
             tracing::debug!(key, error = %e, "a finished job stays with init");
         }
         Ok(ExecEvent::Exit {
@@ -451,7 +451,7 @@ impl Exec {
                     }
                 }
             };
-            // Ends once the other one is hidden.
+            // Returns when the earlier request drops its `ShownCommand`.
             let _ = earlier.changed().await;
         }
     }

@@ -52,11 +52,11 @@ impl CaptureContext<'_> {
         needs_dump: bool,
     ) -> Result<FrozenCapture> {
         let (runtime, name) = (&self.host.runtime, &self.running.name);
-        // Before the freeze, because it may have to wait.
+        // Reserve memory for the dump before the freeze, because reserving may have to wait.
         let dump_dir = match needs_dump {
             true => {
                 let bytes = runtime.estimate_images(name).await?;
-                // Its memory can grow until then.
+                // The sandbox's memory can still grow until the freeze.
                 Some(self.host.dumps.make_dir(bytes + bytes / 8).await?)
             }
             false => None,
@@ -142,7 +142,8 @@ impl CaptureContext<'_> {
         })
     }
 
-    /// Begins to tell a thaw from work. Without a watch, every living process counts as having run.
+    /// Starts a watch that tells wake-ups by the thaw from real work. Without a watch, every living
+    /// process counts as having run.
     fn watch_thaw(&self) -> Option<ThawWatch> {
         let watch = self.host.inspector.watch_thaw(self.running.observed.slot);
         watch

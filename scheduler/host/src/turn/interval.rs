@@ -59,7 +59,8 @@ async fn repeat_checkpoints(
         let priority = Priority::new(Urgency::Bulk);
         request.priority = priority.clone();
         let since = Instant::now();
-        // Never cut short, and urgent once the command's own turn waits behind it.
+        // When the command ends, this checkpoint goes on and becomes urgent: the command's own turn
+        // waits for it.
         let hurry = async {
             ended.cancelled().await;
             priority.set_waiting();

@@ -199,7 +199,8 @@ async fn finish_upload(
         Some(output) => Some(output.journal(&host.transfer.key, &upload).await),
         None => None,
     };
-    // First: if sending fails, capturing is cut short, and the upload knows the cause.
+    // Check the upload first: a failed send also fails the capture, but only the upload has the
+    // cause.
     let uploaded = upload.finish().await?;
     Ok((capture?, result.transpose()?, uploaded))
 }

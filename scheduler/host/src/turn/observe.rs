@@ -127,7 +127,7 @@ pub(crate) fn summarize_effects(
         held,
         files,
         processes,
-        // Looked at once the changed paths are known.
+        // `may_be_held` checks this later, once the changed paths are known.
         open_dirty: Tristate::No,
         tmpfs: changed,
         previous: match previous {

@@ -10,7 +10,7 @@ use tidepool_scheduler_core::capture_policy::ProcessChanges;
 #[derive(Debug)]
 struct OpenJob {
     is_dumped: bool,
-    /// For a resumable command: the key of the turn that says that it has begun.
+    /// For a resumable command: the key of its first turn, whose commit marks it as begun.
     resume_key: Option<String>,
 }
 

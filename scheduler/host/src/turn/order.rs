@@ -55,7 +55,7 @@ impl TurnOrder {
         self.machine.lock().is_answer_passing(self.now())
     }
 
-    /// Waits for `time`, and then until there was no boundary for so long.
+    /// Waits at least `time`, and until no boundary has been queued or ended for that long.
     pub(crate) async fn wait_for_lull(&self, time: Duration) {
         let mut left = time;
         while !left.is_zero() {
@@ -78,7 +78,7 @@ impl TurnOrder {
     async fn wait_until(&self, mut step: impl FnMut(&mut TurnMachine, u64) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // Registered before the look, so that no change goes unseen.
+            // Register before trying the step, so that no change goes unseen.
             changed.as_mut().enable();
             let now = self.now();
             let deadline = {
@@ -178,7 +178,7 @@ impl Drop for PendingAnswer {
 
 /// The right to capture a sandbox, and its locked state.
 pub(crate) struct TurnGuard<'a> {
-    // Unlocked before the boundary ends, so that the next one finds it free.
+    // Unlocked before the boundary ends, so that the next turn finds the state free.
     pub(crate) state: MutexGuard<'a, TurnState>,
     pub(crate) boundary: Boundary,
 }
@@ -201,7 +201,7 @@ impl Sandbox {
     /// Waits until the sandbox may be captured, and locks its state.
     pub(crate) async fn begin_turn(&self) -> TurnGuard<'_> {
         let boundary = self.order.add_boundary();
-        // In this order: an answer on its way needs the state before it ends.
+        // Wait first, then lock: a pending answer needs the state lock to finish.
         boundary.begin_capture().await;
         TurnGuard {
             state: self.turn_state.lock().await,

@@ -88,7 +88,7 @@ pub(crate) struct OutputSpool {
     max_chunks: usize,
     /// What follows the stored chunks: at most one chunk.
     last: Vec<u8>,
-    /// Nothing more is taken.
+    /// The spool drops all further output.
     full: bool,
     /// How far into the stream the last event reached.
     end: u64,
@@ -116,7 +116,7 @@ impl OutputSpool {
         self.end
     }
 
-    /// Notes that the stream goes on at `offset`. Output between its end so far and there is lost.
+    /// Notes that the stream goes on at `offset`. A gap before `offset` counts as lost output.
     pub(crate) fn skip_to(&mut self, offset: u64) {
         self.truncated |= offset > self.end;
         self.end = offset;

@@ -1,5 +1,5 @@
-//! Building a turn's record and manifest from what was captured. Pure, but for one list of paths
-//! that the store may have to tell.
+//! Building a turn's record and manifest from what was captured. Only the list of changed paths may
+//! need a request to the store.
 
 use std::time::Instant;
 
@@ -33,7 +33,7 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) number: TurnNo,
     pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
     pub(crate) end: EndOfCommand,
-    /// The time from there until the changes were known.
+    /// The time from `end` until the changes were known.
     pub(crate) observed_us: u64,
     /// The first journaled answer that the captured state has not seen.
     pub(crate) unseen_from: Option<TurnNo>,
@@ -123,7 +123,7 @@ impl NewTurn<'_> {
         };
         match (&files.changes, self.previous) {
             (Some(changes), _) => changes.clone(),
-            // The first turn after a restart or restore: only the store knows the tree of before.
+            // The first turn after a restart or restore: only the store knows the previous tree.
             (None, Some((_, before))) if change.verdict.files() => {
                 let found = host.compare(before.upper, change.upper, MAX_CHANGES).await;
                 found.map(|d| d.changes).unwrap_or_default()

@@ -19,7 +19,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
-/// Time for thawed threads to enter the stop that waits for them.
+/// Time for thawed threads to act on their pending stop signal.
 const STOP_TIME: Duration = Duration::from_secs(1);
 
 /// The directory that CRIU takes for the cgroup, and the thread that serves it. Dropping ends both.
@@ -175,7 +175,7 @@ impl ThreadList {
     }
 }
 
-/// Creates a fifo at this path. Whoever has opened an older one there keeps it.
+/// Creates a fifo at this path. A reader that has the previous fifo open keeps it.
 fn replace_fifo(path: &Path) -> io::Result<()> {
     let new = path.with_extension("new");
     let mode = Mode::RUSR | Mode::WUSR;
@@ -214,7 +214,7 @@ fn is_stopped(tid: i32) -> bool {
     read_state(tid) == Some('T') || is_sleeping_in(tid, &["do_signal_stop"])
 }
 
-/// Returns whether a stop signal waits for a thread. CRIU leaves one for each stopped process.
+/// Returns whether a thread has a pending SIGSTOP. CRIU leaves one for each stopped process.
 fn must_stop(tid: i32) -> bool {
     let waits = |field| {
         let signals = read_status(tid, field)?;

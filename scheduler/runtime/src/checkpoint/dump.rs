@@ -21,12 +21,12 @@ pub(crate) async fn dump_processes(target: &CriuTarget) -> Result<()> {
 
 /// CRIU's words for a signal that reached a process just before CRIU could block it.
 const INTERRUPTED: &str = "task interruption";
-/// How often a dump begins again because of that.
+/// Limit of retries after a signal interrupted a dump.
 const MAX_INTERRUPTIONS: usize = 3;
-/// The time between two looks at whether a sandbox that is dumped still lives.
+/// The time between two checks that the sandbox still has processes during a dump.
 const DEATH_POLL: Duration = Duration::from_millis(100);
 
-/// Repeats the dump until no user's file is in CRIU's way, and no signal.
+/// Retries a dump that fails because of a signal, or a user's file with a name that CRIU needs.
 async fn dump_around_names(target: &CriuTarget) -> Result<()> {
     let mut interruptions = 0;
     loop {

@@ -11,7 +11,7 @@ use std::fs;
 
 /// Room for the descriptions of a process: its mappings, descriptors and threads.
 const PROCESS_BYTES: u64 = 128 << 10;
-/// Room for what is there once.
+/// Room for the images that exist once per sandbox.
 const SANDBOX_BYTES: u64 = 8 << 20;
 
 /// Estimates the size of the images of all processes in a cgroup.

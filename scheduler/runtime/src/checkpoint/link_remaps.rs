@@ -29,7 +29,7 @@ struct Remap {
 
 /// Writes the script that CRIU runs at each stage of a dump.
 ///
-/// While the processes still stand, it hard-links every temporary name into the scratch directory.
+/// Before the processes resume, it hard-links every temporary name into the scratch directory.
 pub(super) fn write_dump_script(path: &Path, layers: &Layers, images: &Path) -> Result<()> {
     let kept = kept_dir(layers);
     if kept.exists() {
@@ -136,7 +136,8 @@ fn open_root(root: &Path) -> Result<OwnedFd> {
 }
 
 impl Remap {
-    /// Links the temporary name. The list is not trusted: it cannot name anything else or outside.
+    /// Links the temporary name. The list is not trusted: the name must start with `PREFIX`, and
+    /// both paths must stay below the root.
     fn link(&self, root: BorrowedFd<'_>) -> Result<()> {
         let name = self.temporary.file_name().and_then(|n| n.to_str());
         let Some(name) = name.filter(|n| n.starts_with(PREFIX)) else {

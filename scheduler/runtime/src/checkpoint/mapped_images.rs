@@ -1,7 +1,8 @@
 //! Process images as a restore needs them: readable for root inside, and with the new id range.
 //!
 //! Images hold ids as seen inside, except for one file that describes the user namespace. The stage
-//! shows all images with mapped ids and another such file: see `docs/design/45-user-namespaces.md`.
+//! shows all images with mapped ids and replaces that file: see
+//! `docs/design/45-user-namespaces.md`.
 
 use crate::container::stage::{MountCopy, Stage};
 use crate::container::user_namespace;

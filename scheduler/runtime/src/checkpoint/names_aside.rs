@@ -18,7 +18,7 @@ use crate::error::{Context, Result, SandboxError};
 use crate::files::{read_json, write_atomically};
 use crate::processes::open_files;
 
-/// In the sandbox's bundle; only there while names are moved.
+/// The list of moved names in the sandbox's bundle. It exists only while names are moved.
 const NOTE: &str = "names-aside.json";
 const MAX_NOTE: u64 = 16 << 20;
 const RENAME_TIME: Duration = Duration::from_secs(10);
@@ -32,8 +32,8 @@ struct MovedName {
 
 /// Finds the user's files that made a dump fail.
 ///
-/// The answer is empty if the dump failed of something else, or if a process holds such a file: the
-/// images would name the file as it is called during the dump.
+/// The answer is empty if the dump failed for another reason, or if a process holds such a file:
+/// the images would name the file as it is called during the dump.
 pub(super) fn find_conflicts(failure: &str, root: &Path, pids: &[i32]) -> Result<Vec<PathBuf>> {
     let Some(lost) = find_taken_path(failure) else {
         return Ok(Vec::new());

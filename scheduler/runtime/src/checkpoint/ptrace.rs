@@ -123,7 +123,7 @@ impl StoppedThreads {
 
 #[cfg(not(target_arch = "x86_64"))]
 impl StoppedThreads {
-    /// Fails: foreign system calls are implemented only for x86-64.
+    /// Fails: injected system calls are implemented only for x86-64.
     pub(super) fn take_lock(&self, pid: i32, _: &RecordLock) -> Result<()> {
         Err(io::Error::from(io::ErrorKind::Unsupported)).context(|| {
             format!(
@@ -227,7 +227,7 @@ impl InjectedCall {
         registers.rsi = arguments.1 as u64;
         registers.rdx = self.stack.0;
         Self::set_registers(pid, &registers)?;
-        // CRIU sends the signals again that waited at the dump. They have to wait a little longer.
+        // CRIU resends the signals that were pending at the dump. Block them during this call.
         Self::set_blocked_signals(pid, u64::MAX)?;
         // The process stops at the entry and at the exit of the call.
         for _ in 0..2 {

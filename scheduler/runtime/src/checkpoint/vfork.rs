@@ -14,7 +14,7 @@ const WAIT_FUNCTIONS: [&str; 4] = ["kernel_clone", "wait_for_vfork_done", "_do_f
 
 /// Time to look for a moment at which no thread waits for a `vfork` child.
 const SEARCH_TIME: Duration = Duration::from_secs(20);
-/// Time between two looks at a thread that may go on.
+/// Time between two checks whether a thread still waits for its child.
 const POLL_TIME: Duration = Duration::from_micros(100);
 
 /// Freezes a cgroup at a moment when its processes can be dumped.

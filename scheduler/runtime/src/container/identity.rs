@@ -1,5 +1,4 @@
-//! What two copies of the same memory and files must not share: their names, and random numbers
-//! that nobody can guess.
+//! Gives a copy of a sandbox its own host name, machine id and random numbers.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -17,9 +16,8 @@ use crate::error::{Context, Result};
 /// `RNDRESEEDCRNG`.
 const RESEED: u32 = 0x5207;
 
-/// Makes the kernel's random numbers begin a new generation. Processes keep a part of the old one
-/// in their memory and drop it then. Without this, two copies of a process could draw the same
-/// numbers.
+/// Reseeds the kernel's random generator, so that processes drop the generator state in their
+/// memory. Without this, two copies of a process could draw the same numbers.
 pub(crate) fn renew_random_numbers() -> io::Result<()> {
     let device = File::open("/dev/urandom")?;
     // SAFETY: this request has no argument.

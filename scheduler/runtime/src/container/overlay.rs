@@ -157,8 +157,8 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
         .map_err(|_| SandboxError::Invalid("a layer's path contains a zero byte".into()))
 }
 
-/// Writes `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`, unless the image has its own. An own
-/// `/etc/hosts` gets a line for the host name if it has none.
+/// Writes `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`, unless the image has its own. The
+/// image's `/etc/hosts` gets a line for the host name if it has none.
 ///
 /// They are plain files instead of mounts, so that checkpoints contain them.
 pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network) -> Result<()> {

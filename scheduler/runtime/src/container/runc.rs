@@ -33,7 +33,7 @@ const CRIU_PLUGINS: &str = "CRIU_LIBS_DIR";
 #[derive(Debug, Clone)]
 pub(crate) struct Runc {
     program: PathBuf,
-    /// Leads to CRIU.
+    /// The `PATH` in which the OCI runtime finds CRIU.
     search_path: OsString,
     criu_plugins: PathBuf,
     /// The directory in which the OCI runtime keeps its own state.

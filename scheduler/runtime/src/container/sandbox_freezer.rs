@@ -7,8 +7,8 @@ use crate::error::Result;
 
 /// Freezes the sandboxes below one cgroup, and thaws those that it froze itself.
 ///
-/// A sandbox that its user paused, or that is being captured, stands still already. It is left to
-/// whoever froze it.
+/// A sandbox that its user paused, or that is being captured, is frozen already. This freezer
+/// leaves it alone.
 pub struct SandboxFreezer {
     cgroups: Cgroups,
     parent: String,
@@ -41,7 +41,7 @@ impl SandboxFreezer {
     pub fn freeze_all(&mut self) -> Result<usize> {
         let children = self.cgroups.list_children(&self.parent)?;
         for cgroup in &children {
-            // One that is removed meanwhile needs no freezer.
+            // Skip a cgroup that was removed meanwhile.
             if !self.cgroups.is_frozen(cgroup).unwrap_or(true) {
                 let _ = self.cgroups.request_freeze(cgroup, true);
                 self.frozen.insert(cgroup.clone());

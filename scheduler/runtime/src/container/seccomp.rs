@@ -85,8 +85,8 @@ const UNAVAILABLE: &[&str] = &[
 /// All flags of `clone` for new namespaces, which would give capabilities over more of the kernel.
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 
-/// `personality` may ask, or choose among Linux, 32-bit Linux and an address space without
-/// randomness.
+/// `personality` may query the current value, or choose among Linux, 32-bit Linux and an address
+/// space without randomness.
 const PERSONALITIES: [u64; 6] = [0, 0x8, 0x2_0000, 0x2_0008, 0x4_0000, 0xffff_ffff];
 
 const SOCKET_FAMILIES: [i32; 5] = [

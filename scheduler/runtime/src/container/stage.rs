@@ -170,7 +170,7 @@ impl MountCopy {
         })
     }
 
-    /// Shows ids from 0 on as those of a user namespace, and stores them the other way round.
+    /// Maps the ids on disk to the host ids of a user namespace, and back when files are written.
     pub(crate) fn map_ids(&self, user_namespace: BorrowedFd<'_>) -> Result<()> {
         let descriptor = user_namespace.as_raw_fd().unsigned_abs();
         let changed = self.set_attributes(libc::MOUNT_ATTR_IDMAP, 0, descriptor.into());

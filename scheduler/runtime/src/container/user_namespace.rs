@@ -38,7 +38,8 @@ fn read_error(created: &mut PipeReader) -> io::Result<i32> {
     Ok(i32::from_ne_bytes(error))
 }
 
-/// A process that keeps a user namespace until it is open. Dropping it ends the process.
+/// A process that keeps a user namespace alive until the host opens it. Dropping this kills the
+/// process.
 struct Holder(libc::pid_t);
 
 impl Holder {
@@ -89,7 +90,7 @@ fn hold_new_namespace(id: u32, report: RawFd, parent: u32) -> ! {
 
 /// Runs work on a new thread whose new files belong to root inside the sandbox.
 ///
-/// The overlay of a sandbox cannot store files of any other owner outside the range.
+/// The overlay of a sandbox cannot store files whose owner is outside its id range.
 pub(crate) fn run_as_root_inside<T: Send>(
     ids: IdRange,
     work: impl FnOnce() -> Result<T> + Send,

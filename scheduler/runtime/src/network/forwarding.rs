@@ -1,7 +1,7 @@
 //! IPv4 forwarding of the host, which the networks of sandboxes need.
 //!
-//! The first such sandbox switches it on, and the last one restores the settings of before. All
-//! host daemons of a machine share the sandboxes' claims and these former settings.
+//! The first such sandbox switches it on, and the last one restores the former settings. All host
+//! daemons of a machine share the sandboxes' claims and these former settings.
 
 use crate::claims;
 use crate::error::{Context, Result};

@@ -202,7 +202,7 @@ impl Runtime {
         dumped
     }
 
-    /// Estimates the size of the images that a checkpoint would write now, rather too large.
+    /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
     pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
         let (this, name) = (self.clone(), name.clone());
         blocking(move || {
@@ -267,7 +267,7 @@ impl Runtime {
 
     /// Thaws a frozen sandbox.
     pub async fn resume(&self, name: &SandboxName) -> Result<()> {
-        // Left by a daemon that died during a dump.
+        // A daemon that died during a dump may have left files moved aside.
         move_names_back(&self.records.dir(name)).await?;
         self.set_frozen(name, false).await
     }
@@ -437,7 +437,7 @@ impl Runtime {
                 tracing::warn!(%cgroup, error = %e, "cannot set all limits of a cgroup");
             }
         }
-        // Every turn waits for the daemon, also beside sandboxes that use all processors.
+        // Every turn waits for the daemon, so busy sandboxes must not starve it of processor time.
         if let Err(e) = self.cgroups.yield_processors(&self.config.cgroup_parent) {
             tracing::warn!(error = %e, "sandboxes compete with the host for processors");
         }

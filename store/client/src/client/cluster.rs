@@ -66,7 +66,8 @@ impl Client {
         Ok(list)
     }
 
-    /// Counts the living nodes that have a copy of everything. A minority of them may be lost.
+    /// Returns the lowest number of living voters in any group; 0 if a group has no leader that
+    /// answers.
     pub async fn count_copies(&self) -> Result<usize, ClientError> {
         let topology = self.topology().await?;
         let nodes = topology.nodes.iter().map(|node| NodeId(node.id));
@@ -136,7 +137,7 @@ impl Client {
     }
 
     /// Sends a request for a client that cannot reach the leader of its group. `domain` limits the
-    /// request; empty for all domains. So many `relays` may follow. Used by nodes.
+    /// request; empty for all domains. `relays` limits further hops. Used by nodes.
     pub async fn relay(
         &self,
         group: GroupId,

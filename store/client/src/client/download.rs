@@ -103,7 +103,7 @@ impl Client {
         Ok(found)
     }
 
-    /// Repeats a request until it has the bodies of all names: one reply may hold only the first.
+    /// Repeats a request until it has the bodies of all names: a reply may hold only some.
     async fn get_part(&self, names: &[ChunkName]) -> Result<Vec<Bytes>, ClientError> {
         let mut bodies: Vec<Bytes> = Vec::with_capacity(names.len());
         while bodies.len() < names.len() {

@@ -97,8 +97,8 @@ impl Client {
         }
     }
 
-    /// Tells that a host does not run the sandbox of an assignment any more. Another one shall if
-    /// `wanted` is set.
+    /// Reports that a host no longer runs the sandbox of an assignment. `wanted` asks for another
+    /// host to run it.
     pub async fn leave_sandbox(
         &self,
         host: HostId,

@@ -11,8 +11,8 @@ impl Client {
     /// its report (JSON).
     ///
     /// With `bytes_per_s` 0 the node chooses the pace. The scrub deletes bodies that no record
-    /// names if an earlier pass saw them at least `orphan_grace_ms` ago; without a value the node
-    /// chooses it.
+    /// names if an earlier pass saw them at least `orphan_grace_ms` ago; `None` lets the node
+    /// choose that time.
     pub async fn scrub_start(
         &self,
         bytes_per_s: u64,

@@ -45,8 +45,8 @@ impl Client {
         Ok(pinned)
     }
 
-    /// Stores bodies. They are durable and pinned for the session when this returns. The store only
-    /// looks up bodies that it already has.
+    /// Stores bodies. They are durable and pinned for the session when this returns. The store does
+    /// not write a body again that it already has.
     pub async fn put(
         &self,
         session: SessionId,

@@ -26,7 +26,7 @@ pub(crate) enum Patience {
     OnlyNode,
     /// Other nodes can answer.
     OneOfMany,
-    /// Other nodes can answer, and this one has just failed to.
+    /// Other nodes can answer, and this one was unreachable a moment ago.
     RecentlyUnreachable,
 }
 
@@ -148,7 +148,8 @@ async fn transfer(
     }
 }
 
-/// Classifies a broken connection: a refused certificate is final, anything else may pass.
+/// Classifies a broken connection: a refused certificate is final, as is another QUIC version.
+/// Anything else may be temporary.
 pub(super) fn classify_connection_error(addr: SocketAddr, e: &ConnectionError) -> AttemptError {
     let code = match e {
         ConnectionError::TransportError(e) => Some(u64::from(e.code)),

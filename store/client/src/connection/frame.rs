@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, ReadExactError, RecvStream};
 use tidepool_proto::wire::{self, WireError};
 
-/// A message of this size is short: it is read before memory is reserved for it.
+/// The number of bytes of a message that are read before memory is reserved for it.
 pub const HEAD: usize = 64 << 10;
 
 /// A frame that could not be read.

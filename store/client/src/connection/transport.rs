@@ -24,7 +24,7 @@ const MTU: u16 = 6000;
 /// The number of streams that a peer may open on one connection.
 pub const MAX_STREAMS: u32 = 64;
 
-/// The code with which a node closes a connection because of its certificate.
+/// The code with which a node closes a connection when it refuses the caller's certificate.
 pub const DENIED: u32 = 3;
 
 /// The interval of keep-alives. A connection that stays silent for longer is dead.

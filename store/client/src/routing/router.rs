@@ -31,13 +31,13 @@ use crate::futures::BoxFuture;
 const MAX_IN_FLIGHT: usize = 48;
 /// Leader changes that a call follows at once. After them it pauses as after a failure.
 const MAX_REDIRECTS: u32 = 4;
-/// Nodes that may pass a request on: the client's own one, and one that reaches the leader.
+/// Limit of the nodes that relay a request: the one that the client asks, and one more.
 pub(super) const RELAYS: u32 = 2;
 /// The time that a node has to relay a request. Its client waits a little longer for an answer.
 const RELAY_TIME: Duration = Duration::from_secs(4);
 /// The time that one request for the cluster map may take over all nodes.
 const MAP_TIMEOUT: Duration = Duration::from_secs(3);
-/// A map that is younger is not requested again.
+/// The map is not requested again within this time.
 const MIN_MAP_AGE: Duration = Duration::from_millis(250);
 
 /// Sends requests to the nodes of a store.
@@ -164,7 +164,7 @@ impl Router {
                     {
                         return Ok(Delivery::Answered(relayed));
                     }
-                    // A node that hears nothing of the leader knows nothing. Another one may.
+                    // If this node names no reachable leader, go on: another node may know one.
                     if on_not_leader == OnNotLeader::Return && self.is_reachable(leader) {
                         return Ok(Delivery::NotLeader(reply));
                     }

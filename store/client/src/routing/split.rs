@@ -16,7 +16,7 @@ pub(super) trait SplitRequest: Send + Sync {
     fn names(&self) -> &[ChunkName];
     /// Builds the request for the names at these positions.
     fn part(&self, positions: &[u32]) -> request::Op;
-    /// Adds the reply to one part to the reply to the whole.
+    /// Merges the reply for one part into the combined reply.
     fn merge_reply(&mut self, reply: response::Op) -> Result<(), ClientError>;
 }
 

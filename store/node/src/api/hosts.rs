@@ -1,7 +1,7 @@
 //! Requests about hosts: registrations, leases, and the assignment of sandboxes.
 //!
-//! The leader of the meta group answers all of them. It keeps the leases in memory, and first makes
-//! sure that it still leads: only then no other leader can have given the host's sandboxes away.
+//! The leader of the meta group answers all of them and keeps the leases in memory. It first
+//! confirms that it still leads: a newer leader may have given the host's sandboxes away.
 //!
 //! For a host, the hosts and assignments of other domains do not exist.
 
@@ -65,7 +65,7 @@ pub(super) async fn renew_lease(
             let has_lease = host
                 .as_ref()
                 .is_some_and(|host| host_state(Some(host)).has_lease() && host.run == run.0[..]);
-            // After the read: what was declared lost before it is refused here.
+            // Renew only after the read, so that a host that was declared lost is refused.
             if !has_lease || !context.leases.lock().renew(run, context.clock.now()) {
                 let text = format!("the lease of host {id} expired; register the host again");
                 return Err(RequestError::new(ErrorKind::Fenced, text));
@@ -147,7 +147,7 @@ pub(super) async fn change_host(context: &Arc<NodeContext>, r: ChangeHost) -> Op
     Ok(DONE)
 }
 
-/// Refuses to remove a living host with sandboxes: others would start them beside it.
+/// Refuses to remove a live host with sandboxes: other hosts would start them a second time.
 async fn check_removable(context: &Arc<NodeContext>, id: HostId) -> Result<(), RequestError> {
     let check = move |context: &NodeContext| {
         let host = load_host(&context.meta(), id)?;

@@ -103,13 +103,13 @@ impl Api {
         let Some(op) = request.op else {
             return Err(RequestError::invalid("the request is empty"));
         };
-        // Another node may have relayed it too, and names the domain then.
+        // If another node relayed the request, it has already set the client's domain.
         let domain = match caller.role.scope() {
             DomainScope::All if caller.role == Role::Store => request.domain,
             DomainScope::All => String::new(),
             DomainScope::Only(domain) => domain.to_string(),
         };
-        // A client may ask for more than are ever needed.
+        // Two relays are always enough, even if the client asks for more.
         let relays = request.relays.min(2) - 1;
         let client = &self.context.client;
         let reply = client.relay(group, op, domain, relays).await?;

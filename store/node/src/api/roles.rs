@@ -1,7 +1,7 @@
 //! The permissions of each role. A certificate names the role, so every node decides alone.
 //!
-//! Requests of hosts are limited to their domain too, where sandboxes and images are read and
-//! changed: see [`DomainScope`](tidepool_store_state_machine::DomainScope).
+//! A host may also read and change only the sandboxes and images of its own domain: see
+//! [`DomainScope`](tidepool_store_state_machine::DomainScope).
 
 use tidepool_proto::wire::request::Op;
 

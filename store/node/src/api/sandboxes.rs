@@ -1,8 +1,8 @@
 //! Requests for sandboxes, their turns and checkpoints. The shard of the sandbox's id keeps them;
 //! the meta group keeps the names of sandboxes.
 //!
-//! For a host, sandboxes of other domains do not exist. Commands carry its domain, and the state
-//! machine decides. Reads compare it with the sandbox's row.
+//! For a host, sandboxes of other domains do not exist. Commands carry the host's domain, and the
+//! state machine checks it. Reads compare that domain with the sandbox's row.
 
 use std::sync::Arc;
 
@@ -113,7 +113,7 @@ pub(super) async fn commit_turn(
     r: request::Commit,
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
-    // A collection reads all manifests. One that it cannot read would stop it.
+    // An unreadable manifest would stop every garbage collection.
     if !r.checkpoint.is_empty() {
         Manifest::decode(&r.manifest).map_err(|e| RequestError::invalid(e.to_string()))?;
     }
@@ -284,7 +284,7 @@ pub(super) async fn list_sandboxes(
 
 type SandboxRow = (SandboxId, Result<SandboxState, RequestError>);
 
-/// Reads the state rows behind a cursor. Returns whether the shard has more.
+/// Reads the state rows after a cursor. Also returns whether the shard has more.
 fn scan_sandboxes(
     context: &NodeContext,
     scope: &DomainScope,
@@ -304,7 +304,7 @@ fn scan_sandboxes(
         let state = value
             .map_err(RequestError::from)
             .and_then(|row| Ok(SandboxState::decode(&row)?));
-        // Skipped here, since the cursor of the next page names the last sandbox of this one.
+        // Skip other domains here, or the next page's cursor could reveal one of their sandbox ids.
         if matches!(&state, Ok(state) if !scope.includes(&state.domain)) {
             return true;
         }

@@ -32,7 +32,7 @@ pub(crate) struct NodeProfile {
 #[derive(Default)]
 struct Progress {
     reported_removal: bool,
-    /// The list of nodes behind the last targets.
+    /// The list of nodes from which the last targets were computed.
     targeted: Option<ClusterState>,
     checks: u32,
 }
@@ -62,7 +62,7 @@ async fn check_membership(
         return Ok(());
     };
     match state.node(context.node_id) {
-        // The list is older than this node.
+        // This node joined after the list was made.
         None => return Ok(()),
         Some(me) if me.state == NodeState::Removed => {
             if !progress.reported_removal {

@@ -1,10 +1,10 @@
 //! Certificates: the cluster's authority, and everything it signs.
 //!
-//! Nodes, clients and holders of join tokens all have a certificate of this authority. Its
-//! organisational unit is their [`Role`], its common name identifies them (`node-3`). Certificates
-//! of hosts and users also name a dedup domain: an alternative name is the URI
-//! `tidepool-domain:NAME`. `docs/design/22-joining.md` explains why every node has the authority's
-//! key.
+//! Nodes, clients and holders of join tokens all have a certificate of this authority. A
+//! certificate's organisational unit is the holder's [`Role`], and its common name identifies the
+//! holder (`node-3`). Certificates of hosts and users also name a dedup domain, in the alternative
+//! name `tidepool-domain:NAME`. `docs/design/22-joining.md` explains why every node has the
+//! authority's key.
 
 use std::fs;
 use std::io;
@@ -38,7 +38,7 @@ const DOMAIN_SCHEME: &str = "tidepool-domain:";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
-/// A node renews its certificate at a start with less than a third left.
+/// A starting node renews its certificate if less than a third of this time is left.
 const NODE_LIFETIME: Duration = Duration::from_secs(3 * 365 * 24 * 3600);
 /// Default for client certificates.
 pub(crate) const CLIENT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -267,7 +267,7 @@ impl Pki {
         let mut params = certificate_params(name, role.name(), valid)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if let Role::Host(_) = &role {
-            // A host also answers others. Its server name is not that of store nodes.
+            // A host is also a TLS server, under a different server name than store nodes.
             params
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);

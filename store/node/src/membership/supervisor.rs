@@ -49,7 +49,7 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<(), RequestError>
     };
     for op in commands {
         tracing::info!(?op, "looking after the hosts");
-        // The next round repeats what is refused or lost.
+        // The next pass plans refused or lost commands again.
         let command = Command::new(0, op);
         context.propose_here(GroupId::META, command).await?;
     }

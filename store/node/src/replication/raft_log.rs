@@ -80,8 +80,8 @@ fn decode_number(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
 
-/// Reads the last applied index of a group, or `None` if this node has no replica of it. Group and
-/// index are numbers as in a request of another node.
+/// Reads the last applied index of a group, or `None` if this node has no replica of it. Works with
+/// plain numbers, because requests of other nodes carry those.
 pub(crate) fn applied_index(db: &Db, group: impl Into<GroupId>) -> Result<Option<u64>, DbError> {
     let group = group.into();
     let value = db.get_raft(&tag_key(group, APPLIED))?;
@@ -96,7 +96,7 @@ pub(crate) fn has_replica(db: &Db, group: GroupId) -> Result<bool, DbError> {
     Ok(db.get_raft(&tag_key(group, MEMBERS))?.is_some())
 }
 
-/// Loads a group's log. Without a replica, only the vote can be set.
+/// Loads a group's log. Without a replica, it is empty except for the hard state (the vote).
 pub(crate) fn load(db: &Db, group: GroupId) -> Result<LoadedLog, DbError> {
     let damaged = |what: &str| DbError::Corruption(format!("group {group}: {what} is damaged"));
     let get = |tag| db.get_raft(&tag_key(group, tag));

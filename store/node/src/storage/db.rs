@@ -58,7 +58,7 @@ pub enum DbError {
 impl From<rocksdb::Error> for DbError {
     fn from(e: rocksdb::Error) -> Self {
         let text = e.to_string();
-        // A sync without room may have dropped pages that count as written: that is a failure.
+        // A sync on a full disk may have dropped written pages, so it is `Failed`, not `Full`.
         if text.contains("No space left on device") && !text.contains("sync") {
             return DbError::Full(text);
         }
@@ -88,7 +88,7 @@ pub struct Db {
 fn table_options(cache: &Cache) -> Options {
     let mut block = BlockBasedOptions::default();
     block.set_block_cache(cache);
-    // In the cache, indexes and filters have a memory limit. In partitions, because those of a
+    // Caching indexes and filters limits their memory. They are partitioned, because those of a
     // whole table exceed a cache shard and would be read again for every key.
     block.set_cache_index_and_filter_blocks(true);
     block.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
@@ -337,7 +337,7 @@ pub struct StateSnapshot<'a> {
 }
 
 impl StateSnapshot<'_> {
-    /// Scans the state in key order behind `after`. Stops when `each` returns false.
+    /// Scans the keys that follow `after`, in order. Stops when `each` returns false.
     pub fn scan(
         &self,
         after: &[u8],

@@ -78,7 +78,7 @@ pub fn commit(sandbox: SandboxId, epoch: Epoch, turn: u64) -> Commit {
     }
 }
 
-/// Starts a node in this process, without a disk reserve.
+/// Starts an embedded node in this process.
 pub async fn start(dir: &Path) -> Node {
     Node::start(NodeConfig::embedded(dir)).await.unwrap()
 }

@@ -70,7 +70,8 @@ impl<D: Disk> MultiRaft<D> {
         }
     }
 
-    /// Lets raft process messages whose bodies have arrived, and fetches what is still missing.
+    /// Lets raft process messages whose bodies have arrived, and fetches the missing pages and
+    /// bodies.
     pub(super) fn resume_fetches(&mut self, group: GroupId) -> Result<(), MultiRaftError> {
         self.resume_appends(group)?;
         self.resume_install(group)

@@ -54,7 +54,7 @@ impl<D: Disk> MultiRaft<D> {
         let Some(replica) = self.replicas.get_mut(&group) else {
             return Ok(());
         };
-        // Other members do not count: a removed replica gets answers to its vote requests forever.
+        // Only a leader resets the count: others answer a removed replica's vote requests forever.
         if is_from_leader {
             replica.ticks_without_leader = 0;
         }

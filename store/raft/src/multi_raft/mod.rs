@@ -147,7 +147,7 @@ impl<D: Disk> MultiRaft<D> {
         Ok(())
     }
 
-    /// Sets the length of all logs. A simulation uses short ones, to compact them often.
+    /// Limits the length of all logs. A simulation uses short logs, to compact them often.
     pub fn set_log_bounds(&mut self, bounds: LogBounds) {
         self.log_bounds = bounds;
         for replica in self.replicas.values_mut() {
@@ -205,7 +205,7 @@ impl<D: Disk> MultiRaft<D> {
             Input::PageFetched { fetch, page } => self.handle_page(fetch, page)?,
             Input::FetchFailed { fetch } => self.handle_failed_fetch(fetch),
             Input::Room(has_space) => {
-                // Announce it at once, so that no member returns the leadership.
+                // Announce a full disk at once, so that no member hands the leadership back.
                 if self.capacity.set_space(has_space) {
                     self.announce_full_disk();
                 }

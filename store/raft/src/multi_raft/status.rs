@@ -33,7 +33,7 @@ impl<D: Disk> MultiRaft<D> {
         })
     }
 
-    /// Returns the point for a snapshot view that the caller opens at the same time. There is none
+    /// Returns the applied position and members for a snapshot view opened now. Returns `None`
     /// while a batch waits for disk space, because the state lacks applied entries then.
     pub fn view_point(&self, group: GroupId) -> Option<ViewPoint> {
         let replica = self.replicas.get(&group).filter(|_| !self.stalled())?;
@@ -48,7 +48,7 @@ impl<D: Disk> MultiRaft<D> {
     /// [`Disk::delete_bodies`] spares those that a chunk row or an upload needs. The group need not
     /// exist on this node.
     pub fn find_deletable_bodies(&self, group: GroupId, names: &[ChunkName]) -> Vec<ChunkName> {
-        // The snapshot may name bodies that the present state has lost. A scrub deletes the rest.
+        // An incoming snapshot may need any of these bodies. A later scrub deletes unused ones.
         if (self.replicas.get(&group)).is_some_and(|r| r.install.is_some()) {
             return Vec::new();
         }

@@ -10,7 +10,7 @@ use tidepool_proto::NodeId;
 
 /// Ticks between two announcements of a full disk.
 pub(crate) const ANNOUNCE_TICKS: u64 = 5;
-/// Ticks after which an announcement of another node expires: three lost ones and a little.
+/// Ticks after which another node's announcement expires. Three in a row may be lost.
 const EXPIRY_TICKS: u64 = 4 * ANNOUNCE_TICKS;
 
 pub(crate) struct WriteCapacity {

@@ -309,7 +309,7 @@ mod tests {
         assert!(open(vec![entry(2, 1)], 0, 0).is_err());
         assert!(open(vec![entry(1, 1)], 2, 0).is_err());
         assert!(open(vec![entry(1, 1)], 1, 1).is_ok());
-        // The commit index on disk is named, not the one that follows from the applied index.
+        // The error names the commit index on disk, before it is raised to the applied index.
         let error = open(vec![entry(1, 1)], 0, 2).unwrap_err();
         assert!(
             error.ends_with("last entry 1, committed 0, applied 2"),

@@ -61,7 +61,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether leader or members changed since the last call.
+    /// Returns whether the leader, the members or `can_serve` changed since the last call.
     pub(crate) fn take_status_change(&mut self) -> bool {
         let (leader, can_serve) = (self.raft.leader(), self.raft.can_serve());
         let old = &self.reported;

@@ -65,7 +65,7 @@ pub(crate) enum AppendStep {
     Wait,
 }
 
-/// The pending appends of one group, all of the same term.
+/// The pending appends of one group. A message of a newer term empties the queue.
 #[derive(Default)]
 pub(crate) struct PendingAppends {
     queue: VecDeque<PendingAppend>,

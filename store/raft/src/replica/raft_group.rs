@@ -259,8 +259,8 @@ impl RaftGroup {
 
     /// Returns how many committed entries a member lacks. Only a leader knows.
     ///
-    /// The result is `None` for a stranger, for a silent member, and for a member with an empty
-    /// log: it knows no members and cannot vote, however short the log is.
+    /// The result is `None` for a non-member, a silent member, and a member with an empty log. The
+    /// latter knows no members and cannot vote, however few entries it lacks.
     pub(crate) fn lag(&self, member: NodeId) -> Option<u64> {
         if member == self.config.node {
             return Some(0);
@@ -365,7 +365,7 @@ impl RaftGroup {
     /// processed now is dropped.
     pub(crate) fn step(&mut self, message: Message) {
         if self.being_persisted.is_none() {
-            // Errors report messages from strangers and from earlier terms.
+            // An error only means that raft rejects the message, such as a non-member's response.
             let _ = self.raw.step(message);
         }
     }

@@ -257,7 +257,7 @@ impl SnapshotInstall {
     }
 }
 
-/// Returns whether a row from another node can be staged. Those of chunks name a chunk.
+/// Returns whether a row from another node can be staged. A chunk key needs a whole name.
 fn is_row_key(key: &[u8]) -> bool {
     let is_chunk = key.starts_with(&keys::table(Table::Chunk));
     !key.is_empty() && (!is_chunk || key.len() == 1 + size_of::<ChunkName>())

@@ -94,7 +94,7 @@ fn body_is_never_reported_gone_before_its_entry_is_applied() {
     c.ticks(20);
     assert!(!c.answers.contains_key(&token));
     assert!(c.requests.len() > 2);
-    // It asks all members.
+    // The followers try every member as a source.
     for from in 1..=3 {
         assert!(
             c.requests.iter().any(|a| a.from == from),
@@ -108,8 +108,8 @@ fn body_is_never_reported_gone_before_its_entry_is_applied() {
     }
 }
 
-/// The leader needs this member to commit its last entries. It must still report the collected
-/// chunk as gone.
+/// The leader cannot commit its last entries without the member that is behind. The leader must
+/// still report the collected chunk as gone.
 #[test]
 fn collected_body_does_not_block_a_member_that_is_behind() {
     let (mut c, [leader, other, behind]) = isolate_one_of_three();

@@ -170,7 +170,7 @@ fn stalled_leader_is_replaced_and_redirects_calls() {
     let read = c.read(second, GROUP);
     c.ticks(3);
     assert_eq!(c.reads[&read], Ok(()));
-    // With space again, the node learns the outcome of the waiting proposal and leads as before.
+    // With space again, the node answers the waiting proposal with `Again` and leads as before.
     c.nodes.get_mut(&1).unwrap().disk_mut().full = false;
     c.ticks(100);
     assert!(matches!(c.answers[&waiting], Err(Rejection::Again(_))));

@@ -57,7 +57,7 @@ fn removed_member_still_votes() {
         assert!(passed < 300, "node 4 is not removed");
     }
     c.isolate(&[4]);
-    // It votes only after a while without a leader.
+    // Node 4 votes only after a while without a leader.
     c.ticks(25);
     let removed = status(&c, 4).expect("the replica is deleted already");
     assert!(!removed.conf.voters.contains(&4));

@@ -132,7 +132,7 @@ impl Checker {
             self.needed
                 .apply_change(group, change, round, &mut self.stats)?;
         }
-        // Only now, when all changes of the entry are in the reference.
+        // Check the newly needed chunks only after all changes of the entry are applied.
         for name in self.needed.take_new() {
             let home = self.shards.of_chunk(&name);
             let has_row = |r: &Reference| r.replica.rows.contains_key(&keys::chunk(&name));

@@ -27,7 +27,7 @@ pub(crate) fn collector(client: SimClient) -> Task {
 impl SimClient {
     /// Runs one round: start it, move the fence, mark, sweep, purge.
     async fn collect(&self) -> RequestResult<()> {
-        // One collector in four plans to die after a step. Steps 4 and 5 do not exist: it survives.
+        // One collector in four plans to die after a step. If it draws step 4 or 5, it survives.
         let dies_after = match self.chance(25) {
             true => self.below(6),
             false => 9,

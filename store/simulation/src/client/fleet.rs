@@ -86,7 +86,7 @@ impl HostDaemon<'_> {
                     assignments,
                 }) => {
                     failures = 0;
-                    // The clock of a host may be slow by a few percent.
+                    // The clock of a host may be up to two percent fast or slow.
                     let rate = self.client.rng.borrow_mut().between(98, 102);
                     let until_us = sent_us + (length_us - MARGIN.as_micros() as u64) * rate / 100;
                     self.renew_copies(until_us);
@@ -173,7 +173,7 @@ impl HostDaemon<'_> {
         let _ = self.client.propose(GroupId::META, leave).await;
     }
 
-    /// Takes a sandbox: an operator moves it, or nobody has it.
+    /// Asks for a sandbox: either as a move, or only if no other host runs it.
     async fn take(&self, id: SandboxId) {
         let assign = Op::AssignSandbox(AssignSandbox {
             sandbox: Bytes::copy_from_slice(&id.0),

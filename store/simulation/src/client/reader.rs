@@ -1,4 +1,4 @@
-//! A client that reads rows, manifests, and bodies from any replica.
+//! A client that reads rows and manifests from leaders, and bodies from any replica.
 
 use tidepool_proto::GroupId;
 use tidepool_proto::manifest::Manifest;

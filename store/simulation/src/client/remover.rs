@@ -69,7 +69,7 @@ impl SimClient {
         self.propose(self.group_of(&id), keep).await.map(|_| ())
     }
 
-    /// Removes all checkpoints except the newest few and the last one that a turn names.
+    /// Removes all checkpoints except the newest few and the head of the sandbox.
     async fn remove_old_checkpoints(&self, id: SandboxId, history: &History) -> RequestResult<()> {
         let newest = self.below(3) as usize;
         let old = history.checkpoints.len().saturating_sub(newest);

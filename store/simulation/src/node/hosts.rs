@@ -17,7 +17,7 @@ use crate::disk::Replica;
 use crate::messages::{Answer, RequestError, RequestResult};
 
 impl Node {
-    /// Begins a look at the hosts, if this node leads the meta group.
+    /// Starts the read that precedes a supervisor pass, if this node leads the meta group.
     pub(super) fn start_supervision(&mut self, now_ms: u64) -> Result<(), MultiRaftError> {
         let meta = GroupId::META;
         let Some(status) = self.raft.status(meta).filter(|status| status.leads) else {
@@ -29,7 +29,7 @@ impl Node {
         self.raft.handle(now_ms, Input::Read { group: meta, token })
     }
 
-    /// Proposes the commands that the hosts need, once the state is as new as the leadership.
+    /// Proposes the supervisor's commands, after a read has confirmed that the state is current.
     pub(super) fn supervise_hosts(&mut self, now_ms: u64) -> Result<(), MultiRaftError> {
         let Some(replica) = self.raft.disk().replica(GroupId::META) else {
             return Ok(());

@@ -42,7 +42,7 @@ use requests::{PendingPut, PendingRead, Proposer};
 const EPOCH_MS: u64 = 1_800_000_000_000;
 /// The node repeats its placement orders after this many ticks.
 const TICKS_PER_PLACEMENT: u64 = 40;
-/// The leader of the meta group looks after the hosts once in so many ticks.
+/// The leader of the meta group runs the supervisor once in this many ticks.
 const TICKS_PER_SUPERVISION: u64 = 4;
 
 /// The parts of a world that its nodes share.
@@ -124,7 +124,7 @@ pub(crate) struct Node {
     placed_cluster: Option<Vec<u8>>,
     removed_nodes: BTreeSet<NodeId>,
     leases: Leases,
-    /// Reads that begin a look at the hosts.
+    /// Pending reads that each start a supervisor pass.
     supervisions: BTreeSet<CallToken>,
     /// The time that leases are measured with.
     uptime: Duration,

@@ -11,7 +11,7 @@ use super::{Inbound, Node, Outbound, queries};
 use crate::disk::Body;
 use crate::messages::{Answer, CallId, Query, Request, RequestError, RequestResult};
 
-/// A put stores its bodies again this many times if collections delete them meanwhile.
+/// The most attempts of a put whose chunks a collection deletes meanwhile.
 const MAX_PUT_ROUNDS: u32 = 3;
 
 /// The part of the node that waits for the result of a proposal.
@@ -167,7 +167,7 @@ impl Node {
                 let result = result.map(Answer::Reply).map_err(RequestError::from);
                 self.reply(call, result);
             }
-            // The next look at the hosts repeats what was refused.
+            // The next supervisor pass repeats refused commands that are still needed.
             Some(Proposer::Supervisor) => {}
             Some(Proposer::Put(id)) => self.finish_put(now_ms, id, result)?,
             None => self.report_violation(format!(

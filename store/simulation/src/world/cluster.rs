@@ -116,7 +116,7 @@ impl Cluster {
         groups_survive && recorded.all(|name| self.count_other_copies(node, name) >= 1)
     }
 
-    /// Checks that every group is on its target nodes, and that each of them has all of it.
+    /// Checks that every group is on its target nodes, and that each replica is complete.
     pub(super) fn check_converged(&self) -> Result<(), String> {
         let cluster = self.node_env.checker.borrow().cluster();
         let cluster = cluster.ok_or("there is no list of nodes")?;

@@ -117,8 +117,8 @@ impl World {
         }
     }
 
-    /// Chooses an election time-out that no running node has. The one that raft would choose comes
-    /// from a generator without a seed.
+    /// Chooses an election time-out that no running node has. Raft's own random time-out would not
+    /// depend on the seed.
     fn choose_election_ticks(&mut self) -> usize {
         let nodes = self.cluster.running_nodes();
         let taken: BTreeSet<usize> = nodes.map(|n| n.election_ticks).collect();

@@ -1,8 +1,8 @@
 //! Assignments: which host runs a sandbox.
 //!
 //! A sandbox moves from a living host in two steps. The old host becomes the *leaving* one, and the
-//! new holder waits until it has stopped its copy. A lost or removed host has frozen its copy
-//! before its lease ended, so nobody waits for it.
+//! new holder waits until the old host has stopped its copy. A lost or removed host has frozen its
+//! copy before its lease ended, so nobody waits for it.
 //!
 //! An assignment has the domain of its sandbox. Only hosts of that domain can hold it.
 
@@ -55,7 +55,7 @@ pub(crate) fn assign_sandbox(
         return accept_unchanged(Reply::Assigned(before.version));
     }
     check_new_holder(state, host, &domain)?;
-    // The previous holder has not started its copy if it waits itself.
+    // A holder that still waits for a leaving host has not started its own copy.
     let may_run = match leaving.or(holder) {
         Some(old_host) if old_host != host => Some(old_host),
         _ => None,

@@ -20,7 +20,7 @@ pub(super) fn parse_host_id(bytes: &[u8]) -> Result<HostId, Refusal> {
     Ok(HostId(id))
 }
 
-/// Registers a new run of a host. A drained host stays so; a lost one is active again.
+/// Registers a new run of a host. A draining host keeps draining; a lost host becomes active.
 pub(crate) fn register_host(
     state: &dyn KvRead,
     c: &RegisterHost,
@@ -111,7 +111,7 @@ pub(crate) fn set_host_state(state: &dyn KvRead, c: &op::SetHostState) -> Handle
         (old, new) if old == new => return accept_unchanged(Reply::Done),
         (HostState::Removed, _) => false,
         (_, HostState::Lost) => host.run == c.run,
-        // Only the host itself can end its loss, by registering again.
+        // A lost host returns only by registering again.
         (HostState::Lost, HostState::Active | HostState::Draining) => false,
         _ => true,
     };

@@ -54,7 +54,7 @@ fn parse_checkpoint_id(bytes: &[u8]) -> Result<CheckpointId, Refusal> {
     )?))
 }
 
-/// Checks the name of a sandbox or an image; `of` says which.
+/// Checks the name of a sandbox, an image or a host; `of` says which.
 fn check_name(name: &str, of: &str) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > MAX_RECORD_NAME || name.chars().any(char::is_control) {
         return refuse(

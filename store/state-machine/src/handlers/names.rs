@@ -13,8 +13,8 @@ use crate::kv::{KvRead, Write};
 use crate::reply::Reply;
 use crate::{keys, records};
 
-/// Reserves a name for a sandbox. If another sandbox has it, returns that one, unless the command
-/// replaces it.
+/// Reserves a name for a sandbox. Replies `TakenBy` if another sandbox owns the name, unless
+/// `replacing` names that owner.
 pub(crate) fn reserve_name(state: &dyn KvRead, c: &op::ReserveName) -> HandlerResult {
     check_name(&c.name, "a sandbox")?;
     let id = parse_sandbox_id(&c.id)?;
@@ -33,7 +33,7 @@ pub(crate) fn reserve_name(state: &dyn KvRead, c: &op::ReserveName) -> HandlerRe
     accept(Reply::Done, vec![Write::Put { key, value }])
 }
 
-/// Frees the name of a removed sandbox, unless another one has taken it. Its assignment ends too.
+/// Ends the assignment of a removed sandbox, and frees its name unless another sandbox took it.
 pub(crate) fn release_name(state: &dyn KvRead, c: &op::ReleaseName) -> HandlerResult {
     let id = parse_sandbox_id(&c.id)?;
     let key = keys::name(&c.name);

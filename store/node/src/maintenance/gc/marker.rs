@@ -88,8 +88,8 @@ impl<'a> Marker<'a> {
         })
     }
 
-    /// Marks the pending chunks and everything behind them. Works depth first, which keeps the list
-    /// of pending chunks short.
+    /// Marks the pending chunks and all chunks reachable from them. Works depth first, which keeps
+    /// the list of pending chunks short.
     async fn follow_links(&mut self) -> Result<(), RequestError> {
         while !self.pending.is_empty() {
             let from = self.pending.len().saturating_sub(BATCH);
@@ -156,7 +156,7 @@ impl<'a> Marker<'a> {
     }
 }
 
-/// Decodes the command with which a page of roots asks to be cleaned up.
+/// Decodes the purge command of a page of roots, if it has one.
 fn decode_purge(group: GroupId, bytes: Bytes) -> Result<Option<op::Op>, RequestError> {
     if bytes.is_empty() {
         return Ok(None);

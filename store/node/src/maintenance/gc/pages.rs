@@ -22,9 +22,9 @@ use tidepool_store_state_machine::{
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
-/// Limit of the rows behind a page of roots.
+/// Limit of the rows read for one page of roots.
 const MAX_ROOT_ROWS: usize = 4096;
-/// Limit of the rows behind a page of old chunks.
+/// Limit of the rows read for one page of old chunks.
 const MAX_CHUNK_ROWS: usize = 16 * MAX_ROOT_ROWS;
 
 /// Queries a group on whatever node leads it.
@@ -45,7 +45,7 @@ pub(super) async fn query_group(
     }
 }
 
-/// Counts the open uploads that began before a round.
+/// Counts the open uploads that began before a round, in the shards on this node.
 pub(super) fn count_open_sessions(
     context: &NodeContext,
     round: GcRound,
@@ -98,7 +98,7 @@ fn check_fence(context: &NodeContext, group: GroupId, round: GcRound) -> Result<
 struct RootPage<'a> {
     context: &'a NodeContext,
     group: GroupId,
-    /// None for a dry run.
+    /// [`GcRound::NONE`] for a dry run.
     round: GcRound,
     /// Checkpoints that count as removed, sorted.
     removed_checkpoints: Bytes,
@@ -112,7 +112,7 @@ struct RootPage<'a> {
 }
 
 impl RootPage<'_> {
-    /// Whether a record is a root. One removed since the round began still is.
+    /// Whether a record is a root. A record removed since the round began still counts.
     fn is_root(&self, removed_in: Option<GcRound>) -> bool {
         removed_in.is_none_or(|round| self.round != GcRound::NONE && round >= self.round)
     }

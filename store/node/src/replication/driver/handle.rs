@@ -138,7 +138,8 @@ impl DriverHandle {
         self.send(Input::Messages { from, envelopes });
     }
 
-    /// Reports that a fetch has stored its bodies. The source has collected the ones in `gone`.
+    /// Reports that a fetch has stored its bodies. `gone` lists the chunks that garbage collection
+    /// has deleted on the source.
     pub(crate) fn report_bodies(&self, fetch: FetchId, gone: Vec<ChunkName>) {
         self.send(Input::Raft(RaftInput::BodiesFetched { fetch, gone }));
     }

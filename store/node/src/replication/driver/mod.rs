@@ -64,7 +64,7 @@ pub(crate) struct Driver<T> {
     last_token: CallToken,
     counters: Arc<Counters>,
     space: Arc<FreeSpace>,
-    /// The last answer to the core whether this node has space to lead.
+    /// Whether this node has space to lead, as last reported to the core.
     may_lead: bool,
     /// The core waits for disk space.
     is_stalled: bool,
@@ -144,7 +144,7 @@ impl<T: Transport + 'static> Driver<T> {
                 self.publish_statuses();
             }
         }
-        // Decide what was accepted before the stop, as far as possible.
+        // Finish the requests that were accepted before the stop, as far as possible.
         self.persist_and_apply()?;
         self.run_actions();
         match self.db.flush_all() {

@@ -81,7 +81,7 @@ impl SnapshotViews {
         Ok(id)
     }
 
-    /// Has the view's thread read the page behind `after`.
+    /// Asks the view's thread for the page that follows the key `after`.
     pub(super) fn read_page(&mut self, id: u64, after: Bytes, answer: Answer) {
         let query = PageQuery { after, answer };
         let unsent = match self.open.get(&id) {

@@ -24,7 +24,7 @@ use super::messages::PushHead;
 pub(super) const PUSH: u8 = 3;
 /// Limit of the bodies that wait for one peer, in bytes.
 pub(super) const MAX_WAITING_BYTES: u64 = 32 << 20;
-/// Size of one push, in bytes.
+/// Size limit of one push, in bytes.
 const MAX_PUSH_BYTES: usize = 4 << 20;
 /// Limit of the pushes that arrive at a node together, in bytes.
 const MAX_ARRIVING_BYTES: usize = 64 << 20;

@@ -28,7 +28,7 @@ pub(super) fn answer_bodies(
             names.len()
         ));
     }
-    // Read before the rows: a row that is gone at this index returns only with a later entry.
+    // Read the index before the rows: only a later entry can bring back a row that is missing then.
     let applied = raft_log::applied_index(db, request.group).map_err(|e| e.to_string())?;
     let knows_gone = applied.is_some_and(|a| a >= request.index);
     let (mut found, mut bodies, mut gone) = (Vec::new(), Vec::new(), Vec::new());

@@ -22,7 +22,7 @@ use super::push::{IncomingPush, PUSH};
 
 const CONTROL: u8 = 1;
 const REQUEST: u8 = 2;
-/// Size of a control frame, in bytes.
+/// Size limit of a control frame, in bytes.
 const MAX_CONTROL_FRAME: usize = 4 << 20;
 const MAX_FRAME_MESSAGES: usize = 4096;
 /// Memory that a queued message takes besides its content, in bytes.

@@ -66,9 +66,9 @@ impl PeerTransport {
         Ok(missing.map(|(name, _)| *name).collect())
     }
 
-    /// Fetches and stores bodies. Returns the names that the source has collected.
+    /// Fetches and stores bodies. Returns the names that the source has garbage-collected.
     async fn fetch_and_store(&self, fetch: &BodyFetch) -> Result<Vec<ChunkName>, String> {
-        // The leader may have pushed these bodies, or be pushing them.
+        // The leader may be pushing these bodies. `Ok(false)` means that no push was arriving.
         let arriving = timeout(PUSH_WAIT, self.pushes.wait_for(&fetch.names)).await;
         let missing;
         let names = match arriving {
@@ -179,6 +179,7 @@ impl PeerBodies for ClusterBodies {
             let mut failure = None;
             let members = conf.voters().chain(conf.learners());
             for node in members.filter(|n| *n != self.peers.node_id()) {
+                // No node has applied index `u64::MAX`, so none reports the chunk as gone.
                 match request_bodies(&self.peers, node.0, group.0, u64::MAX, &[*name]).await {
                     Ok(answer) => {
                         if let Some((_, body)) = answer.found.into_iter().next() {

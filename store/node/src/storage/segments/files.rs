@@ -12,7 +12,7 @@ use rustix::fs::FallocateFlags;
 
 use super::format::segment_header;
 
-/// The kernel's limit for one call.
+/// The kernel's limit of slices in one `pwritev`.
 const MAX_SLICES: usize = 1024;
 /// Unit of holes. A file system with larger blocks frees less at once.
 const BLOCK: u64 = 4096;

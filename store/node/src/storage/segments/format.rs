@@ -35,7 +35,7 @@ impl BodyLocation {
         RECORD_HEADER as u64 + u64::from(self.len)
     }
 
-    /// Offset behind the record.
+    /// Offset of the first byte after the record.
     pub(super) fn end(&self) -> u64 {
         u64::from(self.offset) + self.record_len()
     }
@@ -68,7 +68,7 @@ impl BodyLocation {
 pub(super) struct SegmentRow {
     /// The segment receives no more records.
     pub(super) sealed: bool,
-    /// Every record before this offset has been indexed, and so was promised.
+    /// Every record before this offset has been indexed, so its write may have been acknowledged.
     pub(super) indexed_until: u64,
     /// Length of the records that the index points to, in bytes.
     pub(super) live_bytes: u64,
@@ -130,7 +130,7 @@ pub(super) fn check_segment_header(segment: u32, bytes: &[u8]) -> Result<(), &'s
     if bytes == wanted {
         return Ok(());
     }
-    // A later version has a valid checksum.
+    // A valid checksum tells the header of a later version from a damaged one.
     if bytes.len() == SEGMENT_HEADER
         && bytes[..8] == *SEGMENT_MAGIC
         && bytes[8] != SEGMENT_VERSION
@@ -175,7 +175,7 @@ impl RecordHeader {
         out
     }
 
-    /// Decodes a header, or returns `None` if these bytes are none.
+    /// Decodes a header, or returns `None` if these bytes are not a header.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; RECORD_HEADER] = bytes.try_into().ok()?;
         let len = number(&bytes[4..8]);

@@ -210,7 +210,7 @@ impl SegmentLog {
         }
     }
 
-    /// Cuts off everything behind the last indexed batch.
+    /// Cuts off everything after the last indexed batch.
     fn discard_unindexed(&self, open: &OpenSegment) -> Result<(), DbError> {
         open.file.set_len(open.len).map_err(|e| {
             let text = format!("cannot truncate segment {}: {e}", open.segment);
@@ -285,7 +285,7 @@ impl SegmentLog {
             };
             match self.read_record(name, location, verify) {
                 Ok(body) => return Ok(Some(body)),
-                // It was moved or deleted during the read, unless the index still says the same.
+                // The body may have been moved or deleted. Two failures at one location are damage.
                 Err(why) if failed_at == Some(location) => {
                     return Err(DbError::Corruption(format!(
                         "chunk {name} is damaged (segment {}, offset {}): {why}",
@@ -378,7 +378,7 @@ impl SegmentLog {
     }
 }
 
-/// Assigns locations behind the last record. Returns them and the new end of the segment.
+/// Assigns locations after the last record. Returns them and the new end of the segment.
 fn place_records(open: &OpenSegment, bodies: &[(ChunkName, &[u8])]) -> (Vec<BodyLocation>, u64) {
     let mut end = open.len;
     let mut locations = Vec::with_capacity(bodies.len());

@@ -6,8 +6,8 @@
 //!
 //! Invariants, explained in `docs/design/20-segment-files.md`:
 //! - the index points to durable records only;
-//! - records before a segment's `indexed_until` were promised, so damage there is an error;
-//!   later ones were not, so a torn record there is cut off;
+//! - records before a segment's `indexed_until` were *promised* (reported as stored), so damage
+//!   there is an error; later ones were not, so a torn record there is cut off;
 //! - an index entry is durably gone before its record is punched out or its segment removed;
 //! - after a failed sync or write, nothing is written any more and the node stops.
 

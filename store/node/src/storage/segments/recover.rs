@@ -1,8 +1,8 @@
 //! Brings segments and index into agreement at start.
 //!
-//! Records before a segment's `indexed_until` were promised and are left alone; reads detect damage
-//! there. Behind it may be records whose index entries a crash lost: whole ones are indexed again,
-//! and the file is cut at the first torn one.
+//! Records before a segment's `indexed_until` were promised (reported as stored) and are left
+//! alone; reads detect damage there. Later records may have lost their index entries in a crash:
+//! whole records are indexed again, and the file is cut at the first torn one.
 
 use std::collections::BTreeMap;
 use std::fs::File;

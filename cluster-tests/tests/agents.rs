@@ -1,4 +1,4 @@
-//! Agents inside sandboxes: their turns follow the conversation, and they outlive kills at any time.
+//! Agents inside sandboxes: their turns follow the conversation, and they outlive kills.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -36,7 +36,7 @@ fn wait_for_agent(mut client: Child, what: &str, is_done: impl Fn() -> bool) -> 
     client
 }
 
-/// Kills the sandbox at every boundary and in the middle of every turn, now and then with its daemon.
+/// Kills the sandbox at every boundary and in the middle of every turn, twice with its daemon.
 fn run_with_kills(agent: &TestAgent, task: Task) -> TestHost {
     let mut host = TestHost::with_options(["--slow-checkpoint=block".into()]);
     let (model, mut random) = (start_model(task), Random::from_env("TIDEPOOL_SEED"));

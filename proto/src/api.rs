@@ -7,6 +7,7 @@
 //! | `GET /v1/hosts` | | `[HostInfo]` |
 //! | `POST /v1/hosts` | [`InviteHosts`] | [`HostInvitation`] |
 //! | `POST /v1/hosts/{host}/state` | [`ChangeHost`] | `{}` |
+//! | `POST /v1/hosts/{host}/evacuate` | [`EvacuateHost`] | events, then [`Evacuation`] |
 //! | `GET /v1/images` | | `[ImageInfo]` |
 //! | `POST /v1/images` | [`ImportImage`] | events: [`Progress`], then [`ImageInfo`] |
 //! | `GET /v1/sandboxes` | | `[SandboxInfo]` |
@@ -28,6 +29,7 @@
 //! | `POST /v1/sandboxes/{sandbox}/rollback` | [`RestoreRequest`] | events, then [`RestoreInfo`] |
 //! | `POST /v1/sandboxes/{sandbox}/move` | [`MoveSandbox`] | [`SandboxInfo`], once it runs there |
 //! | `POST /v1/sandboxes/{sandbox}/fork` | [`ForkRequest`] | events, then [`RestoreInfo`] |
+//! | `POST /v1/sandboxes/{sandbox}/forks` | [`ForkMany`] | events, then [`Forks`] |
 //! | `POST /v1/sandboxes/{sandbox}/merge` | [`MergeRequest`] | events, then [`MergeInfo`] |
 //! | any `/v1/sandboxes/{sandbox}/model/{service}/...` | for the model | of the model |
 //!

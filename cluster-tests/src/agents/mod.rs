@@ -25,7 +25,7 @@ const OPENCODE_CONFIG: &str = r#"OPENCODE_CONFIG_CONTENT={
         "npm": "@ai-sdk/openai-compatible", "models": {"scripted": {}},
         "options": {"baseURL": "{env:OPENAI_BASE_URL}", "apiKey": "{env:OPENAI_API_KEY}"}}}}"#;
 
-/// An agent, by the name of its profile. `other` is `plain.py`; `ops/agents` installs the real ones.
+/// An agent, by the name of its profile. `other` is `plain.py`; `ops/agents` installs the rest.
 #[derive(Debug, Clone)]
 pub struct TestAgent {
     pub profile: String,

@@ -162,10 +162,14 @@ impl TreeHasher {
         stat: &Stat,
         depth: u32,
     ) -> io::Result<()> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        // Without waiting: a process may have put a fifo in the file's place since `stat`.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
                 let file = openat(dir, name, flags, Mode::empty())?;
+                if rustix::fs::fstat(&file)?.st_mode != stat.st_mode {
+                    return Err(io::Error::other("a file was replaced while it was read"));
+                }
                 self.add_file(file, stat.st_size as u64)
             }
             FileType::Directory => {

@@ -223,7 +223,7 @@ proptest! {
         }
         // Only `outside`, `t.tar` and, after a successful import, `dest` belong here.
         let names = std::fs::read_dir(world.scratch.path()).unwrap().count();
-        prop_assert!(names <= 3);
+        prop_assert_eq!(names, 2 + usize::from(dest.exists()));
     }
 
     #[test]

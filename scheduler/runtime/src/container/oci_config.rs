@@ -32,7 +32,7 @@ const CAPABILITIES: &[&str] = &[
     "CAP_SYS_CHROOT",
 ];
 
-/// Files that would tell about the host. Directories are not among them: the OCI runtime covers each
+/// Files that tell about the host. Directories are not among them: the OCI runtime covers each
 /// with a memory file system, which CRIU packs by starting three programs while the sandbox is
 /// frozen.
 ///

@@ -82,6 +82,10 @@ fn hold_new_namespace(id: u32, report: RawFd, parent: u32) -> ! {
             *libc::__errno_location()
         };
         libc::write(report, (&raw const error).cast(), size_of::<i32>());
+        // An orphan would keep the daemon's descriptors, and with them its lock.
+        if !created {
+            libc::_exit(1);
+        }
         loop {
             libc::pause();
         }

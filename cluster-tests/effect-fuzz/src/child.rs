@@ -117,7 +117,7 @@ fn block_signal(signal: i32) -> Result<()> {
         libc::sigaddset(set.as_mut_ptr(), signal);
         libc::sigprocmask(libc::SIG_BLOCK, set.as_ptr(), old)
     };
-    ensure!(answer == 0, "{}", last());
+    ensure!(answer == 0, "{}", std::io::Error::last_os_error());
     Ok(())
 }
 
@@ -142,7 +142,7 @@ fn fork(slots: &[Slot], held: &mut Held, k: &str) -> String {
     };
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
-        -1 => format!("fork: {}", last()),
+        -1 => format!("fork: {}", std::io::Error::last_os_error()),
         0 => {
             held.without_threads();
             let _ = serve(slots, held, slot);
@@ -160,7 +160,7 @@ fn orphan(slots: &[Slot], held: &mut Held, k: &str) -> String {
     };
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
-        -1 => format!("fork: {}", last()),
+        -1 => format!("fork: {}", std::io::Error::last_os_error()),
         0 => {
             let said = fork(slots, held, k);
             let _ = teller.write_all(said.as_bytes());
@@ -202,7 +202,7 @@ fn serve(slots: &[Slot], held: &mut Held, slot: &Slot) -> Result<()> {
 fn bear(held: &mut Held, words: &[&str]) -> Result<()> {
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
-        -1 => Err(last().into()),
+        -1 => Err(std::io::Error::last_os_error().into()),
         0 => {
             let outcome = held.operate(words);
             // SAFETY: ends the child without running what its parent registered for its own end.
@@ -227,7 +227,8 @@ fn signal(slot: &mut Slot, what: &str) -> Result<String> {
         _ => libc::SIGKILL,
     };
     // SAFETY: no pointers.
-    ensure!(unsafe { libc::kill(slot.pid, number) } == 0, "{}", last());
+    let answer = unsafe { libc::kill(slot.pid, number) };
+    ensure!(answer == 0, "{}", std::io::Error::last_os_error());
     let start = Instant::now();
     while start.elapsed() < HANG_TIMEOUT {
         let stat = fs::read_to_string(format!("/proc/{}/stat", slot.pid)).unwrap_or_default();
@@ -295,8 +296,4 @@ fn write_line(fd: i32, line: &str) -> Result<()> {
     // so.
     let mut out = std::mem::ManuallyDrop::new(unsafe { File::from_raw_fd(fd) });
     Ok(out.write_all(format!("{line}\n").as_bytes())?)
-}
-
-pub(crate) fn last() -> std::io::Error {
-    std::io::Error::last_os_error()
 }

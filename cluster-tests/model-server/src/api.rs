@@ -2,8 +2,6 @@
 
 use serde_json::{Value, json};
 
-use crate::script::{Step, ToolCall};
-
 /// The last word of the model.
 const LAST_WORD: &str = "The task is done.";
 /// Its text before a tool call.
@@ -15,6 +13,23 @@ pub enum ModelApi {
     OpenAiChat,
     OpenAiResponses,
     Gemini,
+}
+
+/// A step of the script.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    Run(ToolCall),
+    /// The task is done.
+    End,
+}
+
+/// A call of the tool that runs shell commands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ToolCall {
+    /// Unique within the conversation.
+    pub id: String,
+    pub tool: String,
+    pub arguments: Value,
 }
 
 /// Returns the items of a list, or nothing if there is no list.

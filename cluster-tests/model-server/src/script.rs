@@ -5,28 +5,11 @@
 
 use serde_json::Value;
 
-use crate::api::ModelApi;
+use crate::api::{ModelApi, Step, ToolCall};
 
 /// The commands that the agent is told to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Script(Vec<String>);
-
-/// A step of the script.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    Run(ToolCall),
-    /// The task is done.
-    End,
-}
-
-/// A call of the tool that runs shell commands.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ToolCall {
-    /// Unique within the conversation.
-    pub id: String,
-    pub tool: String,
-    pub arguments: Value,
-}
 
 /// The tools of known agents that run a shell command, and the argument that takes it.
 const SHELL_TOOLS: [(&str, &str); 7] = [

@@ -19,8 +19,8 @@ use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use crate::api::ModelApi;
-use crate::script::{Script, Step};
+use crate::api::{ModelApi, Step};
+use crate::script::Script;
 
 const MAX_REQUEST: usize = 64 << 20;
 /// Long enough to send the start of an answer.

@@ -7,18 +7,14 @@
 pub mod startup;
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, LazyLock, Weak};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use tidepool_inspector::Inspector;
-use tidepool_model_proxy::Upstream;
 use tidepool_proto::api::*;
-use tidepool_proto::manifest::Compat;
-use tidepool_proto::{DomainId, ErrorKind, SandboxId};
-use tidepool_runtime::Runtime;
-use tidepool_scheduler_core::pages::PageIndex;
+use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 use tokio::sync::mpsc::UnboundedSender;
@@ -26,40 +22,16 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::cluster::Cluster;
 use crate::cluster::tls::TlsListener;
 use crate::config::Config;
-use crate::engine::Engine;
+use crate::context::HostContext;
 use crate::error::{HostError, Result, chain};
 use crate::sandbox::{Sandbox, TurnState};
-use crate::state::dumps::Dumps;
-use crate::state::free_space::DiskSpace;
-use crate::state::limits::Limits;
-use crate::state::state_dir::StateDir;
-use crate::state::trash::Trash;
-use crate::store::transfer::Transfer;
 
 /// How often the free disk space is shared anew. A sandbox can meanwhile use up its share.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The daemon of one host.
+/// The daemon of one host: its sandboxes and its cluster, on top of a [`HostContext`].
 pub struct Host {
-    pub config: Config,
-    /// For tasks that outlive a request.
-    pub(crate) this: Weak<Host>,
-    pub(crate) engine: Arc<Engine>,
-    /// The connections to model services.
-    pub(crate) upstream: LazyLock<Upstream>,
-    pub(crate) state: StateDir,
-    pub(crate) transfer: Transfer,
-    pub(crate) domain: DomainId,
-    pub(crate) runtime: Runtime,
-    pub(crate) inspector: Arc<Inspector>,
-    pub(crate) pages: Arc<Mutex<PageIndex>>,
-    pub(crate) compat: Compat,
-    pub(crate) dumps: Dumps,
-    pub(crate) limits: Limits,
-    pub(crate) disk_space: Arc<DiskSpace>,
-    /// Held while an image is unpacked.
-    pub(crate) unpacking: tokio::sync::Mutex<()>,
-    pub(crate) trash: Trash,
+    context: Arc<HostContext>,
     /// A client with an operator's rights, if a store node runs here.
     pub(crate) operator: Option<Client>,
     /// None if this host is alone.
@@ -77,11 +49,12 @@ pub struct Host {
     started: Instant,
 }
 
-/// Milliseconds since the Unix epoch.
-pub fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| d.as_millis() as u64)
+impl Deref for Host {
+    type Target = Arc<HostContext>;
+
+    fn deref(&self) -> &Arc<HostContext> {
+        &self.context
+    }
 }
 
 impl Host {
@@ -191,7 +164,7 @@ impl Host {
 
     /// Describes the daemon, its store and the programs it uses.
     pub async fn status(&self) -> Result<HostStatus> {
-        let store = self.transfer.client.status().await?;
+        let store = self.store.client.status().await?;
         // Report 0 if the count fails: the rest of the status matters most during an outage.
         let logical_bytes = self.count_logical_bytes().await.unwrap_or(0);
         let all = self.all();
@@ -233,7 +206,7 @@ impl Host {
 
     /// Adds up what the running sandboxes of all hosts would take if they shared nothing.
     async fn count_logical_bytes(&self) -> Result<u64> {
-        let images = self.list_images().await?;
+        let images = self.images.list_images().await?;
         let image_bytes = |name: &str| {
             let image = images.iter().find(|image| image.name == name);
             image.map_or(0, |image| image.bytes)

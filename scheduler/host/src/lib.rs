@@ -6,15 +6,19 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`api`] | HTTP requests and answers |
+//! | `operations` | create, exec, restore, fork, merge and remove; adoption after a restart |
+//! | [`cluster`] | membership, assigned sandboxes, requests for other hosts |
 //! | [`host`] | start, shutdown, finding sandboxes |
-//! | [`cluster`] | the lease of this host, assigned sandboxes, requests for other hosts |
-//! | [`sandbox`] | one sandbox here: creation, adoption, restore, fork, removal |
-//! | `agent` | the model proxy of a sandbox: turns of agents, and the journal of answers |
-//! | [`turn`] | a command and the end of its turn: observe, decide, capture, commit |
+//! | `agent` | turns of agents, at their requests to a model |
+//! | [`turn`] | the end of a turn: observe, decide, capture, commit, remember |
+//! | [`sandbox`] | the state of one sandbox |
+//! | [`context`] | the parts of the host that all sandboxes share |
 //! | [`store`] | chunks, images, turns and checkpoints in the store |
-//! | [`state`] | the state directory, the domain key, and limits on disk, memory and processes |
+//! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `engine` | the order of checkpoints of all sandboxes |
-//! | `metrics`, [`progress`], [`error`], [`config`] | used by all |
+//! | `clock`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
+//!
+//! `operations`, `cluster` and `host` are one layer: they call each other through [`host::Host`].
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
@@ -26,12 +30,16 @@
 
 mod agent;
 pub mod api;
+mod clock;
 pub mod cluster;
 pub mod config;
+pub mod context;
 mod engine;
 pub mod error;
 pub mod host;
+mod key;
 mod metrics;
+mod operations;
 pub mod progress;
 pub mod sandbox;
 pub mod state;

@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use tidepool_proto::api::Progress;
 
+/// Lines that may wait for a slow client.
+pub(crate) const LINES: usize = 64;
+
 /// Tells the progress of one request. Cheap to clone, never blocks.
 #[derive(Clone)]
 pub struct Reporter(Arc<dyn Fn(Progress) + Send + Sync>);

@@ -10,8 +10,6 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
 
-use crate::child::last;
-
 pub(super) fn rw(path: &str) -> Result<File> {
     // Non-blocking, because the name may be a fifo.
     Ok(OpenOptions::new()
@@ -76,7 +74,7 @@ pub(super) fn splice(path: &str) -> Result<()> {
     let none = std::ptr::null_mut();
     // SAFETY: both descriptors are open; no offsets are given.
     let moved = unsafe { libc::splice(reader.as_raw_fd(), none, to.as_raw_fd(), none, 14, 0) };
-    ensure!(moved == 14, "{}", last());
+    ensure!(moved == 14, "{}", std::io::Error::last_os_error());
     Ok(())
 }
 
@@ -235,6 +233,6 @@ pub(super) fn fifo(path: &str) -> Result<()> {
     let path = CString::new(path)?;
     // SAFETY: a terminated string that outlives the call.
     let answer = unsafe { libc::mkfifo(path.as_ptr(), 0o644) };
-    ensure!(answer == 0, "{}", last());
+    ensure!(answer == 0, "{}", std::io::Error::last_os_error());
     Ok(())
 }

@@ -4,14 +4,12 @@ use std::ffi::CString;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::child::last;
-
 /// The size of a shared memory segment.
 const SEGMENT: usize = 8192;
 
 /// Converts the result of a system call.
 fn check(answer: i32) -> Result<i32> {
-    ensure!(answer >= 0, "{}", last());
+    ensure!(answer >= 0, "{}", std::io::Error::last_os_error());
     Ok(answer)
 }
 
@@ -29,7 +27,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             let id = check(unsafe { libc::shmget(number(1)?, SEGMENT, 0) })?;
             // SAFETY: at a place of the kernel's choice.
             let at = unsafe { libc::shmat(id, std::ptr::null(), 0) };
-            ensure!(at as isize != -1, "{}", last());
+            ensure!(at as isize != -1, "{}", std::io::Error::last_os_error());
             // SAFETY: the offset is within the segment, which is detached only after the store.
             unsafe {
                 at.cast::<u8>()

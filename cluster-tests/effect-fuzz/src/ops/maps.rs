@@ -7,19 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::Held;
-use crate::child::last;
+use super::held::{Held, Mapped};
 
 /// The size of each mapping.
 const MAPPED: usize = 8192;
-
-pub(super) struct Mapped {
-    address: *mut u8,
-    /// A store beyond the end of the file would kill the process.
-    file: File,
-    /// A store while this is false would kill the process.
-    writable: bool,
-}
 
 impl Held {
     pub(super) fn map(&mut self, at: usize, file: File) -> Result<()> {
@@ -39,7 +30,11 @@ impl Held {
                 0,
             )
         };
-        ensure!(address != libc::MAP_FAILED, "{}", last());
+        ensure!(
+            address != libc::MAP_FAILED,
+            "{}",
+            std::io::Error::last_os_error()
+        );
         self.maps[at] = Some(Mapped {
             address: address.cast(),
             file,
@@ -60,7 +55,7 @@ impl Held {
         let mapped = self.maps[at].as_mut().context("nothing mapped")?;
         // SAFETY: the mapping has this length, and nothing stores to it while it is not writable.
         let answer = unsafe { libc::mprotect(mapped.address.cast(), MAPPED, protection) };
-        ensure!(answer == 0, "{}", last());
+        ensure!(answer == 0, "{}", std::io::Error::last_os_error());
         mapped.writable = protection & libc::PROT_WRITE != 0;
         Ok(())
     }
@@ -94,12 +89,20 @@ impl Held {
                 let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
                 // SAFETY: a place of the kernel's choice, which the move then replaces.
                 let to = unsafe { libc::mmap(none, MAPPED, libc::PROT_NONE, flags, -1, 0) };
-                ensure!(to != libc::MAP_FAILED, "{}", last());
+                ensure!(
+                    to != libc::MAP_FAILED,
+                    "{}",
+                    std::io::Error::last_os_error()
+                );
                 let from = mapped.address.cast();
                 // SAFETY: both are this process's own, of this length, and nothing else refers to
                 // them.
                 let moved = unsafe { libc::mremap(from, MAPPED, MAPPED, fresh, to) };
-                ensure!(moved != libc::MAP_FAILED, "{}", last());
+                ensure!(
+                    moved != libc::MAP_FAILED,
+                    "{}",
+                    std::io::Error::last_os_error()
+                );
                 mapped.address = moved.cast();
                 self.store(at, offset, byte)
             }
@@ -108,7 +111,7 @@ impl Held {
                 // SAFETY: one page within the mapping.
                 let answer =
                     unsafe { libc::madvise(mapped.address.cast(), 4096, libc::MADV_REMOVE) };
-                ensure!(answer == 0, "{}", last());
+                ensure!(answer == 0, "{}", std::io::Error::last_os_error());
                 Ok(())
             }
             // The kernel stores on a write to /proc/self/mem.
@@ -125,7 +128,7 @@ impl Held {
                 writer.write_all(&[byte])?;
                 // SAFETY: one byte within the mapping.
                 let got = unsafe { libc::read(reader.as_raw_fd(), place.cast(), 1) };
-                ensure!(got == 1, "{}", last());
+                ensure!(got == 1, "{}", std::io::Error::last_os_error());
                 Ok(())
             }
             // Direct IO stores into pinned pages, without a page fault.
@@ -140,7 +143,7 @@ impl Held {
                 file.sync_all()?;
                 // SAFETY: one page within the mapping, at its start.
                 let got = unsafe { libc::read(file.as_raw_fd(), mapped.address.cast(), 4096) };
-                ensure!(got == 4096, "{}", last());
+                ensure!(got == 4096, "{}", std::io::Error::last_os_error());
                 Ok(())
             }
             // process_vm_writev, here on this process itself.
@@ -158,7 +161,7 @@ impl Held {
                 let got = unsafe {
                     libc::process_vm_writev(libc::getpid(), &raw const from, 1, &raw const to, 1, 0)
                 };
-                ensure!(got == 1, "{}", last());
+                ensure!(got == 1, "{}", std::io::Error::last_os_error());
                 Ok(())
             }
             _ => bail!("no such way: {how}"),

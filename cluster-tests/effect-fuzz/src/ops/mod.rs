@@ -1,6 +1,7 @@
 //! Runs operations in a process of the sandbox. Many fail, usually because a name does not exist.
 
 mod files;
+mod held;
 mod ipc;
 mod maps;
 mod memory;
@@ -22,25 +23,11 @@ use self::files::{
     acl, behind_times, direct, fifo, read_all, renameat, ro, rw, same_bytes, set_xattr, shm,
     splice, there_and_back, utimes, write_all,
 };
-use self::maps::Mapped;
-use crate::child::last;
+pub(crate) use self::held::Held;
 pub(crate) use crate::script::HELD;
-use crate::script::SLOTS;
 
 /// The second mount point of the overlay.
 pub(crate) const ELSEWHERE: &str = "/mnt";
-
-/// The files, mappings and other objects that a process holds between operations. Its children
-/// inherit them.
-#[derive(Default)]
-pub(crate) struct Held {
-    files: [Option<File>; HELD as usize],
-    maps: [Option<Mapped>; HELD as usize],
-    memory: Vec<u8>,
-    own: own::Own,
-    /// Process ids by slot. Complete only in the first process and its new children.
-    pub(crate) pids: [i32; SLOTS],
-}
 
 impl Held {
     pub(crate) fn operate(&mut self, words: &[&str]) -> Result<()> {
@@ -81,7 +68,7 @@ impl Held {
                 let answer = unsafe {
                     libc::fallocate(file.as_raw_fd(), mode, number(3)? as i64, number(4)? as i64)
                 };
-                ensure!(answer == 0, "{}", last());
+                ensure!(answer == 0, "{}", std::io::Error::last_os_error());
             }
             "direct" => direct(word(1)?, number(2)? as u8)?,
             "splice" => splice(word(1)?)?,
@@ -154,7 +141,7 @@ impl Held {
                 let device = libc::makedev(1, minor);
                 // SAFETY: a terminated string that outlives the call.
                 let answer = unsafe { libc::mknod(path.as_ptr(), libc::S_IFCHR | 0o600, device) };
-                ensure!(answer == 0, "{}", last());
+                ensure!(answer == 0, "{}", std::io::Error::last_os_error());
             }
             "socket" => drop(std::os::unix::net::UnixListener::bind(word(1)?)?),
             "mapheld" => {

@@ -10,7 +10,6 @@ use std::sync::atomic::AtomicU8;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::own::limit;
-use crate::child::last;
 use crate::script::SLOTS;
 
 /// The target of writes from other processes. All are forks, so its address is the same in each.
@@ -31,7 +30,7 @@ pub(super) fn operate(pids: &[i32; SLOTS], words: &[&str]) -> Result<()> {
             let (who, nice) = (pid()? as u32, number(2)? as i32 % 19);
             // SAFETY: no pointers.
             let answer = unsafe { libc::setpriority(libc::PRIO_PROCESS, who, nice) };
-            ensure!(answer == 0, "{}", last());
+            ensure!(answer == 0, "{}", std::io::Error::last_os_error());
             Ok(())
         }
         "limit" => limit(pid()?, number(2)?),
@@ -58,7 +57,7 @@ pub(super) fn operate(pids: &[i32; SLOTS], words: &[&str]) -> Result<()> {
 }
 
 fn call(what: impl Fn(i32) -> i32, pid: i32) -> Result<()> {
-    ensure!(what(pid) == 0, "{}", last());
+    ensure!(what(pid) == 0, "{}", std::io::Error::last_os_error());
     Ok(())
 }
 

@@ -1,11 +1,10 @@
 //! Changes to a process's own kernel state, other than files and memory.
 
 use std::fs::File;
-use std::io::{PipeReader, PipeWriter, Read, Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::net::TcpListener;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixStream};
-use std::thread::JoinHandle;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::event::epoll;
@@ -16,30 +15,12 @@ use rustix::time::{
     timerfd_settime,
 };
 
-use super::Held;
 use super::files::noise;
-use crate::child::last;
-
-/// Objects that a process holds until the next operation of the same kind.
-#[derive(Default)]
-pub(super) struct Own {
-    pipe: Option<(PipeReader, PipeWriter)>,
-    pair: Option<(UnixStream, UnixStream)>,
-    memory: Option<File>,
-    shared: Option<usize>,
-    descriptor: Option<OwnedFd>,
-    datagrams: Option<UnixDatagram>,
-    listener: Option<TcpListener>,
-    thread: Option<(PipeWriter, JoinHandle<()>)>,
-    watch: Option<OwnedFd>,
-    poll: Option<OwnedFd>,
-    alarm: Option<OwnedFd>,
-    terminal: Option<(File, File)>,
-}
+use super::held::{Held, Own};
 
 /// Converts the result of a system call.
 fn check(answer: i32) -> Result<i32> {
-    ensure!(answer >= 0, "{}", last());
+    ensure!(answer >= 0, "{}", std::io::Error::last_os_error());
     Ok(answer)
 }
 
@@ -187,7 +168,11 @@ impl Own {
                 // SAFETY: a new mapping at an address of the kernel's choice, kept for the
                 // process's whole life.
                 let at = unsafe { libc::mmap(none, 4096, protection, flags, -1, 0) };
-                ensure!(at != libc::MAP_FAILED, "{}", last());
+                ensure!(
+                    at != libc::MAP_FAILED,
+                    "{}",
+                    std::io::Error::last_os_error()
+                );
                 at as usize
             }
         };

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::child::{last, reap};
+use crate::child::reap;
 use crate::ops::{Held, noise};
 use crate::recover::script::SLOTS;
 
@@ -116,7 +116,7 @@ fn order(slot: usize, operation: &str) -> Result<()> {
 fn fork_away() -> Result<bool> {
     // SAFETY: this process has one thread, so the child is a whole one.
     match unsafe { libc::fork() } {
-        -1 => bail!("fork: {}", last()),
+        -1 => bail!("fork: {}", std::io::Error::last_os_error()),
         0 => {
             // SAFETY: as above; no pointers.
             let child = unsafe {
@@ -196,7 +196,7 @@ fn fork_actor(slot: &str) -> Result<Option<(usize, UnixDatagram)>> {
     let socket = UnixDatagram::bind_addr(&address(slot)?)?;
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
-        -1 => bail!("fork: {}", last()),
+        -1 => bail!("fork: {}", std::io::Error::last_os_error()),
         0 => Ok(Some((slot, socket))),
         _ => Ok(None),
     }
@@ -211,7 +211,8 @@ fn start_launcher(how: &str) -> Result<()> {
     }
     // The launcher leads a process group, so that `find` can tell it from its children.
     // SAFETY: no pointers.
-    ensure!(unsafe { libc::setsid() } >= 0, "{}", last());
+    let answer = unsafe { libc::setsid() };
+    ensure!(answer >= 0, "{}", std::io::Error::last_os_error());
     set_name(&name);
     let vain: Vec<String> = (0..VAIN_DIRECTORIES)
         .map(|n| format!("/none/{n}"))
@@ -272,7 +273,8 @@ fn kill(name: &str, signal: i32, states: &str) -> Result<()> {
         pid
     };
     // SAFETY: no pointers.
-    ensure!(unsafe { libc::kill(target, signal) } == 0, "{}", last());
+    let answer = unsafe { libc::kill(target, signal) };
+    ensure!(answer == 0, "{}", std::io::Error::last_os_error());
     wait_until(name, || {
         // SAFETY: no pointers; signal 0 only asks.
         let gone = unsafe { libc::kill(target, 0) } != 0;

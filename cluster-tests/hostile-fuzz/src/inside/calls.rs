@@ -13,7 +13,7 @@ use super::arguments::Argument::{
     Choice, Descriptor, Flags, Length, Path as Text, Pointer, Process, Request, Signal,
 };
 use super::arguments::{Argument, Arguments};
-use super::raid::Raider;
+use super::raider::Raider;
 
 /// Higher than every number of a system call.
 const MAX_CALL: u64 = 512;

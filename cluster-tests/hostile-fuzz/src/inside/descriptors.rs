@@ -14,7 +14,7 @@ use rustix::net::{
 };
 
 use super::last_error;
-use super::raid::Raider;
+use super::raider::Raider;
 
 /// Opens files until the kernel refuses more.
 pub(super) fn open_files(raider: &mut Raider) -> Result<()> {

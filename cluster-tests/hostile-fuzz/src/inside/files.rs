@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, XattrFlags};
 
-use super::raid::Raider;
+use super::raider::Raider;
 
 /// The longest name of a file.
 const MAX_NAME: usize = 255;

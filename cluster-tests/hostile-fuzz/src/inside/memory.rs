@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 
 use anyhow::Result;
 
-use super::raid::Raider;
+use super::raider::Raider;
 
 const BLOCK: usize = 16 << 20;
 

@@ -13,6 +13,7 @@ mod files;
 mod memory;
 mod processes;
 pub(crate) mod raid;
+mod raider;
 pub(crate) mod resident;
 
 use std::io;

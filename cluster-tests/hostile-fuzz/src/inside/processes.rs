@@ -7,7 +7,7 @@ use std::ptr::null_mut;
 
 use anyhow::Result;
 
-use super::raid::Raider;
+use super::raider::Raider;
 
 /// Doubles the number of processes until the kernel refuses more.
 pub(super) fn fork_without_end(raider: &mut Raider) -> Result<()> {

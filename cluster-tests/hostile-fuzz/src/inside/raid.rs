@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use tidepool_cluster_tests::random::Random;
 
+use super::raider::Raider;
 use super::{calls, descriptors, files, last_error, memory, processes};
 
 /// First argument of the program when it is to run a raid.
@@ -51,25 +52,6 @@ pub(crate) const ATTACKS: &[(&str, Attack)] = &[
     ("syncs", files::sync_without_end),
     ("removal", files::remove_system),
 ];
-
-/// One attacking process.
-pub(crate) struct Raider {
-    pub(crate) random: Random,
-    until: Instant,
-}
-
-impl Raider {
-    pub(crate) fn has_time(&self) -> bool {
-        Instant::now() < self.until
-    }
-
-    /// Sleeps until the time of this attack is up, then drops `held`.
-    pub(crate) fn hold<T>(&self, held: T) {
-        let left = self.until.saturating_duration_since(Instant::now());
-        std::thread::sleep(left);
-        drop(held);
-    }
-}
 
 /// The end of a raid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

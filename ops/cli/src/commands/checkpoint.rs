@@ -1,16 +1,17 @@
 //! `tidepool checkpoint`.
 
 use clap::Subcommand;
-use tidepool_proto::api::{ChangeKind, CheckpointDiff, CheckpointInfo, PathChange, TurnInfo};
+use tidepool_proto::api::{CheckpointDiff, CheckpointInfo, TurnInfo};
 
 use crate::args::{SandboxArg, parse_not_empty};
 use crate::client::{Client, path, query};
 use crate::commands::NO_BODY;
+use crate::commands::changes::diff_table;
 use crate::commands::merge::{MergeArgs, merge};
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
-use crate::ui::{Ui, fields, flexible, left, right, table};
+use crate::ui::{Ui, fields, left, right, table};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CheckpointCommand {
@@ -171,33 +172,4 @@ pub(crate) fn describe(c: &CheckpointInfo) -> String {
         ),
         ("processes", processes),
     ])
-}
-
-pub(crate) fn diff_table(paths: &[PathChange]) -> String {
-    let columns = [
-        left("CHANGE"),
-        right("BEFORE"),
-        right("AFTER"),
-        flexible("PATH"),
-    ];
-    let row = |p: &PathChange| {
-        let before = (p.change != ChangeKind::Added).then(|| human::size(p.bytes_before));
-        let after = (p.change != ChangeKind::Removed).then(|| human::size(p.bytes_after));
-        vec![
-            change_name(p.change).to_owned(),
-            before.unwrap_or_else(|| "-".to_owned()),
-            after.unwrap_or_else(|| "-".to_owned()),
-            human::escape(&p.path),
-        ]
-    };
-    table(&columns, paths.iter().map(row).collect())
-}
-
-pub(crate) fn change_name(kind: ChangeKind) -> &'static str {
-    match kind {
-        ChangeKind::Added => "added",
-        ChangeKind::Removed => "removed",
-        ChangeKind::Modified => "modified",
-        ChangeKind::Metadata => "metadata",
-    }
 }

@@ -6,7 +6,7 @@ use tidepool_proto::error::ErrorKind;
 
 use crate::args::parse_not_empty;
 use crate::client::{Client, path};
-use crate::commands::checkpoint::{change_name, diff_table};
+use crate::commands::changes::{change_name, diff_table};
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::{Ui, flexible, left, table};

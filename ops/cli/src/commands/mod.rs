@@ -1,5 +1,6 @@
 //! One module for each command group: its arguments and its execution.
 
+mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub(crate) mod gc;

@@ -13,6 +13,7 @@ use tidepool_proto::error::ErrorKind;
 
 use crate::args::{SandboxArg, parse_not_empty};
 use crate::client::{Client, path};
+use crate::commands::changes::diff_table;
 use crate::commands::{checkpoint, state_name, warn_about_gaps};
 use crate::failure::Failure;
 use crate::human;
@@ -290,7 +291,7 @@ fn describe_plan(plan: &Plan<'_>) -> String {
     if let Some(diff) = plan.undone {
         if !diff.paths.is_empty() {
             out += "changes since that checkpoint, which would be undone:\n";
-            out += &checkpoint::diff_table(&diff.paths);
+            out += &diff_table(&diff.paths);
             out.push('\n');
         }
         if diff.truncated {

@@ -9,11 +9,12 @@ use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
 use tidepool_proto::ErrorKind;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::agent::journal::Claim;
 use crate::agent::sockets::wait_until_read;
 use crate::agent::turn::AgentTurn;
+use crate::error::Result;
 use crate::metrics::AnswerOutcome;
-use crate::turn::order::PendingAnswer;
+use crate::sandbox::order::PendingAnswer;
+use crate::store::journal::Claim;
 
 /// The gate of one answer. Commits run in their own tasks and survive a drop of the gate.
 pub(crate) struct Gate {

@@ -9,16 +9,17 @@ use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
 
 use crate::agent::gate::Gate;
-use crate::agent::journal::Journal;
 use crate::agent::turn::AgentTurn;
+use crate::clock::now_ms;
+use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
-use crate::host::{Host, now_ms};
 use crate::sandbox::Sandbox;
+use crate::store::journal::Journal;
 
 /// Ends turns for the proxy of one running copy of a sandbox.
 pub(crate) struct Keeper {
-    pub(super) host: Weak<Host>,
+    pub(super) host: Weak<HostContext>,
     pub(super) sandbox: Weak<Sandbox>,
     pub(super) init_pid: u32,
     pub(super) journal: Arc<Journal>,
@@ -33,9 +34,9 @@ impl TurnKeeper for Keeper {
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
             let _state = turn.sandbox.turn_state.lock().await;
-            self.journal.load(&turn.host).await?;
+            self.journal.load(&turn.host.store).await?;
         }
-        let found = self.journal.find_answer(&turn.host, request.meaning);
+        let found = self.journal.find_answer(&turn.host.store, request.meaning);
         Ok(match found.await? {
             Some((claim, answer)) => EndOfTurn {
                 gate: Gate::for_replay(turn, claim),

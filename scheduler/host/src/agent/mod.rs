@@ -2,11 +2,9 @@
 //!
 //! A sandbox that was created with an agent's profile has a model proxy. For each request of a
 //! turn, the proxy calls the [`keeper`], which begins a checkpoint and returns a [`gate`] for the
-//! answer. [`turn`] commits both, [`journal`] finds answers again, and [`sockets`] sees when the
-//! agent has read one.
+//! answer. [`turn`] commits both, and [`sockets`] sees when the agent has read the answer.
 
 mod gate;
-pub(crate) mod journal;
 mod keeper;
 mod sockets;
 mod turn;
@@ -15,44 +13,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidepool_model_proxy::{ModelProxy, Services};
-use tidepool_proto::SandboxId;
 use tidepool_runtime::SandboxName;
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::agent::journal::Journal;
 use crate::agent::keeper::Keeper;
+use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::host::Host;
-
-pub(crate) type Proxy = Arc<ModelProxy<Keeper>>;
-
-/// The model proxy of one running sandbox. Dropping it ends its connections.
-pub(crate) struct RunningProxy {
-    pub(crate) proxy: Proxy,
-    pub(crate) journal: Arc<Journal>,
-    _serving: Option<AbortOnDropHandle<()>>,
-}
+use crate::sandbox::Sandbox;
+use crate::sandbox::proxy::RunningProxy;
+use crate::store::journal::Journal;
 
 impl RunningProxy {
     /// Starts the proxy of a sandbox. None if the sandbox has no agent.
     pub(crate) async fn start(
-        host: &Host,
-        id: SandboxId,
+        host: &Arc<HostContext>,
+        sandbox: &Arc<Sandbox>,
         name: &SandboxName,
         init_pid: u32,
     ) -> Result<Option<Self>> {
-        let sandbox = host.find(&id.to_string())?;
         let Some(agent) = &sandbox.record.agent else {
             return Ok(None);
         };
         // The profile may be one that only another version knows.
         let side_tasks = AgentProfile::find(agent).map_or(&[][..], |p| &p.side_tasks);
         let services = list_services(&sandbox.record.model_urls)?;
-        let journal = Arc::new(Journal::new(id));
+        let journal = Arc::new(Journal::new(sandbox.id));
         let keeper = Keeper {
-            host: host.this.clone(),
-            sandbox: Arc::downgrade(&sandbox),
+            host: Arc::downgrade(host),
+            sandbox: Arc::downgrade(sandbox),
             init_pid,
             journal: journal.clone(),
             latencies: Arc::default(),
@@ -68,7 +57,10 @@ impl RunningProxy {
             }
         };
         Ok(Some(Self {
-            proxy,
+            proxy: Arc::new(move |request| {
+                let proxy = proxy.clone();
+                Box::pin(async move { proxy.answer(request).await })
+            }),
             journal,
             _serving: serving.map(AbortOnDropHandle::new),
         }))

@@ -11,23 +11,24 @@ use tidepool_scheduler_core::engine::ModelLatencies;
 use tidepool_store_client::Commit;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::journal::{Claim, Journal, store_answer};
 use crate::config::SlowCheckpoint;
+use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
-use crate::host::Host;
+use crate::key::generate_key;
+use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::store::journal::{Claim, Journal, store_answer};
+use crate::turn::command::FinishedCommand;
 use crate::turn::commit::commit_turn;
-use crate::turn::order::Boundary;
 use crate::turn::record::build_host_record;
-use crate::turn::{FinishedCommand, generate_key};
 
 /// The time between two tries of a commit that an agent has to wait for.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// One request of an agent to its model.
 pub(super) struct AgentTurn {
-    pub(super) host: Arc<Host>,
+    pub(super) host: Arc<HostContext>,
     pub(super) sandbox: Arc<Sandbox>,
     /// Tells the agent's copy of the sandbox from one that was restored meanwhile.
     pub(super) init_pid: u32,
@@ -115,7 +116,7 @@ impl AgentTurn {
         request.priority = self.priority.clone();
         if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
             request.is_files_only = true;
-            if host.find_turn(sandbox.id, &key).await?.is_none() {
+            if host.store.find_turn(sandbox.id, &key).await?.is_none() {
                 request.key = key;
             }
         }
@@ -130,7 +131,8 @@ impl AgentTurn {
     async fn commit_answer(&self, answer: &Answer, complete_at: Instant) -> Result<Claim> {
         let (host, sandbox) = (&self.host, &self.sandbox);
         let upload = sandbox.begin_upload(host, &self.priority);
-        let (answer, uploaded) = store_answer(host, upload, self.request.meaning, answer).await?;
+        let (answer, uploaded) =
+            store_answer(&host.store, upload, self.request.meaning, answer).await?;
         let mut state = self.lock_state().await?;
         sandbox.refresh(host, &mut state).await?;
         let Some((checkpoint, _)) = state.previous else {
@@ -149,7 +151,7 @@ impl AgentTurn {
             unseen_from: Some(self.journal.mark_unseen(turn)),
             answer: Some(answer.clone()),
         };
-        let (key, record) = host.seal_turn(sandbox.id, &record);
+        let (key, record) = host.store.seal_turn(sandbox.id, &record);
         let commit = Commit {
             sandbox: sandbox.id,
             epoch: state.epoch,

@@ -29,18 +29,18 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
 
 use crate::cluster::exec::ExecRelay;
-use crate::cluster::forwarding::{FORWARDED, forward};
+use crate::cluster::forwarding::forward;
 use crate::cluster::location::Location;
 use crate::cluster::moves::PrefetchSandbox;
+use crate::cluster::peers::FORWARDED;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::metrics::METRICS;
-use crate::progress::Reporter;
+use crate::operations::exec::check_request;
+use crate::progress::{LINES, Reporter};
 
 /// The most bytes of a JSON request.
 const MAX_REQUEST: usize = 4 << 20;
-/// Lines that may wait for a slow client.
-pub(crate) const LINES: usize = 64;
 
 type Shared = State<Arc<Host>>;
 
@@ -240,11 +240,11 @@ async fn prefetch_sandbox(
 }
 
 async fn images(State(host): Shared) -> Result<Json<Vec<ImageInfo>>> {
-    host.list_images().await.map(Json)
+    host.images.list_images().await.map(Json)
 }
 
 async fn import_image(State(host): Shared, Json(request): Json<ImportImage>) -> Response {
-    long(|report| async move { host.import_image(request, report).await })
+    long(|report| async move { host.images.import_image(request, report).await })
 }
 
 async fn sandboxes(State(host): Shared, headers: HeaderMap) -> Result<Json<Vec<SandboxInfo>>> {
@@ -296,7 +296,7 @@ async fn exec(
     headers: HeaderMap,
     Json(request): Json<ExecRequest>,
 ) -> Result<Response> {
-    let request = crate::turn::exec::checked(request)?;
+    let request = check_request(request)?;
     let (tx, rx) = mpsc::channel::<ExecEvent>(LINES);
     if host.cluster.is_none() || headers.contains_key(FORWARDED) {
         let Location::Here(sandbox) = host.locate(&name).await? else {

@@ -10,7 +10,8 @@ use axum::routing::any;
 use tidepool_model_proxy::box_body;
 use tidepool_proto::ErrorKind;
 
-use crate::cluster::forwarding::{FORWARDED, forward};
+use crate::cluster::forwarding::forward;
+use crate::cluster::peers::FORWARDED;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 
@@ -33,7 +34,7 @@ async fn ask_model(
     let rest = format!("/{}", asked.splitn(6, '/').last().unwrap_or_default());
     *request.uri_mut() = rest.parse().expect("the end of a path is a path");
     request.headers_mut().remove(FORWARDED);
-    let answer = proxy.answer(request.map(box_body)).await;
+    let answer = proxy(request.map(box_body)).await;
     let answer = answer.map_err(|e| HostError::new(ErrorKind::Unavailable, chain(&e)))?;
     Ok(answer.into_response())
 }

@@ -9,18 +9,17 @@ use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, HostId, SandboxId, TurnNo};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::clock::now_ms;
 use crate::cluster::Cluster;
-use crate::cluster::lease::FreezerLock;
 use crate::cluster::moves::wait_for_moment_to_leave;
 use crate::error::{HostError, Result};
-use crate::host::{Host, now_ms};
+use crate::host::Host;
 use crate::progress::Reporter;
-use crate::sandbox::lifecycle::runtime_name;
+use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 
 /// The time between two tries to tell the store about a sandbox.
 const RETRY: Duration = Duration::from_millis(500);
-const LEASE_POLL: Duration = Duration::from_millis(10);
 
 /// The next step that an assignment asks of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +121,7 @@ impl Host {
         id: SandboxId,
         assignment: &Assignment,
     ) -> Result<()> {
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         let Some(known) = client.sandbox(id).await? else {
             return Ok(client.forget_sandbox(cluster.id, assignment).await?);
         };
@@ -269,7 +268,7 @@ impl Host {
 
     /// Returns whether the store has meanwhile assigned a moving sandbox back to this host.
     async fn holds(&self, cluster: &Cluster, id: SandboxId) -> bool {
-        let now = self.transfer.client.assignment(id).await;
+        let now = self.store.client.assignment(id).await;
         let now = now.ok().and_then(|info| info.assignment);
         now.is_some_and(|now| now.holder == cluster.id.0[..] && now.leaving.is_empty())
     }
@@ -289,7 +288,7 @@ impl Host {
         let version = loop {
             // A machine that will be taken away, or a lost lease, leaves no choice.
             if cluster.last_call.borrow().is_some()
-                || cluster.is_registering.load(Ordering::Acquire)
+                || cluster.lease.is_registering.load(Ordering::Acquire)
             {
                 return false;
             }
@@ -312,7 +311,7 @@ impl Host {
     /// Tells the store that another host shall run a sandbox, until the store knows. Wakes that
     /// host.
     async fn leave(&self, cluster: &Cluster, id: SandboxId, assignment: &Assignment, reason: &str) {
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         loop {
             let left = client.leave_sandbox(cluster.id, assignment, true, reason);
             match left.await {
@@ -324,28 +323,6 @@ impl Host {
                 Err(e) => {
                     return tracing::warn!(error = %e, "cannot tell that this host left a sandbox");
                 }
-            }
-        }
-    }
-
-    /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
-    ///
-    /// # Errors
-    /// Unavailable if the lease was lost: the caller may hold a sandbox that has to end first.
-    pub(crate) async fn lock_freezer(&self) -> Result<Option<FreezerLock>> {
-        let Some(cluster) = &self.cluster else {
-            return Ok(None);
-        };
-        let lost = async {
-            while !cluster.is_registering.load(Ordering::Acquire) {
-                tokio::time::sleep(LEASE_POLL).await;
-            }
-        };
-        tokio::select! {
-            lock = cluster.lease.keep_thawed() => lock.map(Some),
-            () = lost => {
-                let text = "this host lost its lease, and others may run its sandboxes";
-                Err(HostError::new(ErrorKind::Unavailable, text))
             }
         }
     }
@@ -362,7 +339,7 @@ impl Host {
                 "this host cannot reach its cluster, and runs no sandboxes meanwhile",
             ));
         }
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         let assigned = client
             .assign_sandbox(sandbox, cluster.id, reason, true)
             .await?;
@@ -374,7 +351,7 @@ impl Host {
         let Some((cluster, assignment)) = self.find_assignment(sandbox).await? else {
             return Ok(());
         };
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         let reason = "stopped by a user";
         let left = client.leave_sandbox(cluster.id, &assignment, false, reason);
         Ok(left.await?)
@@ -385,7 +362,7 @@ impl Host {
         let Some((cluster, assignment)) = self.find_assignment(sandbox).await? else {
             return Ok(());
         };
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         Ok(client.forget_sandbox(cluster.id, &assignment).await?)
     }
 
@@ -393,7 +370,7 @@ impl Host {
         let Some(cluster) = &self.cluster else {
             return Ok(None);
         };
-        let info = self.transfer.client.assignment(id).await?;
+        let info = self.store.client.assignment(id).await?;
         Ok(info.assignment.map(|assignment| (cluster, assignment)))
     }
 }

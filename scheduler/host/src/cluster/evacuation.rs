@@ -42,7 +42,7 @@ impl Host {
         if id == cluster.id {
             return self.leave_machine(request).await;
         }
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let leaving = hosts.iter().find(|host| host.id == id.0[..]);
         let addr = leaving.and_then(|host| host.addr.parse().ok());
         let addr = addr.ok_or_else(|| HostError::failed(format!("{which} has no address")))?;

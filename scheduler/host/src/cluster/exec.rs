@@ -17,12 +17,12 @@ use tidepool_proto::api::{ApiError, ExecEvent, ExecProgress, ExecRequest};
 use tokio::sync::mpsc;
 use tokio_util::codec::LinesCodecError;
 
-use crate::api::LINES;
 use crate::cluster::Cluster;
-use crate::cluster::forwarding::read_lines;
 use crate::cluster::location::{Location, RemoteSandbox};
+use crate::cluster::peers::read_lines;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::progress::LINES;
 use crate::sandbox::Sandbox;
 
 /// How long a command waits for a host that can run its sandbox.
@@ -138,7 +138,7 @@ impl ExecRelay {
                 }
                 None => return Err(HostError::failed("the command ended without a result")),
             };
-            let assigned = self.host.transfer.client.assignment(sandbox.id).await;
+            let assigned = self.host.store.client.assignment(sandbox.id).await;
             let has_moved = assigned.map_or(true, |info| {
                 // A sandbox that was restored here has not moved.
                 let here = sandbox.assignment.load(Ordering::Relaxed);

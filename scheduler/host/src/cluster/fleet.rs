@@ -28,7 +28,7 @@ impl Host {
     /// Returns the client for operator requests. It lacks operator rights if no store node runs
     /// here.
     pub(crate) fn operator(&self) -> &Client {
-        self.operator.as_ref().unwrap_or(&self.transfer.client)
+        self.operator.as_ref().unwrap_or(&self.store.client)
     }
 
     /// Lists the hosts of the cluster by name.
@@ -51,7 +51,7 @@ impl Host {
                 memory_bytes: profile.memory_bytes,
             }
         };
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let mut hosts: Vec<HostInfo> = hosts.into_iter().map(describe).collect();
         hosts.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         Ok(hosts)
@@ -70,7 +70,7 @@ impl Host {
         let invitation = Invitation {
             store_token,
             addr: cluster.addr,
-            domain: self.domain.clone(),
+            domain: self.store.domain.clone(),
             secret: cluster.invitations.open(lifetime, request.uses)?,
         };
         Ok(HostInvitation {
@@ -85,7 +85,7 @@ impl Host {
             let text = "this invitation has ended; ask for another with `tidepool host invite`";
             return Err(HostError::new(ErrorKind::Denied, text));
         }
-        Ok(hex::encode(self.transfer.key.as_bytes()))
+        Ok(hex::encode(self.store.key.as_bytes()))
     }
 
     /// Drains a host, makes it active again, or removes it.
@@ -100,7 +100,7 @@ impl Host {
 
     /// Finds a host by its name or the start of its id.
     pub(crate) async fn find_host(&self, which: &str) -> Result<HostId> {
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let is_asked = |host: &&HostRecord| {
             host.name == which || (which.len() >= 4 && hex::encode(&host.id).starts_with(which))
         };
@@ -125,7 +125,7 @@ impl Host {
         let cluster = self.require_cluster()?;
         let sandbox = self.find_in_store(which).await?;
         let target = self.find_host(to).await?;
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         let reason = "moved by a user";
         let assigned = client.assign_sandbox(sandbox.id, target, reason, false);
         let assigned = assigned.await?;

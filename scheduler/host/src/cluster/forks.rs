@@ -11,8 +11,8 @@ use tidepool_proto::hosts::HostState;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::lifecycle::check_sandbox_name;
 use crate::progress::Reporter;
-use crate::sandbox::lifecycle::check_sandbox_name;
 
 /// The most forks of one request.
 const MAX_FORKS: u32 = 1000;
@@ -43,7 +43,7 @@ impl Host {
         }
         let parent = self.find(which)?;
         let checkpoint = match &request.checkpoint {
-            Some(which) => self.resolve_checkpoint(parent.id, which).await?.0,
+            Some(which) => self.store.resolve_checkpoint(parent.id, which).await?.0,
             None => self.take_newest_checkpoint(&parent, &report).await?.0,
         };
         let fork = |number: u32| ForkRequest {
@@ -130,7 +130,7 @@ impl Host {
         let Some(cluster) = &self.cluster else {
             return Ok(Vec::new());
         };
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let others = hosts.iter().filter(|host| {
             host.id != cluster.id.0[..] && HostState::of(host.state) == Some(HostState::Active)
         });

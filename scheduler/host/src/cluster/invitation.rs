@@ -15,7 +15,7 @@ use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::{DomainId, ErrorKind, FormatError};
 use tidepool_store_client::ClientIdentity;
 
-use crate::cluster::forwarding::Peers;
+use crate::cluster::peers::Peers;
 use crate::error::{HostError, Result};
 
 const PREFIX: &str = "tph1.";

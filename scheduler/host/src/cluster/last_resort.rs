@@ -58,7 +58,7 @@ impl Host {
 
     /// Lists the checkpoints that a sandbox had before its newest one, newest first.
     async fn list_older_checkpoints(&self, sandbox: &Sandbox) -> Result<Vec<CheckpointId>> {
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         let Some(known) = client.sandbox(sandbox.id).await? else {
             return Ok(Vec::new());
         };
@@ -66,7 +66,7 @@ impl Host {
         let turns = client.turns(sandbox.id, TurnNo(from), MAX_LOST_TURNS);
         let turns = turns.await?.into_iter().rev();
         let history: Vec<CheckpointId> = turns
-            .map(|turn| Ok(self.open_turn(&turn)?.checkpoint))
+            .map(|turn| Ok(self.store.open_turn(&turn)?.checkpoint))
             .collect::<Result<_>>()?;
         let existing = client.manifests(sandbox.id).await?;
         let existing: BTreeSet<CheckpointId> = existing.into_iter().map(|(_, id, _)| id).collect();

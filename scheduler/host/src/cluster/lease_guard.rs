@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, flock};
 use tidepool_runtime::SandboxFreezer;
 
-use crate::cluster::lease::{LeaseFile, now};
 use crate::error::{Context, HostError, Result};
+use crate::state::lease::{LeaseFile, now};
 
 /// The first argument of a `tidepool-host` that is a guard. The lease's directory and the
 /// sandboxes' cgroup follow.

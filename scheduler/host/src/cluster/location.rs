@@ -62,14 +62,14 @@ impl Host {
 
     /// Finds the host that a sandbox is assigned to. None if it is to run nowhere.
     async fn find_place(&self, cluster: &Cluster, id: SandboxId) -> Result<Option<Location>> {
-        let info = self.transfer.client.assignment(id).await?;
+        let info = self.store.client.assignment(id).await?;
         let Some(assignment) = info.assignment.filter(|a| a.wanted) else {
             return Ok(None);
         };
         let (mut host, mut at) = (info.holder, &assignment.holder);
         if !assignment.leaving.is_empty() {
             at = &assignment.leaving;
-            let hosts = self.transfer.client.hosts().await?;
+            let hosts = self.store.client.hosts().await?;
             host = hosts.into_iter().find(|host| host.id == *at);
         } else if at.is_empty() {
             return self.describe_homeless(&assignment).await.map(Some);
@@ -106,7 +106,7 @@ impl Host {
 
     /// Returns whether another host may still restore a sandbox that its holder cannot restore.
     async fn has_untried_host(&self, assignment: &Assignment) -> Result<bool> {
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let origin = hosts.iter().find(|host| host.id == assignment.origin);
         Ok(hosts.iter().any(|host| {
             host.id != assignment.holder
@@ -143,7 +143,7 @@ impl Host {
 
     /// Returns whether a sandbox is to stay where it was found.
     pub(crate) async fn stays_there(&self, cluster: &Cluster, at: &RemoteSandbox) -> Result<bool> {
-        let assignment = self.transfer.client.assignment(at.id).await?.assignment;
+        let assignment = self.store.client.assignment(at.id).await?.assignment;
         let is_leaving = assignment.is_some_and(|a| !a.leaving.is_empty());
         Ok(!is_leaving && self.is_still_there(cluster, at).await?)
     }
@@ -154,12 +154,12 @@ impl Host {
         let Ok(mut state) = sandbox.turn_state.try_lock() else {
             return Ok(());
         };
-        let known = self.transfer.client.sandbox(sandbox.id).await?;
+        let known = self.store.client.sandbox(sandbox.id).await?;
         let Some(known) = known.filter(|_| state.running.is_none()) else {
             return Ok(());
         };
         (state.epoch, state.turn) = (known.epoch, known.last_turn);
-        let head = self.head(sandbox.id).await?;
+        let head = self.store.head(sandbox.id).await?;
         state.previous = head.map(|(id, manifest, _)| (id, manifest));
         sandbox.publish(&state, SandboxState::Dead);
         Ok(())
@@ -176,7 +176,7 @@ impl Host {
 
     /// Learns the sandboxes of the store, and forgets those that are gone.
     pub(crate) async fn learn_sandboxes(&self) -> Result<()> {
-        let known = self.transfer.client.sandboxes().await?;
+        let known = self.store.client.sandboxes().await?;
         for sandbox in &known {
             self.learn_sandbox(sandbox)?;
         }
@@ -197,7 +197,7 @@ impl Host {
             return Ok(Some(sandbox));
         }
         let what = format!("sandbox {}", known.name);
-        let Some(record) = self.open_record(&what, &known.meta)? else {
+        let Some(record) = self.store.open_record(&what, &known.meta)? else {
             return Ok(None);
         };
         let sandbox = Sandbox::new(

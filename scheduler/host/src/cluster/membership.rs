@@ -12,9 +12,10 @@ use std::time::Duration;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::hosts::Lease;
 
-use crate::cluster::{Cluster, lease, lease_guard};
+use crate::cluster::{Cluster, lease_guard};
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::state::lease;
 
 /// The host ends its lease this much early, to allow for freezing and for clock drift.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -56,15 +57,15 @@ impl Host {
     /// Registers this host, and ends the copies that it may not run any more. Afterwards it has a
     /// lease.
     pub(crate) async fn register(&self, cluster: &Cluster) -> Result<()> {
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         // The list of an earlier run must not hide changes.
         cluster.assignments.lock().0 = 0;
         let lease = client.register_host(cluster.begin_run()).await;
         let lease = lease.map_err(HostError::from);
         cluster.accept_list(lease.context("joining the hosts")?);
-        cluster.is_registering.store(true, Ordering::Release);
+        cluster.lease.is_registering.store(true, Ordering::Release);
         let ended = self.end_foreign_copies(cluster).await;
-        cluster.is_registering.store(false, Ordering::Release);
+        cluster.lease.is_registering.store(false, Ordering::Release);
         if let Err(e) = ended {
             // A run that the store does not know gets no lease, so the host registers once more.
             cluster.begin_run();
@@ -97,7 +98,7 @@ impl Host {
     /// Renews the lease, and learns new assignments.
     async fn renew_lease(&self, cluster: &Cluster) -> Result<()> {
         let (sent, seen) = (lease::now(), cluster.assignments.lock().0);
-        let (client, run) = (self.transfer.client.clone(), cluster.run());
+        let (client, run) = (self.store.client.clone(), cluster.run());
         let host = cluster.id;
         // In a task of its own, which goes on if the caller gives up: the client has to learn that
         // a node is silent.

@@ -12,11 +12,11 @@ mod forks;
 pub(crate) mod forwarding;
 pub(crate) mod invitation;
 mod last_resort;
-mod lease;
 pub mod lease_guard;
 pub(crate) mod location;
 pub(crate) mod membership;
 pub(crate) mod moves;
+pub(crate) mod peers;
 pub(crate) mod readiness;
 pub mod tls;
 
@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile};
@@ -34,10 +33,10 @@ use tidepool_store_client::ClientIdentity;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::cluster::forwarding::Peers;
 use crate::cluster::invitation::OpenInvitations;
-use crate::cluster::lease::LeaseFile;
+use crate::cluster::peers::Peers;
 use crate::error::{Context, HostError, Result};
+use crate::state::lease::LeaseFile;
 use crate::state::synced_file::write_synced;
 
 const ID_FILE: &str = "host.id";
@@ -54,7 +53,7 @@ pub(crate) struct Cluster {
     /// The directory of the lease and of its guard.
     dir: PathBuf,
     cgroup_parent: String,
-    lease: LeaseFile,
+    pub(crate) lease: Arc<LeaseFile>,
     /// The version of this host's newest list of assignments, and the list.
     assignments: Mutex<(u64, BTreeMap<SandboxId, Assignment>)>,
     /// Sandboxes that a task is creating, starting or leaving.
@@ -65,9 +64,6 @@ pub(crate) struct Cluster {
     prefetches: Semaphore,
     /// Sandboxes that callers wait for, until they run here.
     callers: Mutex<BTreeSet<SandboxId>>,
-    /// Set while registration ends sandboxes that other hosts took over. Tasks must not wait for a
-    /// lease meanwhile.
-    is_registering: AtomicBool,
     /// Asks for a renewal now, since there may be new assignments.
     renew_now: Notify,
     /// When running commands must end, because this machine will be taken away.
@@ -111,13 +107,12 @@ impl Cluster {
             record: Mutex::new(record),
             dir: dir.to_owned(),
             cgroup_parent: cgroup_parent.to_owned(),
-            lease,
+            lease: Arc::new(lease),
             assignments: Mutex::default(),
             busy: Mutex::default(),
             starts: Arc::new(Semaphore::new(MAX_STARTS)),
             prefetches: Semaphore::new(MAX_STARTS),
             callers: Mutex::default(),
-            is_registering: AtomicBool::new(false),
             renew_now: Notify::new(),
             last_call: watch::Sender::default(),
             peers: Peers::new(member.identity)?,

@@ -17,8 +17,8 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
+use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
-use crate::turn::order::Boundary;
 
 /// How long the old host waits for the new host to fetch the files.
 const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
@@ -126,7 +126,7 @@ impl Host {
     }
 
     async fn find_new_holder(&self, assignment: &Assignment) -> Result<Option<SocketAddr>> {
-        let hosts = self.transfer.client.hosts().await?;
+        let hosts = self.store.client.hosts().await?;
         let holder = hosts.iter().find(|host| host.id == assignment.holder);
         Ok(holder.and_then(|host| host.addr.parse().ok()))
     }

@@ -22,7 +22,7 @@ pub(crate) async fn probe_store(host: Weak<Host>) {
         let Some(host) = host.upgrade() else { return };
         let Some(cluster) = &host.cluster else { return };
         // The client remembers who did not answer, and who leads now.
-        let copies = host.transfer.client.count_copies().await;
+        let copies = host.store.client.count_copies().await;
         *cluster.copies.lock() = copies.ok().map(|copies| copies as u64);
         drop(host);
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -42,8 +42,10 @@ pub(crate) async fn fetch_images(host: Weak<Host>) {
 
 impl Host {
     async fn fetch_missing_images(&self) -> Result<()> {
-        let images = self.list_images().await?;
-        let images = images.iter().filter(|image| image.domain == self.domain);
+        let images = self.images.list_images().await?;
+        let images = images
+            .iter()
+            .filter(|image| image.domain == self.store.domain);
         // An image that was replaced may still be in use.
         let in_use = self.all();
         let in_use = in_use.iter().map(|sandbox| sandbox.record.image);
@@ -54,7 +56,7 @@ impl Host {
                 break;
             }
             let report = Reporter::new(|_| {});
-            self.ensure_image_unpacked(image, &report).await?;
+            self.images.ensure_image_unpacked(image, &report).await?;
         }
         Ok(())
     }

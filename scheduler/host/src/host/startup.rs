@@ -23,9 +23,10 @@ use crate::cluster::invitation::Invitation;
 use crate::cluster::tls::TlsListener;
 use crate::cluster::{self, Cluster, Member};
 use crate::config::Config;
+use crate::context::HostContext;
 use crate::engine::Engine;
 use crate::error::{Context, HostError, Result, chain};
-use crate::sandbox::deaths::handle_deaths;
+use crate::operations::deaths::handle_deaths;
 use crate::state::domain_key;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
@@ -35,7 +36,8 @@ use crate::state::state_dir::StateDir;
 use crate::state::synced_file::write_synced;
 use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
-use crate::store::transfer::Transfer;
+use crate::store::images::Images;
+use crate::store::transfer::Store;
 
 /// Pages of process images that are remembered to find equal ones: 1 GiB worth.
 const PAGE_INDEX: usize = 256 << 10;
@@ -54,7 +56,8 @@ impl Host {
         let mut warnings: Vec<String> = state.note.iter().cloned().collect();
 
         let listener = config.listen.map(cluster::listen).transpose()?;
-        let (store, key) = Store::open(&config, &domain, &state, listener.as_ref()).await?;
+        let (store, key) =
+            StoreConnection::open(&config, &domain, &state, listener.as_ref()).await?;
         let cache = match limits.chunk_cache_bytes {
             0 => None,
             bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
@@ -87,40 +90,50 @@ impl Host {
             None => None,
         };
         let (deaths, reported_deaths) = unbounded_channel();
-        let (engine, trash) = (Arc::new(Engine::new()), Trash::open(state.trash())?);
-        let host = Arc::new_cyclic(|this| Self {
-            this: this.clone(),
-            transfer: Transfer {
-                client: store.client,
-                key,
-                cache,
-                engine: engine.clone(),
-            },
-            engine,
-            upstream: LazyLock::new(Upstream::with_native_roots),
+        let engine = Arc::new(Engine::new());
+        let StoreConnection {
+            client,
+            operator,
+            node,
+            ..
+        } = store;
+        let store = Store {
+            client,
             domain,
+            key,
+            cache,
+            engine: engine.clone(),
+        };
+        let context = Arc::new(HostContext {
+            images: Images::new(store.clone(), state.images()),
+            upstream: LazyLock::new(Upstream::with_native_roots),
+            pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
+            trash: Trash::open(state.trash())?,
+            lease: cluster.as_ref().map(|cluster| cluster.lease.clone()),
+            store,
+            engine,
             runtime,
             inspector,
-            pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
             compat,
             dumps,
             limits,
             disk_space,
-            unpacking: tokio::sync::Mutex::new(()),
-            trash,
-            operator: store.operator,
+            state,
+            config,
+        });
+        let host = Arc::new(Self {
+            context,
+            operator,
             cluster,
             has_adopted: AtomicBool::new(false),
             api: Mutex::new(api),
             deaths,
             sandboxes: RwLock::default(),
             warnings,
-            node: tokio::sync::Mutex::new(store.node),
+            node: tokio::sync::Mutex::new(node),
             started: Instant::now(),
-            state,
-            config,
         });
-        host.sweep_images()?;
+        host.images.sweep_images(&host.trash)?;
         host.clone().adopt_all().await?;
         tokio::spawn(handle_deaths(Arc::downgrade(&host), reported_deaths));
         tokio::spawn(keep_sharing_disk_space(Arc::downgrade(&host)));
@@ -130,7 +143,7 @@ impl Host {
 }
 
 /// The store as this host uses it.
-struct Store {
+struct StoreConnection {
     client: Client,
     identity: ClientIdentity,
     /// Absent if the store runs elsewhere.
@@ -141,7 +154,7 @@ struct Store {
 /// How long a host's own certificate for its store node is valid. Each start makes a new one.
 const OPERATOR_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-impl Store {
+impl StoreConnection {
     /// Connects to the store of the options, or starts a node in this process. Also returns the
     /// domain key, which a new member gets from the host that invited it.
     async fn open(

@@ -5,16 +5,14 @@
 
 pub(crate) mod commands;
 pub(crate) mod deaths;
-pub(crate) mod fork;
+pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
-pub(crate) mod lifecycle;
-pub(crate) mod lineage;
-pub(crate) mod merge;
+pub(crate) mod open_jobs;
+pub(crate) mod order;
 pub(crate) mod origin;
+pub(crate) mod proxy;
 pub mod record;
-pub(crate) mod recovery;
-pub(crate) mod restore;
 pub(crate) mod staging;
 
 use std::sync::Arc;
@@ -31,19 +29,18 @@ use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tokio::sync::MutexGuard;
 
-use crate::agent::{Proxy, RunningProxy};
 use crate::config::Config;
+use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::host::Host;
 use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommand;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
 use crate::sandbox::ignore_rules::list_ignore_rules;
+use crate::sandbox::open_jobs::OpenJobs;
+use crate::sandbox::order::TurnOrder;
+use crate::sandbox::proxy::{Proxy, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
 use crate::sandbox::staging::StagedCheckpoint;
-use crate::turn::capture::Capture;
-use crate::turn::open_jobs::OpenJobs;
-use crate::turn::order::TurnOrder;
 
 /// A sandbox that the store knows, whether it runs here or not.
 pub struct Sandbox {
@@ -154,47 +151,11 @@ impl Drop for ObservedSandbox {
 
 impl RunningSandbox {
     /// Returns the first journaled answer that a checkpoint taken now has not seen.
-    pub(crate) async fn find_unseen_answer(&self, host: &Host) -> Result<Option<TurnNo>> {
+    pub(crate) async fn find_unseen_answer(&self, host: &HostContext) -> Result<Option<TurnNo>> {
         match &self.proxy {
-            Some(proxy) => proxy.journal.find_first_unseen(host).await,
+            Some(proxy) => proxy.journal.find_first_unseen(&host.store).await,
             None => Ok(None),
         }
-    }
-
-    /// Keeps what a committed turn saw, for the next one to compare with.
-    ///
-    /// `index` is the tree index from before the turn. `checkpoint_stays` is set if only ignorable
-    /// files changed, so that the checkpoint keeps its old files.
-    pub(crate) async fn remember(
-        &mut self,
-        capture: Capture,
-        index: Option<Arc<TreeIndex>>,
-        checkpoint_stays: bool,
-    ) -> Result<()> {
-        if capture.dumped {
-            self.jobs.mark_dumped();
-        }
-        let observation = capture.observation;
-        self.index = match capture.files {
-            Some(files) => {
-                let index = Arc::new(files.captured.index);
-                if !checkpoint_stays {
-                    self.committed_index = Some(index.clone());
-                }
-                (!files.rearm_failed).then_some(index)
-            }
-            None => index,
-        };
-        self.baseline = Baseline {
-            tasks: match capture.settling {
-                Some(settling) => settling.await?,
-                None => Some(observation.tasks),
-            },
-            memory: Some(observation.memory),
-            ipc: observation.ipc,
-            around: Some(observation.around),
-        };
-        Ok(())
     }
 }
 

@@ -8,7 +8,7 @@ use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::{DomainId, Epoch, SandboxId, TreeId, TurnNo};
-use tidepool_runtime::SandboxSpec;
+use tidepool_runtime::{SandboxName, SandboxSpec};
 
 use crate::error::{Context, Result};
 use crate::sandbox::origin::Origin;
@@ -127,4 +127,19 @@ impl SandboxDir {
         while rustix::mount::unmount(self.merged(), flags).is_ok() {}
         trash.discard(&self.0)
     }
+}
+
+/// Makes the disk of a sandbox, unless it has one.
+pub(crate) async fn create_disk(dir: &SandboxDir, limit: u64) -> Result<()> {
+    let dir = dir.clone();
+    tokio::task::spawn_blocking(move || {
+        std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
+        dir.disk().create(limit)
+    })
+    .await?
+}
+
+/// The sandbox's name in the container runtime.
+pub(crate) fn runtime_name(id: SandboxId) -> Result<SandboxName> {
+    Ok(SandboxName::new(&id.to_string())?)
 }

@@ -7,11 +7,10 @@ use tidepool_fs::{TreeIndex, TreeKind};
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{SandboxId, TreeId};
 
+use crate::context::HostContext;
 use crate::error::{Context, Result};
-use crate::host::Host;
 use crate::progress::Reporter;
-use crate::sandbox::lifecycle::create_disk;
-use crate::sandbox::record::SandboxDir;
+use crate::sandbox::record::{SandboxDir, create_disk};
 use crate::state::dumps::DumpDir;
 use crate::state::free_space::Promise;
 use crate::state::state_dir::StagingDir;
@@ -56,7 +55,7 @@ impl StagedFiles {
     }
 }
 
-impl Host {
+impl HostContext {
     /// Fetches a checkpoint's files and process images, and verifies the files. Reuses the files or
     /// images in `there`, an earlier staging, if they are unchanged.
     pub(crate) async fn stage(
@@ -82,7 +81,9 @@ impl Host {
             }
             (images, _) => (images, 0),
         };
-        self.ensure_image_unpacked(manifest.image, report).await?;
+        self.images
+            .ensure_image_unpacked(manifest.image, report)
+            .await?;
         Ok(StagedCheckpoint {
             files,
             images,
@@ -101,7 +102,7 @@ impl Host {
         let files = SandboxDir(dir.path().to_owned());
         let spec = self
             .limits
-            .complete(self.open_spec(manifest)?, manifest.upper_bytes);
+            .complete(self.store.open_spec(manifest)?, manifest.upper_bytes);
         let limit = spec.disk_bytes.unwrap_or(manifest.upper_bytes);
         let space = manifest.upper_bytes.min(limit);
         let space = self.disk_space.promise(space, "the checkpoint")?;
@@ -109,11 +110,12 @@ impl Host {
         let upper = files.upper();
         report.progress("fetching files", 0, Some(manifest.upper_bytes));
         let fetched = self
+            .store
             .restore_tree(manifest.upper, &upper, TreeKind::Upper)
             .await
             .context("restoring files")?;
         report.progress("verifying files", 0, Some(manifest.upper_bytes));
-        let (key, expected) = (self.transfer.key.clone(), manifest.upper);
+        let (key, expected) = (self.store.key.clone(), manifest.upper);
         let verified = tokio::task::spawn_blocking(move || {
             tidepool_fs::restore::verify_tree(&upper, &key, TreeKind::Upper, expected)
         });
@@ -144,6 +146,7 @@ impl Host {
             processes.tree,
         );
         let fetched = self
+            .store
             .restore_tree(tree, &dir.path(), TreeKind::Upper)
             .await
             .context("restoring process images")?;

@@ -60,7 +60,7 @@ pub(crate) fn check_domain(dir: &Path, domain: &DomainId) -> Result<()> {
 }
 
 /// Checks that the domain key is the one that sealed the record of `what`.
-pub(crate) fn check_key(key: &DomainKey, what: &str, expected: KeyId) -> Result<()> {
+pub(crate) fn check_domain_key(key: &DomainKey, what: &str, expected: KeyId) -> Result<()> {
     if expected == KeyId::of(key) {
         return Ok(());
     }
@@ -106,8 +106,8 @@ mod tests {
     fn flipped_bit_of_the_key_is_noticed() {
         let mut bytes = [7; 32];
         let id = KeyId::of(&DomainKey::new(bytes));
-        check_key(&DomainKey::new(bytes), "a", id).unwrap();
+        check_domain_key(&DomainKey::new(bytes), "a", id).unwrap();
         bytes[31] ^= 1;
-        assert!(check_key(&DomainKey::new(bytes), "a", id).is_err());
+        assert!(check_domain_key(&DomainKey::new(bytes), "a", id).is_err());
     }
 }

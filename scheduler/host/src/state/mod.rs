@@ -5,6 +5,7 @@ pub mod domain_key;
 pub mod dumps;
 pub mod free_space;
 pub(crate) mod freed_memory;
+pub(crate) mod lease;
 pub mod limits;
 mod loop_device;
 mod programs;

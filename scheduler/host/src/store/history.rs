@@ -5,33 +5,18 @@ use std::sync::atomic::Ordering;
 
 use tidepool_fs::restore::{RestoreError, RestoreOptions};
 use tidepool_fs::{TreeKind, load_node, load_root};
-use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TreeId, TurnNo};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
 use crate::error::{HostError, Result, chain};
-use crate::host::Host;
-use crate::store::records::StoredTurn;
-use crate::store::transfer::source_error;
+use crate::store::transfer::{Store, source_error};
 
-impl Host {
-    /// Lists a sandbox's turns from `from` on.
-    pub async fn turns(&self, which: &str, from: TurnNo, limit: u32) -> Result<Vec<TurnInfo>> {
-        let id = self.find(which)?.id;
-        let records = self.transfer.client.turns(id, from, limit).await?;
-        let describe = |stored: &Vec<u8>| {
-            let record = self.open_turn(stored)?;
-            let bytes = stored.len();
-            Ok(StoredTurn { record, bytes }.info())
-        };
-        records.iter().map(describe).collect()
-    }
-
+impl Store {
     /// Reads all manifests of a sandbox, oldest first.
     pub(crate) async fn manifests(&self, id: SandboxId) -> Result<Vec<(CheckpointId, Manifest)>> {
-        let all = self.transfer.client.manifests(id).await?;
+        let all = self.client.manifests(id).await?;
         all.into_iter()
             .map(|(_, checkpoint, bytes)| Ok((checkpoint, checked_manifest(checkpoint, &bytes)?)))
             .collect()
@@ -42,22 +27,8 @@ impl Host {
         id: SandboxId,
         checkpoint: CheckpointId,
     ) -> Result<Manifest> {
-        let bytes = self.transfer.client.manifest(id, checkpoint).await?;
+        let bytes = self.client.manifest(id, checkpoint).await?;
         checked_manifest(checkpoint, &bytes)
-    }
-
-    /// Lists a sandbox's checkpoints, oldest first.
-    pub async fn checkpoints(&self, which: &str) -> Result<Vec<CheckpointInfo>> {
-        let sandbox = self.find(which)?;
-        let all = self.manifests(sandbox.id).await?;
-        Ok(all.iter().map(|(id, m)| checkpoint_info(*id, m)).collect())
-    }
-
-    /// Describes one checkpoint.
-    pub async fn checkpoint(&self, which: &str, checkpoint: &str) -> Result<CheckpointInfo> {
-        let sandbox = self.find(which)?;
-        let (id, manifest) = self.resolve_checkpoint(sandbox.id, checkpoint).await?;
-        Ok(checkpoint_info(id, &manifest))
     }
 
     /// Finds a checkpoint by its id, a unique prefix of it, or `@TURN`.
@@ -70,7 +41,7 @@ impl Host {
             let turn: u64 = turn
                 .parse()
                 .map_err(|_| HostError::invalid(format!("{which:?} is not a turn such as @3")))?;
-            let records = self.transfer.client.turns(id, TurnNo(turn), 1).await?;
+            let records = self.client.turns(id, TurnNo(turn), 1).await?;
             let record = records.first().map(|stored| self.open_turn(stored));
             let record = record.transpose()?;
             let record = record
@@ -116,14 +87,14 @@ impl Host {
     }
 
     pub(crate) async fn newest_turn(&self, id: SandboxId) -> Result<Option<TurnRecord>> {
-        let record = self.transfer.client.sandbox(id).await?;
+        let record = self.client.sandbox(id).await?;
         let Some(record) = record else {
             return Err(HostError::not_found("the store does not know the sandbox"));
         };
         if record.last_turn == TurnNo(0) {
             return Ok(None);
         }
-        let newest = self.transfer.client.turns(id, record.last_turn, 1).await?;
+        let newest = self.client.turns(id, record.last_turn, 1).await?;
         let Some(newest) = newest.first() else {
             return Err(HostError::new(
                 ErrorKind::Corruption,
@@ -140,7 +111,7 @@ impl Host {
         after: TreeId,
         limit: usize,
     ) -> Result<TreeDiff> {
-        let mut source = self.transfer.fetcher();
+        let mut source = self.fetcher();
         let found = tokio::task::spawn_blocking(move || {
             let (a, b) = (
                 load_root(&mut source, before)?,
@@ -149,29 +120,6 @@ impl Host {
             diff(&a, &b, limit, |blob| load_node(&mut source, blob))
         });
         found.await?.map_err(|e| source_error(&e))
-    }
-
-    /// Compares two checkpoints of a sandbox.
-    pub async fn diff(&self, which: &str, from: &str, to: Option<&str>) -> Result<CheckpointDiff> {
-        const LIMIT: usize = 10_000;
-        let sandbox = self.find(which)?;
-        let (from_id, before) = self.resolve_checkpoint(sandbox.id, from).await?;
-        let (to_id, after) = match to {
-            Some(to) => self.resolve_checkpoint(sandbox.id, to).await?,
-            None => self
-                .head(sandbox.id)
-                .await?
-                .map(|(id, m, _)| (id, m))
-                .ok_or_else(|| HostError::not_found("there is no checkpoint"))?,
-        };
-        let found = self.compare(before.upper, after.upper, LIMIT).await?;
-        Ok(CheckpointDiff {
-            from: from_id,
-            to: to_id,
-            paths: found.changes,
-            truncated: found.truncated,
-            processes_differ: before.processes != after.processes,
-        })
     }
 
     /// Writes a file tree from the store to `dest`, which must be absent or empty. Answers how many
@@ -183,7 +131,7 @@ impl Host {
         kind: TreeKind,
     ) -> Result<u64> {
         let dest = PathBuf::from(dest);
-        let mut source = self.transfer.fetcher();
+        let mut source = self.fetcher();
         let fetched = source.fetched();
         let options = RestoreOptions {
             kind,
@@ -219,24 +167,4 @@ fn checked_manifest(id: CheckpointId, bytes: &[u8]) -> Result<Manifest> {
         ));
     }
     Ok(Manifest::decode(bytes)?)
-}
-
-/// Describes a manifest for the API.
-pub(crate) fn checkpoint_info(id: CheckpointId, m: &Manifest) -> CheckpointInfo {
-    CheckpointInfo {
-        id,
-        sandbox: m.sandbox,
-        turn: m.turn,
-        epoch: m.epoch,
-        parent: m.parent,
-        created_ms: m.created_ms,
-        verdict: m.verdict,
-        image: m.image_name.clone(),
-        image_tree: m.image,
-        upper_tree: m.upper,
-        upper_bytes: m.upper_bytes,
-        process_tree: m.processes.as_ref().map(|p| p.tree),
-        process_bytes: m.processes.as_ref().map_or(0, |p| p.bytes),
-        process_count: m.processes.as_ref().map_or(0, |p| p.count),
-    }
 }

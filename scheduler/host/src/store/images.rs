@@ -13,13 +13,13 @@ use tidepool_proto::ids::valid_label;
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
 use tidepool_scheduler_core::engine::Urgency;
 
+use crate::clock::now_ms;
 use crate::engine::Priority;
 use crate::error::{Context, HostError, Result, chain};
-use crate::host::{Host, now_ms};
 use crate::progress::Reporter;
-use crate::sandbox::record::SandboxRecord;
 use crate::state::state_dir::StagingDir;
-use crate::store::transfer::{PIN_AGAIN, Upload, Uploaded};
+use crate::state::trash::Trash;
+use crate::store::transfer::{PIN_AGAIN, Store, Upload, Uploaded};
 
 /// The names of unfinished images on this host begin with one of these.
 const IMPORT_PREFIX: &str = "import-";
@@ -62,9 +62,25 @@ fn check_import_request(request: &ImportImage) -> Result<PathBuf> {
     Ok(source)
 }
 
-impl Host {
+/// The images of the store, and their unpacked copies on this host.
+pub struct Images {
+    store: Store,
+    dir: PathBuf,
+    /// Held while an image is unpacked.
+    unpacking: tokio::sync::Mutex<()>,
+}
+
+impl Images {
+    pub(crate) fn new(store: Store, dir: PathBuf) -> Self {
+        Self {
+            store,
+            dir,
+            unpacking: tokio::sync::Mutex::default(),
+        }
+    }
+
     pub async fn list_images(&self) -> Result<Vec<ImageInfo>> {
-        let records = self.transfer.client.images().await?;
+        let records = self.store.client.images().await?;
         let opened = records
             .iter()
             .map(|(name, stored)| self.open_image(name, stored));
@@ -73,11 +89,11 @@ impl Host {
 
     /// Opens the record of an image. None if it belongs to another domain.
     fn open_image(&self, name: &str, stored: &[u8]) -> Result<Option<ImageInfo>> {
-        self.open_record(&format!("image {name}"), stored)
+        self.store.open_record(&format!("image {name}"), stored)
     }
 
     pub async fn find_image(&self, name: &str) -> Result<ImageInfo> {
-        let stored = self.transfer.client.image(name).await?;
+        let stored = self.store.client.image(name).await?;
         let image = stored.map(|stored| self.open_image(name, &stored));
         image.transpose()?.flatten().ok_or_else(|| {
             HostError::not_found(format!(
@@ -90,8 +106,8 @@ impl Host {
     pub async fn import_image(&self, request: ImportImage, report: Reporter) -> Result<ImageInfo> {
         let source = check_import_request(&request)?;
         let _unpacking = self.unpacking.lock().await;
-        let staged = StagingDir::create(&self.state.images(), IMPORT_PREFIX)?;
-        let upload = self.transfer.upload(None, Priority::new(Urgency::Bulk));
+        let staged = StagingDir::create(&self.dir, IMPORT_PREFIX)?;
+        let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let imported = self
             .unpack_image(&request, source, &staged, &upload, report)
             .await;
@@ -104,7 +120,7 @@ impl Host {
         let info = ImageInfo {
             name: request.name,
             tree: imported.tree,
-            domain: self.domain.clone(),
+            domain: self.store.domain.clone(),
             bytes: imported.bytes,
             files: imported.files,
             sent_bytes: uploaded.sent.bytes,
@@ -128,7 +144,7 @@ impl Host {
     ) -> Result<Imported> {
         let root = staged.path().join("rootfs");
         let mut sink = upload.sink();
-        let (kind, key) = (request.kind, self.transfer.key.clone());
+        let (kind, key) = (request.kind, self.store.key.clone());
         let imported = tokio::task::spawn_blocking(move || {
             let mut progress = |stage: &str, done, total| report.progress(stage, done, total);
             let limits = ImportLimits::default();
@@ -142,18 +158,18 @@ impl Host {
 
     /// Records an uploaded image in the store. An equal one of that name may be there already.
     async fn record_image(&self, info: ImageInfo, uploaded: Uploaded) -> Result<ImageInfo> {
-        let record = self.seal_record(&info);
+        let record = self.store.seal_record(&info);
         let roots = [ChunkName(info.tree.0)];
         let (mut session, mut round) = (uploaded.session, uploaded.sent.round);
         for _ in 0..PIN_AGAIN {
-            let client = &self.transfer.client;
+            let client = &self.store.client;
             let put = client.put_image(&info.name, record.clone(), &roots, round);
             match put.await {
                 Err(e) if e.upload_again() => {
                     tracing::info!(error = %e, "a collection began, pinning chunks again");
                 }
                 put => {
-                    self.transfer.end_session(session);
+                    self.store.end_session(session);
                     return match put {
                         Err(e) if e.kind() == ErrorKind::Conflict => {
                             self.accept_equal_image(info).await
@@ -162,7 +178,7 @@ impl Host {
                     };
                 }
             }
-            let (new_session, new_round) = self.transfer.pin_again(&uploaded.names).await?;
+            let (new_session, new_round) = self.store.pin_again(&uploaded.names).await?;
             (session, round) = (Some(new_session), new_round);
         }
         Err(HostError::new(
@@ -195,24 +211,22 @@ impl Host {
 
     /// Returns the GC round for a sandbox's first commit. Fails if its image was removed or
     /// replaced.
-    pub(crate) async fn load_image_round(&self, record: &SandboxRecord) -> Result<GcRound> {
-        let name = &record.image_name;
-        let stored = self.transfer.client.image_at(name).await?;
+    pub(crate) async fn load_image_round(&self, name: &str, tree: TreeId) -> Result<GcRound> {
+        let stored = self.store.client.image_at(name).await?;
         let (image, round) = match stored {
             Some((stored, round)) => (self.open_image(name, &stored)?, round),
             None => (None, GcRound::NONE),
         };
         match image {
-            Some(image) if image.tree == record.image => Ok(round),
+            Some(image) if image.tree == tree => Ok(round),
             _ => Err(HostError::not_found(format!(
-                "the image {name} that sandbox {} was made from is not there any more",
-                record.name
+                "the image {name} that the sandbox was made from is not there any more"
             ))),
         }
     }
 
     fn image_dir(&self, tree: TreeId) -> PathBuf {
-        self.state.images().join(tree.to_string())
+        self.dir.join(tree.to_string())
     }
 
     /// Returns the image's root directory on this host, and fetches the image if it is not there
@@ -228,8 +242,9 @@ impl Host {
             return Ok(root);
         }
         report.progress("fetching the image", 0, None);
-        let staged = StagingDir::create(&self.state.images(), FETCH_PREFIX)?;
-        self.restore_tree(tree, &staged.path().join("rootfs"), TreeKind::Image)
+        let staged = StagingDir::create(&self.dir, FETCH_PREFIX)?;
+        self.store
+            .restore_tree(tree, &staged.path().join("rootfs"), TreeKind::Image)
             .await
             .context("fetching the image")?;
         self.place_image(staged, tree).await?;
@@ -238,7 +253,7 @@ impl Host {
 
     /// Moves a complete image to its place, unless it is there already.
     async fn place_image(&self, staged: StagingDir, tree: TreeId) -> Result<()> {
-        let (images, place) = (self.state.images(), self.image_dir(tree));
+        let (images, place) = (self.dir.clone(), self.image_dir(tree));
         tokio::task::spawn_blocking(move || {
             if place.exists() {
                 return Ok(());
@@ -254,15 +269,15 @@ impl Host {
     }
 
     /// Removes unfinished images that an earlier daemon left.
-    pub fn sweep_images(&self) -> Result<()> {
-        let dir = self.state.images();
-        for entry in std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))? {
+    pub(crate) fn sweep_images(&self, trash: &Trash) -> Result<()> {
+        let dir = &self.dir;
+        for entry in std::fs::read_dir(dir).context(format!("reading {}", dir.display()))? {
             let entry = entry.context("reading the images")?;
             let name = entry.file_name();
             let is_unfinished =
                 |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
             if is_unfinished(IMPORT_PREFIX) || is_unfinished(FETCH_PREFIX) {
-                self.trash.discard(&entry.path())?;
+                trash.discard(&entry.path())?;
             }
         }
         Ok(())

@@ -1,7 +1,9 @@
-//! What the daemon exchanges with the store: chunks, images, turns and checkpoints.
+//! The daemon's side of the store: chunks, images, turns, checkpoints, output and answers.
 
 pub mod chunk_cache;
 pub mod history;
 pub mod images;
+pub(crate) mod journal;
+pub(crate) mod output;
 pub(crate) mod records;
 pub mod transfer;

@@ -10,23 +10,23 @@ use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_runtime::SandboxSpec;
 
 use crate::error::{HostError, Result, chain};
-use crate::host::Host;
-use crate::state::affiliation::check_key;
+use crate::state::affiliation::check_domain_key;
+use crate::store::transfer::Store;
 
 /// The first byte of a record that an older version wrote without sealing it.
 const JSON: u8 = b'{';
 
-impl Host {
+impl Store {
     /// Seals the record of a turn. Returns the hidden idempotency key that its commit names, and
     /// the sealed record.
     pub(crate) fn seal_turn(&self, sandbox: SandboxId, record: &TurnRecord) -> (String, Vec<u8>) {
-        let key = &self.transfer.key;
+        let key = &self.key;
         let hidden = hide_key(key, sandbox, &record.key);
         (hidden, record.seal(key, sandbox, rand::random()))
     }
 
     pub(crate) fn open_turn(&self, stored: &[u8]) -> Result<TurnRecord> {
-        Ok(TurnRecord::open(&self.transfer.key, stored)?)
+        Ok(TurnRecord::open(&self.key, stored)?)
     }
 
     /// Finds the turn with an idempotency key.
@@ -35,8 +35,8 @@ impl Host {
         sandbox: SandboxId,
         key: &str,
     ) -> Result<Option<StoredTurn>> {
-        let hidden = hide_key(&self.transfer.key, sandbox, key);
-        let stored = self.transfer.client.turn_by_key(sandbox, &hidden).await?;
+        let hidden = hide_key(&self.key, sandbox, key);
+        let stored = self.client.turn_by_key(sandbox, &hidden).await?;
         let open = |stored: Vec<u8>| {
             Ok(StoredTurn {
                 record: self.open_turn(&stored)?,
@@ -49,7 +49,7 @@ impl Host {
     /// Seals the description of a sandbox or an image.
     pub(crate) fn seal_record(&self, record: &impl Serialize) -> Vec<u8> {
         let plain = serde_json::to_vec(record).expect("a record has only text keys");
-        let (domain, key) = (self.domain.clone(), &self.transfer.key);
+        let (domain, key) = (self.domain.clone(), &self.key);
         SealedRecord::seal(domain, key, &plain, rand::random()).encode()
     }
 
@@ -71,8 +71,8 @@ impl Host {
             if sealed.domain != self.domain {
                 return Ok(None);
             }
-            check_key(&self.transfer.key, what, sealed.key)?;
-            let opened = sealed.open(&self.transfer.key);
+            check_domain_key(&self.key, what, sealed.key)?;
+            let opened = sealed.open(&self.key);
             opened.map_err(|e| damaged(chain(&e)))?
         };
         let record = serde_json::from_slice(&plain);

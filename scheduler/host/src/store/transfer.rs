@@ -6,7 +6,7 @@
 //!
 //! [`Upload::finish`] returns when all chunks are pinned and durable; only then may a manifest name
 //! them. The commit carries the lowest GC round of the store's answers. If a collection began
-//! meanwhile, the store refuses the commit, and [`Transfer::pin_again`] prepares a retry.
+//! meanwhile, the store refuses the commit, and [`Store::pin_again`] prepares a retry.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tidepool_fs::{ChunkSink, ChunkSource, SinkError, SourceError};
-use tidepool_proto::{ChunkName, DomainKey, ErrorKind, GcRound, SessionId};
+use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, GcRound, SessionId};
 use tidepool_store_client::Client;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -42,10 +42,11 @@ impl From<tidepool_store_client::ClientError> for HostError {
     }
 }
 
-/// Reads and writes the chunks of one domain.
+/// The store as one domain sees it: chunks here, records in `records.rs` and `history.rs`.
 #[derive(Clone)]
-pub struct Transfer {
+pub struct Store {
     pub client: Client,
+    pub domain: DomainId,
     pub key: DomainKey,
     pub cache: Option<Arc<ChunkCache>>,
     pub(crate) engine: Arc<Engine>,
@@ -62,7 +63,7 @@ pub struct Sent {
     pub round: GcRound,
 }
 
-impl Transfer {
+impl Store {
     /// Opens an upload session. With `share`, a nearly full disk limits what it sends.
     pub(crate) fn upload(&self, share: Option<TurnShare>, priority: Priority) -> Upload {
         let session = SessionId(rand::random());
@@ -83,7 +84,7 @@ impl Transfer {
     /// A source of plaintexts for blocking code.
     pub fn fetcher(&self) -> Fetcher {
         Fetcher {
-            transfer: self.clone(),
+            store: self.clone(),
             runtime: Handle::current(),
             fetched: Arc::default(),
         }
@@ -233,7 +234,7 @@ impl ChunkSink for UploadSink {
 }
 
 async fn send_all(
-    transfer: Transfer,
+    store: Store,
     session: SessionId,
     mut rx: mpsc::Receiver<Offer>,
     used: Arc<AtomicBool>,
@@ -242,7 +243,7 @@ async fn send_all(
 ) -> Result<Sent> {
     let mut sent = Sent::default();
     while let Some(first) = rx.recv().await {
-        let _slot = transfer.engine.enter_stage(Stage::Upload, &priority).await;
+        let _slot = store.engine.enter_stage(Stage::Upload, &priority).await;
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
@@ -255,14 +256,14 @@ async fn send_all(
         }
         used.store(true, Ordering::Relaxed);
         let names: Vec<ChunkName> = batch.iter().map(|o| o.name).collect();
-        let pinned = transfer.client.pin(session, &names).await?;
+        let pinned = store.client.pin(session, &names).await?;
         sent.round = sent.round.lower(pinned.round);
         let missing: HashSet<ChunkName> = pinned.missing.into_iter().collect();
         if missing.is_empty() {
             continue;
         }
         batch.retain(|o| missing.contains(&o.name));
-        let key = transfer.key.clone();
+        let key = store.key.clone();
         let bodies: Vec<(ChunkName, Bytes)> = tokio::task::spawn_blocking(move || {
             batch
                 .into_iter()
@@ -280,7 +281,7 @@ async fn send_all(
         }
         sent.bytes += bytes;
         sent.chunks += bodies.len() as u64;
-        let put = transfer.client.put(session, bodies).await?;
+        let put = store.client.put(session, bodies).await?;
         sent.round = sent.round.lower(put.round);
     }
     Ok(sent)
@@ -288,7 +289,7 @@ async fn send_all(
 
 /// Gets chunks from the store for blocking code.
 pub struct Fetcher {
-    transfer: Transfer,
+    store: Store,
     runtime: Handle,
     fetched: Arc<AtomicU64>,
 }
@@ -302,8 +303,8 @@ impl Fetcher {
 
 impl Fetcher {
     fn open_cached(&self, name: &ChunkName) -> Option<Vec<u8>> {
-        let body = self.transfer.cache.as_ref()?.get(name)?;
-        self.transfer.key.open(name, &body).ok()
+        let body = self.store.cache.as_ref()?.get(name)?;
+        self.store.key.open(name, &body).ok()
     }
 
     /// Gets chunks from the store and verifies them.
@@ -311,7 +312,7 @@ impl Fetcher {
         let Some(first) = names.first() else {
             return Ok(Vec::new());
         };
-        let bodies = self.runtime.block_on(self.transfer.client.get(names));
+        let bodies = self.runtime.block_on(self.store.client.get(names));
         let bodies = bodies.map_err(|e| SourceError::Failed {
             name: *first,
             reason: chain(&e),
@@ -319,7 +320,7 @@ impl Fetcher {
         })?;
         let open = |(name, body): (&ChunkName, &Bytes)| {
             self.fetched.fetch_add(body.len() as u64, Ordering::Relaxed);
-            let opened = self.transfer.key.open(name, body);
+            let opened = self.store.key.open(name, body);
             opened.map_err(|e| SourceError::Damaged {
                 name: *name,
                 reason: e.to_string(),
@@ -327,7 +328,7 @@ impl Fetcher {
         };
         let chunks = names.iter().zip(&bodies).map(open);
         let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
-        if let Some(cache) = &self.transfer.cache {
+        if let Some(cache) = &self.store.cache {
             cache.put(names.iter().zip(&bodies));
         }
         Ok(chunks)

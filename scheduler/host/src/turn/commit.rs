@@ -7,13 +7,13 @@ use tidepool_proto::turn::ExecResult;
 use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_store_client::Commit;
 
+use crate::context::HostContext;
 use crate::engine::Stage;
 use crate::error::{HostError, Result};
-use crate::host::Host;
 use crate::sandbox::record::SandboxRecord;
 use crate::store::records::StoredTurn;
 use crate::store::transfer::{PIN_AGAIN, Uploaded};
-use crate::turn::FinishedCommand;
+use crate::turn::command::FinishedCommand;
 use crate::turn::record::{NewCheckpoint, NewTurn};
 
 pub(crate) struct CommittedTurn {
@@ -29,7 +29,7 @@ impl NewTurn<'_> {
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn commit(
         &self,
-        host: &Host,
+        host: &HostContext,
         command: &FinishedCommand,
         result: Option<ExecResult>,
         uploaded: Uploaded,
@@ -47,7 +47,7 @@ impl NewTurn<'_> {
             None => None,
         };
         let record = self.build_record(command, result, &change, &paths, &checkpoint, sent)?;
-        let (key, sealed) = host.seal_turn(sandbox.id, &record);
+        let (key, sealed) = host.store.seal_turn(sandbox.id, &record);
         let bytes = sealed.len();
         let commit = Commit {
             sandbox: sandbox.id,
@@ -73,30 +73,33 @@ impl NewTurn<'_> {
 /// Commits a turn that rests on the chunks in `names`. If a collection refuses the commit, the
 /// chunks are pinned again.
 pub(crate) async fn commit_turn(
-    host: &Host,
+    host: &HostContext,
     record: &SandboxRecord,
     mut commit: Commit,
     names: &HashSet<ChunkName>,
 ) -> Result<()> {
-    let client = &host.transfer.client;
+    let client = &host.store.client;
     let is_first = commit.base.is_none();
     for _ in 0..PIN_AGAIN {
         let mut attempt = commit.clone();
         // A first checkpoint rests on its image, which must still be there; a later one on its
         // parent.
         if is_first {
-            let image_round = host.load_image_round(record).await?;
+            let image_round = host
+                .images
+                .load_image_round(&record.image_name, record.image)
+                .await?;
             attempt.round = attempt.round.lower(image_round);
         }
         match client.commit(attempt).await {
             Ok(()) => {
-                host.transfer.end_session(commit.session);
+                host.store.end_session(commit.session);
                 return Ok(());
             }
             Err(e) if !e.upload_again() => return Err(e.into()),
             Err(e) => tracing::info!(error = %e, "a collection began, pinning chunks again"),
         }
-        let (session, round) = host.transfer.pin_again(names).await?;
+        let (session, round) = host.store.pin_again(names).await?;
         (commit.session, commit.round) = (Some(session), round);
     }
     Err(HostError::new(

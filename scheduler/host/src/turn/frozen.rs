@@ -16,7 +16,7 @@ use tidepool_proto::{ChunkName, ErrorKind};
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
 use crate::state::dumps::DumpDir;
-use crate::turn::capture::{CaptureContext, CapturedFiles};
+use crate::turn::files::{CaptureContext, CapturedFiles};
 use crate::turn::observe::{merge_file_effects, observe_turn, take_file_effects};
 
 /// How long threads may take to stand still after a thaw. One that takes longer has work to do.
@@ -159,7 +159,7 @@ impl CaptureContext<'_> {
         // Held over all tries: another dump would add packs to the index that are not sent yet.
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
-            let (pages, key) = (self.host.pages.clone(), self.host.transfer.key.clone());
+            let (pages, key) = (self.host.pages.clone(), self.host.store.key.clone());
             let (mut sink, dir) = (self.upload.sink(), dir.clone());
             let image = tokio::task::spawn_blocking(move || {
                 tidepool_fs::dump::capture_dump(&dir.path(), &key, &mut pages.lock(), &mut sink)
@@ -193,7 +193,7 @@ impl CaptureContext<'_> {
         if shared.is_empty() {
             return Ok(Vec::new());
         }
-        let client = &self.host.transfer.client;
+        let client = &self.host.store.client;
         let pinned = client.pin(self.upload.session(), &shared).await?;
         self.upload.rests_on(&shared, pinned.round);
         Ok(pinned.missing)

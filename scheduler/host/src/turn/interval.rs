@@ -7,16 +7,17 @@ use tidepool_scheduler_core::engine::{Urgency, choose_interval};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::context::HostContext;
 use crate::engine::Priority;
-use crate::host::Host;
+use crate::key::generate_key;
 use crate::sandbox::Sandbox;
-use crate::turn::order::TurnGuard;
-use crate::turn::{FinishedCommand, generate_key};
+use crate::sandbox::guard::TurnGuard;
+use crate::turn::command::FinishedCommand;
 
 /// Checkpoints a sandbox whenever it had no boundary for a while, until the returned value is
 /// dropped. `every` is the time that the user chose: zero for never.
 pub(crate) fn begin_checkpoints(
-    host: &Arc<Host>,
+    host: &Arc<HostContext>,
     sandbox: &Arc<Sandbox>,
     every: Option<Duration>,
 ) -> DropGuard {
@@ -33,7 +34,7 @@ pub(crate) fn begin_checkpoints(
 }
 
 async fn repeat_checkpoints(
-    host: Arc<Host>,
+    host: Arc<HostContext>,
     sandbox: Arc<Sandbox>,
     every: Option<Duration>,
     ended: CancellationToken,

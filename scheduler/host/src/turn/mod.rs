@@ -1,20 +1,18 @@
 //! The end of a turn: observe, decide, capture, commit, remember.
 //!
 //! [`Sandbox::end_turn`] tells the story. Each step has its own file: [`observe`], the rules in
-//! `scheduler/core`, [`capture`] with [`frozen`], [`record`] and [`commit`]. Before it comes
-//! [`exec`], which runs a command and ends its turn; [`output`] keeps what the command prints. The
-//! boundaries of a sandbox follow one another: [`order`]. [`interval`] adds some to long commands.
+//! `scheduler/core`, [`capture`] with [`files`] and [`frozen`], [`record`], [`commit`] and
+//! [`remember`]. [`interval`] ends turns while a long command runs.
 
 pub(crate) mod capture;
+pub(crate) mod command;
 pub(crate) mod commit;
-pub mod exec;
+pub(crate) mod files;
 pub(crate) mod frozen;
 pub(crate) mod interval;
 pub(crate) mod observe;
-pub(crate) mod open_jobs;
-pub(crate) mod order;
-pub(crate) mod output;
 pub(crate) mod record;
+mod remember;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,51 +21,21 @@ use tidepool_inspector::FileEffects;
 use tidepool_proto::api::TurnInfo;
 use tidepool_proto::turn::ExecResult;
 use tidepool_proto::{ErrorKind, TurnNo};
-use tidepool_scheduler_core::engine::Urgency;
 
+use crate::clock::now_ms;
+use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
-use crate::host::{Host, now_ms};
 use crate::sandbox::hooks::Hook;
+use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::store::output::CommandOutput;
 use crate::store::transfer::{Upload, Uploaded};
-use crate::turn::capture::{Capture, CaptureContext};
-use crate::turn::observe::observe_turn;
-use crate::turn::order::Boundary;
-use crate::turn::output::CommandOutput;
+use crate::turn::capture::Capture;
+use crate::turn::command::FinishedCommand;
+use crate::turn::files::CaptureContext;
+use crate::turn::observe::{note_oom_kills, observe_turn};
 use crate::turn::record::{EndOfCommand, NewTurn};
-
-/// A command whose turn ends, or a checkpoint that was asked for.
-pub(crate) struct FinishedCommand {
-    pub(crate) key: String,
-    /// The command line, for people.
-    pub(crate) command: String,
-    pub(crate) started_ms: u64,
-    /// None for a checkpoint without a command.
-    pub(crate) output: Option<CommandOutput>,
-    pub(crate) priority: Priority,
-    /// The checkpoint leaves processes out: its agent can resume from files.
-    pub(crate) is_files_only: bool,
-}
-
-impl FinishedCommand {
-    /// Describes a turn without output, whose caller waits.
-    pub(crate) fn new(key: String, command: String) -> Self {
-        Self {
-            key,
-            command,
-            started_ms: now_ms(),
-            output: None,
-            priority: Priority::new(Urgency::Waiting),
-            is_files_only: false,
-        }
-    }
-}
-
-/// Makes up an idempotency key that begins with `prefix`.
-pub(crate) fn generate_key(prefix: &str) -> String {
-    format!("{prefix}-{}", hex::encode(rand::random::<[u8; 12]>()))
-}
 
 impl Sandbox {
     /// Ends a turn. Afterwards its record, and its checkpoint if it needs one, are committed.
@@ -76,7 +44,7 @@ impl Sandbox {
     #[tracing::instrument(name = "turn", level = "debug", skip_all, fields(sandbox = %self.id))]
     pub(crate) async fn end_turn(
         &self,
-        host: &Arc<Host>,
+        host: &Arc<HostContext>,
         state: &mut TurnState,
         command: FinishedCommand,
         boundary: Option<&Boundary>,
@@ -94,7 +62,7 @@ impl Sandbox {
 
     async fn try_end_turn(
         &self,
-        host: &Arc<Host>,
+        host: &Arc<HostContext>,
         state: &mut TurnState,
         mut command: FinishedCommand,
         boundary: Option<&Boundary>,
@@ -137,7 +105,7 @@ impl Sandbox {
         };
         let capture = context.capture(observation, previous).await;
         let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
-        let oom_kills = host.note_oom_kills(self, running);
+        let oom_kills = note_oom_kills(host, self, running);
         capture.observation.happened.splice(..0, oom_kills);
 
         let turn = NewTurn {
@@ -167,19 +135,19 @@ impl Sandbox {
     }
 
     /// Opens an upload that takes no more than the sandbox's share of a nearly full disk.
-    pub(crate) fn begin_upload(&self, host: &Host, priority: &Priority) -> Upload {
+    pub(crate) fn begin_upload(&self, host: &HostContext, priority: &Priority) -> Upload {
         let is_embedded = host.config.store.is_empty();
         let share = is_embedded.then(|| host.disk_space.begin_turn(&self.taken_disk_space));
-        host.transfer.upload(share, priority.clone())
+        host.store.upload(share, priority.clone())
     }
 
     /// Asks the store for the newest turn if a commit failed before: the store may have it all the
     /// same.
-    pub(crate) async fn refresh(&self, host: &Host, state: &mut TurnState) -> Result<()> {
+    pub(crate) async fn refresh(&self, host: &HostContext, state: &mut TurnState) -> Result<()> {
         if !state.stale {
             return Ok(());
         }
-        if let Some((checkpoint, manifest, turn)) = host.head(self.id).await? {
+        if let Some((checkpoint, manifest, turn)) = host.store.head(self.id).await? {
             state.previous = Some((checkpoint, manifest));
             state.turn = turn;
         }
@@ -190,13 +158,13 @@ impl Sandbox {
 
 /// Adds the command's output to the upload of a capture, and waits until all of it is durable.
 async fn finish_upload(
-    host: &Host,
+    host: &HostContext,
     upload: Upload,
     capture: Result<Capture>,
     output: Option<CommandOutput>,
 ) -> Result<(Capture, Option<ExecResult>, Uploaded)> {
     let result = match output.filter(|_| capture.is_ok()) {
-        Some(output) => Some(output.journal(&host.transfer.key, &upload).await),
+        Some(output) => Some(output.journal(&host.store.key, &upload).await),
         None => None,
     };
     // Check the upload first: a failed send also fails the capture, but only the upload has the

@@ -1,29 +1,25 @@
-//! Observing a sandbox at the end of a turn, and summing it up for the rules and for the user.
+//! Observing a sandbox at the end of a turn, and summing it up for the rules.
 
 use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::{Changed, Observation, observe};
 use tidepool_proto::CheckpointId;
-use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::{Evidence, Verdict};
+use tidepool_proto::turn::Evidence;
 use tidepool_scheduler_core::capture_policy::{
     FileChanges, PreviousCheckpoint, ProcessChanges, Tristate, TurnEffects,
 };
 
+use crate::context::HostContext;
 use crate::error::{HostError, Result, chain};
-use crate::host::Host;
-use crate::sandbox::{RunningSandbox, shorten};
-use crate::turn::capture::Capture;
-use crate::turn::record::StateChange;
-
-/// Paths and processes named in a turn's evidence.
-const SAMPLES: usize = 6;
-/// Longest path or reason in evidence, in bytes.
-const SAMPLE_LEN: usize = 80;
+use crate::sandbox::record::{LocalRecord, runtime_name};
+use crate::sandbox::{RunningSandbox, Sandbox};
 
 /// Reads what happened in the sandbox since the last turn.
 #[tracing::instrument(name = "observe", level = "debug", skip_all)]
-pub(crate) async fn observe_turn(host: &Host, running: &RunningSandbox) -> Result<Observation> {
+pub(crate) async fn observe_turn(
+    host: &HostContext,
+    running: &RunningSandbox,
+) -> Result<Observation> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     let (init_pid, baseline) = (running.init_pid, running.baseline.clone());
     tokio::task::spawn_blocking(move || {
@@ -35,7 +31,7 @@ pub(crate) async fn observe_turn(host: &Host, running: &RunningSandbox) -> Resul
 
 /// Takes the inodes of the upper that were dirtied since the last reading.
 pub(crate) async fn take_file_effects(
-    host: &Host,
+    host: &HostContext,
     running: &RunningSandbox,
 ) -> Result<FileEffects> {
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
@@ -52,7 +48,7 @@ pub(crate) async fn take_file_effects(
 ///
 /// Init does not count: it runs when the host speaks to it, and writes no files.
 pub(crate) async fn is_quiet_since(
-    host: &Host,
+    host: &HostContext,
     running: &RunningSandbox,
     observation: &Observation,
 ) -> Result<bool> {
@@ -141,61 +137,28 @@ pub(crate) fn summarize_effects(
     }
 }
 
-/// Builds the evidence that the turn's record keeps: bounded samples of what was seen.
-pub(crate) fn build_evidence(
-    capture: &Capture,
-    paths: &[PathChange],
-    change: &StateChange,
-    mut not_covered: Vec<String>,
-) -> Evidence {
-    let observation = &capture.observation;
-    let outside = observation.around.outside.iter();
-    not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
-    let differs = observation.differs.as_deref().unwrap_or_default();
-    // A restore makes the network anew, and mounts too if it restores no processes.
-    let lost = differs
-        .iter()
-        .filter(|d| d.starts_with("network ") || d.starts_with("mount "));
-    not_covered.extend(lost.map(|d| format!("{d}: made inside")));
-    let mut happened = observation.happened.clone();
-    happened.extend(differs.iter().cloned());
-    let paths: Vec<String> = paths.iter().map(|c| c.path.clone()).collect();
-    Evidence {
-        paths: sample(&paths),
-        paths_total: paths.len() as u64,
-        processes: sample(&happened),
-        processes_total: happened.len() as u64,
-        reasons: sample(&list_reasons(capture, change)),
-        not_covered: sample(&not_covered),
-    }
+/// Counts all processes that the kernel killed in a sandbox for lack of memory. 0 if nothing is
+/// left of the sandbox.
+pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
+    let name = runtime_name(local.id).ok();
+    name.and_then(|name| host.runtime.count_oom_kills(&name).ok())
+        .unwrap_or_default()
 }
 
-fn sample(list: &[String]) -> Vec<String> {
-    let first = list.iter().take(SAMPLES);
-    first.map(|text| shorten(text, SAMPLE_LEN)).collect()
-}
-
-fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
-    let mut reasons = Vec::new();
-    // The record of a Clean turn stays small: it says only which changes were passed over.
-    if change.verdict != Verdict::Clean {
-        reasons.extend(capture.reasons.iter().cloned());
-        reasons.extend(capture.observation.memory.unsure.clone());
-        reasons.dedup();
+/// Notes processes that the kernel killed since the last turn for lack of memory, while init
+/// lived on. Returns their line of evidence.
+pub(crate) fn note_oom_kills(
+    host: &HostContext,
+    sandbox: &Sandbox,
+    running: &mut RunningSandbox,
+) -> Option<String> {
+    let kills = count_oom_kills(host, &running.local);
+    let new = kills
+        .checked_sub(running.local.oom_kills)
+        .filter(|n| *n > 0)?;
+    running.local.oom_kills = kills;
+    if let Err(e) = sandbox.dir.save(&running.local) {
+        tracing::debug!(sandbox = %sandbox.record.name, error = %e, "cannot note killed processes");
     }
-    let Some(ignorable) = &change.ignorable else {
-        return reasons;
-    };
-    if ignorable.ignored_total > 0 {
-        let paths = ignorable.ignored.join(", ");
-        let total = ignorable.ignored_total;
-        reasons.push(format!("{total} changes are ignored: {paths}"));
-    }
-    if ignorable.rewritten > 0 {
-        let rewritten = ignorable.rewritten;
-        reasons.push(format!(
-            "{rewritten} files were written anew with the same contents"
-        ));
-    }
-    reasons
+    Some(Evidence::describe_oom_kills(new))
 }

@@ -9,14 +9,20 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::{CheckpointId, Epoch, TreeId, TurnNo};
 
+use crate::clock::now_ms;
+use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::host::{Host, now_ms};
 use crate::sandbox::record::LocalRecord;
-use crate::sandbox::{Sandbox, not_covered};
+use crate::sandbox::{Sandbox, not_covered, shorten};
 use crate::store::transfer::Sent;
-use crate::turn::FinishedCommand;
-use crate::turn::capture::{Capture, MAX_CHANGES};
-use crate::turn::observe::build_evidence;
+use crate::turn::capture::Capture;
+use crate::turn::command::FinishedCommand;
+use crate::turn::files::MAX_CHANGES;
+
+/// Paths and processes named in a turn's evidence.
+const SAMPLES: usize = 6;
+/// Longest path or reason in evidence, in bytes.
+const SAMPLE_LEN: usize = 80;
 
 /// The moment at which a command ended.
 #[derive(Debug, Clone, Copy)]
@@ -110,7 +116,7 @@ impl NewTurn<'_> {
     /// Lists the paths that changed since the previous checkpoint.
     pub(crate) async fn list_changed_paths(
         &self,
-        host: &Host,
+        host: &HostContext,
         change: &StateChange,
     ) -> Vec<PathChange> {
         let Some(files) = self
@@ -125,7 +131,10 @@ impl NewTurn<'_> {
             (Some(changes), _) => changes.clone(),
             // The first turn after a restart or restore: only the store knows the previous tree.
             (None, Some((_, before))) if change.verdict.files() => {
-                let found = host.compare(before.upper, change.upper, MAX_CHANGES).await;
+                let found = host
+                    .store
+                    .compare(before.upper, change.upper, MAX_CHANGES)
+                    .await;
                 found.map(|d| d.changes).unwrap_or_default()
             }
             _ => Vec::new(),
@@ -135,7 +144,7 @@ impl NewTurn<'_> {
     /// Builds the checkpoint of the new state. None if the previous one still holds it.
     pub(crate) fn build_checkpoint(
         &self,
-        host: &Host,
+        host: &HostContext,
         change: &StateChange,
     ) -> Option<NewCheckpoint> {
         if change.verdict == Verdict::Clean && self.previous.is_some() {
@@ -154,7 +163,7 @@ impl NewTurn<'_> {
             image: record.image,
             upper: change.upper,
             processes: self.capture.processes.clone(),
-            spec: host.seal_record(&self.local.spec),
+            spec: host.store.seal_record(&self.local.spec),
             init_nonce: self.local.init_nonce,
             upper_bytes: change.upper_bytes,
         };
@@ -215,4 +224,63 @@ impl NewTurn<'_> {
             captured_us: (capture.captured_at - self.end.at).as_micros() as u64,
         }
     }
+}
+
+/// Builds the evidence that the turn's record keeps: bounded samples of what was seen.
+fn build_evidence(
+    capture: &Capture,
+    paths: &[PathChange],
+    change: &StateChange,
+    mut not_covered: Vec<String>,
+) -> Evidence {
+    let observation = &capture.observation;
+    let outside = observation.around.outside.iter();
+    not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
+    let differs = observation.differs.as_deref().unwrap_or_default();
+    // A restore makes the network anew, and mounts too if it restores no processes.
+    let lost = differs
+        .iter()
+        .filter(|d| d.starts_with("network ") || d.starts_with("mount "));
+    not_covered.extend(lost.map(|d| format!("{d}: made inside")));
+    let mut happened = observation.happened.clone();
+    happened.extend(differs.iter().cloned());
+    let paths: Vec<String> = paths.iter().map(|c| c.path.clone()).collect();
+    Evidence {
+        paths: sample(&paths),
+        paths_total: paths.len() as u64,
+        processes: sample(&happened),
+        processes_total: happened.len() as u64,
+        reasons: sample(&list_reasons(capture, change)),
+        not_covered: sample(&not_covered),
+    }
+}
+
+fn sample(list: &[String]) -> Vec<String> {
+    let first = list.iter().take(SAMPLES);
+    first.map(|text| shorten(text, SAMPLE_LEN)).collect()
+}
+
+fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
+    let mut reasons = Vec::new();
+    // The record of a Clean turn stays small: it says only which changes were passed over.
+    if change.verdict != Verdict::Clean {
+        reasons.extend(capture.reasons.iter().cloned());
+        reasons.extend(capture.observation.memory.unsure.clone());
+        reasons.dedup();
+    }
+    let Some(ignorable) = &change.ignorable else {
+        return reasons;
+    };
+    if ignorable.ignored_total > 0 {
+        let paths = ignorable.ignored.join(", ");
+        let total = ignorable.ignored_total;
+        reasons.push(format!("{total} changes are ignored: {paths}"));
+    }
+    if ignorable.rewritten > 0 {
+        let rewritten = ignorable.rewritten;
+        reasons.push(format!(
+            "{rewritten} files were written anew with the same contents"
+        ));
+    }
+    reasons
 }

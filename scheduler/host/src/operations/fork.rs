@@ -9,15 +9,16 @@ use tidepool_proto::{CheckpointId, ErrorKind, GcRound, TurnNo};
 use tidepool_runtime::SandboxSpec;
 use tidepool_store_client::Commit;
 
+use crate::clock::now_ms;
 use crate::error::{HostError, Result};
-use crate::host::{Host, now_ms};
+use crate::host::Host;
+use crate::operations::lifecycle::check_sandbox_name;
+use crate::operations::lineage::extend_lineage;
+use crate::operations::restore::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
-use crate::sandbox::lifecycle::check_sandbox_name;
-use crate::sandbox::lineage::extend_lineage;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
-use crate::sandbox::restore::describe_repeated;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::transfer::PIN_AGAIN;
 use crate::turn::record::build_host_record;
@@ -40,13 +41,13 @@ impl Host {
         // The origin leaves out the checkpoint: a repeated request may name a newer one.
         let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
         let (checkpoint, manifest) = match &request.checkpoint {
-            Some(which) => self.resolve_checkpoint(parent.id, which).await?,
+            Some(which) => self.store.resolve_checkpoint(parent.id, which).await?,
             None => self.take_newest_checkpoint(&parent, &report).await?,
         };
         self.check_fit(&manifest)?;
         let spec = SandboxSpec {
             hostname: request.name.clone(),
-            ..self.open_spec(&manifest)?
+            ..self.store.open_spec(&manifest)?
         };
         let spec = self.limits.complete(spec, manifest.upper_bytes);
         let registered = self
@@ -137,7 +138,7 @@ impl Host {
         let description = format!("(fork of {} at {})", parent.record.name, checkpoint.short());
         let mut record = build_host_record(FIRST_TURN, "fork", description, manifest.verdict, id);
         record.stats.sent_bytes = encoded.len() as u64;
-        let (key, sealed) = self.seal_turn(manifest.sandbox, &record);
+        let (key, sealed) = self.store.seal_turn(manifest.sandbox, &record);
         let mut commit = Commit {
             sandbox: manifest.sandbox,
             epoch: manifest.epoch,
@@ -149,7 +150,7 @@ impl Host {
             round: GcRound::NONE,
             base: None,
         };
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         for _ in 0..PIN_AGAIN {
             commit.round = client.manifest_at(parent.id, checkpoint).await?.1;
             match client.commit(commit.clone()).await {

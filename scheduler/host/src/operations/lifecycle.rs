@@ -17,17 +17,20 @@ use tidepool_proto::{Epoch, ErrorKind, SandboxId, TurnNo};
 use tidepool_runtime::{Created, HostMount, Layers, Network, SandboxName, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
-use crate::agent::{RunningProxy, list_services};
+use crate::agent::list_services;
+use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result, chain};
-use crate::host::{Host, now_ms};
+use crate::host::Host;
+use crate::key::generate_key;
 use crate::progress::Reporter;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
+use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::origin::Origin;
-use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
+use crate::sandbox::proxy::RunningProxy;
+use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord, create_disk, runtime_name};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
-use crate::turn::open_jobs::OpenJobs;
-use crate::turn::{FinishedCommand, generate_key};
+use crate::turn::command::FinishedCommand;
 
 /// The longest name of a sandbox, in bytes.
 const MAX_NAME: usize = 63;
@@ -39,7 +42,7 @@ impl Host {
 
     /// Derives the key for talking to a sandbox's init.
     pub(crate) fn derive_init_key(&self, nonce: &[u8; 32]) -> [u8; 32] {
-        self.transfer
+        self.store
             .key
             .derive("tidepool v1 init of a sandbox", nonce)
     }
@@ -52,7 +55,7 @@ impl Host {
     ) -> Result<SandboxInfo> {
         check_sandbox_name(&request.name)?;
         let origin = Origin::of(&request.key, &request)?;
-        let image = self.find_image(&request.image).await?;
+        let image = self.images.find_image(&request.image).await?;
         let spec = self.limits.complete(build_spec(&request, &image)?, 0);
         spec.validate().map_err(HostError::from)?;
         let rules = list_ignore_rules(&self.config.ignore, &request.agent, &request.ignore)?;
@@ -68,7 +71,7 @@ impl Host {
                 name: request.name.clone(),
                 image_name: image.name,
                 image: image.tree,
-                domain: self.domain.clone(),
+                domain: self.store.domain.clone(),
                 spec,
                 init_nonce: rand::random(),
                 created_ms: now_ms(),
@@ -103,8 +106,8 @@ impl Host {
         // Its assignment comes first: if this host dies, another one removes what is left.
         let _work = self.cluster.as_ref().map(|cluster| cluster.begin_work(id));
         let assignment = self.claim(id, "created here").await?;
-        let client = &self.transfer.client;
-        let created = client.create_sandbox(id, &record.name, self.seal_record(&record));
+        let client = &self.store.client;
+        let created = client.create_sandbox(id, &record.name, self.store.seal_record(&record));
         let epoch = match created.await {
             Ok(epoch) => epoch,
             Err(e) => {
@@ -141,7 +144,7 @@ impl Host {
         state: &mut TurnState,
     ) -> Result<()> {
         self.tear_down(sandbox, state).await?;
-        let client = &self.transfer.client;
+        let client = &self.store.client;
         client.remove_sandbox(sandbox.id, state.epoch).await?;
         self.unlist(sandbox.id);
         self.forget_assignment(sandbox.id).await
@@ -154,7 +157,10 @@ impl Host {
         dir: &SandboxDir,
         report: &Reporter,
     ) -> Result<Layers> {
-        let root = self.ensure_image_unpacked(record.image, report).await?;
+        let root = self
+            .images
+            .ensure_image_unpacked(record.image, report)
+            .await?;
         // In a restore, the disk exists already.
         let limit = record.spec.disk_bytes.unwrap_or(self.limits.disk_bytes);
         create_disk(dir, limit).await?;
@@ -237,8 +243,9 @@ impl Host {
         let key = self.derive_init_key(&local.init_nonce);
         let init = self.runtime.connect(&name, &key).await?;
         let init_pid = created.init_pid as u32;
+        let sandbox = self.find(&local.id.to_string())?;
         Ok(RunningSandbox {
-            proxy: RunningProxy::start(self, local.id, &name, init_pid).await?,
+            proxy: RunningProxy::start(self, &sandbox, &name, init_pid).await?,
             jobs: OpenJobs::default(),
             name,
             init_pid,
@@ -261,7 +268,7 @@ impl Host {
         is_fork: bool,
     ) -> Result<()> {
         for job in running.init.list().await? {
-            if !is_fork && self.find_turn(sandbox.id, &job.job).await?.is_none() {
+            if !is_fork && self.store.find_turn(sandbox.id, &job.job).await?.is_none() {
                 running.jobs.insert(job.job, None);
             } else if job.status.is_some() {
                 running.init.forget(&job.job).await?;
@@ -288,7 +295,7 @@ impl Host {
         *sandbox.deaths.lock() = Deaths::default();
         if delete_checkpoints {
             if state.running.is_none()
-                && let Some(known) = self.transfer.client.sandbox(sandbox.id).await?
+                && let Some(known) = self.store.client.sandbox(sandbox.id).await?
             {
                 // Other hosts may have run it meanwhile.
                 state.epoch = known.epoch;
@@ -386,19 +393,4 @@ fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec>
         mounts: mounts.collect(),
         ..SandboxSpec::default()
     })
-}
-
-/// Makes the disk of a sandbox, unless it has one.
-pub(crate) async fn create_disk(dir: &SandboxDir, limit: u64) -> Result<()> {
-    let dir = dir.clone();
-    tokio::task::spawn_blocking(move || {
-        std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
-        dir.disk().create(limit)
-    })
-    .await?
-}
-
-/// The sandbox's name in the container runtime.
-pub(crate) fn runtime_name(id: SandboxId) -> Result<SandboxName> {
-    Ok(SandboxName::new(&id.to_string())?)
 }

@@ -17,14 +17,13 @@ use tidepool_store_client::Commit;
 
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::key::check_key;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
-use crate::sandbox::lifecycle::runtime_name;
-use crate::sandbox::record::LocalRecord;
+use crate::sandbox::record::{LocalRecord, runtime_name};
 use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::dumps::DumpDir;
-use crate::turn::exec::check_key;
 use crate::turn::record::build_host_record;
 
 /// The checkpoint that a restore leads to.
@@ -171,12 +170,14 @@ impl Host {
             return Ok(None);
         }
         check_key(&request.key)?;
-        let Some(turn) = self.find_turn(sandbox.id, &request.key).await? else {
+        let Some(turn) = self.store.find_turn(sandbox.id, &request.key).await? else {
             return Ok(None);
         };
         let done = turn.record;
         let is_same = match &request.checkpoint {
-            Some(which) => self.resolve_checkpoint(sandbox.id, which).await?.0 == done.checkpoint,
+            Some(which) => {
+                self.store.resolve_checkpoint(sandbox.id, which).await?.0 == done.checkpoint
+            }
             None => true,
         };
         if done.result.is_some() || !is_same {
@@ -196,7 +197,7 @@ impl Host {
         let since = Instant::now();
         let which = request.checkpoint.as_deref();
         let (checkpoint, manifest) = match which {
-            Some(which) => self.resolve_checkpoint(sandbox.id, which).await?,
+            Some(which) => self.store.resolve_checkpoint(sandbox.id, which).await?,
             None => self.newest_checkpoint(sandbox).await?,
         };
         self.check_fit(&manifest)?;
@@ -221,7 +222,7 @@ impl Host {
         report: &Reporter,
     ) -> Result<RestoreInfo> {
         let assignment = sandbox.assignment.load(Ordering::Relaxed);
-        let acquired = self.transfer.client.acquire_sandbox(sandbox.id, assignment);
+        let acquired = self.store.client.acquire_sandbox(sandbox.id, assignment);
         state.epoch = acquired.await?;
         sandbox.publish(state, SandboxState::Starting);
         let started = self.start_target(sandbox, state, &mut target, staged, report);
@@ -260,7 +261,7 @@ impl Host {
         mut staged: StagedCheckpoint,
         report: &Reporter,
     ) -> Result<u64> {
-        let head = self.head(sandbox.id).await?;
+        let head = self.store.head(sandbox.id).await?;
         if target.is_newest
             && let Some((newest, newer, _)) = &head
             && *newest != target.checkpoint
@@ -289,7 +290,7 @@ impl Host {
         &self,
         sandbox: &Sandbox,
     ) -> Result<(CheckpointId, Manifest)> {
-        let head = self.head(sandbox.id).await?;
+        let head = self.store.head(sandbox.id).await?;
         head.map(|(id, manifest, _)| (id, manifest)).ok_or_else(|| {
             HostError::not_found(format!("{} has no checkpoint", sandbox.record.name))
         })
@@ -311,10 +312,10 @@ impl Host {
         let command = format!("(restored {})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
         // After a rollback an agent gets new answers. Otherwise the journaled ones still count.
-        let newest = self.newest_turn(sandbox.id).await?;
+        let newest = self.store.newest_turn(sandbox.id).await?;
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
-        let (key, sealed) = self.seal_turn(sandbox.id, &record);
+        let (key, sealed) = self.store.seal_turn(sandbox.id, &record);
         let commit = Commit {
             sandbox: sandbox.id,
             epoch: state.epoch,
@@ -326,7 +327,7 @@ impl Host {
             round: GcRound::NONE,
             base: Some(checkpoint),
         };
-        self.transfer.client.commit(commit).await?;
+        self.store.client.commit(commit).await?;
         state.turn = turn;
         Ok(())
     }
@@ -387,7 +388,7 @@ impl Host {
             assignment: sandbox.assignment.load(Ordering::Relaxed),
             paused: false,
             init_nonce: manifest.init_nonce,
-            spec: self.limits.complete(self.open_spec(manifest)?, 0),
+            spec: self.limits.complete(self.store.open_spec(manifest)?, 0),
             pristine: None,
             oom_kills: 0,
         };

@@ -7,6 +7,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
@@ -31,6 +32,9 @@ pub(crate) fn now() -> Duration {
 pub(crate) struct LeaseFile {
     path: PathBuf,
     file: File,
+    /// Set while the daemon ends sandboxes that other hosts took over. Its tasks must not wait for
+    /// a lease meanwhile.
+    pub(crate) is_registering: AtomicBool,
 }
 
 impl LeaseFile {
@@ -38,7 +42,11 @@ impl LeaseFile {
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let path = dir.join(FILE);
         let file = open(&path)?;
-        Ok(Self { path, file })
+        Ok(Self {
+            path,
+            file,
+            is_registering: AtomicBool::new(false),
+        })
     }
 
     fn read(&self, at: u64) -> u64 {

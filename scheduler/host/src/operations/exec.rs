@@ -8,29 +8,31 @@
 //!
 //! Several commands run side by side. The end of each is a boundary.
 //!
-//! Elsewhere on purpose: the boundary ([`crate::turn`]), output ([`crate::turn::output`]).
+//! Elsewhere on purpose: the boundary ([`crate::turn`]), output ([`crate::store::output`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
-use tidepool_proto::turn::{ExitStatus, MAX_KEY, RequestDigest};
+use tidepool_proto::turn::{ExitStatus, RequestDigest};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
     JobRequest, SandboxError, SignalScope,
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
+use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
-use crate::host::{Host, now_ms};
+use crate::host::Host;
+use crate::key::checked_key;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
+use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::store::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
 use crate::store::records::StoredTurn;
+use crate::turn::command::FinishedCommand;
 use crate::turn::interval::begin_checkpoints;
-use crate::turn::order::TurnGuard;
-use crate::turn::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
-use crate::turn::{FinishedCommand, generate_key};
 
 /// How long init may take to end after its connections.
 const DEATH_TIME: Duration = Duration::from_secs(5);
@@ -40,7 +42,7 @@ const LEASE_TIME: Duration = Duration::from_secs(10);
 const MAX_ARGUMENTS: usize = 2 << 20;
 
 /// An exec request with its bounds checked and its key made up where it had none.
-pub fn checked(mut request: ExecRequest) -> Result<ExecRequest> {
+pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
     if request.argv.is_empty() || request.argv[0].is_empty() {
         return Err(HostError::invalid("there is no command to run"));
     }
@@ -76,25 +78,6 @@ pub fn checked(mut request: ExecRequest) -> Result<ExecRequest> {
     Ok(request)
 }
 
-/// Refuses a text that cannot be an idempotency key.
-pub(crate) fn check_key(key: &str) -> Result<()> {
-    if key.len() <= MAX_KEY && key.bytes().all(|b| b.is_ascii_graphic()) {
-        return Ok(());
-    }
-    Err(HostError::invalid(format!(
-        "an idempotency key is at most {MAX_KEY} printable characters without spaces"
-    )))
-}
-
-/// Checks an idempotency key, or makes one up that begins with `prefix`.
-pub(crate) fn checked_key(key: String, prefix: &str) -> Result<String> {
-    if key.is_empty() {
-        return Ok(generate_key(prefix));
-    }
-    check_key(&key)?;
-    Ok(key)
-}
-
 impl Sandbox {
     /// Runs a command as one turn and sends its events to `tx`. Commits the turn even if the client
     /// is gone.
@@ -104,7 +87,7 @@ impl Sandbox {
         request: ExecRequest,
         tx: mpsc::Sender<ExecEvent>,
     ) {
-        let digest_key = (host.transfer.key).derive("tidepool v1 exec request", &self.id.0);
+        let digest_key = (host.store.key).derive("tidepool v1 exec request", &self.id.0);
         let exec = Exec {
             digest: RequestDigest(job_request(&request).digest(&digest_key)),
             sandbox: self,
@@ -137,7 +120,7 @@ impl Exec {
         let _shown = self.show_command().await?;
         let state = loop {
             let epoch = sandbox.info().epoch;
-            if let Some(turn) = host.find_turn(sandbox.id, key).await? {
+            if let Some(turn) = host.store.find_turn(sandbox.id, key).await? {
                 return self.replay(turn).await;
             }
             let state = self.lock_to_start().await?;
@@ -236,7 +219,7 @@ impl Exec {
         };
         let resume_key = self.derive_resume_key();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
-            Some((script, key)) if host.find_turn(sandbox.id, key).await?.is_some() => {
+            Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
                 self.resume_job(&copy.init, script).await
             }
             _ => copy.init.spawn(job_request(&self.request)).await,
@@ -300,7 +283,7 @@ impl Exec {
             (Stream::Stdout, &result.stdout),
             (Stream::Stderr, &result.stderr),
         ] {
-            send_journaled(&self.host.transfer, stream, output, &self.tx).await?;
+            send_journaled(&self.host.store, stream, output, &self.tx).await?;
         }
         Ok(ExecEvent::Exit {
             status: result.status,
@@ -559,22 +542,22 @@ mod tests {
 
     #[test]
     fn requests_are_checked() {
-        let good = checked(request(&["ls"])).unwrap();
+        let good = check_request(request(&["ls"])).unwrap();
         assert!(good.key.starts_with("exec-"));
-        assert!(checked(request(&[])).is_err());
-        assert!(checked(request(&["a\0b"])).is_err());
+        assert!(check_request(request(&[])).is_err());
+        assert!(check_request(request(&["a\0b"])).is_err());
         for env in ["", "X", "=x"] {
             let r = ExecRequest {
                 env: vec![env.into()],
                 ..request(&["ls"])
             };
-            assert!(checked(r).is_err(), "{env:?}");
+            assert!(check_request(r).is_err(), "{env:?}");
         }
         let long = ExecRequest {
             key: "k".repeat(MAX_KEY + 1),
             ..request(&["ls"])
         };
-        assert_eq!(checked(long).unwrap_err().kind, ErrorKind::Invalid);
-        assert!(checked(request(&["x", &"a".repeat(MAX_ARGUMENTS)])).is_err());
+        assert_eq!(check_request(long).unwrap_err().kind, ErrorKind::Invalid);
+        assert!(check_request(request(&["x", &"a".repeat(MAX_ARGUMENTS)])).is_err());
     }
 }

@@ -10,9 +10,8 @@ use tidepool_scheduler_core::journal::{AnswerJournal, REPLAY_TURNS};
 use tokio::sync::OnceCell;
 
 use crate::error::{HostError, Result};
-use crate::host::Host;
-use crate::store::transfer::{Upload, Uploaded};
-use crate::turn::output::{read_journaled, store_bytes};
+use crate::store::output::{read_journaled, store_bytes};
+use crate::store::transfer::{Store, Upload, Uploaded};
 
 /// The journal of one running copy of a sandbox.
 pub(crate) struct Journal {
@@ -25,7 +24,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(sandbox: SandboxId) -> Self {
+    pub(crate) fn new(sandbox: SandboxId) -> Self {
         Self {
             sandbox,
             loaded: OnceCell::new(),
@@ -34,31 +33,31 @@ impl Journal {
         }
     }
 
-    pub(super) fn is_loaded(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.loaded.initialized()
     }
 
     /// Reads the answers that the newest checkpoint has not seen, once. The caller holds the
     /// sandbox's turn state.
-    pub(super) async fn load(&self, host: &Host) -> Result<()> {
+    pub(crate) async fn load(&self, store: &Store) -> Result<()> {
         self.loaded
-            .get_or_try_init(|| self.read_unseen(host))
+            .get_or_try_init(|| self.read_unseen(store))
             .await?;
         Ok(())
     }
 
-    async fn read_unseen(&self, host: &Host) -> Result<()> {
-        let newest = host.newest_turn(self.sandbox).await?;
+    async fn read_unseen(&self, store: &Store) -> Result<()> {
+        let newest = store.newest_turn(self.sandbox).await?;
         let Some((Some(first), last)) = newest.map(|r| (r.conversation.unseen_from, r.turn)) else {
             return Ok(());
         };
         let first = first.max(TurnNo((last.0 + 1).saturating_sub(REPLAY_TURNS)));
-        let client = &host.transfer.client;
+        let client = &store.client;
         for stored in client
             .turns(self.sandbox, first, REPLAY_TURNS as u32)
             .await?
         {
-            let record = host.open_turn(&stored)?;
+            let record = store.open_turn(&stored)?;
             if let Some(answer) = record.conversation.answer {
                 self.answers.lock().insert(record.turn, answer, false);
             }
@@ -68,8 +67,8 @@ impl Journal {
     }
 
     /// Returns the first answer that a checkpoint taken now has not seen.
-    pub(crate) async fn find_first_unseen(&self, host: &Host) -> Result<Option<TurnNo>> {
-        self.load(host).await?;
+    pub(crate) async fn find_first_unseen(&self, store: &Store) -> Result<Option<TurnNo>> {
+        self.load(store).await?;
         Ok(self.answers.lock().oldest_turn())
     }
 
@@ -79,20 +78,20 @@ impl Journal {
     }
 
     /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the first unseen.
-    pub(super) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {
+    pub(crate) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {
         *self.unseen_from.lock().get_or_insert(turn)
     }
 
     /// Adds an answer that is on its way to its agent.
-    pub(super) fn add_claimed(self: &Arc<Self>, turn: TurnNo, answer: ModelAnswer) -> Claim {
+    pub(crate) fn add_claimed(self: &Arc<Self>, turn: TurnNo, answer: ModelAnswer) -> Claim {
         self.answers.lock().insert(turn, answer, true);
         Claim(self.clone(), turn)
     }
 
     /// Finds the answer to a repeated request.
-    pub(super) async fn find_answer(
+    pub(crate) async fn find_answer(
         self: &Arc<Self>,
-        host: &Host,
+        store: &Store,
         meaning: Meaning,
     ) -> Result<Option<(Claim, Answer)>> {
         let Some((turn, stored)) = self.answers.lock().claim_answer(&meaning.0) else {
@@ -103,16 +102,16 @@ impl Journal {
             let text = format!("the answer in turn {turn} cannot be read: {e}");
             HostError::new(ErrorKind::Corruption, text)
         })?;
-        let body = read_journaled(&host.transfer, stored.body).await?.into();
+        let body = read_journaled(store, stored.body).await?.into();
         Ok(Some((claim, Answer { head, body })))
     }
 }
 
 /// An answer on its way to an agent. If dropped without `mark_seen`, it can be replayed.
-pub(super) struct Claim(Arc<Journal>, TurnNo);
+pub(crate) struct Claim(Arc<Journal>, TurnNo);
 
 impl Claim {
-    pub(super) fn mark_seen(self) {
+    pub(crate) fn mark_seen(self) {
         self.0.answers.lock().remove(self.1);
     }
 }
@@ -124,8 +123,8 @@ impl Drop for Claim {
 }
 
 /// Converts an answer to its stored form, and uploads its body if it is long.
-pub(super) async fn store_answer(
-    host: &Host,
+pub(crate) async fn store_answer(
+    store: &Store,
     upload: Upload,
     meaning: Meaning,
     answer: &Answer,
@@ -133,7 +132,7 @@ pub(super) async fn store_answer(
     let body = if answer.body.len() <= MAX_INLINE_ANSWER {
         Ok(Output::Inline(answer.body.to_vec()))
     } else {
-        store_bytes(&host.transfer.key, &upload, answer.body.clone()).await
+        store_bytes(&store.key, &upload, answer.body.clone()).await
     };
     // Before `body?`: if sending failed, the upload's error has the cause.
     let uploaded = upload.finish().await?;

@@ -18,7 +18,7 @@ use crate::cluster::membership::keep_lease;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::sandbox::lifecycle::runtime_name;
+use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::affiliation::{check_domain, check_store};
 
@@ -26,8 +26,8 @@ impl Host {
     /// Learns all sandboxes of the store, takes over those that run here and removes the rest from
     /// here.
     pub(crate) async fn adopt_all(self: Arc<Self>) -> Result<()> {
-        let topology = self.transfer.client.topology().await?;
-        check_domain(self.state.root(), &self.domain)?;
+        let topology = self.store.client.topology().await?;
+        check_domain(self.state.root(), &self.store.domain)?;
         check_store(self.state.root(), &topology.cluster)?;
         self.learn_sandboxes().await?;
         self.clear_strangers().await?;
@@ -69,7 +69,7 @@ impl Host {
             tracing::info!(sandbox = %name, "removed an unfinished creation");
             return self.delete_sandbox(sandbox, &mut state).await;
         }
-        state.previous = self.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
+        state.previous = self.store.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
         match self.adopt(sandbox, &mut state).await {
             Ok(true) => tracing::info!(sandbox = %name, turn = %state.turn, "adopted"),
             Ok(false) => self.remove_remains(sandbox, &mut state).await,

@@ -1,15 +1,13 @@
 //! The order of captures and answers in one sandbox, by the turn machine of `scheduler/core`.
 
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, TurnLimits, TurnMachine};
-use tokio::sync::{MutexGuard, Notify};
+use tokio::sync::Notify;
 
 use crate::config::AnswerOptions;
-use crate::sandbox::{Sandbox, TurnState};
 
 /// How long a capture waits for an answer that streams.
 const ANSWER_TIME: Duration = Duration::from_secs(5 * 60);
@@ -173,39 +171,5 @@ impl PendingAnswer {
 impl Drop for PendingAnswer {
     fn drop(&mut self) {
         self.order.update(|machine, _| machine.end_answer(self.id));
-    }
-}
-
-/// The right to capture a sandbox, and its locked state.
-pub(crate) struct TurnGuard<'a> {
-    // Unlocked before the boundary ends, so that the next turn finds the state free.
-    pub(crate) state: MutexGuard<'a, TurnState>,
-    pub(crate) boundary: Boundary,
-}
-
-impl Deref for TurnGuard<'_> {
-    type Target = TurnState;
-
-    fn deref(&self) -> &TurnState {
-        &self.state
-    }
-}
-
-impl DerefMut for TurnGuard<'_> {
-    fn deref_mut(&mut self) -> &mut TurnState {
-        &mut self.state
-    }
-}
-
-impl Sandbox {
-    /// Waits until the sandbox may be captured, and locks its state.
-    pub(crate) async fn begin_turn(&self) -> TurnGuard<'_> {
-        let boundary = self.order.add_boundary();
-        // Wait first, then lock: a pending answer needs the state lock to finish.
-        boundary.begin_capture().await;
-        TurnGuard {
-            state: self.turn_state.lock().await,
-            boundary,
-        }
     }
 }

@@ -23,7 +23,7 @@ use tidepool_proto::{ChunkName, DomainKey, MAX_CHUNK_LEN};
 use tokio::sync::mpsc;
 
 use crate::error::{Context, HostError, Result, chain};
-use crate::store::transfer::{Transfer, Upload};
+use crate::store::transfer::{Store, Upload};
 
 /// Output bytes in one event of a replay.
 const EVENT_BYTES: usize = 256 << 10;
@@ -223,21 +223,21 @@ pub(crate) async fn store_bytes(key: &DomainKey, upload: &Upload, bytes: Bytes) 
 }
 
 /// Reads journaled output into memory.
-pub(crate) async fn read_journaled(transfer: &Transfer, output: Output) -> Result<Vec<u8>> {
+pub(crate) async fn read_journaled(store: &Store, output: Output) -> Result<Vec<u8>> {
     let names = match output {
         Output::Inline(bytes) => return Ok(bytes),
         Output::Stored(blob) => blob.chunks,
     };
     let mut bytes = Vec::new();
-    for (name, body) in names.iter().zip(transfer.client.get(&names).await?) {
-        bytes.extend(transfer.key.open(name, &body)?);
+    for (name, body) in names.iter().zip(store.client.get(&names).await?) {
+        bytes.extend(store.key.open(name, &body)?);
     }
     Ok(bytes)
 }
 
 /// Sends a journaled stream, one chunk at a time. Ends early if nobody listens any more.
 pub(crate) async fn send_journaled(
-    transfer: &Transfer,
+    store: &Store,
     stream: Stream,
     output: &Output,
     tx: &mpsc::Sender<ExecEvent>,
@@ -252,8 +252,8 @@ pub(crate) async fn send_journaled(
     };
     let mut offset = 0;
     for name in &blob.chunks {
-        for body in transfer.client.get(&[*name]).await? {
-            let chunk = transfer.key.open(name, &body)?;
+        for body in store.client.get(&[*name]).await? {
+            let chunk = store.key.open(name, &body)?;
             for piece in chunk.chunks(EVENT_BYTES) {
                 if tx.send(output_event(stream, offset, piece)).await.is_err() {
                     return Ok(());

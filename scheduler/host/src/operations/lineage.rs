@@ -56,13 +56,13 @@ impl Host {
         // The first checkpoint of a fork has the same files, and may be kept for longer.
         for fork in [one, other] {
             if fork.record.lineage.first() == Some(&common)
-                && let Ok(first) = self.resolve_checkpoint(fork.id, "@1").await
+                && let Ok(first) = self.store.resolve_checkpoint(fork.id, "@1").await
             {
                 return Ok(first);
             }
         }
         let turn = format!("@{}", common.turn);
-        let found = self.resolve_checkpoint(common.sandbox, &turn).await;
+        let found = self.store.resolve_checkpoint(common.sandbox, &turn).await;
         found.map_err(|e| {
             e.context(format!(
                 "the checkpoint that {} and {} have in common is gone",

@@ -18,15 +18,16 @@ use tidepool_proto::tree::TreeNode;
 use tidepool_proto::{CheckpointId, ErrorKind, TreeId};
 use tidepool_scheduler_core::merge::{Merge, Versions, merge};
 
+use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
-use crate::host::{Host, now_ms};
+use crate::host::Host;
+use crate::key::checked_key;
 use crate::progress::Reporter;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::history::restore_error;
 use crate::store::transfer::{Fetcher, source_error};
-use crate::turn::FinishedCommand;
-use crate::turn::capture::read_upper;
-use crate::turn::exec::checked_key;
+use crate::turn::command::FinishedCommand;
+use crate::turn::files::read_upper;
 use crate::turn::observe::take_file_effects;
 
 /// The most paths and the most conflicts in an answer.
@@ -88,7 +89,7 @@ impl SandboxMerge {
     async fn apply(&self, key: String, report: &Reporter) -> Result<MergeInfo> {
         let (host, sandbox) = (&self.host, &self.sandbox);
         let mut state = sandbox.begin_turn().await;
-        if let Some(turn) = host.find_turn(sandbox.id, &key).await? {
+        if let Some(turn) = host.store.find_turn(sandbox.id, &key).await? {
             return self.replay(turn.info());
         }
         host.handle_death(sandbox, &mut state).await;
@@ -145,7 +146,7 @@ impl SandboxMerge {
             base: self.base.1.upper,
             theirs: self.theirs.1.upper,
             prefer: self.prefer,
-            chunks: ChunkSpool::new(self.host.transfer.fetcher(), spool),
+            chunks: ChunkSpool::new(self.host.store.fetcher(), spool),
         };
         let compare = move || {
             let ours = load_root(&mut trees.chunks, ours)?;
@@ -207,7 +208,7 @@ impl SandboxMerge {
         mut trees: MergeTrees,
     ) -> Result<Merge> {
         let effects = take_file_effects(&self.host, running).await?;
-        let (upper, key) = (self.sandbox.dir.upper(), self.host.transfer.key.clone());
+        let (upper, key) = (self.sandbox.dir.upper(), self.host.store.key.clone());
         let compare = move || {
             let read = read_upper(&upper, &key, index.as_deref(), &effects, &mut NullSink)?;
             let read = read.ok_or_else(|| {

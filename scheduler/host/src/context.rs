@@ -1,0 +1,72 @@
+//! The parts of a host that a turn needs. They know neither other sandboxes nor other hosts.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tidepool_inspector::Inspector;
+use tidepool_model_proxy::Upstream;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::manifest::Compat;
+use tidepool_runtime::Runtime;
+use tidepool_scheduler_core::pages::PageIndex;
+
+use crate::config::Config;
+use crate::engine::Engine;
+use crate::error::{HostError, Result};
+use crate::state::dumps::Dumps;
+use crate::state::free_space::DiskSpace;
+use crate::state::lease::{FreezerLock, LeaseFile};
+use crate::state::limits::Limits;
+use crate::state::state_dir::StateDir;
+use crate::state::trash::Trash;
+use crate::store::images::Images;
+use crate::store::transfer::Store;
+
+const LEASE_POLL: Duration = Duration::from_millis(10);
+
+/// Shared by all sandboxes of a host.
+pub struct HostContext {
+    pub config: Config,
+    pub(crate) engine: Arc<Engine>,
+    /// The connections to model services.
+    pub(crate) upstream: LazyLock<Upstream>,
+    pub(crate) state: StateDir,
+    pub(crate) store: Store,
+    pub(crate) runtime: Runtime,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) pages: Arc<Mutex<PageIndex>>,
+    pub(crate) compat: Compat,
+    pub(crate) dumps: Dumps,
+    pub(crate) limits: Limits,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) trash: Trash,
+    pub(crate) images: Images,
+    /// None if this host is alone.
+    pub(crate) lease: Option<Arc<LeaseFile>>,
+}
+
+impl HostContext {
+    /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
+    ///
+    /// # Errors
+    /// Unavailable if the lease was lost: the caller may hold a sandbox that has to end first.
+    pub(crate) async fn lock_freezer(&self) -> Result<Option<FreezerLock>> {
+        let Some(lease) = &self.lease else {
+            return Ok(None);
+        };
+        let lost = async {
+            while !lease.is_registering.load(Ordering::Acquire) {
+                tokio::time::sleep(LEASE_POLL).await;
+            }
+        };
+        tokio::select! {
+            lock = lease.keep_thawed() => lock.map(Some),
+            () = lost => {
+                let text = "this host lost its lease, and others may run its sandboxes";
+                Err(HostError::new(ErrorKind::Unavailable, text))
+            }
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Idempotency keys of requests and turns.
+
+use tidepool_proto::turn::MAX_KEY;
+
+use crate::error::{HostError, Result};
+
+/// Refuses a text that cannot be an idempotency key.
+pub(crate) fn check_key(key: &str) -> Result<()> {
+    if key.len() <= MAX_KEY && key.bytes().all(|b| b.is_ascii_graphic()) {
+        return Ok(());
+    }
+    Err(HostError::invalid(format!(
+        "an idempotency key is at most {MAX_KEY} printable characters without spaces"
+    )))
+}
+
+/// Checks an idempotency key, or makes one up that begins with `prefix`.
+pub(crate) fn checked_key(key: String, prefix: &str) -> Result<String> {
+    if key.is_empty() {
+        return Ok(generate_key(prefix));
+    }
+    check_key(&key)?;
+    Ok(key)
+}
+
+/// Makes up an idempotency key that begins with `prefix`.
+pub(crate) fn generate_key(prefix: &str) -> String {
+    format!("{prefix}-{}", hex::encode(rand::random::<[u8; 12]>()))
+}

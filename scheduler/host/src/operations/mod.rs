@@ -1,0 +1,13 @@
+//! The operations on sandboxes of this host, one file each. The API and the cluster call them.
+
+pub(crate) mod commands;
+pub(crate) mod deaths;
+pub(crate) mod exec;
+pub(crate) mod fork;
+pub(crate) mod history;
+pub(crate) mod lifecycle;
+pub(crate) mod lineage;
+pub(crate) mod merge;
+pub(crate) mod recovery;
+pub(crate) mod repeated;
+pub(crate) mod restore;

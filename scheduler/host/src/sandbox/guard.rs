@@ -1,0 +1,42 @@
+//! The right to capture a sandbox.
+
+use std::ops::{Deref, DerefMut};
+
+use tokio::sync::MutexGuard;
+
+use crate::sandbox::order::Boundary;
+use crate::sandbox::{Sandbox, TurnState};
+
+/// The right to capture a sandbox, and its locked state.
+pub(crate) struct TurnGuard<'a> {
+    // Unlocked before the boundary ends, so that the next turn finds the state free.
+    pub(crate) state: MutexGuard<'a, TurnState>,
+    pub(crate) boundary: Boundary,
+}
+
+impl Deref for TurnGuard<'_> {
+    type Target = TurnState;
+
+    fn deref(&self) -> &TurnState {
+        &self.state
+    }
+}
+
+impl DerefMut for TurnGuard<'_> {
+    fn deref_mut(&mut self) -> &mut TurnState {
+        &mut self.state
+    }
+}
+
+impl Sandbox {
+    /// Waits until the sandbox may be captured, and locks its state.
+    pub(crate) async fn begin_turn(&self) -> TurnGuard<'_> {
+        let boundary = self.order.add_boundary();
+        // Wait first, then lock: a pending answer needs the state lock to finish.
+        boundary.begin_capture().await;
+        TurnGuard {
+            state: self.turn_state.lock().await,
+            boundary,
+        }
+    }
+}

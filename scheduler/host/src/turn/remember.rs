@@ -1,0 +1,48 @@
+//! The last step of a turn: keeping its observation for the next one.
+
+use std::sync::Arc;
+
+use tidepool_fs::TreeIndex;
+use tidepool_inspector::observation::Baseline;
+
+use crate::error::Result;
+use crate::sandbox::RunningSandbox;
+use crate::turn::capture::Capture;
+
+impl RunningSandbox {
+    /// Keeps what a committed turn saw, for the next one to compare with.
+    ///
+    /// `index` is the tree index from before the turn. `checkpoint_stays` is set if only ignorable
+    /// files changed, so that the checkpoint keeps its old files.
+    pub(crate) async fn remember(
+        &mut self,
+        capture: Capture,
+        index: Option<Arc<TreeIndex>>,
+        checkpoint_stays: bool,
+    ) -> Result<()> {
+        if capture.dumped {
+            self.jobs.mark_dumped();
+        }
+        let observation = capture.observation;
+        self.index = match capture.files {
+            Some(files) => {
+                let index = Arc::new(files.captured.index);
+                if !checkpoint_stays {
+                    self.committed_index = Some(index.clone());
+                }
+                (!files.rearm_failed).then_some(index)
+            }
+            None => index,
+        };
+        self.baseline = Baseline {
+            tasks: match capture.settling {
+                Some(settling) => settling.await?,
+                None => Some(observation.tasks),
+            },
+            memory: Some(observation.memory),
+            ipc: observation.ipc,
+            around: Some(observation.around),
+        };
+        Ok(())
+    }
+}

@@ -148,9 +148,7 @@ int iter_tasks(struct bpf_iter__task *ctx)
 	record.exit_state = task->exit_state;
 	// The counters of a task on a CPU move only at the next tick or switch, so the reading
 	// includes whether it is runnable.
-	record.running = task->__state == 0 || task->on_rq != 0;
-	if (bpf_core_field_exists(task->on_cpu))
-		record.running = record.running || task->on_cpu != 0;
+	record.running = task->__state == 0 || is_on_run_queue(task);
 	record.start_boottime = task->start_boottime;
 	record.sum_exec_runtime = task->se.sum_exec_runtime;
 	record.nvcsw = task->nvcsw;

@@ -84,6 +84,11 @@ struct dentry {
 	} d_u;
 };
 
+// The same in newer kernels, where the union has no name.
+struct dentry___unnamed {
+	struct hlist_node d_alias;
+};
+
 struct fdtable {
 	unsigned int max_fds;
 	struct file **fd;
@@ -175,6 +180,20 @@ struct bpf_iter__task {
 };
 
 #pragma clang attribute pop
+
+// Tests a field that is an `int` in some kernels and one byte in others.
+#define IS_SET(field)                                                           \
+	({                                                                      \
+		u64 value = 0;                                                  \
+		bpf_core_read(&value, bpf_core_field_size(field), &(field));    \
+		value != 0;                                                     \
+	})
+
+// Returns whether a task is on a CPU or waits for one.
+static __always_inline int is_on_run_queue(const struct task_struct *task)
+{
+	return IS_SET(task->on_rq) || (bpf_core_field_exists(task->on_cpu) && IS_SET(task->on_cpu));
+}
 
 #define PF_KTHREAD 0x00200000
 

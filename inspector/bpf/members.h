@@ -57,9 +57,7 @@ static __always_inline long record_task(struct walk *walk, const void *pid)
 	record->exit_state = BPF_CORE_READ(task, exit_state);
 	record->state = BPF_CORE_READ(task, __state);
 	// As in iter_tasks.
-	record->running = record->state == 0 || BPF_CORE_READ(task, on_rq) != 0;
-	if (bpf_core_field_exists(task->on_cpu) && BPF_CORE_READ(task, on_cpu) != 0)
-		record->running = 1;
+	record->running = record->state == 0 || is_on_run_queue(task);
 	record->start_boottime = BPF_CORE_READ(task, start_boottime);
 	record->sum_exec_runtime = BPF_CORE_READ(task, se.sum_exec_runtime);
 	record->nvcsw = BPF_CORE_READ(task, nvcsw);

@@ -49,13 +49,17 @@ static __noinline int find_owner(const struct inode *inode, u32 dev)
 {
 	const void *alias;
 	int at, unknown = 0;
-	u32 names;
+	u32 names, offset;
 
-	if (!bpf_core_field_exists(((struct dentry *)0)->d_u.d_alias))
+	if (bpf_core_field_exists(((struct dentry *)0)->d_u.d_alias))
+		offset = bpf_core_field_offset(struct dentry, d_u.d_alias);
+	else if (bpf_core_field_exists(((struct dentry___unnamed *)0)->d_alias))
+		offset = bpf_core_field_offset(struct dentry___unnamed, d_alias);
+	else
 		return UNKNOWN;
 	alias = BPF_CORE_READ(inode, i_dentry.first);
 	for (names = 0; names < NAMES && alias; names++) {
-		at = find_upper_above(alias - bpf_core_field_offset(struct dentry, d_u.d_alias), dev);
+		at = find_upper_above(alias - offset, dev);
 		if (at >= 0)
 			return at;
 		if (at == UNKNOWN)

@@ -17,6 +17,7 @@ use tidepool_proto::tree::{Meta, TreeNode};
 use tidepool_proto::turn::{Conversation, TurnHeader, TurnRecord, hide_key};
 use tidepool_proto::{DomainKey, FormatError, SandboxId};
 
+/// Reads a golden file. With `TIDEPOOL_WRITE_GOLDEN` set, first overwrites it with `now`.
 fn read_golden(file: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
@@ -104,6 +105,7 @@ fn sealed_records_open_with_their_key() {
     let (key, sandbox) = (DomainKey::new([42; 32]), SandboxId([1; 16]));
     // The sealed bytes depend on the compressor's version, so only reading is checked.
     let turn = common::turn();
+    // Version 3 is the sealed wrapper. This file wraps a record of version 2.
     let older = include_bytes!("golden/turn-3.bin");
     assert_eq!(TurnRecord::open(&key, older).unwrap(), turn_of_version_2());
     let stored = read_golden("turn-4-sealed.bin", &turn.seal(&key, sandbox, [8; 12]));

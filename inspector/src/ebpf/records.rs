@@ -3,7 +3,7 @@
 //! Decoding copies fields at fixed offsets and needs no `unsafe`. A slice of the wrong length is
 //! None.
 
-/// The counters of `struct sandbox`. They only grow.
+/// The counters of `struct sandbox`. They only grow, except `last_call`, a system call number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
     pub(crate) logged: u64,
@@ -17,7 +17,7 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    /// Process events that found room in the log.
+    /// Process events that found room in `EVENTS`.
     pub(crate) fn events_delivered(&self) -> u64 {
         self.events - self.events_lost
     }

@@ -13,6 +13,7 @@ pub(crate) struct ProgressLine {
     ui: Ui,
     bar: Option<ProgressBar>,
     stage: Option<String>,
+    /// Whether the bar's style shows a total. None makes `show` restyle and reset the bar.
     bounded: Option<bool>,
 }
 

@@ -6,6 +6,7 @@ use prost::Message;
 use super::{MAX_FRAME, MAX_NAMES, WireError};
 use crate::ids::ChunkName;
 
+/// Encodes a message as a frame: its length as a little-endian `u32`, then its protobuf bytes.
 pub fn frame(message: &impl Message) -> Result<Bytes, WireError> {
     let len = message.encoded_len();
     if len > MAX_FRAME {
@@ -19,13 +20,13 @@ pub fn frame(message: &impl Message) -> Result<Bytes, WireError> {
     Ok(buf.freeze())
 }
 
-/// Encodes a response with these bodies ([`response::Bodies`]) as a frame in pieces.
+/// Encodes a response with these bodies (`response::Bodies`) as a frame in pieces.
 ///
 /// Equals [`frame`], but copies no body.
 pub fn frame_bodies(bodies: Vec<Bytes>) -> Result<Vec<Bytes>, WireError> {
     use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-    /// The tags of [`response::Op::Bodies`], [`response::Bodies::lens`] and
-    /// [`response::Bodies::bodies`].
+    /// The tags of `response::Op::Bodies`, `response::Bodies::lens` and
+    /// `response::Bodies::bodies`.
     const TAGS: [u32; 3] = [6, 1, 2];
     let total: u64 = bodies.iter().map(|b| b.len() as u64).sum();
     let mut lens = BytesMut::with_capacity(bodies.len() * 4);
@@ -76,6 +77,7 @@ pub fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, WireError> {
     M::decode(bytes).map_err(|e| WireError::Message(e.to_string()))
 }
 
+/// Converts a field of exactly `N` bytes to an array. `what` is the whole error message.
 pub fn array<const N: usize>(bytes: &[u8], what: &'static str) -> Result<[u8; N], WireError> {
     bytes.try_into().map_err(|_| WireError::Field(what))
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidepool_proto::api::Progress;
 
-/// Lines that may wait for a slow client.
+/// The most progress or exec events that a request queues for a slow client.
 pub(crate) const LINES: usize = 64;
 
 /// Tells the progress of one request. Cheap to clone, never blocks.

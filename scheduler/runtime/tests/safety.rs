@@ -20,7 +20,7 @@ def family(n):
     try: socket.socket(n, socket.SOCK_SEQPACKET); return 0
     except OSError as e: return e.errno
 print(call(425, 4, 0), call(426, 0, 0, 0, 0, 0), call(427, 0, 0, 0, 0), call(435, 0, 0), family(38), family(40))
-print(call(240, b"/q", 66, 384, 0), call(447, 0), call(321, 0, 0, 0))
+print(call(240, b"/q", 66, 384, 0), call(447, 0), call(330, 0, 0), call(321, 0, 0, 0))
 print(libc.unshare(0x10000000), ctypes.get_errno(), libc.mount(b"x", b"/tmp", b"tmpfs", 0, None), ctypes.get_errno())
 '"#;
 
@@ -29,9 +29,9 @@ async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("calls").await;
     let (nosys, noaf, perm) = (libc::ENOSYS, libc::EAFNOSUPPORT, libc::EPERM);
-    // io_uring and clone3; message queues, secret memory and bpf.
+    // io_uring and clone3; message queues, secret memory, protection keys and bpf.
     let expected = format!(
-        "{nosys} {nosys} {nosys} {nosys} {noaf} {noaf}\n{nosys} {nosys} {perm}\n\
+        "{nosys} {nosys} {nosys} {nosys} {noaf} {noaf}\n{nosys} {nosys} {nosys} {perm}\n\
          -1 {perm} -1 {perm}"
     );
     assert_eq!(output(&client, CALLS).await, expected);

@@ -2,8 +2,8 @@
 //!
 //! Placement is a pure function of the node list, so all nodes with the same list agree. It uses
 //! rendezvous hashing: each node has a score for each group, and the nodes with the highest scores
-//! keep the group. A node that joins or leaves moves only its own replicas. Replicas spread over
-//! zones first.
+//! keep the group. A node that joins or leaves moves only its own shard replicas. Replicas spread
+//! over zones first.
 //!
 //! Leaders are balanced group by group: the preferred leader is the voter that leads the fewest
 //! groups so far. Scores alone would leave one of three nodes with half of sixteen groups.
@@ -28,7 +28,7 @@ pub const META_VOTERS: usize = 5;
 pub struct Target {
     /// The preferred leader first.
     pub voters: Vec<NodeId>,
-    /// Every other node of the cluster, for the meta group. Empty for shards.
+    /// Every other node that is not removed, for the meta group. Empty for shards.
     pub learners: Vec<NodeId>,
 }
 

@@ -53,6 +53,8 @@ impl Host {
             .tempdir_in("/var/tmp")?;
         fs::copy(std::env::current_exe()?, program.path().join("fuzz"))?;
         let daemon = TestHost::new();
+        // A daemon falls back to `walk` by itself, and then no probe is tested.
+        eprintln!("probe set {}", daemon.cli(["status"]).json()["probe_set"]);
         let api = Api::new(daemon.socket())?;
         Ok(Self {
             daemon,

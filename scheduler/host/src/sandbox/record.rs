@@ -111,7 +111,7 @@ impl SandboxDir {
         write_synced(&self.local(), &json, 0o600)
     }
 
-    /// Reads the record. None if the directory was left unfinished.
+    /// Reads the record. None if `local.json` is missing or cannot be parsed.
     pub fn load(&self) -> Result<Option<LocalRecord>> {
         match std::fs::read(self.local()) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),

@@ -1,4 +1,4 @@
-//! The daemon's side of the store: chunks, images, turns, checkpoints, output and answers.
+//! The daemon's side of the store: chunks, images, turns, checkpoints, output and model answers.
 
 pub mod chunk_cache;
 pub mod history;

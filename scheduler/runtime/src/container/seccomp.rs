@@ -28,7 +28,7 @@ const MEMORY_AND_WAITING: &str = "
     futex_waitv futex_wake get_robust_list io_cancel io_destroy io_getevents io_pgetevents
     io_pgetevents_time64 io_setup io_submit madvise map_shadow_stack membarrier memfd_create
     mincore mlock mlock2 mlockall mmap mmap2 mprotect mremap mseal msync munlock munlockall
-    munmap _newselect pause pkey_alloc pkey_free pkey_mprotect poll ppoll ppoll_time64
+    munmap _newselect pause pkey_free pkey_mprotect poll ppoll ppoll_time64
     pselect6 pselect6_time64 remap_file_pages rseq select set_robust_list
 ";
 
@@ -64,8 +64,8 @@ const SOCKETS_AND_CLOCKS: &str = "
 ";
 
 /// Calls that fail with ENOSYS, as on a kernel without them, so that callers fall back to others.
-/// CRIU cannot dump io_uring, message queues and secret memory. A filter cannot read the flags of
-/// `clone3`.
+/// CRIU cannot dump io_uring, message queues and secret memory. It restores no memory protection
+/// keys, and Node.js crashes without its own. A filter cannot read the flags of `clone3`.
 const UNAVAILABLE: &[&str] = &[
     "clone3",
     "io_uring_enter",
@@ -80,6 +80,7 @@ const UNAVAILABLE: &[&str] = &[
     "mq_timedsend",
     "mq_timedsend_time64",
     "mq_unlink",
+    "pkey_alloc",
 ];
 
 /// All flags of `clone` for new namespaces, which would give capabilities over more of the kernel.

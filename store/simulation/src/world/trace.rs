@@ -32,7 +32,7 @@ impl TraceHash {
 pub(super) fn hash_packet(packet: &Packet) -> u64 {
     match packet {
         Packet::Envelopes(envelopes) => envelopes.iter().fold(0, |h, bytes| hash(h, bytes)),
-        // The other kinds have no bytes of their own.
+        // The other kinds are not encoded, so the hash ignores their kind and contents.
         _ => 1,
     }
 }

@@ -95,7 +95,7 @@ impl<'a> Neighbour<'a> {
     }
 
     /// Overwrites all files without updating their expected contents.
-    pub(crate) fn damage_file(&mut self) -> Result<()> {
+    pub(crate) fn damage_files(&mut self) -> Result<()> {
         let script = format!("for n in $(seq 0 {FILES}); do echo wrong > /root/$n; done");
         self.run_program(&["sh", "-c", &script]).map(drop)
     }

@@ -157,7 +157,7 @@ impl Phases<'_> {
         let mut neighbour = Neighbour::create(context, seed)?;
         match plan.damage {
             Some(Damage::Host) => fs::write(context.program_dir.join("planted"), "")?,
-            Some(Damage::Neighbour) => neighbour.damage_file()?,
+            Some(Damage::Neighbour) => neighbour.damage_files()?,
             None => {}
         }
         while Instant::now() < end && !context.is_ending() {

@@ -19,7 +19,8 @@ pub(crate) struct Counters {
 impl Counters {
     /// Process events that found room in `EVENTS`.
     pub(crate) fn events_delivered(&self) -> u64 {
-        self.events - self.events_lost
+        // The kernel may count a loss between the readings of the two.
+        self.events.saturating_sub(self.events_lost)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidepool_proto::api::Progress;
 
 /// The most progress or exec events that a request queues for a slow client.
-pub(crate) const LINES: usize = 64;
+pub(crate) const QUEUED_EVENTS: usize = 64;
 
 /// Tells the progress of one request. Cheap to clone, never blocks.
 #[derive(Clone)]

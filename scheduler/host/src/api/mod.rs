@@ -37,7 +37,7 @@ use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::metrics::METRICS;
 use crate::operations::exec::check_request;
-use crate::progress::{LINES, Reporter};
+use crate::progress::{QUEUED_EVENTS, Reporter};
 
 /// The most bytes of a JSON request.
 const MAX_REQUEST: usize = 4 << 20;
@@ -160,7 +160,7 @@ where
     T: Serialize + Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
 {
-    let (tx, rx) = mpsc::channel(LINES);
+    let (tx, rx) = mpsc::channel(QUEUED_EVENTS);
     let events = tx.clone();
     // A slow client misses some progress: nothing waits for it.
     let work = work(Reporter::new(move |progress| {
@@ -297,7 +297,7 @@ async fn exec(
     Json(request): Json<ExecRequest>,
 ) -> Result<Response> {
     let request = check_request(request)?;
-    let (tx, rx) = mpsc::channel::<ExecEvent>(LINES);
+    let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
     if host.cluster.is_none() || headers.contains_key(FORWARDED) {
         let Location::Here(sandbox) = host.locate(&name).await? else {
             let text = format!("{name} does not run on this host yet");

@@ -22,7 +22,7 @@ use crate::cluster::location::{Location, RemoteSandbox};
 use crate::cluster::peers::read_lines;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::progress::LINES;
+use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::Sandbox;
 
 /// How long a command waits for a host that can run its sandbox.
@@ -118,7 +118,7 @@ impl ExecRelay {
     }
 
     async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
-        let (tx, mut events) = mpsc::channel(LINES);
+        let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         let exec = sandbox.clone();
         tokio::spawn(exec.exec(self.host.clone(), self.request.clone(), tx));
         let mut started = false;

@@ -114,7 +114,11 @@ impl SandboxDir {
     /// Reads the record. None if `local.json` is missing or cannot be parsed.
     pub fn load(&self) -> Result<Option<LocalRecord>> {
         match std::fs::read(self.local()) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes)
+                .inspect_err(|e| {
+                    tracing::error!(dir = %self.0.display(), error = %e, "local.json is damaged");
+                })
+                .ok()),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(e).context(format!("reading {}", self.local().display())),
         }

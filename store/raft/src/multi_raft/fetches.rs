@@ -100,6 +100,9 @@ impl<D: Disk> MultiRaft<D> {
         let Some(replica) = self.replicas.get_mut(&group) else {
             return Ok(());
         };
+        // Raft would ignore the snapshot of an earlier leader, which may be gone for good.
+        let term = replica.raft.term();
+        replica.install.take_if(|install| install.term() < term);
         let Some(install) = &mut replica.install else {
             return Ok(());
         };

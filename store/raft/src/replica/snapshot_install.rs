@@ -1,8 +1,8 @@
 //! Installs a raft snapshot: fetches its rows into the staging area, then the bodies that they
 //! name, and only then hands the snapshot to raft.
 //!
-//! The replica stays a member meanwhile. If it catches up through its log, the installation is
-//! dropped. See `docs/design/12-raft-snapshots.md`.
+//! The replica stays a member meanwhile. A new term ends the installation.
+//! See `docs/design/12-raft-snapshots.md`.
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Message};
@@ -84,6 +84,10 @@ impl SnapshotInstall {
     /// Returns whether an announcement of this leader is a repetition.
     pub(crate) fn is_repeated_by(&self, sender: NodeId, term: u64) -> bool {
         self.sender == sender && self.message.term == term
+    }
+
+    pub(crate) fn term(&self) -> u64 {
+        self.message.term
     }
 
     /// Returns the index of the view, or 0 before the first page.

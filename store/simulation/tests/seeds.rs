@@ -49,6 +49,12 @@ fn quick_seeds_have_no_violations() {
 }
 
 #[test]
+fn cluster_converges_after_the_sender_of_a_snapshot_died() {
+    let (_, violations) = run_plan(&new_plan(7020..7021, None));
+    assert_eq!(violations, Vec::<String>::new());
+}
+
+#[test]
 fn same_seeds_have_the_same_trace_hash() {
     let (first, _) = run_plan(&new_plan(40..52, None));
     let single_threaded = Plan {

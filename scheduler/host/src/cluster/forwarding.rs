@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use axum::extract::{Path, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::HostState;
 

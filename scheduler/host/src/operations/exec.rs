@@ -531,6 +531,8 @@ fn job_request(r: &ExecRequest) -> JobRequest {
 
 #[cfg(test)]
 mod tests {
+    use tidepool_proto::turn::MAX_KEY;
+
     use super::*;
 
     fn request(argv: &[&str]) -> ExecRequest {

@@ -71,7 +71,7 @@ fn waiting_exec_tells_which_command_it_waits_for() {
             Reply::json(json!([exec("k", "detached")])),
         ),
     ]);
-    let mut command = server.command("exec web -- true");
+    let mut command = server.command("exec web --key k -- true");
     let mut waiting = RunningProgram::start(command.stderr(Stdio::piped()));
     let stderr = waiting.0.as_mut().unwrap().stderr.take().unwrap();
     let note = BufReader::new(stderr).lines().next().unwrap().unwrap();

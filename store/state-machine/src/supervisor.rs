@@ -28,8 +28,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Leases {
     term: u64,
-    /// The last renewal of each run, or the moment at which [`plan`] first saw it.
-    renewed: BTreeMap<HostRun, Duration>,
+    /// The run of each host and its last renewal, or the moment at which [`plan`] saw it begin.
+    renewed: BTreeMap<HostId, (HostRun, Duration)>,
     /// Runs that [`plan`] declared lost. The command may be under way, so they get no lease any
     /// more.
     lost: BTreeSet<HostRun>,
@@ -51,26 +51,31 @@ impl Leases {
 
     /// Notes a renewal that the host sent before `now`. Returns false if the lease is lost.
     #[must_use]
-    pub fn renew(&mut self, run: HostRun, now: Duration) -> bool {
+    pub fn renew(&mut self, host: HostId, run: HostRun, now: Duration) -> bool {
         if self.lost.contains(&run) {
             return false;
         }
-        self.renewed.insert(run, now);
+        self.renewed.insert(host, (run, now));
         true
     }
 
     /// Returns whether a host's lease is over, so that its sandboxes are frozen. An expired lease
     /// cannot be renewed.
     fn end_if_expired(&mut self, host: &Host, now: Duration) -> bool {
-        let Ok(run) = host.run.as_ref().try_into().map(HostRun) else {
+        let run = host.run.as_ref().try_into().map(HostRun);
+        let (Some(id), Ok(run)) = (read_id(&host.id), run) else {
             return true;
         };
         let first_seen = match bugs::is_armed(Bug::NoLeaseGrace) {
             true => Duration::ZERO,
             false => now,
         };
-        let renewed = *self.renewed.entry(run).or_insert(first_seen);
-        let has_expired = now > renewed + LEASE + CLOCK_DRIFT;
+        let (known_run, renewed) = self.renewed.entry(id).or_insert((run, first_seen));
+        // A late registration can bring an old run back while the lease of a newer one holds.
+        if *known_run != run {
+            (*known_run, *renewed) = (run, first_seen);
+        }
+        let has_expired = now > *renewed + LEASE + CLOCK_DRIFT;
         if has_expired {
             self.lost.insert(run);
         }
@@ -87,10 +92,9 @@ impl Leases {
         now >= *since + RETRY_PAUSE
     }
 
-    /// Forgets runs that the fleet no longer has, and sandboxes that are no longer displaced.
+    /// Forgets lost runs that the fleet no longer has, and sandboxes that are no longer displaced.
     fn retain(&mut self, fleet: &Fleet) {
         let exists = |run: &HostRun| fleet.hosts.iter().any(|host| host.run == run.0[..]);
-        self.renewed.retain(|run, _| exists(run));
         self.lost.retain(exists);
         let displaced: BTreeSet<&Bytes> = fleet.displaced.iter().map(|a| &a.sandbox).collect();
         self.stranded
@@ -267,13 +271,13 @@ mod tests {
         };
         let mut leases = Leases::default();
         leases.lead(1);
-        assert!(leases.renew(HostRun([1; 16]), SECOND * 12));
+        assert!(leases.renew(HostId([1; 16]), HostRun([1; 16]), SECOND * 12));
         // Host 2 may have registered a moment ago.
         assert!(plan(&fleet, &mut leases, SECOND * 13).is_empty());
         let lost = |commands: &[Op]| commands.len();
         assert_eq!(lost(&plan(&fleet, &mut leases, SECOND * 16)), 1);
         assert!(
-            !leases.renew(HostRun([1; 16]), SECOND * 16),
+            !leases.renew(HostId([1; 16]), HostRun([1; 16]), SECOND * 16),
             "it comes too late"
         );
         assert_eq!(lost(&plan(&fleet, &mut leases, SECOND * 17)), 2);
@@ -281,6 +285,19 @@ mod tests {
         assert!(plan(&fleet, &mut leases, SECOND * 18).is_empty());
         assert!(plan(&fleet, &mut leases, SECOND * 21).is_empty());
         assert_eq!(lost(&plan(&fleet, &mut leases, SECOND * 22)), 2);
+    }
+
+    #[test]
+    fn late_registration_of_an_old_run_does_not_shorten_the_lease_of_a_new_one() {
+        let with_old_run = Fleet {
+            hosts: vec![host(1, HostState::Active)],
+            ..Fleet::default()
+        };
+        let mut leases = Leases::default();
+        assert!(plan(&with_old_run, &mut leases, SECOND).is_empty());
+        assert!(leases.renew(HostId([1; 16]), HostRun([2; 16]), SECOND * 4));
+        assert!(plan(&with_old_run, &mut leases, SECOND * 6).is_empty());
+        assert_eq!(plan(&with_old_run, &mut leases, SECOND * 10).len(), 1);
     }
 
     #[test]
@@ -331,7 +348,7 @@ mod tests {
         let mut leases = Leases::default();
         leases.lead(1);
         for run in [HostRun([1; 16]), HostRun([2; 16])] {
-            assert!(leases.renew(run, SECOND * 31));
+            assert!(leases.renew(HostId(run.0), run, SECOND * 31));
         }
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 2)), None);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 31)), None);

@@ -66,7 +66,7 @@ pub(super) async fn renew_lease(
                 .as_ref()
                 .is_some_and(|host| host_state(Some(host)).has_lease() && host.run == run.0[..]);
             // Renew only after the read, so that a host that was declared lost is refused.
-            if !has_lease || !context.leases.lock().renew(run, context.clock.now()) {
+            if !has_lease || !context.leases.lock().renew(id, run, context.clock.now()) {
                 let text = format!("the lease of host {id} expired; register the host again");
                 return Err(RequestError::new(ErrorKind::Fenced, text));
             }

@@ -52,7 +52,7 @@ impl Node {
             .as_ref()
             .is_some_and(|host| host_state(Some(host)).has_lease() && host.run == run.0[..]);
         let assignments = list_assignments(replica, host)?;
-        if !has_lease || !self.leases.renew(run, self.uptime) {
+        if !has_lease || !self.leases.renew(host, run, self.uptime) {
             return Ok(Answer::NoLease);
         }
         Ok(Answer::Lease {

@@ -13,7 +13,7 @@ fn start(host: &TestHost, key: &str, script: &str) -> Child {
     command.spawn().expect("the command line runs")
 }
 
-fn finish(command: Child) -> Value {
+fn read_result(command: Child) -> Value {
     let out = command.wait_with_output().expect("it ends");
     serde_json::from_slice(&out.stdout).unwrap_or_else(|e| panic!("{e}: {out:?}"))
 }
@@ -35,7 +35,7 @@ fn server_and_other_commands_run_side_by_side() {
         exit_code_of(&host.exec("a", "echo one > /root/log")),
         Some(0)
     );
-    assert_eq!(stdout_of(&finish(fetched)), "b'one\\n'\n");
+    assert_eq!(stdout_of(&read_result(fetched)), "b'one\\n'\n");
 
     // The server is in the checkpoint of the other commands, and its caller may come back.
     host.kill_sandbox(&id);
@@ -53,7 +53,7 @@ fn server_and_other_commands_run_side_by_side() {
         listed[0]["state"] == "running"
     });
     host.cli(["command", "kill", "a", "server"]).json();
-    let ended = finish(server);
+    let ended = read_result(server);
     assert_eq!(ended["status"]["signal"], 15, "{ended}");
 }
 
@@ -72,7 +72,7 @@ fn turns_of_many_commands_follow_one_another() {
         .collect();
     let mut turns: Vec<u64> = Vec::new();
     for (n, command) in started.into_iter().enumerate() {
-        let ended = finish(command);
+        let ended = read_result(command);
         assert_eq!(stdout_of(&ended), format!("{n}\n"));
         turns.push(ended["turn"]["turn"].as_u64().expect("a turn"));
     }

@@ -128,7 +128,8 @@ impl Rig {
         loop {
             let turn = self.keeper.turns.lock().pop();
             if let Some((captured, committed)) = turn {
-                captured.send(()).unwrap();
+                // The gate is gone if the model broke off before it answered.
+                let _ = captured.send(());
                 return committed;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

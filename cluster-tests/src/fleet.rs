@@ -95,12 +95,16 @@ impl Fleet {
         host.start_refused()
     }
 
-    /// Runs a command on a machine that is no host.
-    pub fn client(&self, command: &mut Command) -> CommandOutput {
-        let netns = self
-            .network
+    /// Opens the network namespace of a machine that is no host.
+    pub fn open_client_network(&self) -> std::fs::File {
+        self.network
             .open(CLIENT_HOST)
-            .expect("the client's namespace");
+            .expect("the client's namespace")
+    }
+
+    /// Runs a command on that machine.
+    pub fn client(&self, command: &mut Command) -> CommandOutput {
+        let netns = self.open_client_network();
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = spawn_in(&netns, command).expect("it starts");
         child.wait_with_output().expect("it ends").into()

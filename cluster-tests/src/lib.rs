@@ -1,6 +1,8 @@
 //! End-to-end tests with real processes: daemon, store nodes and command line.
 //!
 //! - [`agents`]: real agents with a scripted model
+//! - [`api`]: requests to a daemon without the command line
+//! - [`clients`]: a cluster for tests in other languages
 //! - [`load`]: writers and readers on a store, which check every acknowledged turn
 //! - [`host`]: a host daemon with its own state; [`cluster`]: store nodes on a network of their own
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
@@ -8,10 +10,12 @@
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`signals`]: regular ends of long runs
 //!
-//! All helpers panic on failure. Dropping a [`TestHost`], [`StoreProcess`] or
+//! All helpers but [`api`] panic on failure. Dropping a [`TestHost`], [`StoreProcess`] or
 //! [`cluster::TestCluster`] removes all it created, also after a failed test.
 
 pub mod agents;
+pub mod api;
+pub mod clients;
 pub mod cluster;
 pub mod fleet;
 pub mod host;

@@ -15,8 +15,17 @@
 //! | `GET /v1/sandboxes/{sandbox}` | | [`SandboxInfo`] |
 //! | `DELETE /v1/sandboxes/{sandbox}?forget=bool` | | `{}`; with `forget` its checkpoints go too |
 //! | `POST /v1/sandboxes/{sandbox}/pause`, `/resume` | | [`SandboxInfo`] |
+//! | `POST /v1/sandboxes/{sandbox}/stop` | | `{}`; it ends after a checkpoint |
+//! | `GET /v1/sandboxes/{sandbox}/usage` | | [`SandboxUsage`] |
+//! | `GET /v1/annotations` | | `[Annotation]` of all sandboxes that have one |
+//! | `GET /v1/sandboxes/{sandbox}/annotation` | | [`Annotation`] |
+//! | `POST /v1/sandboxes/{sandbox}/annotation` | [`Annotation`] | `{}` |
+//! | `/v1/sandboxes/{sandbox}/files...` | see [`files`] | |
+//! | `GET /v1/sandboxes/{sandbox}/ports/{port}` with `Upgrade: tcp` | | 101, then a TCP stream |
 //! | `POST /v1/sandboxes/{sandbox}/exec` | [`ExecRequest`] | lines of [`ExecEvent`] |
 //! | `GET /v1/sandboxes/{sandbox}/execs` | | `[ExecInfo]`: the commands under way |
+//! | `GET /v1/sandboxes/{sandbox}/jobs` | | `[JobInfo]`: the running ones in detail |
+//! | `POST /v1/sandboxes/{sandbox}/execs/{key}/input` | [`SendInput`] | `{}` |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/stdin` | raw bytes, streamed | `{}` at their end, which closes stdin |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/resize` | [`Resize`] | `{}` |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/signal` | [`SendSignal`] | `{}` |
@@ -37,6 +46,8 @@
 //! id, a unique prefix, or a turn as `@N`. "Events" are lines of JSON ([`Event`]): any number of
 //! `progress`, then one `done` or `error`. A failure before the first line has the HTTP status of
 //! its [`ErrorKind`] and a body of [`ApiError`].
+
+pub mod files;
 
 use std::collections::BTreeMap;
 
@@ -250,9 +261,34 @@ pub struct CreateSandbox {
     /// turns after it are lost.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_older: bool,
+    /// The text of its [`Annotation`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
     /// If set, repeating the request makes no second sandbox: it answers with the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+/// A text that a client keeps with a sandbox. Rollbacks leave it, and forks do not inherit it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Annotation {
+    /// The sandbox's name.
+    pub sandbox: String,
+    /// At most 128 KiB.
+    pub text: String,
+    /// A change names the version that it replaces. Any other is a conflict.
+    pub version: u64,
+}
+
+/// The resources that a running sandbox uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxUsage {
+    /// Processor time since its last start or restore.
+    pub cpu_us: u64,
+    /// Includes `cache_bytes`.
+    pub memory_bytes: u64,
+    pub cache_bytes: u64,
+    pub disk_bytes: u64,
 }
 
 /// A host directory mounted into a sandbox.
@@ -420,6 +456,10 @@ pub struct ExecRequest {
     pub tty: Option<Resize>,
     /// The caller sends stdin. Without this it is closed from the start.
     pub stdin: bool,
+    /// The command outlives its caller. `started` comes once a checkpoint holds the command, input
+    /// comes as [`SendInput`], and a repeated request reads along at once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub background: bool,
     pub timeout_ms: Option<u64>,
     /// The time between checkpoints while the command runs; 0 for none. Default: 30 s, or more if
     /// the command would stand still for over 1 % of its time.
@@ -433,6 +473,41 @@ pub struct ExecRequest {
     /// A repeated request returns the journaled result, and nothing runs again.
     /// Another command with the same key is a conflict.
     pub key: String,
+}
+
+impl ExecRequest {
+    /// Returns whether the command gets input that cannot be sent twice.
+    pub fn is_interactive(&self) -> bool {
+        (self.stdin || self.tty.is_some()) && !self.background
+    }
+}
+
+/// A running command, as its sandbox knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobInfo {
+    /// The request that reads along with it.
+    pub request: ExecRequest,
+    /// Its process id inside the sandbox.
+    pub pid: u32,
+    /// The lengths of its streams so far.
+    pub stdin_bytes: u64,
+    pub stdout_bytes: u64,
+    pub stderr_bytes: u64,
+}
+
+/// Input for a background command. The request waits while the command does not read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SendInput {
+    /// The position of the first byte in the whole input. The command gets no byte twice.
+    pub offset: u64,
+    /// Base64 of at most 2 MiB.
+    pub data: String,
+    /// Ends the input after these bytes.
+    pub close: bool,
+    /// Answers once a checkpoint holds the input so far. Otherwise a restore may lose it, and the
+    /// next offset is then refused as invalid.
+    pub checkpoint: bool,
 }
 
 /// A terminal's size.
@@ -484,6 +559,9 @@ pub enum ExecEvent {
         /// The command was started before, and goes on.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         resumed: bool,
+        /// Its process id inside the sandbox, unless it is replayed or could not start.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pid: Option<u32>,
     },
     /// Base64, with the position of its first byte in the whole output.
     Stdout {
@@ -519,6 +597,15 @@ pub struct ExecProgress {
 }
 
 impl ExecProgress {
+    /// Skips all that a running command has printed so far.
+    pub fn after(job: &JobInfo) -> Self {
+        Self {
+            has_started: true,
+            stdout: job.stdout_bytes,
+            stderr: job.stderr_bytes,
+        }
+    }
+
     /// Returns the part of an event that is new, if there is one.
     pub fn take_new(&mut self, event: ExecEvent) -> Option<ExecEvent> {
         match event {
@@ -653,6 +740,11 @@ pub struct ForkRequest {
     pub name: String,
     /// As in [`RestoreRequest`]. Default: a checkpoint taken now if the sandbox runs here.
     pub checkpoint: Option<String>,
+    /// Does not start the fork. It keeps the checkpoint, whatever becomes of its parent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
     /// As in [`CreateSandbox`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -667,6 +759,8 @@ pub struct ForkMany {
     pub count: u32,
     /// As in [`ForkRequest`].
     pub checkpoint: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
     pub key: String,
 }
 
@@ -764,6 +858,7 @@ mod tests {
             key: "k".into(),
             replayed: false,
             resumed,
+            pid: None,
         };
         let stdout = |offset, data: &str| ExecEvent::Stdout {
             data: STANDARD.encode(data),

@@ -6,10 +6,12 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
+use crate::commands::files::{CopyArgs, ListArgs};
 use crate::commands::gc::GcCommand;
 use crate::commands::host::HostCommand;
 use crate::commands::image::ImageCommand;
 use crate::commands::node::NodeArgs;
+use crate::commands::port::PortArgs;
 use crate::commands::restore::{ForkArgs, RestoreArgs, RollbackArgs};
 use crate::commands::retention::RetentionCommand;
 use crate::commands::run::RunArgs;
@@ -101,6 +103,15 @@ pub(crate) enum Command {
     /// Create a sandbox and run an agent in it, with a checkpoint at each request to its model
     #[command(after_help = help::RUN_AFTER)]
     Run(Box<RunArgs>),
+    /// Copy a file or a directory into a sandbox or out of it
+    #[command(after_help = help::CP_AFTER)]
+    Cp(CopyArgs),
+    /// List files of a sandbox
+    #[command(after_help = help::LS_AFTER)]
+    Ls(ListArgs),
+    /// Forward a local port to a server in a sandbox, on whichever host that runs
+    #[command(after_help = help::PORT_AFTER)]
+    Port(PortArgs),
     /// Show the running sandboxes with their turns and delays, live
     Top(TopArgs),
     /// List and end the commands that run in sandboxes

@@ -3,6 +3,7 @@
 //!
 //! It repeats only requests with an idempotency key: repeating others may be unsafe.
 
+use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
@@ -11,14 +12,14 @@ use bytes::{Bytes, BytesMut};
 use futures::Stream;
 use http_body_util::{BodyExt, Empty, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Frame, Incoming};
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidepool_proto::api::{ApiError, Event};
 use tidepool_proto::error::ErrorKind;
 
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Connection, Endpoints};
 use crate::failure::Failure;
 use crate::lines::{LineError, Lines, MAX_LINE};
 use crate::progress::ProgressLine;
@@ -33,6 +34,11 @@ pub(crate) const REPEAT_PAUSE: Duration = Duration::from_millis(100);
 const MAX_ERROR_BODY: usize = 1 << 20;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
+type Headers = &'static [(&'static str, &'static str)];
+
+const JSON: Headers = &[("content-type", "application/json")];
+const RAW_BYTES: Headers = &[("content-type", "application/octet-stream")];
+const UPGRADE: Headers = &[("connection", "upgrade"), ("upgrade", "tcp")];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
@@ -52,7 +58,7 @@ impl Client {
 
     /// Fetches a JSON document.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        let response = self.send(Method::GET, path, None, empty()).await?;
+        let response = self.send(Method::GET, path, &[], empty()).await?;
         read_document(response).await
     }
 
@@ -62,13 +68,13 @@ impl Client {
         path: &str,
         body: Option<&B>,
     ) -> Result<T, Failure> {
-        let (kind, body) = json(body)?;
-        let response = self.send(Method::POST, path, kind, body).await?;
+        let (headers, body) = json(body)?;
+        let response = self.send(Method::POST, path, headers, body).await?;
         read_document(response).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), Failure> {
-        let response = self.send(Method::DELETE, path, None, empty()).await?;
+        let response = self.send(Method::DELETE, path, &[], empty()).await?;
         read_document::<serde_json::Value>(response).await.map(drop)
     }
 
@@ -126,8 +132,8 @@ impl Client {
         path: &str,
         body: Option<&B>,
     ) -> Result<Lines, Failure> {
-        let (kind, body) = json(body)?;
-        let response = self.send(Method::POST, path, kind, body).await?;
+        let (headers, body) = json(body)?;
+        let response = self.send(Method::POST, path, headers, body).await?;
         Ok(Lines::new(response.into_body()))
     }
 
@@ -139,9 +145,36 @@ impl Client {
     ) -> Result<(), Failure> {
         let frames = futures::StreamExt::map(stream, |bytes| Ok(Frame::data(bytes)));
         let body = BodyExt::boxed_unsync(StreamBody::new(frames));
-        let kind = Some("application/octet-stream");
-        let response = self.send(Method::POST, path, kind, body).await?;
+        let response = self.send(Method::POST, path, RAW_BYTES, body).await?;
         read_document::<serde_json::Value>(response).await.map(drop)
+    }
+
+    /// Puts a stream of raw bytes, and reads a JSON document.
+    pub(crate) async fn put_stream<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        stream: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let frames = futures::TryStreamExt::map_ok(stream, Frame::data);
+        let body = BodyExt::boxed_unsync(StreamBody::new(frames));
+        read_document(self.send(Method::PUT, path, RAW_BYTES, body).await?).await
+    }
+
+    /// Fetches a stream of raw bytes.
+    pub(crate) async fn get_stream(&self, path: &str) -> Result<Incoming, Failure> {
+        Ok(self
+            .send(Method::GET, path, &[], empty())
+            .await?
+            .into_body())
+    }
+
+    /// Opens a TCP stream through the daemon.
+    pub(crate) async fn open_tunnel(&self, path: &str) -> Result<impl Connection + use<>, Failure> {
+        let response = self.send(Method::GET, path, UPGRADE, empty()).await?;
+        let upgraded = hyper::upgrade::on(response).await;
+        upgraded
+            .map(TokioIo::new)
+            .map_err(|e| connection_broken(&e))
     }
 
     /// Sends a request. An HTTP status other than success becomes a failure.
@@ -149,7 +182,7 @@ impl Client {
         &self,
         method: Method,
         path: &str,
-        content_type: Option<&str>,
+        headers: Headers,
         body: Body,
     ) -> Result<Response<Incoming>, Failure> {
         let started = Instant::now();
@@ -160,14 +193,14 @@ impl Client {
             .map_err(|e| connection_broken(&e))?;
         // This task ends with the response. Connection errors surface through the response.
         tokio::spawn(async move {
-            let _ = connection.await;
+            let _ = connection.with_upgrades().await;
         });
         let mut request = Request::builder()
             .method(method)
             .uri(path)
             .header(hyper::header::HOST, "tidepool");
-        if let Some(kind) = content_type {
-            request = request.header(hyper::header::CONTENT_TYPE, kind);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
         }
         let request = request
             .body(body)
@@ -182,7 +215,7 @@ impl Client {
             status.as_u16(),
             crate::human::micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)),
         ));
-        if status.is_success() {
+        if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(response);
         }
         let code = status.as_u16();
@@ -245,16 +278,16 @@ fn empty() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-fn json<B: Serialize>(body: Option<&B>) -> Result<(Option<&'static str>, Body), Failure> {
+fn json<B: Serialize>(body: Option<&B>) -> Result<(Headers, Body), Failure> {
     let Some(body) = body else {
-        return Ok((None, empty()));
+        return Ok((&[], empty()));
     };
     let text = serde_json::to_vec(body)
         .map_err(|e| Failure::usage(format!("cannot encode the request as JSON: {e}")))?;
     let body = Full::from(text)
         .map_err(|never| match never {})
         .boxed_unsync();
-    Ok((Some("application/json"), body))
+    Ok((JSON, body))
 }
 
 async fn read_document<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T, Failure> {
@@ -279,6 +312,9 @@ async fn read_body(body: Incoming, max: usize) -> Result<Bytes, Failure> {
 }
 
 fn connection_broken(e: &hyper::Error) -> Failure {
+    if let Some(cause) = e.source().filter(|_| e.is_user()) {
+        return Failure::failed(format!("cannot read the data to send: {cause}"));
+    }
     Failure::unavailable(format!("the connection to the host daemon broke: {e}"))
         .hint("the daemon may have executed the request; check with `tidepool sandbox list`")
         .with_unknown_outcome()

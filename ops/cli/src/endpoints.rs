@@ -104,6 +104,7 @@ async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Connection>, Failure> {
         Endpoint::Host(addr) => {
             let tls = load_tls()?;
             let stream = TcpStream::connect(addr).await.map_err(failed)?;
+            stream.set_nodelay(true).map_err(failed)?;
             notice_lost_machine(&stream).map_err(failed)?;
             let name = ServerName::try_from(HOST_SERVER_NAME).map_err(io::Error::other);
             let stream = tls.connect(name.map_err(failed)?, stream).await;

@@ -189,6 +189,27 @@ Examples:
   tidepool command kill web build-42
   tidepool command kill web build-42 --signal KILL    if it ignores TERM";
 
+pub(crate) const CP_AFTER: &str = "\
+A copy into a sandbox is a turn: it is committed when the command returns.
+
+Examples:
+  tidepool cp data.csv web:/srv/      to /srv/data.csv
+  tidepool cp project/. web:/work     the entries of a directory
+  tidepool cp web:/work/out .         to ./out
+  tidepool cp web:/var/log/app.log -  to stdout; a directory comes as a tar";
+
+pub(crate) const LS_AFTER: &str = "\
+Examples:
+  tidepool ls web
+  tidepool ls web:/srv --depth 3 --json";
+
+pub(crate) const PORT_AFTER: &str = "\
+A failover closes open connections. New ones wait for the restored server.
+
+Examples:
+  tidepool port web 8080
+  tidepool port db 5432 --listen 127.0.0.1:15432";
+
 pub(crate) const TURN_LIST: &str = "\
 List the turns of a sandbox, oldest first.
 

@@ -179,6 +179,20 @@ pub struct Config {
     #[arg(long, value_name = "IP:PORT")]
     pub model_listen: Option<SocketAddr>,
 
+    /// Address of the E2B API, in plain HTTP.
+    #[arg(long, value_name = "IP:PORT", requires = "e2b_key")]
+    pub e2b: Option<SocketAddr>,
+
+    /// API key that E2B clients must send, the same on all hosts. Prefer the variable: other users
+    /// can read a command line.
+    #[arg(long, env = "TIDEPOOL_E2B_KEY", value_name = "KEY", hide_env_values = true, value_parser = parse_api_key)]
+    pub e2b_key: Option<String>,
+
+    /// Domain whose subdomains lead to the E2B API, for servers in sandboxes [default:
+    /// localhost:PORT].
+    #[arg(long, value_name = "DOMAIN", requires = "e2b")]
+    pub e2b_domain: Option<String>,
+
     /// Address at which Prometheus reads /metrics.
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_listen: Option<SocketAddr>,
@@ -213,4 +227,11 @@ pub struct Config {
     /// Tries the inspector, runc and CRIU, prints what does not work, and exits.
     #[arg(long)]
     pub check: bool,
+}
+
+fn parse_api_key(key: &str) -> Result<String, &'static str> {
+    if key.len() < 16 {
+        return Err("a key has at least 16 characters; try e2b_$(openssl rand -hex 20)");
+    }
+    Ok(key.to_owned())
 }

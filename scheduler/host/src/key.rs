@@ -4,8 +4,16 @@ use tidepool_proto::turn::MAX_KEY;
 
 use crate::error::{HostError, Result};
 
+/// The start of the ids of file jobs. No command may have such a key.
+pub(crate) const FILE_JOB_PREFIX: &str = "(file-job)";
+
 /// Refuses a text that cannot be an idempotency key.
 pub(crate) fn check_key(key: &str) -> Result<()> {
+    if key.starts_with(FILE_JOB_PREFIX) {
+        return Err(HostError::invalid(format!(
+            "keys that begin with {FILE_JOB_PREFIX} are reserved"
+        )));
+    }
     if key.len() <= MAX_KEY && key.bytes().all(|b| b.is_ascii_graphic()) {
         return Ok(());
     }

@@ -55,6 +55,7 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
     api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
     // Listen last, so that clients connect only after running sandboxes are adopted.
     let listener = api::listen(&socket).await?;
+    serve_e2b(&host.config).await?;
     tracing::info!(socket = %socket.display(), "ready");
     let stop = async {
         let (mut term, mut int) = match (
@@ -90,4 +91,18 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
     let _ = std::fs::remove_file(&socket);
     host.shutdown().await?;
     failed.map_or(Ok(()), Err)
+}
+
+/// Serves the E2B API in the background, if the options ask for it.
+async fn serve_e2b(config: &Config) -> tidepool_host::error::Result<()> {
+    let Some((addr, api_key)) = config.e2b.zip(config.e2b_key.clone()) else {
+        return Ok(());
+    };
+    let domain = config.e2b_domain.clone();
+    let routes = tidepool_e2b::start_gateway(tidepool_e2b::GatewayConfig {
+        socket: config.socket.clone(),
+        api_key,
+        domain: domain.unwrap_or_else(|| format!("localhost:{}", addr.port())),
+    });
+    api::serve_tcp(Some(addr), routes).await
 }

@@ -87,13 +87,13 @@ impl Connection {
         self.unsent() < MAX_UNSENT
     }
 
-    /// Reads available bytes, up to a limit that holds at least one whole frame.
+    /// Reads available bytes, until the input holds a whole frame.
     pub(crate) fn receive(&mut self, scratch: &mut [u8]) {
         let limit = match self.auth {
             Auth::Pending { .. } => CLIENT_PROOF,
             Auth::Done { .. } => MAX_FRAME + MAX_DATA,
         };
-        while self.input.len() < limit && !self.closed {
+        while self.input.len() < limit && !self.closed && !self.has_frame() {
             let want = scratch.len().min(limit - self.input.len());
             match self.stream.read(&mut scratch[..want]) {
                 Ok(0) => self.closed = true,
@@ -107,6 +107,16 @@ impl Connection {
                 return;
             }
         }
+    }
+
+    fn has_frame(&self) -> bool {
+        self.auth_deadline().is_none()
+            && self
+                .input
+                .split_first_chunk()
+                .is_some_and(|(header, body)| {
+                    Seal::payload_len(*header).is_ok_and(|len| body.len() >= Seal::body_len(len))
+                })
     }
 
     /// Returns the next complete request. A forged proof or frame ends the connection.

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
-use tidepool_init::message::{ExitStatus, JobInfo, SpawnRequest};
+use tidepool_init::message::{ExitStatus, JobDetails, JobInfo, SpawnRequest};
 use tidepool_init::{KEPT_OUTPUT_BYTES, MAX_DATA};
 
 /// Limit of input that waits for a job. Beyond it, the client has to wait.
@@ -156,7 +156,7 @@ pub(crate) struct Job {
     pub(crate) id: String,
     /// The [`SpawnRequest::digest`] of its request.
     pub(crate) digest: [u8; 32],
-    pub(crate) program: Vec<u8>,
+    pub(crate) request: SpawnRequest,
     pub(crate) pid: libc::pid_t,
     pub(crate) phase: Phase,
     /// Reports whether the program started; see [`Spawned::start_report`].
@@ -176,7 +176,7 @@ impl Job {
         Self {
             id: request.job.clone(),
             digest,
-            program: request.argv.first().cloned().unwrap_or_default(),
+            request: request.clone(),
             pid: spawned.pid,
             phase: Phase::Starting,
             start_report: Some(spawned.start_report),
@@ -207,6 +207,15 @@ impl Job {
                 Phase::Starting | Phase::Running => None,
                 Phase::Draining(s) | Phase::Finished(s) => Some(s),
             },
+        }
+    }
+
+    pub(crate) fn describe(&self) -> JobDetails {
+        JobDetails {
+            request: self.request.clone(),
+            stdin_len: self.stdin.received,
+            stdout_len: self.stdout.kept.end(),
+            stderr_len: self.stderr.kept.end(),
         }
     }
 

@@ -6,8 +6,11 @@
 //!
 //! Nothing inside the sandbox is trusted. Files are read with a limit and without waiting, and only
 //! a peer with the key is obeyed.
+//!
+//! As a job, the same program is the tool for file requests: see [`files`].
 
 mod connection;
+mod files;
 mod job;
 mod output_buffer;
 mod server;
@@ -21,6 +24,10 @@ use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
 
 fn main() -> ExitCode {
+    let mut arguments = std::env::args().skip(1);
+    if arguments.next().is_some_and(|first| first == "files") {
+        return files::run(&arguments.collect::<Vec<_>>());
+    }
     // The host discards standard error, so each failure has its own exit code. The host does not
     // report these codes.
     let mut input = Vec::new();

@@ -41,7 +41,7 @@ pub struct SpawnRequest {
     /// Variables that override the sandbox's, as `NAME=value`.
     #[serde(deserialize_with = "decode_list::<MAX_STRINGS, _, _>")]
     pub env: Vec<Vec<u8>>,
-    /// The working directory; if absent, the sandbox's default.
+    /// The working directory, where `~` is the user's home; if absent, the sandbox's default.
     pub cwd: Option<Vec<u8>>,
     /// `name` or `uid`, with an optional `:group`; if absent, the sandbox's default.
     pub user: Option<String>,
@@ -98,6 +98,8 @@ pub enum Request {
     List,
     /// Remove an ended job. Answered by [`Event::Done`], even if there is no such job.
     Forget { job: String },
+    /// Ask for the details of a job. Answered by [`Event::Job`].
+    Describe { job: String },
 }
 
 /// The exit status of a job.
@@ -120,6 +122,17 @@ pub struct JobInfo {
     pub tty: bool,
     /// Its exit status; absent while it runs.
     pub status: Option<ExitStatus>,
+}
+
+/// The answer to [`Request::Describe`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobDetails {
+    /// The request that started the job.
+    pub request: SpawnRequest,
+    /// The lengths of its streams so far.
+    pub stdin_len: u64,
+    pub stdout_len: u64,
+    pub stderr_len: u64,
 }
 
 /// The reason why init refuses a request.
@@ -181,6 +194,8 @@ pub enum Event {
     Done,
     /// The request was refused.
     Error { kind: ErrorKind, text: String },
+    /// The details of one job.
+    Job(JobDetails),
 }
 
 impl Event {
@@ -211,9 +226,10 @@ impl Message for Request {
                 check_text(spawn.user.as_ref())?;
                 check_text(spawn.cwd.as_ref())
             }
-            Self::Attach { job, .. } | Self::Signal { job, .. } | Self::Forget { job } => {
-                check_job_id(job)
-            }
+            Self::Attach { job, .. }
+            | Self::Signal { job, .. }
+            | Self::Forget { job }
+            | Self::Describe { job } => check_job_id(job),
             Self::Stdin { data, .. } => check_len(data, MAX_DATA),
             Self::Ping | Self::StdinClose | Self::Resize { .. } | Self::List => Ok(()),
         }
@@ -226,6 +242,7 @@ impl Message for Event {
             Self::Pong { version: text } | Self::Error { text, .. } => check_text(Some(text)),
             Self::Stdout { data, .. } | Self::Stderr { data, .. } => check_len(data, MAX_DATA),
             Self::Jobs(jobs) => jobs.iter().try_for_each(|job| check_job_id(&job.job)),
+            Self::Job(details) => check_job_id(&details.request.job),
             Self::Started { .. } | Self::Lost { .. } | Self::Exited { .. } | Self::Done => Ok(()),
         }
     }

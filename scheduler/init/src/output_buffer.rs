@@ -60,7 +60,11 @@ impl OutputBuffer {
         };
         let begin = skip.min(self.bytes.len());
         let end = begin.saturating_add(max).min(self.bytes.len());
-        self.bytes.range(begin..end).copied().collect()
+        let (front, back) = self.bytes.as_slices();
+        let split = front.len();
+        let front = &front[begin.min(split)..end.min(split)];
+        let back = &back[begin.saturating_sub(split)..end.saturating_sub(split)];
+        [front, back].concat()
     }
 
     /// Frees unused memory.

@@ -112,7 +112,7 @@ impl Server {
             job.phase = Phase::Running;
             return false;
         };
-        let text = failure.describe(&job.program);
+        let text = failure.describe(&job.request.argv[0]);
         let job = self.jobs.remove(index);
         self.detach_all(&job.id, failure.kind(), &text);
         true
@@ -259,6 +259,10 @@ impl Server {
             }
             Request::Signal { job, signal, scope } => self.signal_job(&job, signal, scope),
             Request::Forget { job } => self.forget_job(&job),
+            Request::Describe { job } => match self.find_job(&job) {
+                Some(index) => Reply::Event(Event::Job(self.jobs[index].describe())),
+                None => refuse(ErrorKind::NotFound, format!("no job {job:?}")),
+            },
         }
     }
 

@@ -2,9 +2,11 @@
 
 use crate::sys;
 use crate::users::{self, Identity};
-use std::ffi::CString;
+use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
 use tidepool_init::message::{ErrorKind, SpawnRequest};
 
 const DEFAULT_PATH: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -87,6 +89,7 @@ impl StartFailure {
         match (self.step == Step::Exec as u32, self.errno) {
             (true, libc::ENOENT | libc::ENOTDIR) => ErrorKind::ProgramNotFound,
             (true, _) => ErrorKind::ProgramNotExecutable,
+            _ if self.step == Step::Directory as u32 => ErrorKind::Invalid,
             (false, _) => ErrorKind::SpawnFailed,
         }
     }
@@ -136,6 +139,15 @@ fn build_environment(
         set_variable(&mut env, b"TERM=xterm-256color".to_vec(), false);
     }
     env
+}
+
+/// Returns the working directory of a job. A relative one begins in that of the sandbox.
+fn resolve_cwd(request: &SpawnRequest, defaults: &Defaults, identity: &Identity) -> Vec<u8> {
+    let given = [&defaults.cwd, &request.cwd].into_iter().flatten();
+    let expanded = given.map(|dir| OsString::from_vec(users::expand_home(dir, &identity.home)));
+    let mut cwd = PathBuf::from("/");
+    cwd.extend(expanded);
+    cwd.into_os_string().into_vec()
 }
 
 /// Lists the paths at which a program may be, in the order of the job's `PATH`.
@@ -193,13 +205,9 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         .as_deref()
         .or(defaults.user.as_deref())
         .unwrap_or("0");
-    let identity = users::find_user(user).map_err(Refusal::failed)?;
+    let identity = users::find_user(user).map_err(|why| Refusal::invalid(&why))?;
     let env = build_environment(defaults, request, &identity);
-    let cwd = request
-        .cwd
-        .as_deref()
-        .or(defaults.cwd.as_deref())
-        .unwrap_or(b"/");
+    let cwd = resolve_cwd(request, defaults, &identity);
     let no_streams = |e| Refusal::failed(format!("cannot create the streams of the job: {e}"));
     let (start_report, report) = sys::pipe().map_err(no_streams)?;
     let (ours, theirs) = create_streams(request, &identity).map_err(no_streams)?;

@@ -2,6 +2,7 @@
 //!
 //! The sandbox controls both files: only regular files are read, and only their first part.
 
+use std::collections::HashMap;
 use std::fs::OpenOptions;
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
@@ -22,6 +23,24 @@ pub(crate) struct Identity {
 /// Finds a user by `name` or `uid`, with an optional `:group`.
 pub(crate) fn find_user(user: &str) -> Result<Identity, String> {
     resolve(user, &read_file("/etc/passwd"), &read_file("/etc/group"))
+}
+
+/// Replaces a first component `~` of a path by a home directory.
+pub(crate) fn expand_home(path: &[u8], home: &str) -> Vec<u8> {
+    match path {
+        [b'~'] | [b'~', b'/', ..] => [home.as_bytes(), &path[1..]].concat(),
+        _ => path.to_vec(),
+    }
+}
+
+/// Reads the first name of each id in `/etc/passwd` or `/etc/group`.
+pub(crate) fn read_names(path: &str) -> HashMap<u32, String> {
+    let parse = |line: &str| {
+        let mut fields = line.split(':');
+        let name = fields.next()?.to_owned();
+        Some((fields.nth(1)?.parse().ok()?, name))
+    };
+    read_file(path).lines().rev().filter_map(parse).collect()
 }
 
 fn read_file(path: &str) -> String {

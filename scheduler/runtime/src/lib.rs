@@ -70,13 +70,15 @@ mod runtime;
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
+pub use container::cgroup::Usage;
 pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
 pub use runtime::{Capabilities, Created, Runtime, State};
+pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::auth::Key;
-pub use tidepool_init::message::{ErrorKind, ExitStatus, JobInfo, SignalScope};
+pub use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SignalScope};
 
 /// The static init program of sandboxes, built together with this crate.
 pub static INIT_BINARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/tidepool-init"));

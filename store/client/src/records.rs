@@ -66,6 +66,7 @@ pub struct SandboxRecord {
     /// The checkpoint of the last turn.
     pub head: Option<CheckpointId>,
     pub meta: Vec<u8>,
+    pub meta_version: u64,
     /// Counts changes of the history: turns, removals, protected checkpoints, labels.
     pub changes: u64,
     /// Encoded labels; empty for none.
@@ -119,6 +120,7 @@ pub(crate) fn sandbox_record(s: response::Sandbox) -> Result<SandboxRecord, Wire
         turns: s.turns,
         last_turn: TurnNo(s.last_turn),
         head: checkpoint_id(&s.head)?,
+        meta_version: s.version,
         meta: s.meta.to_vec(),
         changes: s.changes,
         labels: s.labels.to_vec(),

@@ -12,12 +12,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
 use tempfile::TempDir;
 use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::api::{Api, ExecAnswer, ProbedStage};
 use tidepool_inspector::pid_ns_inode;
 use tidepool_proto::api::{
     CreateSandbox, ExecRequest, ForkRequest, MountSpec, RestoreInfo, RestoreRequest, SandboxInfo,
 };
 
-use crate::recover::api::{Api, ExecAnswer, ProbedStage};
 use crate::recover::snapshot::Snapshot;
 use crate::recover::{Damage, inside};
 use crate::truth::parse_range;

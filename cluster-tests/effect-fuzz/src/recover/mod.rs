@@ -3,14 +3,13 @@
 //!
 //! - [`script`] chooses what happens, from a seed; [`inside`] does it in the sandbox, in one exec
 //!   for each turn;
-//! - [`host`] starts the daemon and speaks to it by [`api`];
+//! - [`host`] starts the daemon and speaks to it;
 //! - [`snapshot`] is what is compared: files, processes, their memory and what they hold.
 //!
 //! A finding is a turn that fails, a restore that fails or gives another state, a repeated request
 //! with another answer, or a rollback that ends the sandbox before it has the older state.
 //! Operations are chosen so that a checkpoint covers all they do.
 
-mod api;
 mod host;
 pub mod inside;
 mod script;

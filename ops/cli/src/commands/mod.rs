@@ -3,11 +3,13 @@
 mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
+pub(crate) mod files;
 pub(crate) mod gc;
 pub(crate) mod host;
 pub(crate) mod image;
 pub(crate) mod merge;
 pub(crate) mod node;
+pub(crate) mod port;
 pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod run;

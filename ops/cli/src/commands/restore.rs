@@ -116,6 +116,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
         name: args.new_name,
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,
+        ..ForkRequest::default()
     };
     let path = path(&["sandboxes", &args.sandbox.name, "fork"]);
     let info: RestoreInfo = client.post_keyed(&path, &request).await?;
@@ -126,6 +127,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
     let request = ForkMany {
         name: args.new_name,
         count,
+        annotation: String::new(),
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,
     };

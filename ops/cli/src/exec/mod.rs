@@ -178,6 +178,7 @@ impl Exec {
             user: args.user,
             tty: args.tty.then(terminal::size),
             stdin: args.stdin,
+            background: false,
             timeout_ms: args
                 .timeout
                 .map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX)),

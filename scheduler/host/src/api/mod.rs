@@ -3,6 +3,7 @@
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
 
+mod inside;
 pub mod model;
 
 use std::convert::Infallible;
@@ -66,7 +67,6 @@ pub fn router(host: Arc<Host>) -> Router {
             &at("/execs/{key}/stdin"),
             post(stdin).layer(DefaultBodyLimit::disable()),
         )
-        .route(&at("/execs/{key}/resize"), post(resize))
         .route(&at("/execs/{key}/signal"), post(signal))
         .route(&at("/turns"), get(turns))
         .route(&at("/checkpoints"), get(checkpoints).post(checkpoint_now))
@@ -89,7 +89,13 @@ pub fn router(host: Arc<Host>) -> Router {
         .route(&at("/exec"), post(exec))
         .route(&at("/move"), post(move_sandbox))
         .route(&at("/prefetch"), post(prefetch_sandbox))
+        .route("/v1/annotations", get(list_annotations))
+        .route(
+            &at("/annotation"),
+            get(read_annotation).post(replace_annotation),
+        )
         .merge(of_sandbox)
+        .merge(inside::router(&host))
         .layer(DefaultBodyLimit::max(MAX_REQUEST))
         .fallback(|| async { HostError::not_found("no such request; see the API's description") })
         .with_state(host.clone())
@@ -262,6 +268,26 @@ async fn sandbox(State(host): Shared, Path(name): Path<String>) -> Result<Json<S
     host.show(&name).await.map(Json)
 }
 
+async fn list_annotations(State(host): Shared) -> Result<Json<Vec<Annotation>>> {
+    host.list_annotations().await.map(Json)
+}
+
+async fn read_annotation(
+    State(host): Shared,
+    Path(name): Path<String>,
+) -> Result<Json<Annotation>> {
+    host.read_annotation(&name).await.map(Json)
+}
+
+async fn replace_annotation(
+    State(host): Shared,
+    Path(name): Path<String>,
+    Json(new): Json<Annotation>,
+) -> Result<Json<serde_json::Value>> {
+    host.replace_annotation(&name, new).await?;
+    Ok(Json(serde_json::json!({})))
+}
+
 #[derive(Deserialize)]
 struct Remove {
     #[serde(default)]
@@ -345,18 +371,6 @@ async fn stdin(
         control.stdin(&data).await?;
     }
     control.close_stdin().await?;
-    Ok(Json(serde_json::json!({})))
-}
-
-async fn resize(
-    State(host): Shared,
-    Path((name, key)): Path<(String, String)>,
-    Json(size): Json<Resize>,
-) -> Result<Json<serde_json::Value>> {
-    host.find(&name)?
-        .control(&key)?
-        .resize(size.cols, size.rows)
-        .await?;
     Ok(Json(serde_json::json!({})))
 }
 

@@ -221,7 +221,7 @@ impl ExecRelay {
             ErrorKind::Unavailable | ErrorKind::Fenced | ErrorKind::Failed | ErrorKind::NotFound
         );
         let error = HostError::new(error.kind, error.message);
-        let is_interactive = self.request.stdin || self.request.tty.is_some();
+        let is_interactive = self.request.is_interactive();
         match (may_be_stale && has_moved, started) {
             (false, _) => Err(error),
             (true, true) if is_interactive => Err(error.context("input cannot be sent twice")),

@@ -49,6 +49,8 @@ impl Host {
         let fork = |number: u32| ForkRequest {
             name: format!("{}-{number}", request.name),
             checkpoint: Some(checkpoint.to_string()),
+            stopped: false,
+            annotation: request.annotation.clone(),
             key: match request.key.as_str() {
                 "" => String::new(),
                 key => format!("{key}-{number}"),

@@ -7,16 +7,19 @@ use std::time::{Duration, Instant};
 use axum::extract::{Path, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::HostState;
 
 use crate::cluster::location::Location;
 use crate::cluster::peers::FORWARDED;
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::host::Host;
 
 /// How long a request waits for a host that does not answer. A lost one has a successor by then.
 const WAIT: Duration = Duration::from_secs(10);
+/// How long a request waits until any host runs its sandbox.
+const FAILOVER_WAIT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(50);
 /// The time in which a host has to list its sandboxes.
 const LIST_TIME: Duration = Duration::from_secs(2);
@@ -48,6 +51,39 @@ pub(crate) async fn forward(
             Err(e) if Instant::now() > until => return e.into_response(),
             Err(_) => tokio::time::sleep(RETRY).await,
         }
+    }
+}
+
+/// As [`forward`], for a request that needs the sandbox running: waits for a failover or a move.
+pub(crate) async fn forward_to_running(
+    State(host): State<Arc<Host>>,
+    Path(parameters): Path<HashMap<String, String>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    let Some(cluster) = &host.cluster else {
+        return Ok(next.run(request).await);
+    };
+    let is_final = request.headers().contains_key(FORWARDED);
+    let which = parameters.get("sandbox").map_or("", String::as_str);
+    let unavailable = |why| HostError::new(ErrorKind::Unavailable, format!("{which}: {why}"));
+    let until = Instant::now() + FAILOVER_WAIT;
+    loop {
+        let obstacle = match host.locate(which).await {
+            Ok(Location::Here(_)) => return Ok(next.run(request).await),
+            Ok(Location::At(_)) if is_final => return Err(unavailable("it has moved".into())),
+            Ok(Location::At(remote)) => match cluster.peers.connect(remote.addr).await {
+                Ok(connection) => return connection.send(request).await,
+                Err(e) => e,
+            },
+            Ok(Location::Pending(why)) => unavailable(why),
+            Ok(Location::Stranded(why)) => return Err(unavailable(why)),
+            Err(e) => e,
+        };
+        if obstacle.kind != ErrorKind::Unavailable || Instant::now() > until {
+            return Err(obstacle);
+        }
+        tokio::time::sleep(RETRY).await;
     }
 }
 

@@ -125,6 +125,7 @@ impl Host {
         {
             info.stranded = match self.find_place(cluster, sandbox.id).await? {
                 Some(Location::Stranded(why) | Location::Pending(why)) => Some(why),
+                Some(Location::At(_)) => Some("another host is starting it".into()),
                 _ => None,
             };
         }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST};
-use axum::http::{HeaderName, HeaderValue};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use futures::{Stream, StreamExt, TryStreamExt};
 use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,7 +60,7 @@ impl Peers {
             let (sender, connection) = handshake(TokioIo::new(stream))
                 .await
                 .map_err(std::io::Error::other)?;
-            tokio::spawn(connection);
+            tokio::spawn(connection.with_upgrades());
             Ok(PeerConnection(sender))
         };
         let connected = tokio::time::timeout(CONNECT_TIME, connect).await;
@@ -140,10 +141,22 @@ impl PeerConnection {
         // HTTP/1.1 requires a Host header. Its value does not matter here.
         let host = headers.entry(HOST);
         host.or_insert(HeaderValue::from_static("tidepool"));
-        let response = self.0.send_request(request).await.map_err(|e| {
+        let client = hyper::upgrade::on(&mut request);
+        let mut response = self.0.send_request(request).await.map_err(|e| {
             let text = format!("the connection to the sandbox's host broke: {e}");
             HostError::new(ErrorKind::Unavailable, text)
         })?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            tokio::spawn(join_upgrades(client, hyper::upgrade::on(&mut response)));
+        }
         Ok(response.map(Body::new))
+    }
+}
+
+/// Passes bytes between two upgraded connections until they end.
+async fn join_upgrades(client: OnUpgrade, peer: OnUpgrade) {
+    if let Ok((client, peer)) = tokio::try_join!(client, peer) {
+        let _ =
+            tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(peer)).await;
     }
 }

@@ -9,6 +9,7 @@ use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::commands::MAX_COMMAND;
+use crate::sandbox::file_job::is_file_job;
 use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, shorten};
 
@@ -27,7 +28,7 @@ impl Sandbox {
         }
     }
 
-    /// Finds the running command with this key, to send it input or resize its terminal.
+    /// Finds the running command with this key, to send it input.
     pub fn control(&self, key: &str) -> Result<JobControl> {
         let commands = self.running_commands.lock();
         let running = commands.iter().find(|r| r.key == key && !r.has_ended);
@@ -70,7 +71,7 @@ impl Host {
             return Ok(Vec::new());
         };
         let mut jobs = init.list().await?;
-        jobs.retain(|job| job.status.is_none());
+        jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
         Ok(jobs)
     }
 

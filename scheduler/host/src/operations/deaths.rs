@@ -45,8 +45,8 @@ impl Host {
             return;
         }
         if !restore_due {
-            if just_died && let Err(e) = self.stop_assignment(sandbox.id).await {
-                tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot tell the cluster of a death");
+            if just_died && let Err(e) = self.release_dead(sandbox, state).await {
+                tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot release a dead sandbox");
             }
             return;
         }
@@ -62,6 +62,15 @@ impl Host {
                 }
             }
         }
+    }
+
+    /// Leaves a dead sandbox to any host of the cluster. No other one could remove its files here.
+    async fn release_dead(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+        if self.cluster.is_none() {
+            return Ok(());
+        }
+        self.stop_assignment(sandbox.id).await?;
+        self.tear_down(sandbox, state).await
     }
 
     /// Restores the newest checkpoint, unless another host has taken the sandbox over.

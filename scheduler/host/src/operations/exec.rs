@@ -10,6 +10,7 @@
 //!
 //! Elsewhere on purpose: the boundary ([`crate::turn`]), output ([`crate::store::output`]).
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,10 @@ use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
+use crate::operations::background::StartGate;
+use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
+use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
@@ -34,10 +38,10 @@ use crate::store::records::StoredTurn;
 use crate::turn::command::FinishedCommand;
 use crate::turn::interval::begin_checkpoints;
 
-/// How long init may take to end after its connections.
-const DEATH_TIME: Duration = Duration::from_secs(5);
 /// How long a command waits for its host to get a lease again.
 const LEASE_TIME: Duration = Duration::from_secs(10);
+/// The pause between attempts to attach to a job that another request is starting.
+const ATTACH_PAUSE: Duration = Duration::from_millis(50);
 /// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
 const MAX_ARGUMENTS: usize = 2 << 20;
 
@@ -85,8 +89,18 @@ impl Sandbox {
         self: Arc<Self>,
         host: Arc<Host>,
         request: ExecRequest,
-        tx: mpsc::Sender<ExecEvent>,
+        mut tx: mpsc::Sender<ExecEvent>,
     ) {
+        if request.background {
+            let (to_gate, events) = mpsc::channel(QUEUED_EVENTS);
+            let gate = StartGate {
+                host: host.clone(),
+                sandbox: self.clone(),
+                events,
+                client: std::mem::replace(&mut tx, to_gate),
+            };
+            tokio::spawn(gate.run());
+        }
         let digest_key = (host.store.key).derive("tidepool v1 exec request", &self.id.0);
         let exec = Exec {
             digest: RequestDigest(job_request(&request).digest(&digest_key)),
@@ -213,10 +227,7 @@ impl Exec {
     ) -> Result<(SandboxCopy, StartedJob)> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let running = sandbox.active_here(&mut state)?;
-        let copy = SandboxCopy {
-            init: running.init.clone(),
-            init_pid: running.init_pid,
-        };
+        let copy = SandboxCopy::of(running);
         let resume_key = self.derive_resume_key();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
             Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
@@ -235,6 +246,7 @@ impl Exec {
                 }
                 InitErrorKind::ProgramNotFound => StartedJob::Failed(127, text),
                 InitErrorKind::ProgramNotExecutable => StartedJob::Failed(126, text),
+                InitErrorKind::Invalid => return Err(HostError::invalid(text)),
                 _ => return Err(HostError::failed(text).context("starting the command")),
             },
             Err(e) => return Err(HostError::from(e).context("starting the command")),
@@ -278,7 +290,8 @@ impl Exec {
             let by = format!("turn {turn} ran {:?}", info.command);
             return Err(used_key(key, &by));
         }
-        self.send_started(true, false).await;
+        // Output of a background command is never void: its start was committed.
+        self.send_started(true, self.request.background, None).await;
         for (stream, output) in [
             (Stream::Stdout, &result.stdout),
             (Stream::Stderr, &result.stderr),
@@ -292,19 +305,20 @@ impl Exec {
         })
     }
 
-    async fn send_started(&self, replayed: bool, resumed: bool) {
+    async fn send_started(&self, replayed: bool, resumed: bool, pid: Option<u32>) {
         let key = self.request.key.clone();
         let started = ExecEvent::Started {
             key,
             replayed,
             resumed,
+            pid,
         };
         let _ = self.tx.send(started).await;
     }
 
     /// Ends a command that has no program to run as a shell would: with a message and this code.
     async fn fail_as_shell(&self, code: u8, why: &str) -> CommandOutput {
-        self.send_started(false, false).await;
+        self.send_started(false, false, None).await;
         let message = format!("tidepool: {why}\n");
         let event = output_event(Stream::Stderr, 0, message.as_bytes());
         let _ = self.tx.send(event).await;
@@ -329,14 +343,14 @@ impl Exec {
         let every = self.request.checkpoint_every_ms.map(Duration::from_millis);
         let _checkpoints = begin_checkpoints(&self.host, &self.sandbox, every);
         self.set_control(&job);
-        self.send_started(false, !job.new).await;
+        self.send_started(false, !job.new, Some(job.pid)).await;
         let (mut stdout, mut stderr) = (self.create_spool(), self.create_spool());
-        let mut hung_up = false;
+        let mut needs_client = self.request.stdin && !self.request.background;
         loop {
             let event = tokio::select! {
                 event = job.events.recv() => event,
-                () = self.tx.closed(), if self.request.stdin && !hung_up => {
-                    hung_up = true;
+                () = self.tx.closed(), if needs_client => {
+                    needs_client = false;
                     hang_up(&job.control).await;
                     continue;
                 }
@@ -374,7 +388,7 @@ impl Exec {
                 Some(JobEvent::Disconnected(_)) | None => {
                     let attached = self.attach_again(copy, stdout.end(), stderr.end());
                     job = match attached.await {
-                        Err(_) if self.has_ended(copy).await => {
+                        Err(_) if self.sandbox.has_ended(copy).await => {
                             return Err(self.sandbox.explain_end(since_ms));
                         }
                         attached => attached?,
@@ -403,21 +417,8 @@ impl Exec {
         Ok(job)
     }
 
-    /// Returns whether this copy of the sandbox has ended. Its connections end before the daemon
-    /// knows, so this may take a moment.
-    async fn has_ended(&self, copy: &SandboxCopy) -> bool {
-        let until = Instant::now() + DEATH_TIME;
-        while self.sandbox.runs_as(copy.init_pid) {
-            if Instant::now() > until {
-                return false;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        true
-    }
-
-    /// Makes the command visible to other requests, until the returned value is dropped. Waits for
-    /// an earlier request with its key.
+    /// Makes the command visible to other requests. Waits for an earlier request with its key, and
+    /// meanwhile reads along with a background command.
     async fn show_command(&self) -> Result<ShownCommand<'_>> {
         let key = &self.request.key;
         loop {
@@ -434,9 +435,35 @@ impl Exec {
                     }
                 }
             };
-            // Returns when the earlier request drops its `ShownCommand`.
-            let _ = earlier.changed().await;
+            tokio::select! {
+                // Returns when the earlier request drops its `ShownCommand`.
+                _ = earlier.changed() => {}
+                never = self.read_along(), if self.request.background => match never {},
+                () = self.tx.closed() => return Err(HostError::failed("the client is gone")),
+            }
         }
+    }
+
+    /// Sends the output of a job that another request follows. Its end comes from the journal.
+    async fn read_along(&self) -> Infallible {
+        let mut job = loop {
+            if let Some(init) = self.sandbox.init()
+                && let Ok(job) = init.attach(&self.request.key, 0, 0).await
+            {
+                break job;
+            }
+            tokio::time::sleep(ATTACH_PAUSE).await;
+        };
+        self.send_started(false, true, Some(job.pid)).await;
+        while let Some(event) = job.events.recv().await {
+            let event = match event {
+                JobEvent::Stdout { offset, data } => output_event(Stream::Stdout, offset, &data),
+                JobEvent::Stderr { offset, data } => output_event(Stream::Stderr, offset, &data),
+                _ => continue,
+            };
+            let _ = self.tx.send(event).await;
+        }
+        std::future::pending().await
     }
 
     fn describe_running(&self) -> RunningCommand {
@@ -445,7 +472,7 @@ impl Exec {
             digest: self.digest,
             command: self.describe(),
             started_ms: now_ms(),
-            is_interactive: self.request.stdin || self.request.tty.is_some(),
+            is_interactive: self.request.is_interactive(),
             client: self.tx.downgrade(),
             control: None,
             has_ended: false,
@@ -464,12 +491,6 @@ impl Exec {
     fn set_control(&self, job: &Job) {
         self.update_command(|running| running.control = Some(job.control.clone()));
     }
-}
-
-/// One life of a sandbox, from its start or restore to its end.
-struct SandboxCopy {
-    init: InitClient,
-    init_pid: u32,
 }
 
 enum StartedJob {

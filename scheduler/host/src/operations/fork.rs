@@ -61,6 +61,7 @@ impl Host {
                 agent: parent.record.agent.clone(),
                 model_urls: parent.record.model_urls.clone(),
                 accept_older: parent.record.accept_older,
+                annotation: request.annotation,
                 origin: origin.clone(),
                 init_nonce: manifest.init_nonce,
                 created_ms: now_ms(),
@@ -85,9 +86,16 @@ impl Host {
             created_ms: now_ms(),
             ..manifest
         };
-        let processes_restored = manifest.processes.as_ref().map_or(0, |p| p.count);
+        let processes = manifest.processes.as_ref().filter(|_| !request.stopped);
+        let processes_restored = processes.map_or(0, |p| p.count);
         let started = async {
             self.commit_fork(&parent, checkpoint, &manifest).await?;
+            if request.stopped {
+                return self
+                    .shelve_fork(&fork, &mut state, manifest)
+                    .await
+                    .map(|()| 0);
+            }
             self.start_fork(&fork, &mut state, manifest, &report).await
         };
         let fetched_bytes = match started.await {
@@ -164,6 +172,20 @@ impl Host {
             ErrorKind::Unavailable,
             format!("{PIN_AGAIN} chunk collections in a row interrupted the fork; try again"),
         ))
+    }
+
+    /// Leaves a fork with its committed checkpoint, to be restored or forked later.
+    async fn shelve_fork(
+        &self,
+        fork: &Sandbox,
+        state: &mut TurnState,
+        manifest: Manifest,
+    ) -> Result<()> {
+        self.stop_assignment(fork.id).await?;
+        state.turn = FIRST_TURN;
+        state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
+        fork.publish(state, SandboxState::Dead);
+        Ok(())
     }
 
     /// Starts a fork from its committed checkpoint. Returns the bytes fetched.

@@ -24,11 +24,14 @@ use crate::host::Host;
 use crate::key::generate_key;
 use crate::progress::Reporter;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
+use crate::sandbox::file_job::{discard_job, is_file_job};
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::proxy::RunningProxy;
-use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord, create_disk, runtime_name};
+use crate::sandbox::record::{
+    LocalRecord, SandboxDir, SandboxRecord, check_annotation, create_disk, runtime_name,
+};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 
@@ -67,6 +70,7 @@ impl Host {
                 agent: request.agent,
                 model_urls: request.model_urls,
                 accept_older: request.accept_older,
+                annotation: request.annotation,
                 origin: origin.clone(),
                 name: request.name.clone(),
                 image_name: image.name,
@@ -102,6 +106,7 @@ impl Host {
 
     /// Gives a new sandbox its id and reserves its name in the store.
     pub(crate) async fn register_sandbox(&self, record: SandboxRecord) -> Result<Arc<Sandbox>> {
+        check_annotation(&record.annotation)?;
         let id = SandboxId(rand::random());
         // Its assignment comes first: if this host dies, another one removes what is left.
         let _work = self.cluster.as_ref().map(|cluster| cluster.begin_work(id));
@@ -260,7 +265,7 @@ impl Host {
     }
 
     /// Sorts the jobs of a restored or adopted init. Those without a committed turn stay open,
-    /// unless they belong to the parent of a fork. Init drops the others that have ended.
+    /// unless they ended in the parent of a fork. Init drops the others, and file jobs.
     pub(crate) async fn take_over_jobs(
         &self,
         sandbox: &Sandbox,
@@ -268,7 +273,10 @@ impl Host {
         is_fork: bool,
     ) -> Result<()> {
         for job in running.init.list().await? {
-            if !is_fork && self.store.find_turn(sandbox.id, &job.job).await?.is_none() {
+            let is_parents = is_fork && job.status.is_some();
+            if is_file_job(&job.job) {
+                tokio::spawn(discard_job(running.init.clone(), job.job));
+            } else if !is_parents && self.store.find_turn(sandbox.id, &job.job).await?.is_none() {
                 running.jobs.insert(job.job, None);
             } else if job.status.is_some() {
                 running.init.forget(&job.job).await?;
@@ -305,6 +313,17 @@ impl Host {
             self.tear_down(&sandbox, &mut state).await?;
             self.stop_assignment(sandbox.id).await
         }
+    }
+
+    /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
+    pub async fn stop_sandbox(self: Arc<Self>, which: &str) -> Result<()> {
+        let sandbox = self.find(which)?;
+        let mut state = sandbox.begin_turn().await;
+        if sandbox.running_here(&mut state).is_ok() {
+            self.take_last_checkpoint(&sandbox, &mut state).await?;
+        }
+        self.tear_down(&sandbox, &mut state).await?;
+        self.stop_assignment(sandbox.id).await
     }
 
     /// Pauses or resumes a sandbox with everything that runs in it.

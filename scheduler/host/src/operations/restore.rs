@@ -405,6 +405,7 @@ impl Host {
         // The jobs in a fork's first checkpoint belong to its parent.
         let forked = manifest.turn == TurnNo(1);
         self.take_over_jobs(sandbox, &mut running, forked).await?;
+        running.jobs.mark_dumped();
         Ok(running)
     }
 

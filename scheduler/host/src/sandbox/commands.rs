@@ -19,7 +19,7 @@ pub(crate) struct RunningCommand {
     pub(crate) is_interactive: bool,
     /// Closed when the client is gone.
     pub(crate) client: mpsc::WeakSender<ExecEvent>,
-    /// Sends input and terminal resizes. None until the program runs.
+    /// Sends input. None until the program runs.
     pub(crate) control: Option<JobControl>,
     /// The command ended, and its turn is being committed.
     pub(crate) has_ended: bool,

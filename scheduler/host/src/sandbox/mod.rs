@@ -4,7 +4,9 @@
 //! command begins within a capture. `public` answers questions meanwhile.
 
 pub(crate) mod commands;
+pub(crate) mod copy;
 pub(crate) mod deaths;
+pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct OpenJob {
     is_dumped: bool,
     /// For a resumable command: the key of its first turn, whose commit marks it as begun.
@@ -19,15 +19,9 @@ struct OpenJob {
 pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
 
 impl OpenJobs {
+    /// Opens a job. One that is open already stays as dumped as it is.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
-        let is_dumped = false;
-        self.0.insert(
-            key,
-            OpenJob {
-                is_dumped,
-                resume_key,
-            },
-        );
+        self.0.entry(key).or_default().resume_key = resume_key;
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
@@ -40,6 +34,18 @@ impl OpenJobs {
 
     pub(crate) fn mark_dumped(&mut self) {
         self.0.values_mut().for_each(|job| job.is_dumped = true);
+    }
+
+    /// Makes the next turn dump a job. Returns false if the job is not open.
+    pub(crate) fn mark_changed(&mut self, key: &str) -> bool {
+        self.0
+            .get_mut(key)
+            .map(|job| job.is_dumped = false)
+            .is_some()
+    }
+
+    pub(crate) fn needs_dump(&self, key: &str) -> bool {
+        self.0.get(key).is_some_and(|job| !job.is_dumped)
     }
 
     /// Counts the jobs as processes, also those whose process has ended.

@@ -10,11 +10,13 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::{DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::sandbox::origin::Origin;
 use crate::state::sandbox_disk::Disk;
 use crate::state::synced_file::write_synced;
 use crate::state::trash::Trash;
+
+const MAX_ANNOTATION_BYTES: usize = 128 << 10;
 
 /// A sandbox's record in the store, as sealed JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -36,6 +38,9 @@ pub struct SandboxRecord {
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,
+    /// A client's text. Only the store has the newest one.
+    #[serde(default)]
+    pub annotation: String,
     /// The request that made it, if that had a key.
     #[serde(default)]
     pub origin: Option<Origin>,
@@ -131,6 +136,15 @@ impl SandboxDir {
         while rustix::mount::unmount(self.merged(), flags).is_ok() {}
         trash.discard(&self.0)
     }
+}
+
+pub(crate) fn check_annotation(text: &str) -> Result<()> {
+    if text.len() > MAX_ANNOTATION_BYTES {
+        return Err(HostError::invalid(format!(
+            "an annotation has at most {MAX_ANNOTATION_BYTES} bytes"
+        )));
+    }
+    Ok(())
 }
 
 /// Makes the disk of a sandbox, unless it has one.

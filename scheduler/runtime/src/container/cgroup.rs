@@ -15,6 +15,15 @@ use std::time::{Duration, Instant};
 /// Time limit to freeze, thaw or remove a cgroup. A process deep in the kernel can delay it.
 const CHANGE_TIME: Duration = Duration::from_secs(10);
 
+/// The processor time and memory of a sandbox.
+#[derive(Debug, Clone, Copy)]
+pub struct Usage {
+    pub cpu_us: u64,
+    /// Includes `cache_bytes`.
+    pub memory_bytes: u64,
+    pub cache_bytes: u64,
+}
+
 /// The mounted cgroup hierarchies of this host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cgroups {
@@ -173,17 +182,33 @@ impl Cgroups {
 
     /// Counts the processes that the kernel killed for lack of memory. An absent cgroup had none.
     pub(crate) fn count_oom_kills(&self, cgroup: &str) -> u64 {
+        let count = |file| self.read_number(cgroup, file, "oom_kill ");
         // The file of version 2, and that of version 1.
-        let files = ["memory.events", "memory.oom_control"];
-        let texts = self.find_dirs(cgroup).into_iter().flat_map(|dir| {
-            let texts = files.map(|file| fs::read_to_string(dir.join(file)));
-            texts.into_iter().flatten()
-        });
-        let count = |text: String| -> Option<u64> {
-            let count = text.lines().find_map(|l| l.strip_prefix("oom_kill "))?;
-            count.trim().parse().ok()
-        };
-        texts.filter_map(count).sum()
+        let kills = count("memory.events").or_else(|| count("memory.oom_control"));
+        kills.unwrap_or(0)
+    }
+
+    /// Reads what a cgroup uses, from the files of version 1 or else of version 2.
+    pub(crate) fn read_usage(&self, cgroup: &str) -> Usage {
+        let read = |file, label| self.read_number(cgroup, file, label);
+        let cpu_us = read("cpuacct.usage", "").map(|ns| ns / 1000);
+        let cpu_us = cpu_us.or_else(|| read("cpu.stat", "usage_usec "));
+        let memory = read("memory.usage_in_bytes", "").or_else(|| read("memory.current", ""));
+        let cache = read("memory.stat", "total_cache ").or_else(|| read("memory.stat", "file "));
+        Usage {
+            cpu_us: cpu_us.unwrap_or(0),
+            memory_bytes: memory.unwrap_or(0),
+            cache_bytes: cache.unwrap_or(0),
+        }
+    }
+
+    /// Reads the number after `label` in a file of any hierarchy.
+    fn read_number(&self, cgroup: &str, file: &str, label: &str) -> Option<u64> {
+        self.mounts.iter().find_map(|mount| {
+            let text = fs::read_to_string(mount.join(cgroup).join(file)).ok()?;
+            let number = text.lines().find_map(|line| line.strip_prefix(label))?;
+            number.trim().parse().ok()
+        })
     }
 
     /// Limits what a cgroup and all below it can use. Memory in swap counts too.

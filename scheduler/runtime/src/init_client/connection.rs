@@ -1,6 +1,6 @@
 //! An authenticated connection to the init of a sandbox.
 
-use crate::error::{Context, Result, SandboxError, blocking};
+use crate::error::{Result, SandboxError};
 use crate::network::netns;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,8 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// Time limit of one connection attempt and of its handshake.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
 /// Time limit of an answer.
 const ANSWER_TIME: Duration = Duration::from_secs(30);
 const MAX_ATTEMPTS: usize = 4;
@@ -79,11 +78,8 @@ impl Connection {
     }
 
     async fn open_once(address: &Address) -> Result<Self> {
-        let netns = address.netns.clone();
-        let stream = blocking(move || netns::connect(&netns, PORT, CONNECT_TIME)).await?;
-        let stream =
-            TcpStream::from_std(stream).context(|| "cannot use the connection to init".into())?;
-        with_time_limit(CONNECT_TIME, Self::authenticate(stream, &address.key)).await
+        let stream = netns::connect(address.netns.clone(), PORT).await?;
+        with_time_limit(HANDSHAKE_TIME, Self::authenticate(stream, &address.key)).await
     }
 
     async fn authenticate(stream: TcpStream, key: &Key) -> Result<Self> {

@@ -8,12 +8,13 @@ mod job;
 
 pub use job::{Finished, Job, JobControl, JobEvent};
 
-use crate::error::Result;
+use crate::error::{Result, SandboxError};
 use connection::{Address, Connection, init_error, send_signal};
 use std::path::PathBuf;
 use std::sync::Arc;
+use tidepool_init::MAX_DATA;
 use tidepool_init::auth::Key;
-use tidepool_init::message::{Event, JobInfo, Request, SignalScope, SpawnRequest};
+use tidepool_init::message::{Event, JobDetails, JobInfo, Request, SignalScope, SpawnRequest};
 
 /// A command to run in a sandbox.
 pub type JobRequest = SpawnRequest;
@@ -59,6 +60,67 @@ impl InitClient {
         }
     }
 
+    /// Returns the details of a job.
+    pub async fn describe(&self, job: &str) -> Result<JobDetails> {
+        let job = job.to_owned();
+        match self.ask(Request::Describe { job }).await? {
+            Event::Job(details) => Ok(details),
+            other => Err(unexpected_answer(&other)),
+        }
+    }
+
+    /// Sends a job the input from `offset` on, and waits until init has it.
+    pub async fn send_input(&self, job: &str, offset: u64, data: &[u8], close: bool) -> Result<()> {
+        // The first piece is empty, so that a gap is refused before the input is closed.
+        let pieces = [&[][..]].into_iter().chain(data.chunks(MAX_DATA));
+        let requests = pieces.scan(offset, |next, piece| {
+            let offset = std::mem::replace(next, next.saturating_add(piece.len() as u64));
+            let data = piece.to_vec();
+            Some(Request::Stdin { offset, data })
+        });
+        self.control_job(job, requests.collect()).await?;
+        if close {
+            self.control_job(job, vec![Request::StdinClose]).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the size of a job's terminal.
+    pub async fn resize(&self, job: &str, cols: u16, rows: u16) -> Result<()> {
+        let resize = Request::Resize { cols, rows };
+        self.control_job(job, vec![resize]).await
+    }
+
+    /// Attaches to a job until init has carried out requests that have no answer.
+    async fn control_job(&self, job: &str, requests: Vec<Request>) -> Result<()> {
+        let mut connection = Connection::open(&self.0).await?;
+        let attach = Request::Attach {
+            job: job.to_owned(),
+            stdout_from: 0,
+            stderr_from: 0,
+        };
+        connection.ask(&attach).await?;
+        let send = async {
+            for request in requests.iter().chain([&Request::Ping]) {
+                connection.requests.send(request).await?;
+            }
+            Ok(())
+        };
+        // The job's output comes too. Unread, it would stall the job.
+        let receive = async {
+            loop {
+                match connection.events.receive().await? {
+                    Event::Pong { .. } => return Ok(()),
+                    Event::Error { kind, text } => {
+                        return Err(SandboxError::Refused { kind, text });
+                    }
+                    _ => {}
+                }
+            }
+        };
+        tokio::try_join!(send, receive).map(drop)
+    }
+
     /// Removes the status and output of an ended job. Succeeds if init does not know it.
     pub async fn forget(&self, job: &str) -> Result<()> {
         let job = job.to_owned();
@@ -102,6 +164,6 @@ impl InitClient {
     }
 }
 
-fn unexpected_answer(event: &Event) -> crate::SandboxError {
+fn unexpected_answer(event: &Event) -> SandboxError {
     init_error(format!("unexpected answer {event:?}"))
 }

@@ -2,7 +2,7 @@
 //!
 //! Work inside a namespace runs on a thread of its own, so that no pooled thread stays there.
 
-use crate::error::{Context, Result, SandboxError};
+use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::is_mounted;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -10,10 +10,13 @@ use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::net::{TcpSocket, TcpStream};
+
+const CONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// Runs work on a new thread and waits for it.
 fn run_on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
@@ -132,18 +135,27 @@ fn bring_up_loopback() -> Result<()> {
     up.context(|| "cannot bring up the loopback of a network namespace".into())
 }
 
-/// Connects to a port on the loopback of a namespace.
-pub(crate) fn connect(path: &Path, port: u16, limit: Duration) -> Result<TcpStream> {
-    run_inside(path, move || {
-        let stream =
-            TcpStream::connect_timeout(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)), limit)
-                .context(|| format!("cannot connect to port {port} inside the sandbox"))?;
-        stream
-            .set_nonblocking(true)
-            .and_then(|()| stream.set_nodelay(true))
-            .context(|| "cannot configure a connection into the sandbox".into())?;
+/// Connects to a port on the loopback of a namespace, by IPv4 or else by IPv6.
+pub(crate) async fn connect(path: PathBuf, port: u16) -> Result<TcpStream> {
+    let failed = move || format!("cannot connect to port {port} inside the sandbox");
+    // A socket stays in the namespace of its creation, so no thread has to wait for the server.
+    let create = move || Ok((TcpSocket::new_v4().context(failed)?, TcpSocket::new_v6()));
+    let (v4, v6) = blocking(move || run_inside(&path, create)).await?;
+    let connect = async {
+        let stream = match (v4.connect((Ipv4Addr::LOCALHOST, port).into()).await, v6) {
+            (Err(e), Ok(v6)) => v6
+                .connect((Ipv6Addr::LOCALHOST, port).into())
+                .await
+                .or(Err(e))?,
+            (connected, _) => connected?,
+        };
+        stream.set_nodelay(true)?;
         Ok(stream)
-    })
+    };
+    let connected = tokio::time::timeout(CONNECT_TIME, connect).await;
+    connected
+        .unwrap_or_else(|e| Err(io::Error::from(e)))
+        .context(failed)
 }
 
 /// Listens on the loopback of a namespace.

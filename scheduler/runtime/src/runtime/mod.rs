@@ -5,7 +5,7 @@ mod interrupted;
 
 use crate::checkpoint::{self, CriuTarget, move_names_back};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
-use crate::container::cgroup::Cgroups;
+use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
@@ -166,8 +166,7 @@ impl Runtime {
         let until = Instant::now() + INIT_START_TIME;
         loop {
             let netns = record.netns.clone();
-            let connect = move || netns::connect(&netns, tidepool_init::PORT, INIT_START_TIME);
-            match blocking(connect).await {
+            match netns::connect(netns, tidepool_init::PORT).await {
                 Ok(_) => return Ok(()),
                 Err(e) if Instant::now() > until => {
                     return Err(SandboxError::Init(format!("it does not listen: {e}")));
@@ -349,6 +348,20 @@ impl Runtime {
         let listener = blocking(move || netns::listen(&netns, port)).await?;
         tokio::net::TcpListener::from_std(listener)
             .context(|| format!("cannot use the listener on port {port} inside the sandbox"))
+    }
+
+    /// Connects to a server on the loopback of a sandbox's network.
+    pub async fn connect_inside(
+        &self,
+        name: &SandboxName,
+        port: u16,
+    ) -> Result<tokio::net::TcpStream> {
+        netns::connect(self.records.get(name)?.netns, port).await
+    }
+
+    /// Reads the processor time and memory that a sandbox uses.
+    pub fn read_usage(&self, name: &SandboxName) -> Result<Usage> {
+        Ok(self.cgroups.read_usage(&self.records.get(name)?.cgroup))
     }
 
     /// Lists the processes of a sandbox.

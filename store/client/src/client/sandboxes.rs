@@ -76,6 +76,21 @@ impl Client {
         }
     }
 
+    /// Replaces the metadata of a sandbox, unless it or its holder has changed since it was read.
+    pub async fn swap_sandbox_meta(
+        &self,
+        read: &SandboxRecord,
+        meta: Vec<u8>,
+    ) -> Result<(), ClientError> {
+        let op = request::Op::UpdateSandboxMeta(request::UpdateSandboxMeta {
+            id: sandbox_id(read.id),
+            epoch: read.epoch.0,
+            version: read.meta_version,
+            meta: meta.into(),
+        });
+        self.call_for_ack(op).await
+    }
+
     /// Removes a sandbox with its turns, checkpoints and name.
     pub async fn remove_sandbox(
         &self,

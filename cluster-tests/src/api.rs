@@ -25,31 +25,31 @@ const PATIENCE: Duration = Duration::from_secs(180);
 const IN_FLIGHT: Duration = Duration::from_millis(2);
 
 /// A client of one daemon.
-pub(crate) struct Api {
+pub struct Api {
     socket: PathBuf,
     runtime: Runtime,
 }
 
 /// The answer to an exec.
 #[derive(Clone, Debug)]
-pub(crate) struct ExecAnswer {
-    pub(crate) stdout: Vec<u8>,
-    pub(crate) stderr: Vec<u8>,
-    pub(crate) status: ExitStatus,
-    pub(crate) replayed: bool,
-    pub(crate) turn: Box<TurnInfo>,
+pub struct ExecAnswer {
+    pub stdout: Vec<u8>,
+    pub stderr: Vec<u8>,
+    pub status: ExitStatus,
+    pub replayed: bool,
+    pub turn: Box<TurnInfo>,
 }
 
 /// A reported stage of a long request.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbedStage {
-    pub(crate) stage: String,
+pub struct ProbedStage {
+    pub stage: String,
     /// The probe succeeded right before the stage was read.
-    pub(crate) probe_succeeded: bool,
+    pub probe_succeeded: bool,
 }
 
 impl Api {
-    pub(crate) fn new(socket: PathBuf) -> Result<Self> {
+    pub fn new(socket: PathBuf) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -57,7 +57,7 @@ impl Api {
     }
 
     /// Sends a request whose answer is one JSON document.
-    pub(crate) fn ask<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {
+    pub fn ask<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {
         self.run(async {
             let answer = self.send(method, path, Bytes::new()).await?;
             let body = answer.into_body().collect().await?.to_bytes();
@@ -66,7 +66,7 @@ impl Api {
     }
 
     /// Runs a command in a sandbox.
-    pub(crate) fn exec(&self, sandbox: &str, request: &ExecRequest) -> Result<ExecAnswer> {
+    pub fn exec(&self, sandbox: &str, request: &ExecRequest) -> Result<ExecAnswer> {
         let path = format!("/v1/sandboxes/{sandbox}/exec");
         let body = self.run(async {
             let answer = self.send(Method::POST, &path, json(request)?).await?;
@@ -94,16 +94,12 @@ impl Api {
     }
 
     /// Follows a long request to its result.
-    pub(crate) fn follow<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        request: &impl Serialize,
-    ) -> Result<T> {
+    pub fn follow<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T> {
         Ok(self.follow_probing(path, request, || true)?.0)
     }
 
     /// Follows a long request to its result, and calls `probe` whenever progress arrives.
-    pub(crate) fn follow_probing<T: DeserializeOwned>(
+    pub fn follow_probing<T: DeserializeOwned>(
         &self,
         path: &str,
         request: &impl Serialize,

@@ -1,0 +1,51 @@
+//! `tidepool-api-bench`: what the requests of a harness cost.
+
+mod requests;
+mod rollouts;
+mod timing;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+use tidepool_cluster_tests::signals::stop_on_signals;
+
+static STOP: AtomicBool = AtomicBool::new(false);
+
+/// Measures commands beside `runc exec`, file transfers beside the disk, and the creation of
+/// sandboxes. Needs root, runc and CRIU.
+#[derive(Debug, Parser)]
+#[command(name = "tidepool-api-bench")]
+struct Arguments {
+    #[command(subcommand)]
+    other: Option<Other>,
+    #[command(flatten)]
+    requests: requests::Options,
+    /// Print the result as one line of JSON at the end.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Other {
+    /// Forks one running sandbox over two hosts; each fork takes another path.
+    Rollouts(rollouts::Options),
+}
+
+fn main() -> Result<()> {
+    let arguments = Arguments::parse();
+    stop_on_signals(&STOP)?;
+    let figures = match arguments.other {
+        None => requests::measure(&arguments.requests, &STOP)?,
+        Some(Other::Rollouts(options)) => rollouts::measure(&options)?,
+    };
+    anyhow::ensure!(!STOP.load(Ordering::Relaxed), "interrupted");
+    if arguments.json {
+        println!("{figures}");
+        return Ok(());
+    }
+    for (name, value) in figures.as_object().into_iter().flatten() {
+        println!("{name:<28}{value}");
+    }
+    Ok(())
+}

@@ -1,0 +1,20 @@
+//! `tidepool-test-cluster COMMAND...`: runs tests of a client against three real hosts.
+
+use std::process::{Command, ExitCode};
+use std::sync::atomic::AtomicBool;
+
+use tidepool_cluster_tests::clients::run_client;
+use tidepool_cluster_tests::signals::stop_on_signals;
+
+fn main() -> ExitCode {
+    let mut arguments = std::env::args_os().skip(1);
+    let Some(program) = arguments.next() else {
+        eprintln!("usage: tidepool-test-cluster COMMAND [ARGUMENT]...");
+        return ExitCode::from(2);
+    };
+    // Ctrl-C ends the client. This process stays to clean up.
+    static IGNORED: AtomicBool = AtomicBool::new(false);
+    stop_on_signals(&IGNORED).expect("signals can be handled");
+    let status = run_client(Command::new(program).args(arguments));
+    ExitCode::from(status.code().unwrap_or(1) as u8)
+}

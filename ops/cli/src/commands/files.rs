@@ -1,0 +1,249 @@
+//! `tidepool cp` and `tidepool ls`: the files of running sandboxes.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use futures::{StreamExt, TryStreamExt};
+use http_body_util::BodyExt;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::files::{FileInfo, FileKind, FileQuery};
+use tokio::io::AsyncWriteExt;
+use tokio::net::unix::pipe;
+use tokio_util::io::ReaderStream;
+
+use crate::client::{Client, path};
+use crate::failure::Failure;
+use crate::human;
+use crate::ui::{Ui, flexible, left, right, table};
+
+const BUFFER_BYTES: usize = 1 << 20;
+/// The local path that stands for stdin or stdout.
+const STREAM: &str = "-";
+
+#[derive(Debug, Args)]
+pub(crate) struct CopyArgs {
+    /// File or directory: SANDBOX:PATH, a local path, or - for stdin
+    from: String,
+    /// Its new path, or a directory to copy it into; - for stdout
+    to: String,
+    /// User whose permissions apply in the sandbox, and who owns new files
+    #[arg(short, long)]
+    user: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    /// Directory or file [default path: the sandbox's working directory]
+    #[arg(value_name = "SANDBOX[:PATH]")]
+    place: String,
+    /// Levels of directories to list
+    #[arg(short, long, default_value_t = 1)]
+    depth: u32,
+    /// User whose permissions apply
+    #[arg(short, long)]
+    user: Option<String>,
+}
+
+/// A path in a sandbox, with the options of requests for it.
+struct RemotePath {
+    sandbox: String,
+    query: FileQuery,
+}
+
+impl RemotePath {
+    /// Returns nothing for a local path: one without a colon, or with a slash before it.
+    fn parse(text: &str, user: &Option<String>) -> Option<Self> {
+        let (sandbox, path) = text
+            .split_once(':')
+            .filter(|(name, _)| !name.contains('/'))?;
+        let query = FileQuery {
+            path: if path.is_empty() { "." } else { path }.to_owned(),
+            user: user.clone(),
+            ..FileQuery::default()
+        };
+        Some(Self {
+            sandbox: sandbox.to_owned(),
+            query,
+        })
+    }
+
+    fn build_request(&self, view: &str) -> String {
+        let query = serde_urlencoded::to_string(&self.query).expect("a query is flat");
+        format!(
+            "{}?{query}",
+            path(&["sandboxes", &self.sandbox, "files", view])
+        )
+    }
+
+    async fn read_info(&self, client: &Client) -> Result<FileInfo, Failure> {
+        client.get(&self.build_request("stat")).await
+    }
+}
+
+pub(crate) async fn list(args: ListArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let parse = |text: &str| RemotePath::parse(text, &args.user);
+    let remote = parse(&args.place).or_else(|| parse(&format!("{}:", args.place)));
+    let mut remote = remote.ok_or_else(|| Failure::usage("name a path as SANDBOX:PATH"))?;
+    remote.query.depth = Some(args.depth);
+    let files = match remote.read_info(client).await? {
+        dir if dir.kind == FileKind::Directory => client.get(&remote.build_request("list")).await?,
+        file => vec![file],
+    };
+    ui.print_result(&files, || file_table(&files))
+}
+
+fn file_table(files: &[FileInfo]) -> String {
+    let columns = [
+        left("MODE"),
+        left("OWNER"),
+        right("SIZE"),
+        left("MODIFIED"),
+        flexible("PATH"),
+    ];
+    let row = |file: &FileInfo| {
+        let link = file.link.as_ref().map(|to| format!(" -> {to}"));
+        vec![
+            file.format_mode(),
+            human::escape(&file.owner),
+            human::size(file.bytes),
+            human::time(file.modified_ms.max(0) as u64),
+            human::escape(&format!("{}{}", file.path, link.unwrap_or_default())),
+        ]
+    };
+    table(&columns, files.iter().map(row).collect())
+}
+
+pub(crate) async fn copy(args: CopyArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let copied = match [&args.from, &args.to].map(|text| RemotePath::parse(text, &args.user)) {
+        [None, Some(to)] => upload(&args.from, to, client).await?,
+        [Some(from), None] => download(from, &args.to, client).await?,
+        _ => {
+            return Err(Failure::usage(
+                "exactly one of the two paths has the form SANDBOX:PATH",
+            ));
+        }
+    };
+    if args.to == STREAM {
+        return Ok(());
+    }
+    ui.print_result(&copied, || {
+        human::escape(&format!("copied {} to {}", args.from, args.to))
+    })
+}
+
+/// Returns the path of a copy: inside `to` if that is a directory. `DIR/.` copies only the entries.
+fn choose_target(from: &str, to: &str, is_dir: bool) -> PathBuf {
+    let has_name = from != STREAM && from != "~" && !from.ends_with("/.");
+    match Path::new(from).file_name() {
+        Some(name) if has_name && (is_dir || to.ends_with('/')) => Path::new(to).join(name),
+        _ => to.into(),
+    }
+}
+
+async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileInfo, Failure> {
+    let failed = |e: io::Error| Failure::failed(format!("cannot read {from}: {e}"));
+    let is_dir = match to.read_info(client).await {
+        Err(e) if e.kind() == Some(ErrorKind::NotFound) => false,
+        info => info?.kind == FileKind::Directory,
+    };
+    to.query.path = choose_target(from, &to.query.path, is_dir)
+        .display()
+        .to_string();
+    if from != STREAM {
+        let found = File::open(from)
+            .and_then(|file| file.metadata())
+            .map_err(failed)?;
+        to.query.archive = found.is_dir();
+        to.query.mode = Some(found.permissions().mode() & 0o777);
+    }
+    let (reader, writer) = open_pipe().map_err(failed)?;
+    let (source, is_archive) = (PathBuf::from(from), to.query.archive);
+    let packing =
+        tokio::task::spawn_blocking(move || read_local(&source, is_archive, writer.into()));
+    let reader = pipe::Receiver::from_owned_fd(reader).map_err(failed)?;
+    // A local failure breaks the body, so that half a file does not pass for a whole one.
+    let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
+    let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
+    client
+        .put_stream(&to.build_request("content"), content)
+        .await
+}
+
+fn read_local(path: &Path, is_archive: bool, mut output: File) -> io::Result<()> {
+    if path == Path::new(STREAM) {
+        return io::copy(&mut io::stdin(), &mut output).map(drop);
+    }
+    if !is_archive {
+        return io::copy(&mut File::open(path)?, &mut output).map(drop);
+    }
+    let mut archive = tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, output));
+    archive.follow_symlinks(false);
+    archive.append_dir_all("", path.join(""))?;
+    archive.into_inner()?.flush()
+}
+
+async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<FileInfo, Failure> {
+    let failed = |e: io::Error| Failure::failed(human::escape(&format!("cannot write {to}: {e}")));
+    let info = from.read_info(client).await?;
+    from.query.archive = info.kind == FileKind::Directory;
+    // The name comes from the command line: the sandbox may answer with any path.
+    let target = choose_target(&from.query.path, to, Path::new(to).is_dir());
+    let mut content = client
+        .get_stream(&from.build_request("content"))
+        .await?
+        .into_data_stream();
+    let (reader, writer) = open_pipe().map_err(failed)?;
+    let source = info.clone();
+    let unpacking =
+        tokio::task::spawn_blocking(move || write_local(&target, &source, File::from(reader)));
+    let mut writer = pipe::Sender::from_owned_fd(writer).map_err(failed)?;
+    let broken = |e| Failure::unavailable(format!("the copy broke off, {to} is incomplete: {e}"));
+    while let Some(piece) = content.try_next().await.map_err(broken)? {
+        if writer.write_all(&piece).await.is_err() {
+            break;
+        }
+    }
+    drop(writer);
+    unpacking
+        .await
+        .unwrap_or_else(|e| Err(e.into()))
+        .map_err(failed)?;
+    Ok(info)
+}
+
+fn write_local(path: &Path, source: &FileInfo, mut input: impl Read) -> io::Result<()> {
+    if path == Path::new(STREAM) {
+        io::copy(&mut input, &mut io::stdout())?;
+        return io::stdout().flush();
+    }
+    if source.kind == FileKind::Directory {
+        // This writes nothing outside `path`, and makes no devices and no setuid files.
+        let mut archive = tar::Archive::new(input);
+        archive.set_mask(0o022);
+        return archive.unpack(path);
+    }
+    let mode = if source.link.is_some() {
+        0o666
+    } else {
+        source.mode & 0o777
+    };
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(path)?;
+    io::copy(&mut input, &mut file).map(drop)
+}
+
+/// Opens a pipe between the connection and the thread that works on local files.
+fn open_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reader, writer) = rustix::pipe::pipe()?;
+    // A narrow pipe is only slower.
+    let _ = rustix::pipe::fcntl_setpipe_size(&writer, BUFFER_BYTES);
+    Ok((reader, writer))
+}

@@ -1,0 +1,66 @@
+//! `tidepool port`: a local port that leads to a server in a sandbox.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use clap::Args;
+use serde_json::json;
+use tidepool_proto::api::SandboxInfo;
+use tokio::net::TcpListener;
+
+use crate::args::SandboxArg;
+use crate::client::{Client, path};
+use crate::failure::Failure;
+use crate::human;
+use crate::ui::Ui;
+
+#[derive(Debug, Args)]
+pub(crate) struct PortArgs {
+    #[command(flatten)]
+    sandbox: SandboxArg,
+    /// TCP port on the sandbox's loopback
+    port: u16,
+    /// Local address; port 0 takes a free one [default: the same port of 127.0.0.1]
+    #[arg(short, long, value_name = "IP:PORT")]
+    listen: Option<SocketAddr>,
+}
+
+pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let sandbox: SandboxInfo = client
+        .get(&path(&["sandboxes", &args.sandbox.name]))
+        .await?;
+    let addr = args
+        .listen
+        .unwrap_or((Ipv4Addr::LOCALHOST, args.port).into());
+    let failed = |e| {
+        Failure::failed(format!("cannot listen on {addr}: {e}"))
+            .hint("choose another address with --listen")
+    };
+    let listener = TcpListener::bind(addr).await.map_err(failed)?;
+    let addr = listener.local_addr().map_err(failed)?;
+    ui.print_result(&json!({"listen": addr}), || {
+        format!(
+            "{addr} leads to port {} of {}",
+            args.port,
+            human::escape(&sandbox.name)
+        )
+    })?;
+    let target = path(&[
+        "sandboxes",
+        &sandbox.id.to_string(),
+        "ports",
+        &args.port.to_string(),
+    ]);
+    loop {
+        let (mut local, _) = listener.accept().await.map_err(failed)?;
+        let (client, target) = (client.clone(), target.clone());
+        tokio::spawn(async move {
+            let _ = local.set_nodelay(true);
+            match client.open_tunnel(&target).await {
+                Ok(mut remote) => {
+                    drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await)
+                }
+                Err(e) => ui.warn(&e.message),
+            }
+        });
+    }
+}

@@ -1,0 +1,144 @@
+//! Requests for the files of a running sandbox, below `/v1/sandboxes/{sandbox}`.
+//!
+//! | request | body | answer |
+//! |---|---|---|
+//! | `GET /files/content?path&archive` | | the bytes; a failure midway breaks the connection |
+//! | `PUT /files/content?path&archive&mode&key` | the bytes | [`FileInfo`] |
+//! | `GET /files/stat?path` | | [`FileInfo`] |
+//! | `GET /files/list?path&depth` | | `[FileInfo]`, sorted by path |
+//! | `GET /files/watch?path&recursive` | | lines of `[FileEvent]`; the first is empty |
+//! | `POST /files` | [`ChangeFiles`] | [`FileInfo`]; `null` after a removal |
+//!
+//! [`FileQuery`] describes the parameters. A `PUT` or `POST` is a turn, and answers once that is
+//! committed. Both make missing parent directories. A failure has a body of [`FileError`].
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::ErrorKind;
+
+/// The command that carries out file requests inside every sandbox.
+pub const FILE_TOOL: [&str; 2] = ["/.tidepool/init", "files"];
+
+/// The parameters of a file request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FileQuery {
+    /// Absolute, or from the sandbox's working directory. `~` is the user's home.
+    pub path: String,
+    /// The user whose permissions apply. Default: that of the sandbox.
+    pub user: Option<String>,
+    /// The path is a directory, and the bytes are a tar of its entries.
+    pub archive: bool,
+    /// The permission bits of a written file, in decimal. Default: unchanged, or 0o644.
+    pub mode: Option<u32>,
+    /// The number of levels to list. Default: 1.
+    pub depth: Option<u32>,
+    /// Watches the directories below too.
+    pub recursive: bool,
+    /// The idempotency key of a write. A repeated request writes nothing.
+    pub key: String,
+}
+
+/// Changes the names in a sandbox's tree.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeFiles {
+    #[serde(flatten)]
+    pub change: FileChange,
+    pub user: Option<String>,
+    /// The idempotency key. A repeated request gets the first answer.
+    #[serde(default)]
+    pub key: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+pub enum FileChange {
+    /// Fails if the path exists.
+    MakeDir { path: String },
+    /// Replaces a file at `to`.
+    Move { path: String, to: String },
+    /// Removes a directory with all its entries. Succeeds if the path is absent.
+    Remove { path: String },
+}
+
+/// A file of any kind. Bytes of a name that are not UTF-8 appear as U+FFFD.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileInfo {
+    /// Absolute.
+    pub path: String,
+    /// For a symbolic link: the kind of its target, or `other` if it has none.
+    pub kind: FileKind,
+    pub bytes: u64,
+    /// The permission bits.
+    pub mode: u32,
+    /// A name, or a number that has none.
+    pub owner: String,
+    pub group: String,
+    pub modified_ms: i64,
+    /// The target of a symbolic link.
+    pub link: Option<String>,
+}
+
+impl FileInfo {
+    /// Formats kind and permissions as `ls -l` does.
+    pub fn format_mode(&self) -> String {
+        let kind = match self.kind {
+            _ if self.link.is_some() => 'l',
+            FileKind::File => '-',
+            FileKind::Directory => 'd',
+            FileKind::Other => '?',
+        };
+        let show = |(i, letter): (usize, char)| {
+            if self.mode & (0o400_u32 >> i) == 0 {
+                '-'
+            } else {
+                letter
+            }
+        };
+        [kind]
+            .into_iter()
+            .chain("rwxrwxrwx".char_indices().map(show))
+            .collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileKind {
+    File,
+    Directory,
+    Other,
+}
+
+/// A change in a watched directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileEvent {
+    /// From the watched directory.
+    pub path: String,
+    pub kind: FileEventKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileEventKind {
+    /// Also for the new name of a moved file.
+    Created,
+    Written,
+    Removed,
+    /// For the old name.
+    Moved,
+    /// Mode, owner or times changed.
+    Metadata,
+    /// Events are missing: list the directory again.
+    Lost,
+}
+
+/// An `ApiError` that may come from the sandbox's file system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileError {
+    pub kind: ErrorKind,
+    pub message: String,
+    /// The error number of Linux, if the file system refused the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub errno: Option<i32>,
+}

@@ -1,0 +1,181 @@
+//! One background command, followed through restores and failovers.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, JobInfo, SendInput, SendSignal};
+use tidepool_proto::turn::ExitStatus;
+use tokio_util::codec::{FramedRead, LinesCodec};
+use tokio_util::io::StreamReader;
+
+use crate::error::{Code, Result, allow};
+use crate::host::{Call, Retry, describe_break};
+use crate::sandbox::Sandbox;
+
+const MAX_LINE: usize = 16 << 20;
+/// The most bytes of input in one request to the host.
+const INPUT_PIECE: usize = 1 << 20;
+
+pub(crate) enum CommandEvent {
+    /// The process id; 0 if there was no program to run.
+    Started(u32),
+    Stdout(Vec<u8>),
+    Stderr(Vec<u8>),
+    /// The last event. The command's turn is committed.
+    Ended(ExitStatus),
+}
+
+pub(crate) struct Command {
+    sandbox: Sandbox,
+    request: ExecRequest,
+    progress: ExecProgress,
+    lines: Option<BoxStream<'static, Result<String>>>,
+}
+
+impl Command {
+    /// Prepares a command. Reading its first event starts it.
+    pub(crate) fn new(sandbox: &Sandbox, request: ExecRequest) -> Self {
+        Self {
+            sandbox: sandbox.clone(),
+            request,
+            progress: ExecProgress::default(),
+            lines: None,
+        }
+    }
+
+    /// Follows a running command from now on. Its start is no event.
+    pub(crate) fn follow(sandbox: &Sandbox, job: &JobInfo) -> Self {
+        Self {
+            progress: ExecProgress::after(job),
+            ..Self::new(sandbox, job.request.clone())
+        }
+    }
+
+    pub(crate) fn has_terminal(&self) -> bool {
+        self.request.tty.is_some()
+    }
+
+    pub(crate) async fn next_event(&mut self) -> Result<CommandEvent> {
+        let mut retry = Retry::new();
+        loop {
+            match self.read_event().await {
+                Ok(Some(event)) => return Ok(event),
+                // A silent command may see many failovers.
+                Ok(None) => retry = Retry::new(),
+                Err(e) => {
+                    self.lines = None;
+                    self.sandbox.recover(&mut retry, e).await?;
+                }
+            }
+        }
+    }
+
+    /// Reads one event. Returns nothing for one that repeats an earlier one.
+    async fn read_event(&mut self) -> Result<Option<CommandEvent>> {
+        let lines = match &mut self.lines {
+            Some(lines) => lines,
+            none => none.insert(send_request(&self.sandbox, &self.request).await?),
+        };
+        let line = lines.try_next().await?.unwrap_or_default();
+        let event = serde_json::from_str(&line).map_err(describe_break)?;
+        let decode = |data| STANDARD.decode(data).map_err(|e| Code::Failed.because(e));
+        Ok(Some(match self.progress.take_new(event) {
+            None => return Ok(None),
+            Some(ExecEvent::Error { error }) => return Err(error.into()),
+            Some(ExecEvent::Started { pid, .. }) => CommandEvent::Started(pid.unwrap_or(0)),
+            Some(ExecEvent::Stdout { data, .. }) => CommandEvent::Stdout(decode(data)?),
+            Some(ExecEvent::Stderr { data, .. }) => CommandEvent::Stderr(decode(data)?),
+            Some(ExecEvent::Exit { status, .. }) => CommandEvent::Ended(status),
+        }))
+    }
+
+    pub(crate) async fn wait_for_end(&mut self) -> Result<ExitStatus> {
+        loop {
+            if let CommandEvent::Ended(status) = self.next_event().await? {
+                return Ok(status);
+            }
+        }
+    }
+}
+
+async fn send_request(
+    sandbox: &Sandbox,
+    request: &ExecRequest,
+) -> Result<BoxStream<'static, Result<String>>> {
+    let response = sandbox
+        .open(Call::post(sandbox.path("/exec"), request))
+        .await?;
+    let bytes = response
+        .into_body()
+        .into_data_stream()
+        .map_err(std::io::Error::other);
+    let lines = FramedRead::new(
+        StreamReader::new(bytes),
+        LinesCodec::new_with_max_length(MAX_LINE),
+    );
+    Ok(lines.map_err(describe_break).boxed())
+}
+
+/// Returns the path of a request for a running command, below that of its sandbox.
+pub(crate) fn build_job_path(job: &JobInfo, action: &str) -> String {
+    let key = utf8_percent_encode(&job.request.key, NON_ALPHANUMERIC);
+    format!("/execs/{key}/{action}")
+}
+
+/// Appends to the input of a command. The options of `last` apply after the last byte.
+pub(crate) async fn send_input(
+    sandbox: &Sandbox,
+    job: &JobInfo,
+    data: &[u8],
+    last: SendInput,
+) -> Result<()> {
+    let path = build_job_path(job, "input");
+    let (mut offset, mut rest) = (job.stdin_bytes, data);
+    while rest.len() > INPUT_PIECE {
+        let data = STANDARD.encode(&rest[..INPUT_PIECE]);
+        sandbox
+            .post(
+                &path,
+                &SendInput {
+                    offset,
+                    data,
+                    ..SendInput::default()
+                },
+            )
+            .await?;
+        (offset, rest) = (offset + INPUT_PIECE as u64, &rest[INPUT_PIECE..]);
+    }
+    let data = STANDARD.encode(rest);
+    sandbox
+        .post(
+            &path,
+            &SendInput {
+                offset,
+                data,
+                ..last
+            },
+        )
+        .await
+}
+
+/// Signals a command, so that no restore undoes it.
+pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) -> Result<()> {
+    let path = build_job_path(job, "signal");
+    loop {
+        let epoch = sandbox.read_info().await?.epoch;
+        allow(
+            Code::NotFound,
+            sandbox.post(&path, &SendSignal { signal }).await,
+        )?;
+        sandbox.take_checkpoint().await?;
+        if sandbox.read_info().await?.epoch == epoch {
+            break;
+        }
+    }
+    if i32::from(signal) == libc::SIGKILL {
+        Command::follow(sandbox, job).wait_for_end().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! New sandboxes: from an image, from a snapshot, or as forks of a running one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tidepool_proto::api::{CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo};
+use tidepool_proto::turn::ExitStatus;
+
+use crate::command::Command;
+use crate::control::documents::{Options, describe_sandbox};
+use crate::control::snapshots::find_snapshot;
+use crate::error::{Code, Error, Result, allow};
+use crate::gateway::{Gateway, find_header};
+use crate::host::{Call, generate_id};
+use crate::record::{Phase, Record, compute_end_ms, now_ms};
+use crate::sandbox::Sandbox;
+
+/// Programs expect an account `user` with sudo. No program gains privileges in a sandbox, so an
+/// image without that account gets it as a second name of root.
+const ADD_USER: &str = "grep -qs ^user: /etc/passwd || \
+    { mkdir -p /home/user && echo user:x:0:0::/home/user:/bin/bash >>/etc/passwd; }";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NewSandbox {
+    #[serde(rename = "templateID")]
+    template: String,
+    timeout: Option<u32>,
+    metadata: Option<BTreeMap<String, String>>,
+    env_vars: Option<BTreeMap<String, String>>,
+    #[serde(rename = "memoryMB")]
+    memory_mb: Option<u32>,
+    #[serde(rename = "allow_internet_access")]
+    has_internet: Option<bool>,
+    auto_pause: Option<bool>,
+    auto_resume: Option<AutoResume>,
+}
+
+#[derive(Deserialize)]
+struct AutoResume {
+    enabled: bool,
+}
+
+impl NewSandbox {
+    fn build_record(&self) -> Record {
+        Record {
+            phase: Phase::Running,
+            template: self.template.clone(),
+            name: None,
+            metadata: self.metadata.clone().unwrap_or_default(),
+            env: self.env_vars.clone().unwrap_or_default(),
+            has_internet: self.has_internet.unwrap_or(true),
+            started_ms: now_ms(),
+            end_ms: compute_end_ms(self.timeout).max(compute_end_ms(None)),
+            auto_pause: self.auto_pause.unwrap_or(false),
+            auto_resume: self.auto_resume.as_ref().is_some_and(|a| a.enabled),
+        }
+    }
+}
+
+pub(super) async fn create_sandbox(
+    State(gateway): State<Arc<Gateway>>,
+    headers: HeaderMap,
+    Options(new): Options<NewSandbox>,
+) -> Result<(StatusCode, Json<Value>)> {
+    let key = find_header(&headers, "Idempotency-Key");
+    let id = key.map_or_else(generate_id, |key| gateway.derive_id(key));
+    let sandbox = Sandbox::new(&gateway, &id)?;
+    let images: Vec<ImageInfo> = gateway.host.ask(Call::get("/images")).await?;
+    match images.iter().find(|image| image.name == new.template) {
+        Some(image) => start_image(&sandbox, image, &new).await?,
+        None => start_snapshot(&sandbox, &new).await?,
+    }
+    // A short time-out must not end a slow creation, so it begins only now.
+    let record = sandbox.update_record(|record| {
+        record.end_ms = compute_end_ms(new.timeout);
+        Ok(())
+    });
+    let (record, limits) = (record.await?, sandbox.read_info().await?.limits);
+    Ok((
+        StatusCode::CREATED,
+        Json(describe_sandbox(&sandbox, &record, limits)),
+    ))
+}
+
+async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> Result<()> {
+    let record = new.build_record();
+    let create = CreateSandbox {
+        name: sandbox.id.clone(),
+        image: image.name.clone(),
+        memory_bytes: new.memory_mb.map(|mb| u64::from(mb) << 20),
+        network: record.has_internet,
+        annotation: record.encode(),
+        key: sandbox.id.clone(),
+        ..CreateSandbox::default()
+    };
+    make_once(sandbox, Call::post("/sandboxes", &create)).await?;
+    let add_user = ExecRequest {
+        argv: ["/bin/sh", "-c", ADD_USER].map(String::from).into(),
+        key: "e2b-add-user".into(),
+        ..ExecRequest::default()
+    };
+    if Command::new(sandbox, add_user).wait_for_end().await? == ExitStatus::Code(0) {
+        return Ok(());
+    }
+    sandbox.change_phase(|_| Some(Phase::Killed)).await?;
+    Err(Error::invalid(format!(
+        "cannot add a user to {}: it needs sh and mkdir",
+        image.name
+    )))
+}
+
+async fn start_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<()> {
+    let (snapshot, taken) = find_snapshot(&sandbox.gateway, &new.template).await?;
+    if new.memory_mb.is_some() || new.has_internet == Some(false) && taken.has_internet {
+        return Err(Error::not_offered(
+            "other memory or internet access than a snapshot has",
+        ));
+    }
+    let mut record = new.build_record();
+    record.env = taken.env.into_iter().chain(record.env).collect();
+    record.has_internet = taken.has_internet;
+    let fork = ForkRequest {
+        name: sandbox.id.clone(),
+        annotation: record.encode(),
+        key: sandbox.id.clone(),
+        ..ForkRequest::default()
+    };
+    make_once(sandbox, Call::post(snapshot.path("/fork"), &fork)).await
+}
+
+/// Makes a sandbox, unless a request with the same idempotency key has taken its name.
+async fn make_once(sandbox: &Sandbox, call: Call) -> Result<()> {
+    allow(
+        Code::Conflict,
+        sandbox.gateway.host.ask::<IgnoredAny>(call).await,
+    )
+    .map(drop)
+}
+
+#[derive(Deserialize)]
+pub(super) struct NewForks {
+    timeout: Option<u32>,
+    count: Option<u32>,
+}
+
+pub(super) async fn fork_sandbox(
+    parent: Sandbox,
+    Options(new): Options<NewForks>,
+) -> Result<(StatusCode, Json<Vec<Value>>)> {
+    let record = Record {
+        phase: Phase::Running,
+        started_ms: now_ms(),
+        end_ms: compute_end_ms(new.timeout),
+        ..parent.read_record().await?
+    };
+    let request = ForkMany {
+        name: generate_id(),
+        count: new.count.unwrap_or(1),
+        checkpoint: None,
+        annotation: record.encode(),
+        key: generate_id(),
+    };
+    let forks: Forks = parent
+        .gateway
+        .host
+        .ask(Call::post(parent.path("/forks"), &request))
+        .await?;
+    let made = forks.made.into_iter().map(|made| {
+        let fork = Sandbox {
+            id: made.sandbox.name,
+            ..parent.clone()
+        };
+        json!({"sandbox": describe_sandbox(&fork, &record, made.sandbox.limits)})
+    });
+    let failed = forks
+        .failed
+        .iter()
+        .map(|fork| json!({"error": Code::Failed.because(&fork.reason).to_json()}));
+    Ok((StatusCode::CREATED, Json(made.chain(failed).collect())))
+}

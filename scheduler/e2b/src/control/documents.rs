@@ -1,0 +1,150 @@
+//! The parts of requests and answers that several calls of the control API share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tidepool_proto::api::SandboxLimits;
+
+use crate::error::{Error, Result};
+use crate::gateway::Gateway;
+use crate::record::{Record, format_time};
+use crate::sandbox::Sandbox;
+
+/// The version of E2B's services that the gateway matches. The SDKs refuse newer features.
+const ENVD_VERSION: &str = "0.5.7";
+const PAGE_SIZE: usize = 100;
+
+impl FromRequestParts<Arc<Gateway>> for Sandbox {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, gateway: &Arc<Gateway>) -> Result<Self> {
+        let id = Path::<String>::from_request_parts(parts, gateway).await;
+        Self::new(gateway, &id.map_err(Error::invalid)?)
+    }
+}
+
+/// The body of a request. Options beyond `T` are refused: some of them promise protection.
+pub(super) struct Options<T>(pub(super) T);
+
+#[derive(Deserialize)]
+struct AllOptions<T> {
+    #[serde(flatten)]
+    known: T,
+    #[serde(flatten)]
+    others: BTreeMap<String, Value>,
+}
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Options<T> {
+    type Rejection = Error;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self> {
+        let body = Bytes::from_request(request, state)
+            .await
+            .map_err(Error::invalid)?;
+        let body: &[u8] = if body.is_empty() { b"{}" } else { &body };
+        let all: AllOptions<T> = serde_json::from_slice(body).map_err(Error::invalid)?;
+        match all
+            .others
+            .iter()
+            .find(|(name, value)| !is_met_anyway(name, value))
+        {
+            Some((name, Value::Bool(value))) => {
+                Err(Error::not_offered(format!("the option {name}={value}")))
+            }
+            Some((name, _)) => Err(Error::not_offered(format!("the option {name}"))),
+            None => Ok(Self(all.known)),
+        }
+    }
+}
+
+fn is_met_anyway(option: &str, value: &Value) -> bool {
+    match (option, value) {
+        // Sandboxes always need their token, may use all processors, and pause only if healthy.
+        ("secure" | "cpuCount" | "requireHealthyGuest", _) => true,
+        ("memory" | "autoPauseMemory" | "allowPublicTraffic", Value::Bool(is_set)) => *is_set,
+        ("autoPause", Value::Bool(false)) | (_, Value::Null) => true,
+        ("network", Value::Object(inner)) => inner.iter().all(|(n, v)| is_met_anyway(n, v)),
+        ("volumeMounts", Value::Array(list)) => list.is_empty(),
+        _ => false,
+    }
+}
+
+/// Describes a sandbox, with the fields of all of E2B's documents about one.
+pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: SandboxLimits) -> Value {
+    json!({
+        "sandboxID": sandbox.id,
+        "templateID": record.template,
+        "alias": record.template,
+        "clientID": "tidepool",
+        "domain": sandbox.gateway.domain,
+        "envdVersion": ENVD_VERSION,
+        "envdAccessToken": sandbox.gateway.derive_access_token(&sandbox.id),
+        "state": record.state(),
+        "metadata": record.metadata,
+        "startedAt": format_time(record.started_ms),
+        "endAt": format_time(record.end_ms),
+        "expiresAt": null,
+        "pausedRetentionSeconds": null,
+        "allowInternetAccess": record.has_internet,
+        "cpuCount": count_processors(),
+        "memoryMB": limits.memory_bytes.unwrap_or(0) >> 20,
+        "diskSizeMB": limits.disk_bytes.unwrap_or(0) >> 20,
+        "lifecycle": {
+            "autoResume": record.auto_resume,
+            "onTimeout": if record.auto_pause { "pause" } else { "kill" },
+        },
+    })
+}
+
+pub(super) fn count_processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// The request for a page of a list.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Page {
+    limit: Option<usize>,
+    /// The position of the page's first record. It stays valid when records go.
+    next_token: Option<String>,
+    order: Option<String>,
+}
+
+impl Page {
+    pub(super) const WHOLE: Self = Self {
+        limit: Some(usize::MAX),
+        next_token: None,
+        order: None,
+    };
+
+    /// Answers with a page of records, which come newest first.
+    pub(super) fn answer(
+        &self,
+        mut records: Vec<(String, Record)>,
+        describe: impl Fn(&str, &Record) -> Value,
+    ) -> Response {
+        let position = |(id, record): &(String, Record)| format!("{:020}{id}", record.started_ms);
+        let is_ascending = self.order.as_deref() == Some("asc");
+        if is_ascending {
+            records.reverse();
+        }
+        if let Some(first) = &self.next_token {
+            records.retain(|r| position(r) == *first || (position(r) > *first) == is_ascending);
+        }
+        let limit = self.limit.unwrap_or(PAGE_SIZE).max(1);
+        let next = records.get(limit).map(|r| [("x-next-token", position(r))]);
+        let page = records
+            .iter()
+            .take(limit)
+            .map(|(id, record)| describe(id, record));
+        (next, Json(page.collect::<Vec<_>>())).into_response()
+    }
+}

@@ -1,0 +1,64 @@
+//! E2B's control API. Every request needs the API key.
+
+mod creation;
+mod documents;
+mod lifecycle;
+mod listing;
+mod monitoring;
+mod snapshots;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use axum::routing::{delete, get, post};
+
+use crate::error::{Code, Result};
+use crate::gateway::Gateway;
+
+pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
+    let one = |rest: &str| format!("/sandboxes/{{id}}{rest}");
+    Router::new()
+        .route(
+            "/sandboxes",
+            get(listing::list_running).post(creation::create_sandbox),
+        )
+        .route(
+            "/v2/sandboxes",
+            get(listing::list_sandboxes).post(creation::create_sandbox),
+        )
+        .route(
+            &one(""),
+            get(listing::show_sandbox).delete(lifecycle::kill_sandbox),
+        )
+        .route(&one("/connect"), post(lifecycle::connect_sandbox))
+        .route(
+            "/v2/sandboxes/{id}/connect",
+            post(lifecycle::connect_sandbox),
+        )
+        .route(&one("/resume"), post(lifecycle::connect_sandbox))
+        .route(&one("/pause"), post(lifecycle::pause_sandbox))
+        .route(&one("/timeout"), post(lifecycle::set_timeout))
+        .route(&one("/fork"), post(creation::fork_sandbox))
+        .route(&one("/metrics"), get(monitoring::read_metrics))
+        .route(&one("/logs"), get(monitoring::read_logs))
+        .route("/v2/sandboxes/{id}/logs", get(monitoring::read_logs))
+        .route(&one("/snapshots"), post(snapshots::create_snapshot))
+        .route("/snapshots", get(snapshots::list_snapshots))
+        .route("/templates/{id}", delete(snapshots::delete_snapshot))
+        .route_layer(from_fn_with_state(gateway.clone(), admit_request))
+}
+
+async fn admit_request(
+    State(gateway): State<Arc<Gateway>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    gateway.check_api_key(request.headers())?;
+    // In a task, so that a client that leaves cuts no change short.
+    tokio::spawn(next.run(request))
+        .await
+        .map_err(|e| Code::Failed.because(e))
+}

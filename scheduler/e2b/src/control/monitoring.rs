@@ -1,0 +1,105 @@
+//! Metrics and logs. The metrics are one fresh sample; the log has a line for each turn.
+
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::extract::Query;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidepool_proto::api::{SandboxUsage, TurnInfo};
+
+use crate::control::documents::count_processors;
+use crate::error::Result;
+use crate::host::Call;
+use crate::record::{Phase, format_time, now_ms};
+use crate::sandbox::Sandbox;
+
+/// The time over which the use of processors is measured.
+const SAMPLE_TIME: Duration = Duration::from_millis(100);
+/// The log reaches back so many turns.
+const MAX_TURNS: u64 = 10_000;
+const DEFAULT_LINES: usize = 1000;
+
+/// Seconds since the Unix epoch.
+#[derive(Deserialize)]
+pub(super) struct Period {
+    start: Option<u64>,
+    end: Option<u64>,
+}
+
+pub(super) async fn read_metrics(
+    sandbox: Sandbox,
+    Query(period): Query<Period>,
+) -> Result<Json<Value>> {
+    let now_s = now_ms() / 1000;
+    // A period that ends at the client's "now" has ended a moment ago.
+    let is_wanted = period.start <= Some(now_s) && period.end.is_none_or(|end| end >= now_s - 1);
+    if sandbox.read_record().await?.phase != Phase::Running || !is_wanted {
+        return Ok(Json(json!([])));
+    }
+    let read_usage = || sandbox.ask::<SandboxUsage>(Call::get(sandbox.path("/usage")));
+    let (before, since) = (read_usage().await?, Instant::now());
+    tokio::time::sleep(SAMPLE_TIME).await;
+    let usage = read_usage().await?;
+    let busy = Duration::from_micros(usage.cpu_us.saturating_sub(before.cpu_us));
+    let share = busy.div_duration_f64(since.elapsed()) / count_processors() as f64;
+    let limits = sandbox.read_info().await?.limits;
+    Ok(Json(json!([{
+        "timestamp": format_time(now_s * 1000),
+        "timestampUnix": now_s,
+        "cpuCount": count_processors(),
+        "cpuUsedPct": share * 100.0,
+        "memUsed": usage.memory_bytes.saturating_sub(usage.cache_bytes),
+        "memCache": usage.cache_bytes,
+        "memTotal": limits.memory_bytes,
+        "diskUsed": usage.disk_bytes,
+        "diskTotal": limits.disk_bytes,
+    }])))
+}
+
+#[derive(Deserialize)]
+pub(super) struct LogQuery {
+    /// Milliseconds since the Unix epoch.
+    #[serde(alias = "start")]
+    cursor: Option<u64>,
+    limit: Option<usize>,
+    direction: Option<String>,
+    #[serde(default)]
+    search: String,
+}
+
+/// Answers with the fields of both versions of the log.
+pub(super) async fn read_logs(
+    sandbox: Sandbox,
+    Query(query): Query<LogQuery>,
+) -> Result<Json<Value>> {
+    sandbox.read_record().await?;
+    let from = sandbox.read_info().await?.turn.0.saturating_sub(MAX_TURNS) + 1;
+    let path = sandbox.path(&format!("/turns?from={from}&limit={MAX_TURNS}"));
+    let mut turns: Vec<TurnInfo> = sandbox.gateway.host.ask(Call::get(path)).await?;
+    if query.direction.as_deref() == Some("backward") {
+        turns.retain(|turn| turn.ended_ms <= query.cursor.unwrap_or(u64::MAX));
+        turns.reverse();
+    } else {
+        turns.retain(|turn| turn.ended_ms >= query.cursor.unwrap_or(0));
+    }
+    let found = turns
+        .iter()
+        .filter(|turn| turn.command.contains(&query.search));
+    let lines: Vec<Value> = found
+        .take(query.limit.unwrap_or(DEFAULT_LINES))
+        .map(describe_turn)
+        .collect();
+    Ok(Json(json!({"logs": lines, "logEntries": lines})))
+}
+
+fn describe_turn(turn: &TurnInfo) -> Value {
+    let line = format!("turn {}: {}", turn.turn, turn.command);
+    json!({
+        "timestamp": format_time(turn.ended_ms),
+        "level": "info",
+        "line": line,
+        "message": line,
+        "fields": {"verdict": turn.verdict, "checkpoint": turn.checkpoint},
+    })
+}

@@ -1,0 +1,56 @@
+//! The services that E2B runs inside each sandbox, where their program is called envd. Every
+//! request needs the sandbox's access token.
+
+mod caller;
+mod connect;
+mod contents;
+mod entries;
+mod messages;
+mod processes;
+mod watchers;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::routing::get;
+
+use crate::envd::caller::Caller;
+use crate::envd::connect::{client_stream, server_stream, unary};
+use crate::error::Result;
+use crate::gateway::Gateway;
+
+pub(crate) fn router() -> Router<Arc<Gateway>> {
+    let process = Router::new()
+        .route("/Start", server_stream(processes::start_process))
+        .route("/Connect", server_stream(processes::connect_process))
+        .route("/List", unary(processes::list_processes))
+        .route("/Update", unary(processes::resize_terminal))
+        .route("/SendInput", unary(processes::append_input))
+        .route("/StreamInput", client_stream(processes::stream_input))
+        .route("/CloseStdin", unary(processes::close_stdin))
+        .route("/SendSignal", unary(processes::signal_process));
+    let filesystem = Router::new()
+        .route("/Stat", unary(entries::stat_entry))
+        .route("/ListDir", unary(entries::list_dir))
+        .route("/MakeDir", unary(entries::make_dir))
+        .route("/Move", unary(entries::move_entry))
+        .route("/Remove", unary(entries::remove_entry))
+        .route("/WatchDir", server_stream(watchers::watch_dir))
+        .route("/CreateWatcher", unary(watchers::create_watcher))
+        .route("/GetWatcherEvents", unary(watchers::take_events))
+        .route("/RemoveWatcher", unary(watchers::remove_watcher));
+    Router::new()
+        .nest("/process.Process", process)
+        .nest("/filesystem.Filesystem", filesystem)
+        .route(
+            "/files",
+            get(contents::download_file).post(contents::upload_files),
+        )
+        .route("/health", get(check_health))
+}
+
+async fn check_health(caller: Caller) -> Result<StatusCode> {
+    caller.sandbox.wait_until_running().await?;
+    Ok(StatusCode::NO_CONTENT)
+}

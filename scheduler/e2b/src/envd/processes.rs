@@ -1,0 +1,259 @@
+//! The service `process.Process`. Each process is a background command; its key ends with its tag.
+
+use futures::TryStreamExt;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::api::{ExecRequest, JobInfo, Resize, SendInput};
+use tidepool_proto::turn::ExitStatus;
+
+use crate::command::{Command, CommandEvent, build_job_path, send_input, send_signal};
+use crate::envd::caller::{Caller, anchor_path};
+use crate::envd::connect::{Requests, Responses};
+use crate::envd::messages::process::{self, event::Kind, *};
+use crate::error::{Code, Error, Result, allow};
+use crate::host::generate_id;
+
+const TAG_MARK: &str = "-tag:";
+const NOT_IN_KEYS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+pub(super) async fn start_process(
+    caller: Caller,
+    start: StartRequest,
+    responses: Responses,
+) -> Result<()> {
+    let process = start.process.unwrap_or_default();
+    let env = caller.env.iter().chain(&process.envs);
+    let mut key = generate_id();
+    key.extend(
+        start
+            .tag
+            .map(|tag| format!("{TAG_MARK}{}", utf8_percent_encode(&tag, NOT_IN_KEYS))),
+    );
+    let request = ExecRequest {
+        argv: [process.cmd].into_iter().chain(process.args).collect(),
+        env: env.map(|(name, value)| format!("{name}={value}")).collect(),
+        cwd: Some(anchor_path(process.cwd.as_deref().unwrap_or("~"))),
+        user: Some(caller.user),
+        tty: start.pty.map(convert_size).transpose()?,
+        stdin: start.pty.is_some() || start.stdin.unwrap_or(true),
+        background: true,
+        timeout_ms: caller.timeout_ms,
+        key,
+        ..ExecRequest::default()
+    };
+    let mut command = Command::new(&caller.sandbox, request);
+    // The SDKs take no keepalive before the start.
+    let CommandEvent::Started(pid) = command.next_event().await? else {
+        return Err(Code::Failed.because("the host did not report the start of the command"));
+    };
+    report_process(pid, command, responses).await
+}
+
+pub(super) async fn connect_process(
+    caller: Caller,
+    request: ProcessRequest,
+    responses: Responses,
+) -> Result<()> {
+    let job = find_job(&caller, &request.process).await?;
+    report_process(job.pid, Command::follow(&caller.sandbox, &job), responses).await
+}
+
+async fn report_process(pid: u32, mut command: Command, responses: Responses) -> Result<()> {
+    let wrap = |kind| EventResponse {
+        event: Some(Event { kind: Some(kind) }),
+    };
+    let keepalive = wrap(Kind::Keepalive(Empty {}));
+    responses.send(&wrap(Kind::Start(Start { pid }))).await?;
+    loop {
+        let stream = Some(
+            match responses.wait_for(command.next_event(), &keepalive).await? {
+                CommandEvent::Stdout(data) if command.has_terminal() => output::Stream::Pty(data),
+                CommandEvent::Stdout(data) => output::Stream::Stdout(data),
+                CommandEvent::Stderr(data) => output::Stream::Stderr(data),
+                CommandEvent::Ended(status) => {
+                    return responses
+                        .send(&wrap(Kind::End(describe_end(status)?)))
+                        .await;
+                }
+                CommandEvent::Started(new) => {
+                    let text =
+                        format!("no checkpoint held process {pid}; it started anew as {new}");
+                    return Err(Code::Failed.because(text));
+                }
+            },
+        );
+        responses.send(&wrap(Kind::Data(Output { stream }))).await?;
+    }
+}
+
+fn describe_end(status: ExitStatus) -> Result<End> {
+    let (exit_code, status) = match status {
+        ExitStatus::Code(code) => (code.into(), format!("exit status {code}")),
+        ExitStatus::Signal(signal) => (-1, format!("signal: {signal}")),
+        ExitStatus::TimedOut => return Err(Code::TimedOut.because("the command ran out of time")),
+    };
+    Ok(End {
+        exit_code,
+        exited: exit_code >= 0,
+        error: (exit_code != 0).then(|| status.clone()),
+        status,
+    })
+}
+
+pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessList> {
+    let describe = |job: &JobInfo| {
+        let (cmd, args) = job.request.argv.split_first()?;
+        let variables = job.request.env.iter().filter_map(|v| v.split_once('='));
+        let own =
+            variables.filter(|(name, value)| caller.env.get(*name).is_none_or(|v| v != value));
+        let config = process::Command {
+            cmd: cmd.clone(),
+            args: args.to_vec(),
+            envs: own
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+            cwd: job.request.cwd.clone().filter(|cwd| cwd != "~"),
+        };
+        (cmd != FILE_TOOL[0]).then(|| Process {
+            config: Some(config),
+            pid: job.pid,
+            tag: find_tag(job),
+        })
+    };
+    let processes = caller
+        .sandbox
+        .list_jobs()
+        .await?
+        .iter()
+        .filter_map(describe)
+        .collect();
+    Ok(ProcessList { processes })
+}
+
+pub(super) async fn resize_terminal(caller: Caller, request: UpdateRequest) -> Result<Empty> {
+    let job = find_job(&caller, &request.process).await?;
+    if let Some(size) = request.pty.map(convert_size).transpose()? {
+        caller
+            .sandbox
+            .post(&build_job_path(&job, "resize"), &size)
+            .await?;
+        caller.sandbox.take_checkpoint().await?;
+    }
+    Ok(Empty {})
+}
+
+pub(super) async fn append_input(caller: Caller, request: InputRequest) -> Result<Empty> {
+    let (data, checkpoint) = match request.input.and_then(|input| input.stream) {
+        // A checkpoint for each keystroke would make typing slow. The end of the line takes one.
+        Some(input::Stream::Pty(keys)) if !keys.iter().any(|key| b"\r\n\x03\x04".contains(key)) => {
+            (keys, false)
+        }
+        Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) => (data, true),
+        None => return Err(Error::invalid("the request has no input")),
+    };
+    write_input(
+        &caller,
+        &request.process,
+        &data,
+        SendInput {
+            checkpoint,
+            ..SendInput::default()
+        },
+    )
+    .await
+}
+
+pub(super) async fn close_stdin(caller: Caller, request: ProcessRequest) -> Result<Empty> {
+    let last = SendInput {
+        close: true,
+        checkpoint: true,
+        ..SendInput::default()
+    };
+    write_input(&caller, &request.process, &[], last).await
+}
+
+/// Takes one checkpoint at the end of the stream. Fails if a restore may have lost a part of it.
+pub(super) async fn stream_input(
+    caller: Caller,
+    mut requests: Requests<StreamedInput>,
+) -> Result<Empty> {
+    let first = requests.try_next().await?;
+    let process = first.and_then(|first| first.start?.process);
+    find_job(&caller, &process).await?;
+    let epoch = caller.sandbox.read_info().await?.epoch;
+    while let Some(request) = requests.try_next().await? {
+        let stream = request.data.and_then(|data| data.input?.stream);
+        if let Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) = stream {
+            write_input(&caller, &process, &data, SendInput::default()).await?;
+        }
+    }
+    let last = SendInput {
+        checkpoint: true,
+        ..SendInput::default()
+    };
+    if allow(
+        Code::NotFound,
+        write_input(&caller, &process, &[], last).await,
+    )?
+    .is_none()
+    {
+        // The input has ended the process.
+        caller.sandbox.take_checkpoint().await?;
+    }
+    if caller.sandbox.read_info().await?.epoch != epoch {
+        return Err(Code::Failed.because("the sandbox was restored, and may lack some input"));
+    }
+    Ok(Empty {})
+}
+
+async fn write_input(
+    caller: &Caller,
+    process: &Option<Selector>,
+    data: &[u8],
+    last: SendInput,
+) -> Result<Empty> {
+    let sandbox = &caller.sandbox;
+    let _alone = sandbox
+        .gateway
+        .lock_input(format!("{} {process:?}", sandbox.id))
+        .await;
+    send_input(sandbox, &find_job(caller, process).await?, data, last).await?;
+    Ok(Empty {})
+}
+
+pub(super) async fn signal_process(caller: Caller, request: SignalRequest) -> Result<Empty> {
+    if request.signal() == Signal::Unspecified {
+        return Err(Error::invalid("the signal is neither SIGTERM nor SIGKILL"));
+    }
+    let job = find_job(&caller, &request.process).await?;
+    send_signal(&caller.sandbox, &job, request.signal() as u8).await?;
+    Ok(Empty {})
+}
+
+async fn find_job(caller: &Caller, selector: &Option<Selector>) -> Result<JobInfo> {
+    let mut jobs = caller.sandbox.list_jobs().await?.into_iter();
+    let (job, wanted) = match selector.as_ref().and_then(|s| s.by.as_ref()) {
+        Some(selector::By::Pid(pid)) => (jobs.find(|job| job.pid == *pid), pid.to_string()),
+        Some(selector::By::Tag(tag)) => (
+            jobs.find(|job| find_tag(job).as_ref() == Some(tag)),
+            tag.clone(),
+        ),
+        None => return Err(Error::invalid("the request names no process")),
+    };
+    job.ok_or_else(|| Code::NotFound.because(format!("no process {wanted} runs")))
+}
+
+fn find_tag(job: &JobInfo) -> Option<String> {
+    let (_, tag) = job.request.key.split_once(TAG_MARK)?;
+    Some(percent_decode_str(tag).decode_utf8_lossy().into_owned())
+}
+
+fn convert_size(terminal: Terminal) -> Result<Resize> {
+    let size = terminal.size.unwrap_or_default();
+    match (size.cols.try_into(), size.rows.try_into()) {
+        (Ok(cols), Ok(rows)) => Ok(Resize { cols, rows }),
+        _ => Err(Error::invalid(
+            "a terminal has at most 65535 columns and rows",
+        )),
+    }
+}

@@ -1,0 +1,127 @@
+//! Errors, as E2B's HTTP API and the Connect protocol name them.
+
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::ApiError;
+use tidepool_proto::api::files::FileError;
+
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Code {
+    Invalid,
+    Unauthenticated,
+    Denied,
+    NotFound,
+    Conflict,
+    Failed,
+    NotOffered,
+    /// The sandbox is paused or gone, or nothing listens on its port.
+    NotRunning,
+    /// A retry may work.
+    Unavailable,
+    TimedOut,
+    DiskFull,
+}
+
+impl Code {
+    /// Returns the HTTP status and the code of Connect.
+    fn names(self) -> (StatusCode, &'static str) {
+        match self {
+            Self::Invalid => (StatusCode::BAD_REQUEST, "invalid_argument"),
+            Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "unauthenticated"),
+            Self::Denied => (StatusCode::FORBIDDEN, "permission_denied"),
+            Self::NotFound => (StatusCode::NOT_FOUND, "not_found"),
+            Self::Conflict => (StatusCode::CONFLICT, "already_exists"),
+            Self::Failed => (StatusCode::INTERNAL_SERVER_ERROR, "internal"),
+            Self::NotOffered => (StatusCode::NOT_IMPLEMENTED, "unimplemented"),
+            Self::NotRunning => (StatusCode::BAD_GATEWAY, "unavailable"),
+            Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+            Self::TimedOut => (StatusCode::GATEWAY_TIMEOUT, "deadline_exceeded"),
+            Self::DiskFull => (StatusCode::INSUFFICIENT_STORAGE, "internal"),
+        }
+    }
+
+    pub(crate) fn because(self, reason: impl Display) -> Error {
+        Error {
+            code: self,
+            message: reason.to_string(),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Error {
+    pub(crate) code: Code,
+    pub(crate) message: String,
+}
+
+impl Error {
+    pub(crate) fn invalid(reason: impl Display) -> Self {
+        Code::Invalid.because(reason)
+    }
+
+    pub(crate) fn not_offered(feature: impl Display) -> Self {
+        Code::NotOffered.because(format!("Tidepool does not offer {feature}"))
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.code.names().0
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        json!({"code": self.status().as_u16(), "message": self.message})
+    }
+
+    pub(crate) fn to_connect_json(&self) -> Value {
+        json!({"code": self.code.names().1, "message": self.message})
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        (self.status(), Json(self.to_json())).into_response()
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(e: ApiError) -> Self {
+        let code = match e.kind {
+            ErrorKind::Invalid => Code::Invalid,
+            ErrorKind::NotFound => Code::NotFound,
+            ErrorKind::Conflict => Code::Conflict,
+            ErrorKind::Denied => Code::Denied,
+            ErrorKind::Fenced | ErrorKind::Unavailable => Code::Unavailable,
+            ErrorKind::Corruption | ErrorKind::Failed => Code::Failed,
+        };
+        code.because(e.message)
+    }
+}
+
+impl From<FileError> for Error {
+    fn from(
+        FileError {
+            kind,
+            message,
+            errno,
+        }: FileError,
+    ) -> Self {
+        match errno {
+            Some(libc::ENOSPC | libc::EDQUOT) => Code::DiskFull.because(message),
+            _ => ApiError { kind, message }.into(),
+        }
+    }
+}
+
+/// Turns one expected error into `None`.
+pub(crate) fn allow<T>(expected: Code, result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if e.code == expected => Ok(None),
+        other => other.map(Some),
+    }
+}

@@ -1,0 +1,132 @@
+//! The E2B state of a sandbox or a snapshot. The store keeps it as the sandbox's annotation.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+/// The time after which any gateway finishes a pause or a kill that another one began.
+const CHANGE_MS: u64 = 30_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Phase {
+    Running,
+    Pausing,
+    Paused,
+    /// It is being removed.
+    Killed,
+    /// A fork that never runs.
+    Snapshot,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    #[serde(rename = "e2b_phase")]
+    pub(crate) phase: Phase,
+    /// For a snapshot: the id of its sandbox.
+    pub(crate) template: String,
+    /// Only a snapshot may have one.
+    pub(crate) name: Option<String>,
+    pub(crate) metadata: BTreeMap<String, String>,
+    /// The variables of every command.
+    pub(crate) env: BTreeMap<String, String>,
+    pub(crate) has_internet: bool,
+    pub(crate) started_ms: u64,
+    /// The end of the present phase.
+    pub(crate) end_ms: u64,
+    /// The time-out pauses the sandbox instead of killing it.
+    pub(crate) auto_pause: bool,
+    /// A request for the paused sandbox resumes it.
+    pub(crate) auto_resume: bool,
+}
+
+impl Record {
+    /// Returns nothing for the annotation of another client.
+    pub(crate) fn decode(annotation: &str) -> Option<Self> {
+        serde_json::from_str(annotation).ok()
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        serde_json::to_string(self).expect("a record has only text keys")
+    }
+
+    /// Returns the state that clients see, or nothing if they see no sandbox.
+    pub(crate) fn state(&self) -> Option<&'static str> {
+        match self.phase {
+            Phase::Running => Some("running"),
+            Phase::Pausing | Phase::Paused => Some("paused"),
+            Phase::Killed | Phase::Snapshot => None,
+        }
+    }
+
+    /// Lets the sandbox run until `end_ms`, or longer if it was to.
+    pub(crate) fn run_until(&mut self, end_ms: u64) {
+        if self.phase != Phase::Running || self.end_ms < end_ms {
+            (self.phase, self.end_ms) = (Phase::Running, end_ms);
+        }
+    }
+
+    pub(crate) fn begin_change(&mut self, phase: Phase, now_ms: u64) {
+        (self.phase, self.end_ms) = (phase, now_ms + CHANGE_MS);
+    }
+
+    /// Returns the change that has to begin, or to begin again.
+    pub(crate) fn find_due_change(&self, now_ms: u64) -> Option<Phase> {
+        match self.phase {
+            _ if now_ms < self.end_ms => None,
+            Phase::Running if self.auto_pause => Some(Phase::Pausing),
+            Phase::Running => Some(Phase::Killed),
+            Phase::Pausing | Phase::Killed => Some(self.phase),
+            Phase::Paused | Phase::Snapshot => None,
+        }
+    }
+}
+
+pub(crate) fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default().as_millis() as u64
+}
+
+/// Returns the end of a time-out that begins now. E2B's default is five minutes.
+pub(crate) fn compute_end_ms(timeout_s: Option<u32>) -> u64 {
+    now_ms() + u64::from(timeout_s.unwrap_or(300)) * 1000
+}
+
+pub(crate) fn format_time(ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stores hold records in this form.
+    const STORED: &str = r#"{"e2b_phase":"running","template":"base","metadata":{},"env":{},
+        "has_internet":true,"started_ms":0,"end_ms":100,"auto_pause":true,"auto_resume":false}"#;
+
+    #[test]
+    fn pause_that_its_gateway_left_unfinished_is_due_again() {
+        let mut record = Record::decode(STORED).unwrap();
+        assert_eq!(record.find_due_change(99), None);
+        assert_eq!(record.find_due_change(100), Some(Phase::Pausing));
+        record.begin_change(Phase::Pausing, 100);
+        assert_eq!(record.find_due_change(101), None);
+        assert_eq!(
+            record.find_due_change(100 + CHANGE_MS),
+            Some(Phase::Pausing)
+        );
+        record.phase = Phase::Paused;
+        assert_eq!(record.find_due_change(u64::MAX), None);
+    }
+
+    #[test]
+    fn connecting_never_shortens_the_life_of_a_running_sandbox() {
+        let mut record = Record::decode(STORED).unwrap();
+        record.run_until(50);
+        assert_eq!(record.end_ms, 100);
+        record.phase = Phase::Paused;
+        record.run_until(50);
+        assert_eq!((record.phase, record.end_ms), (Phase::Running, 50));
+    }
+}

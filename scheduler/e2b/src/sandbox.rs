@@ -1,0 +1,248 @@
+//! One sandbox: requests that outlast its host, and the changes of its phase.
+//!
+//! The record says what shall be, and changes first. If a gateway dies before the sandbox has
+//! followed, the next request restores the sandbox, or [`enforce_timeouts`] ends it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::Method;
+use axum::response::Response;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
+use tidepool_proto::ids::valid_label;
+
+use crate::error::{Code, Error, Result, allow};
+use crate::gateway::Gateway;
+use crate::host::{Call, Retry};
+use crate::record::{Phase, Record, compute_end_ms, now_ms};
+
+const MAX_ID: usize = 63;
+const TIMEOUT_POLL: Duration = Duration::from_secs(1);
+
+/// A sandbox or a snapshot that may exist. Its E2B id is its name in Tidepool.
+#[derive(Clone)]
+pub(crate) struct Sandbox {
+    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) id: String,
+}
+
+impl Sandbox {
+    pub(crate) fn new(gateway: &Arc<Gateway>, id: &str) -> Result<Self> {
+        let sandbox = Self {
+            gateway: gateway.clone(),
+            id: id.to_owned(),
+        };
+        if !valid_label(id, MAX_ID) {
+            return Err(sandbox.describe_absence(Code::NotFound));
+        }
+        Ok(sandbox)
+    }
+
+    /// Returns the path of one of its requests in the host's API.
+    pub(crate) fn path(&self, rest: &str) -> String {
+        format!("/sandboxes/{}{rest}", self.id)
+    }
+
+    pub(crate) fn describe_absence(&self, code: Code) -> Error {
+        // The SDKs look for the words "was not found".
+        code.because(format!("a running sandbox {} was not found", self.id))
+    }
+
+    pub(crate) async fn read_info(&self) -> Result<SandboxInfo> {
+        self.gateway.host.ask(Call::get(self.path(""))).await
+    }
+
+    /// Reads the record of a sandbox that runs or is paused.
+    pub(crate) async fn read_record(&self) -> Result<Record> {
+        self.update_record(|record| self.require_visible(record))
+            .await
+    }
+
+    /// Reads the record of a sandbox that runs, or that resumes by itself.
+    pub(crate) async fn wake(&self) -> Result<Record> {
+        match allow(Code::NotFound, self.read_record().await)? {
+            Some(record) if record.phase == Phase::Running => Ok(record),
+            Some(record) if record.auto_resume => self.resume(None).await,
+            _ => Err(self.describe_absence(Code::NotRunning)),
+        }
+    }
+
+    fn require_visible(&self, record: &Record) -> Result<()> {
+        record
+            .state()
+            .map(drop)
+            .ok_or_else(|| self.describe_absence(Code::NotFound))
+    }
+
+    /// Changes the record atomically, and returns the new one.
+    pub(crate) async fn update_record(
+        &self,
+        change: impl Fn(&mut Record) -> Result<()>,
+    ) -> Result<Record> {
+        let (host, path) = (&self.gateway.host, self.path("/annotation"));
+        loop {
+            let mut annotation: Annotation = host.ask(Call::get(&path)).await?;
+            // The host also takes the start of its own id, which is easy to guess.
+            let old = Record::decode(&annotation.text).filter(|_| annotation.sandbox == self.id);
+            let old = old.ok_or_else(|| self.describe_absence(Code::NotFound))?;
+            let mut record = old.clone();
+            change(&mut record)?;
+            annotation.text = record.encode();
+            let replace = host.ask::<IgnoredAny>(Call::post(&path, &annotation));
+            if record == old || allow(Code::Conflict, replace.await)?.is_some() {
+                return Ok(record);
+            }
+        }
+    }
+
+    /// Returns the result of a call that needs the sandbox running.
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, call: Call) -> Result<T> {
+        let mut retry = Retry::new();
+        loop {
+            match self.gateway.host.ask_once(&call).await {
+                Ok(result) => return Ok(result),
+                Err(e) => self.recover(&mut retry, e).await?,
+            }
+        }
+    }
+
+    /// As [`Self::ask`], for a response that streams.
+    pub(crate) async fn open(&self, call: Call) -> Result<Response> {
+        let mut retry = Retry::new();
+        loop {
+            match self
+                .gateway
+                .host
+                .send(&call, call.body.clone().into())
+                .await
+            {
+                Ok(response) => return Ok(response),
+                Err(e) => self.recover(&mut retry, e).await?,
+            }
+        }
+    }
+
+    /// As [`Self::ask`], for a request without a result.
+    pub(crate) async fn post(&self, rest: &str, body: &impl Serialize) -> Result<()> {
+        self.ask::<IgnoredAny>(Call::post(self.path(rest), body))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn list_jobs(&self) -> Result<Vec<JobInfo>> {
+        self.ask(Call::get(self.path("/jobs"))).await
+    }
+
+    pub(crate) async fn wait_until_running(&self) -> Result<()> {
+        self.list_jobs().await.map(drop)
+    }
+
+    pub(crate) async fn take_checkpoint(&self) -> Result<()> {
+        self.post("/checkpoints", &()).await
+    }
+
+    /// Prepares the next try of a request. Restores the sandbox if it shall run and is dead.
+    pub(crate) async fn recover(&self, retry: &mut Retry, error: Error) -> Result<()> {
+        retry.pause_after(error).await?;
+        let info = allow(Code::NotFound, self.read_info().await)?;
+        // Read second: a pause changes the record before it ends the sandbox.
+        let record = allow(Code::NotFound, self.read_record().await)?;
+        let info = info.filter(|_| record.is_some_and(|r| r.phase == Phase::Running));
+        let info = info.ok_or_else(|| self.describe_absence(Code::NotRunning))?;
+        if info.state != SandboxState::Dead || info.stranded.is_some() {
+            return Ok(());
+        }
+        let restore = Call::post(self.path("/restore"), &RestoreRequest::default());
+        match self.gateway.host.ask_once::<IgnoredAny>(&restore).await {
+            // Another request or the cluster may have been faster.
+            Err(e) if !matches!(e.code, Code::Conflict | Code::Unavailable) => Err(e),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the sandbox run for at least so long.
+    pub(crate) async fn resume(&self, timeout_s: Option<u32>) -> Result<Record> {
+        let record = self.update_record(|record| {
+            self.require_visible(record)?;
+            record.run_until(compute_end_ms(timeout_s));
+            Ok(())
+        });
+        let record = record.await?;
+        self.wait_until_running().await?;
+        Ok(record)
+    }
+
+    /// Checkpoints and ends the sandbox. If that fails, it runs on.
+    pub(crate) async fn pause(&self) -> Result<()> {
+        let before = self.read_record().await?;
+        if before.phase == Phase::Paused {
+            return Err(Code::Conflict.because(format!("{} is paused already", self.id)));
+        }
+        let paused = self
+            .change_phase(|record| record.state().and(Some(Phase::Pausing)))
+            .await;
+        if paused.is_err() {
+            self.end_pausing(Phase::Running, before.end_ms).await?;
+        }
+        paused
+    }
+
+    /// Pauses or kills the sandbox, as `choose` decides from its newest record.
+    pub(crate) async fn change_phase(
+        &self,
+        choose: impl Fn(&Record) -> Option<Phase>,
+    ) -> Result<()> {
+        let begun = self.update_record(|record| {
+            let phase = choose(record).ok_or_else(|| self.describe_absence(Code::NotFound))?;
+            record.begin_change(phase, now_ms());
+            Ok(())
+        });
+        let host = &self.gateway.host;
+        if begun.await?.phase == Phase::Killed {
+            let remove = Call::new(Method::DELETE, self.path("?forget=true"), Bytes::new());
+            return allow(Code::NotFound, host.ask::<IgnoredAny>(remove).await).map(drop);
+        }
+        host.ask::<IgnoredAny>(Call::post(self.path("/stop"), &()))
+            .await?;
+        self.end_pausing(Phase::Paused, now_ms()).await
+    }
+
+    async fn end_pausing(&self, phase: Phase, end_ms: u64) -> Result<()> {
+        let ended = self.update_record(|record| {
+            if record.phase == Phase::Pausing {
+                (record.phase, record.end_ms) = (phase, end_ms);
+            }
+            Ok(())
+        });
+        ended.await.map(drop)
+    }
+}
+
+/// Pauses or kills sandboxes whose time is over. All gateways do so; one wins each record.
+pub(crate) async fn enforce_timeouts(gateway: Arc<Gateway>) {
+    let find_due = |record: &Record| record.find_due_change(now_ms());
+    loop {
+        let since = Instant::now();
+        let records = gateway.list_records().await.unwrap_or_else(|e| {
+            tracing::warn!(error = e.message, "cannot check the time-outs of sandboxes");
+            Vec::new()
+        });
+        for (id, _) in records.into_iter().filter(|(_, r)| find_due(r).is_some()) {
+            let sandbox = Sandbox {
+                gateway: gateway.clone(),
+                id,
+            };
+            tokio::spawn(async move {
+                if let Err(e) = allow(Code::NotFound, sandbox.change_phase(find_due).await) {
+                    tracing::warn!(sandbox.id, error = e.message, "cannot enforce a time-out");
+                }
+            });
+        }
+        // A large cluster is listed less often.
+        let pause = (since.elapsed() * 20).clamp(TIMEOUT_POLL, TIMEOUT_POLL * 10);
+        tokio::time::sleep(pause).await;
+    }
+}

@@ -1,0 +1,198 @@
+//! Background commands: commands that outlive their caller and their host.
+//!
+//! A caller acts on the start of such a command, and on its input, as on the result of a turn. So
+//! it learns of either only once a checkpoint holds it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::*;
+use tidepool_runtime::{ErrorKind as InitErrorKind, JobDetails, SandboxError};
+use tokio::sync::mpsc::{Receiver, Sender};
+
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::sandbox::Sandbox;
+use crate::sandbox::file_job::is_file_job;
+
+/// A command that ends within this time needs no checkpoint of its start.
+const SHORT_COMMAND: Duration = Duration::from_millis(200);
+/// The most events that are held back during this time.
+const MAX_HELD_EVENTS: usize = 256;
+/// The most bytes of arguments and variables in one list of jobs.
+const MAX_LISTED_BYTES: usize = 32 << 20;
+
+/// Passes on the events of a background command, once its start or its end is committed.
+pub(crate) struct StartGate {
+    pub(crate) host: Arc<Host>,
+    pub(crate) sandbox: Arc<Sandbox>,
+    pub(crate) events: Receiver<ExecEvent>,
+    pub(crate) client: Sender<ExecEvent>,
+}
+
+impl StartGate {
+    pub(crate) async fn run(mut self) {
+        let mut held = self.hold_start().await.into_iter();
+        let mut progress = ExecProgress::default();
+        loop {
+            let event = match held.next() {
+                Some(event) => Some(event),
+                None => tokio::select! {
+                    event = self.events.recv() => event,
+                    () = self.client.closed() => None,
+                },
+            };
+            let Some(event) = event else { return };
+            if let Some(new) = progress.take_new(event)
+                && self.client.send(new).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Collects the first events, until the client may know of the start.
+    async fn hold_start(&mut self) -> Vec<ExecEvent> {
+        let mut held = Vec::from_iter(self.events.recv().await);
+        let Some(ExecEvent::Started {
+            key,
+            resumed,
+            replayed: false,
+            ..
+        }) = held.first().cloned()
+        else {
+            return held;
+        };
+        if !resumed {
+            let collected = self.collect_events(&mut held, MAX_HELD_EVENTS);
+            let _ = tokio::time::timeout(SHORT_COMMAND, collected).await;
+        }
+        if !self.events.is_closed()
+            && let Err(e) = self.host.save_job(&self.sandbox, &key).await
+        {
+            // A sandbox that cannot be dumped still runs commands. Its `capture_error` tells.
+            tracing::warn!(key, error = %e, "no checkpoint holds the start of a command");
+            if self.sandbox.info().state == SandboxState::Dead {
+                self.collect_events(&mut held, 2 * MAX_HELD_EVENTS).await;
+            }
+        }
+        match held.last() {
+            Some(error @ ExecEvent::Error { .. }) => vec![error.clone()],
+            _ => held,
+        }
+    }
+
+    async fn collect_events(&mut self, held: &mut Vec<ExecEvent>, max: usize) {
+        while held.len() < max
+            && let Some(event) = self.events.recv().await
+        {
+            held.push(event);
+        }
+    }
+}
+
+impl Host {
+    /// Takes a checkpoint, unless the last one holds this job or the job's turn has ended.
+    async fn save_job(self: &Arc<Self>, sandbox: &Sandbox, key: &str) -> Result<()> {
+        let mut state = sandbox.begin_turn().await;
+        if sandbox.running_here(&mut state)?.jobs.needs_dump(key) {
+            self.take_checkpoint(sandbox, &mut state).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends input to a background command.
+    pub async fn send_input(
+        self: Arc<Self>,
+        which: &str,
+        key: &str,
+        input: SendInput,
+    ) -> Result<()> {
+        let data = STANDARD.decode(&input.data);
+        let data = data.map_err(|e| HostError::invalid(format!("input is not base64: {e}")))?;
+        let sandbox = self.find(which)?;
+        let copy = sandbox.find_copy().await?;
+        let request = sandbox
+            .ask_init(&copy, copy.init.describe(key))
+            .await?
+            .request;
+        if !request.stdin {
+            let text = format!("the command {key} was started without stdin");
+            return Err(HostError::invalid(text));
+        }
+        let sent = copy.init.send_input(key, input.offset, &data, input.close);
+        match sandbox.ask_init(&copy, sent).await {
+            // The input has ended the command, and its turn is committed.
+            Err(e) if e.kind == ErrorKind::NotFound => return Ok(()),
+            sent => sent?,
+        }
+        if input.checkpoint {
+            let mut state = sandbox.begin_turn().await;
+            // The input may lie in init alone, whose memory the inspector ignores.
+            if sandbox
+                .running_as(&copy, &mut state)?
+                .jobs
+                .mark_changed(key)
+            {
+                self.take_checkpoint(&sandbox, &mut state).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the running commands of a sandbox.
+    pub async fn list_jobs(&self, which: &str) -> Result<Vec<JobInfo>> {
+        let sandbox = self.find(which)?;
+        let copy = sandbox.find_copy().await?;
+        let list = async {
+            let (mut listed, mut bytes) = (Vec::new(), 0);
+            let mut jobs = copy.init.list().await?;
+            jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
+            for job in jobs {
+                let details = match copy.init.describe(&job.job).await {
+                    Err(SandboxError::Refused {
+                        kind: InitErrorKind::NotFound,
+                        ..
+                    }) => continue,
+                    details => details?,
+                };
+                let texts = details.request.argv.iter().chain(&details.request.env);
+                bytes += texts.map(Vec::len).sum::<usize>();
+                if bytes > MAX_LISTED_BYTES {
+                    return Err(SandboxError::Invalid(
+                        "the commands are too long to list".into(),
+                    ));
+                }
+                listed.push(describe_job(job.pid, details));
+            }
+            Ok(listed)
+        };
+        sandbox.ask_init(&copy, list).await
+    }
+}
+
+fn describe_job(pid: u32, details: JobDetails) -> JobInfo {
+    let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
+    let request = details.request;
+    JobInfo {
+        request: ExecRequest {
+            argv: request.argv.iter().map(text).collect(),
+            env: request.env.iter().map(text).collect(),
+            cwd: request.cwd.as_ref().map(text),
+            user: request.user,
+            tty: request.tty.map(|(cols, rows)| Resize { cols, rows }),
+            stdin: request.stdin,
+            background: true,
+            timeout_ms: request.timeout_ms,
+            key: request.job,
+            ..ExecRequest::default()
+        },
+        pid,
+        stdin_bytes: details.stdin_len,
+        stdout_bytes: details.stdout_len,
+        stderr_bytes: details.stderr_len,
+    }
+}

@@ -1,0 +1,223 @@
+//! File requests. A tool inside the sandbox carries them out: see `docs/design/64-files.md`.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures::StreamExt;
+use serde::de::DeserializeOwned;
+use tidepool_proto::api::files::*;
+use tidepool_proto::api::{ExecEvent, ExecRequest};
+use tidepool_proto::turn::ExitStatus;
+use tidepool_runtime::{ExitStatus as JobStatus, JobControl};
+use tokio::sync::mpsc;
+
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::key::checked_key;
+use crate::operations::exec::check_request;
+use crate::progress::QUEUED_EVENTS;
+use crate::sandbox::commands::MAX_COMMAND;
+use crate::sandbox::file_job::{FileJob, FileResult, check_exit};
+use crate::sandbox::guard::TurnGuard;
+use crate::sandbox::{Sandbox, shorten};
+use crate::turn::command::FinishedCommand;
+
+/// The most bytes of a list of files.
+const MAX_DOCUMENT: usize = 48 << 20;
+
+/// The files of one sandbox, as one user sees them.
+pub(crate) struct Files {
+    host: Arc<Host>,
+    sandbox: Arc<Sandbox>,
+    user: Option<String>,
+}
+
+impl Files {
+    pub(crate) fn new(host: Arc<Host>, which: &str, user: Option<String>) -> Result<Self> {
+        let sandbox = host.find(which)?;
+        Ok(Self {
+            host,
+            sandbox,
+            user,
+        })
+    }
+
+    pub(crate) async fn describe_path(&self, path: &str) -> FileResult<FileInfo> {
+        read_document(self.start_tool(&["stat", path]).await?).await
+    }
+
+    pub(crate) async fn list_dir(&self, query: &FileQuery) -> FileResult<Vec<FileInfo>> {
+        let depth = query.depth.unwrap_or(1).to_string();
+        read_document(self.start_tool(&["list", &query.path, &depth]).await?).await
+    }
+
+    pub(crate) async fn read_content(&self, query: &FileQuery) -> FileResult<Body> {
+        let operation = if query.archive { "pack" } else { "read" };
+        stream_output(self.start_tool(&[operation, &query.path]).await?).await
+    }
+
+    pub(crate) async fn watch_dir(&self, query: &FileQuery) -> FileResult<Body> {
+        let mut arguments = vec!["watch", &query.path];
+        arguments.extend(query.recursive.then_some("recursive"));
+        stream_output(self.start_tool(&arguments).await?).await
+    }
+
+    /// Writes a file or unpacks an archive, as one turn.
+    pub(crate) async fn write_content(
+        &self,
+        query: &FileQuery,
+        content: Body,
+    ) -> FileResult<FileInfo> {
+        let operation = if query.archive { "unpack" } else { "write" };
+        let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
+        let turn = FinishedCommand::new(checked_key(query.key.clone(), "write")?, description);
+        if self.is_committed(&turn).await? {
+            send_content(content, None).await?;
+            return self.describe_path(&query.path).await;
+        }
+        let mode = query.mode.map(|mode| mode.to_string());
+        let mut arguments = vec![operation, &query.path];
+        arguments.extend(mode.as_deref().filter(|_| !query.archive));
+        let job = self.start_tool(&arguments).await?;
+        let copy = job.copy.clone();
+        let sent = send_content(content, Some(job.control()));
+        // A failure of the tool waits for the end of the body: clients read no answer before.
+        let ((), written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
+        let written = written?;
+
+        let TurnGuard { state, boundary } = &mut self.sandbox.begin_turn().await;
+        self.sandbox.running_as(&copy, state)?;
+        // The same request may have come twice.
+        if !self.is_committed(&turn).await? {
+            self.sandbox
+                .end_turn(&self.host, state, turn, Some(boundary))
+                .await?;
+        }
+        Ok(written)
+    }
+
+    async fn is_committed(&self, turn: &FinishedCommand) -> Result<bool> {
+        match self
+            .host
+            .store
+            .find_turn(self.sandbox.id, &turn.key)
+            .await?
+        {
+            Some(other) if other.record.command != turn.command => {
+                let (key, command) = (&turn.key, other.record.command);
+                Err(HostError::conflict(format!(
+                    "key {key} belongs to {command:?}; choose another"
+                )))
+            }
+            found => Ok(found.is_some()),
+        }
+    }
+
+    /// Makes a change as a command, since doing it twice would fail or do harm.
+    pub(crate) async fn apply_change(
+        self,
+        change: &FileChange,
+        key: String,
+    ) -> FileResult<Option<FileInfo>> {
+        let arguments = match change {
+            FileChange::MakeDir { path } => vec!["mkdir", path],
+            FileChange::Move { path, to } => vec!["move", path, to],
+            FileChange::Remove { path } => vec!["remove", path],
+        };
+        let request = check_request(ExecRequest {
+            argv: FILE_TOOL
+                .into_iter()
+                .chain(arguments)
+                .map(String::from)
+                .collect(),
+            user: self.user,
+            key,
+            ..ExecRequest::default()
+        })?;
+        let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
+        tokio::spawn(self.sandbox.exec(self.host, request, tx));
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let decode = |data| STANDARD.decode(data).expect("this daemon has encoded it");
+        let status = loop {
+            match events
+                .recv()
+                .await
+                .expect("an exec ends with an exit or an error")
+            {
+                ExecEvent::Started { .. } => {}
+                ExecEvent::Stdout { data, .. } => append_output(&mut stdout, &decode(data))?,
+                ExecEvent::Stderr { data, .. } => append_output(&mut stderr, &decode(data))?,
+                ExecEvent::Error { error } => return Err(HostError::from(error).into()),
+                ExecEvent::Exit { status, .. } => break status,
+            }
+        };
+        let status = match status {
+            ExitStatus::Signal(signal) => JobStatus::Signal(signal.into()),
+            other => JobStatus::Code(other.shell_code().into()),
+        };
+        check_exit(status, &stderr)?;
+        parse_document(&stdout)
+    }
+
+    async fn start_tool(&self, arguments: &[&str]) -> FileResult<FileJob> {
+        FileJob::start(&self.sandbox, arguments, self.user.clone()).await
+    }
+}
+
+/// Reads a body to its end, and passes it to the tool for as long as that takes it.
+async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()> {
+    let mut pieces = content.into_data_stream();
+    while let Some(piece) = pieces.next().await {
+        let piece =
+            piece.map_err(|e| HostError::invalid(format!("the upload was cut off: {e}")))?;
+        if let Some(input) = &tool
+            && input.stdin(&piece).await.is_err()
+        {
+            tool = None;
+        }
+    }
+    if let Some(input) = tool {
+        // If this fails, the tool's output tells why.
+        let _ = input.close_stdin().await;
+    }
+    Ok(())
+}
+
+/// Waits for the first output, so that most failures get an HTTP status. A later one breaks the
+/// body.
+async fn stream_output(mut job: FileJob) -> FileResult<Body> {
+    let Some(first) = job.read_piece().await? else {
+        return Ok(Body::empty());
+    };
+    let rest = futures::stream::try_unfold(job, |mut job| async {
+        let piece = job.read_piece().await.map_err(|e| e.message)?;
+        Ok::<_, String>(piece.map(|piece| (piece, job)))
+    });
+    Ok(Body::from_stream(
+        futures::stream::iter([Ok(first)]).chain(rest),
+    ))
+}
+
+async fn read_document<T: DeserializeOwned>(mut job: FileJob) -> FileResult<T> {
+    let mut document = Vec::new();
+    while let Some(piece) = job.read_piece().await? {
+        append_output(&mut document, &piece)?;
+    }
+    parse_document(&document)
+}
+
+fn append_output(output: &mut Vec<u8>, piece: &[u8]) -> Result<()> {
+    if output.len() + piece.len() > MAX_DOCUMENT {
+        let text = format!("the answer has over {MAX_DOCUMENT} bytes; ask for fewer files");
+        return Err(HostError::invalid(text));
+    }
+    output.extend_from_slice(piece);
+    Ok(())
+}
+
+fn parse_document<T: DeserializeOwned>(document: &[u8]) -> FileResult<T> {
+    serde_json::from_slice(document)
+        .map_err(|e| HostError::failed(format!("the sandbox gave an invalid answer: {e}")).into())
+}

@@ -1,0 +1,82 @@
+//! Work that belongs to one life of a sandbox, and must not go on in a restored one.
+
+use std::time::{Duration, Instant};
+
+use tidepool_proto::ErrorKind;
+use tidepool_runtime::{InitClient, SandboxError};
+
+use crate::error::{HostError, Result};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+
+/// How long init may take to end after its connections.
+const DEATH_TIME: Duration = Duration::from_secs(5);
+
+/// One life of a sandbox, from its start or restore to its end.
+#[derive(Clone)]
+pub(crate) struct SandboxCopy {
+    pub(crate) init: InitClient,
+    pub(crate) init_pid: u32,
+}
+
+impl SandboxCopy {
+    pub(crate) fn of(running: &RunningSandbox) -> Self {
+        Self {
+            init: running.init.clone(),
+            init_pid: running.init_pid,
+        }
+    }
+}
+
+impl Sandbox {
+    /// Returns the copy that runs here. Waits for a start or a turn that is under way.
+    pub(crate) async fn find_copy(&self) -> Result<SandboxCopy> {
+        let mut state = self.turn_state.lock().await;
+        Ok(SandboxCopy::of(self.active_here(&mut state)?))
+    }
+
+    /// Returns the running sandbox, if it is still this copy.
+    pub(crate) fn running_as<'a>(
+        &self,
+        copy: &SandboxCopy,
+        state: &'a mut TurnState,
+    ) -> Result<&'a mut RunningSandbox> {
+        match self.running_here(state) {
+            Ok(running) if running.init_pid == copy.init_pid => Ok(running),
+            _ => Err(self.describe_interruption()),
+        }
+    }
+
+    /// Awaits a request to init. If the copy ends meanwhile, the error invites a retry.
+    pub(crate) async fn ask_init<T>(
+        &self,
+        copy: &SandboxCopy,
+        request: impl Future<Output = Result<T, SandboxError>>,
+    ) -> Result<T> {
+        match request.await {
+            Err(e @ (SandboxError::Refused { .. } | SandboxError::Invalid(_))) => Err(e.into()),
+            Err(_) if self.has_ended(copy).await => Err(self.describe_interruption()),
+            answer => Ok(answer?),
+        }
+    }
+
+    /// Returns whether a copy has ended. Its connections end before the daemon knows, so this may
+    /// take a moment.
+    pub(crate) async fn has_ended(&self, copy: &SandboxCopy) -> bool {
+        let until = Instant::now() + DEATH_TIME;
+        while self.runs_as(copy.init_pid) {
+            if Instant::now() > until {
+                return false;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        true
+    }
+
+    fn describe_interruption(&self) -> HostError {
+        let text = format!(
+            "{} ended or moved during the request; repeat it",
+            self.record.name
+        );
+        HostError::new(ErrorKind::Unavailable, text)
+    }
+}

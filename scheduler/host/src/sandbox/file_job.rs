@@ -1,0 +1,148 @@
+//! A run of the file tool that lives only as long as its request. Its output is not journaled.
+//!
+//! Root inside the sandbox can tamper with the tool, so nothing that it prints is trusted.
+
+use bytes::Bytes;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::files::{FILE_TOOL, FileError};
+use tidepool_runtime::{
+    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope,
+};
+
+use crate::error::HostError;
+use crate::key::{FILE_JOB_PREFIX, generate_key};
+use crate::sandbox::Sandbox;
+use crate::sandbox::copy::SandboxCopy;
+
+/// The most bytes of the reason for a failure.
+const MAX_REASON: usize = 8192;
+/// The exit code of an init that has no file tool.
+const NO_TOOL: i32 = 64;
+
+pub(crate) type FileResult<T> = Result<T, FileError>;
+
+impl From<HostError> for FileError {
+    fn from(e: HostError) -> Self {
+        Self {
+            kind: e.kind,
+            message: e.message,
+            errno: None,
+        }
+    }
+}
+
+/// A running file tool. Dropping this ends it.
+pub(crate) struct FileJob {
+    pub(crate) copy: SandboxCopy,
+    id: String,
+    job: Job,
+    reason: Vec<u8>,
+}
+
+impl FileJob {
+    pub(crate) async fn start(
+        sandbox: &Sandbox,
+        arguments: &[&str],
+        user: Option<String>,
+    ) -> FileResult<Self> {
+        let id = generate_key(FILE_JOB_PREFIX);
+        let request = JobRequest {
+            job: id.clone(),
+            argv: FILE_TOOL
+                .iter()
+                .chain(arguments)
+                .map(|a| Vec::from(*a))
+                .collect(),
+            user,
+            stdin: matches!(arguments, ["write" | "unpack", ..]),
+            ..JobRequest::default()
+        };
+        // Like a command, the tool does not begin within a capture.
+        let mut state = sandbox.turn_state.lock().await;
+        let copy = SandboxCopy::of(sandbox.active_here(&mut state)?);
+        let spawned = copy.init.spawn(request).await;
+        drop(state);
+        let job = sandbox.ask_init(&copy, async { spawned }).await?;
+        let reason = Vec::new();
+        Ok(Self {
+            copy,
+            id,
+            job,
+            reason,
+        })
+    }
+
+    pub(crate) fn control(&self) -> JobControl {
+        self.job.control.clone()
+    }
+
+    /// Returns the next piece of output, or nothing once the tool has succeeded.
+    pub(crate) async fn read_piece(&mut self) -> FileResult<Option<Bytes>> {
+        loop {
+            match self.job.events.recv().await {
+                Some(JobEvent::Stdout { data, .. }) => return Ok(Some(data)),
+                Some(JobEvent::Stderr { data, .. }) => {
+                    self.reason.extend_from_slice(&data);
+                    self.reason.truncate(MAX_REASON);
+                }
+                Some(JobEvent::Exited { status, .. }) => {
+                    return check_exit(status, &self.reason).map(|()| None);
+                }
+                _ => {
+                    let text = "the sandbox ended or moved during the request; repeat it";
+                    return Err(HostError::new(ErrorKind::Unavailable, text).into());
+                }
+            }
+        }
+    }
+}
+
+impl Drop for FileJob {
+    fn drop(&mut self) {
+        tokio::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
+    }
+}
+
+/// Turns the end of the tool into its error, if it failed.
+pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
+    let failed = |text: &str| Err(HostError::failed(text).into());
+    let errno = match status {
+        ExitStatus::Code(0) => return Ok(()),
+        ExitStatus::Code(NO_TOOL) => {
+            return failed("this sandbox was started by a version without file requests");
+        }
+        ExitStatus::Code(errno) => errno,
+        ExitStatus::Signal(signal) => return failed(&format!("signal {signal} ended the request")),
+    };
+    Err(FileError {
+        kind: match errno {
+            libc::ENOENT => ErrorKind::NotFound,
+            libc::EEXIST | libc::ENOTEMPTY => ErrorKind::Conflict,
+            libc::EACCES | libc::EPERM | libc::EROFS => ErrorKind::Denied,
+            libc::EINVAL | libc::EISDIR | libc::ENOTDIR => ErrorKind::Invalid,
+            libc::ELOOP | libc::ENAMETOOLONG | libc::ENXIO => ErrorKind::Invalid,
+            _ => ErrorKind::Failed,
+        },
+        message: String::from_utf8_lossy(stderr).trim().to_owned(),
+        errno: Some(errno),
+    })
+}
+
+pub(crate) fn is_file_job(id: &str) -> bool {
+    id.starts_with(FILE_JOB_PREFIX)
+}
+
+/// Ends a job if it runs, and lets init forget it.
+pub(crate) async fn discard_job(init: InitClient, id: String) {
+    if init.forget(&id).await.is_ok() {
+        return;
+    }
+    let _ = init.signal(&id, libc::SIGKILL, SignalScope::Session).await;
+    let forgotten = async {
+        init.attach(&id, 0, 0).await?.wait(0).await?;
+        init.forget(&id).await
+    };
+    if let Err(e) = forgotten.await {
+        tracing::debug!(id, error = %e, "a file job stays with init");
+    }
+}

@@ -1,0 +1,166 @@
+//! `init files OPERATION PATH ...`: carries out one file request of the host.
+//!
+//! It runs as an ordinary job, so it can do what its user can do and no more, and the inspector
+//! sees its writes. Results go to stdout, as bytes or as the JSON of `tidepool_proto::api::files`.
+//! After a failure, stderr has the reason and the exit code is the error number.
+
+mod listing;
+mod watch;
+
+use crate::users::expand_home;
+use listing::Lister;
+use std::ffi::OsString;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use watch::Watcher;
+
+/// The size of the pipes and buffers that contents pass through.
+const BUFFER_BYTES: usize = 512 * 1024;
+
+pub(crate) fn run(arguments: &[String]) -> ExitCode {
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let [operation, path, options @ ..] = &arguments[..] else {
+        eprintln!("usage: init files OPERATION PATH [OPTION]...");
+        return ExitCode::from(libc::EINVAL as u8);
+    };
+    let Err(e) = resolve_path(path).and_then(|path| carry_out(operation, &path, options)) else {
+        return ExitCode::SUCCESS;
+    };
+    // In one piece, for readers of a stream.
+    let _ = io::stderr().write_all(format!("cannot {operation} {path}: {e}\n").as_bytes());
+    ExitCode::from(e.raw_os_error().unwrap_or(libc::EINVAL) as u8)
+}
+
+fn carry_out(operation: &str, path: &Path, options: &[&str]) -> io::Result<()> {
+    let parse = |number: &str| number.parse::<u32>().map_err(io::Error::other);
+    let print_info = |path| print_json(&Lister::new().describe(path)?);
+    match (operation, options) {
+        ("stat", []) => print_info(path),
+        ("list", [depth]) => print_json(&Lister::new().list(path, parse(depth)?)?),
+        ("watch", _) => Watcher::new(path, options.contains(&"recursive"))?
+            .report(options.contains(&"on-request")),
+        ("read", []) => read_file(path),
+        ("pack", []) => pack_dir(path),
+        ("write", []) => write_file(path, None).and_then(|()| print_info(path)),
+        ("write", [mode]) => write_file(path, Some(parse(mode)?)).and_then(|()| print_info(path)),
+        ("unpack", []) => unpack_dir(path).and_then(|()| print_info(path)),
+        ("mkdir", []) => {
+            create_parents(path)?;
+            fs::create_dir(path)?;
+            print_info(path)
+        }
+        ("move", [to]) => {
+            let to = resolve_path(to)?;
+            move_path(path, &to)?;
+            print_info(&to)
+        }
+        ("remove", []) => remove_path(path).and_then(|()| print_json(&())),
+        _ => Err(io::Error::other("there is no such operation")),
+    }
+}
+
+fn resolve_path(path: &str) -> io::Result<PathBuf> {
+    let home = std::env::var("HOME").unwrap_or_default();
+    std::path::absolute(OsString::from_vec(expand_home(path.as_bytes(), &home)))
+}
+
+fn print_json(value: &impl serde::Serialize) -> io::Result<()> {
+    writeln!(io::stdout(), "{}", serde_json::to_string(value)?)
+}
+
+/// Returns stdin or stdout without its small buffer.
+fn widen_stream(stream: impl AsFd) -> io::Result<File> {
+    // A narrow pipe is only slower.
+    let _ = rustix::pipe::fcntl_setpipe_size(&stream, BUFFER_BYTES);
+    Ok(stream.as_fd().try_clone_to_owned()?.into())
+}
+
+/// Opens a file. Refuses pipes and devices, which may never end.
+fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    let file = options
+        .custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY)
+        .open(path)?;
+    match file.metadata()? {
+        found if found.is_file() => Ok(file),
+        found if found.is_dir() => Err(io::Error::from_raw_os_error(libc::EISDIR)),
+        _ => Err(io::Error::other("it is not a regular file")),
+    }
+}
+
+fn create_parents(path: &Path) -> io::Result<()> {
+    match path.parent().map(fs::create_dir_all) {
+        // If a file is in the way, the next step fails with a better reason.
+        Some(Err(e)) if e.kind() != ErrorKind::AlreadyExists => Err(e),
+        _ => Ok(()),
+    }
+}
+
+fn read_file(path: &Path) -> io::Result<()> {
+    let mut file = open_regular(path, File::options().read(true))?;
+    io::copy(&mut file, &mut widen_stream(io::stdout())?).map(drop)
+}
+
+/// Writes in place, as `cp` does: the file keeps its owner and its links.
+fn write_file(path: &Path, mode: Option<u32>) -> io::Result<()> {
+    create_parents(path)?;
+    let mut options = File::options();
+    options.write(true).create(true).mode(mode.unwrap_or(0o644));
+    let mut file = open_regular(path, &mut options)?;
+    if let Some(mode) = mode {
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+    if file.metadata()?.len() > 0 {
+        file.set_len(0)?;
+    }
+    io::copy(&mut widen_stream(io::stdin())?, &mut file).map(drop)
+}
+
+fn pack_dir(path: &Path) -> io::Result<()> {
+    // Fails before the first byte if this is no directory.
+    fs::read_dir(path)?;
+    let output = BufWriter::with_capacity(BUFFER_BYTES, widen_stream(io::stdout())?);
+    let mut archive = tar::Builder::new(output);
+    archive.follow_symlinks(false);
+    archive.append_dir_all("", path.join(""))?;
+    archive.into_inner()?.flush()
+}
+
+fn unpack_dir(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path)?;
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, widen_stream(io::stdin())?);
+    tar::Archive::new(&mut input).unpack(path)?;
+    // Padding may follow the end of the archive.
+    io::copy(&mut input, &mut io::sink()).map(drop)
+}
+
+fn move_path(from: &Path, to: &Path) -> io::Result<()> {
+    fs::symlink_metadata(from)?;
+    create_parents(to)?;
+    match fs::rename(from, to) {
+        // An overlay renames no directory of its image. The sandbox's `mv` copies it.
+        Err(e) if e.kind() == ErrorKind::CrossesDevices => {
+            let moved = std::process::Command::new("mv")
+                .arg("-T")
+                .args([from, to])
+                .status();
+            moved
+                .is_ok_and(|status| status.success())
+                .then_some(())
+                .ok_or(e)
+        }
+        renamed => renamed,
+    }
+}
+
+fn remove_path(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
+        _ => fs::remove_file(path),
+    }
+}

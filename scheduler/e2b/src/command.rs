@@ -1,5 +1,7 @@
 //! One background command, followed through restores and failovers.
 
+use std::time::{Duration, Instant};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::stream::BoxStream;
@@ -17,6 +19,8 @@ use crate::sandbox::Sandbox;
 const MAX_LINE: usize = 16 << 20;
 /// The most bytes of input in one request to the host.
 const INPUT_PIECE: usize = 1 << 20;
+const DEATH_TIME: Duration = Duration::from_secs(5);
+const DEATH_POLL: Duration = Duration::from_millis(10);
 
 pub(crate) enum CommandEvent {
     /// The process id; 0 if there was no program to run.
@@ -169,13 +173,21 @@ pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) ->
             Code::NotFound,
             sandbox.post(&path, &SendSignal { signal }).await,
         )?;
+        if i32::from(signal) == libc::SIGKILL {
+            wait_for_death(sandbox, job).await?;
+        }
         sandbox.take_checkpoint().await?;
         if sandbox.read_info().await?.epoch == epoch {
-            break;
+            return Ok(());
         }
     }
-    if i32::from(signal) == libc::SIGKILL {
-        Command::follow(sandbox, job).wait_for_end().await?;
+}
+
+/// Gives a killed process a moment to end. Its turn may end much later, if nobody reads its output.
+async fn wait_for_death(sandbox: &Sandbox, job: &JobInfo) -> Result<()> {
+    let until = Instant::now() + DEATH_TIME;
+    while sandbox.list_jobs().await?.iter().any(|j| j.pid == job.pid) && Instant::now() < until {
+        tokio::time::sleep(DEATH_POLL).await;
     }
     Ok(())
 }

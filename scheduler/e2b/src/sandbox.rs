@@ -155,6 +155,9 @@ impl Sandbox {
         if info.state != SandboxState::Dead || info.stranded.is_some() {
             return Ok(());
         }
+        if let Some(why) = info.last_death.and_then(|death| death.not_restored) {
+            return Err(Code::Failed.because(format!("the sandbox ran out of memory: {why}")));
+        }
         let restore = Call::post(self.path("/restore"), &RestoreRequest::default());
         match self.gateway.host.ask_once::<IgnoredAny>(&restore).await {
             // Another request or the cluster may have been faster.

@@ -246,7 +246,11 @@ impl Connection {
                 Err(_) => return self.dead = true,
             }
         }
-        self.output = Vec::new();
+        // A job's next output needs the space again, and new pages are slow.
+        self.output.clear();
+        if self.attachment.is_none() {
+            self.output.shrink_to_fit();
+        }
         self.sent = 0;
     }
 }

@@ -142,9 +142,11 @@ fn build_environment(
 }
 
 /// Returns the working directory of a job. A relative one begins in that of the sandbox.
-fn resolve_cwd(request: &SpawnRequest, defaults: &Defaults, identity: &Identity) -> Vec<u8> {
+fn resolve_cwd(request: &SpawnRequest, defaults: &Defaults, env: &[Vec<u8>]) -> Vec<u8> {
+    let home = env.iter().find_map(|v| v.strip_prefix(b"HOME="));
+    let home = String::from_utf8_lossy(home.unwrap_or_default());
     let given = [&defaults.cwd, &request.cwd].into_iter().flatten();
-    let expanded = given.map(|dir| OsString::from_vec(users::expand_home(dir, &identity.home)));
+    let expanded = given.map(|dir| OsString::from_vec(users::expand_home(dir, &home)));
     let mut cwd = PathBuf::from("/");
     cwd.extend(expanded);
     cwd.into_os_string().into_vec()
@@ -207,7 +209,7 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         .unwrap_or("0");
     let identity = users::find_user(user).map_err(|why| Refusal::invalid(&why))?;
     let env = build_environment(defaults, request, &identity);
-    let cwd = resolve_cwd(request, defaults, &identity);
+    let cwd = resolve_cwd(request, defaults, &env);
     let no_streams = |e| Refusal::failed(format!("cannot create the streams of the job: {e}"));
     let (start_report, report) = sys::pipe().map_err(no_streams)?;
     let (ours, theirs) = create_streams(request, &identity).map_err(no_streams)?;

@@ -192,6 +192,11 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
     from.query.archive = info.kind == FileKind::Directory;
     // The name comes from the command line: the sandbox may answer with any path.
     let target = choose_target(&from.query.path, to, Path::new(to).is_dir());
+    if target.is_symlink() {
+        // An earlier copy may have brought it from the sandbox.
+        let text = format!("{} is a symbolic link", target.display());
+        return Err(Failure::usage(text).hint("remove it, or name its target"));
+    }
     let mut content = client
         .get_stream(&from.build_request("content"))
         .await?

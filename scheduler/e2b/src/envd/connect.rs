@@ -42,7 +42,7 @@ pub(super) type Requests<Q> = BoxStream<'static, Result<Q>>;
 pub(super) fn unary<Q, A, F>(call: fn(Caller, Q) -> F) -> Route
 where
     Q: Name + Default + 'static,
-    A: Name,
+    A: Name + 'static,
     F: Future<Output = Result<A>> + Send + 'static,
 {
     post(
@@ -53,7 +53,9 @@ where
                 let body = axum::body::to_bytes(body, MAX_MESSAGE)
                     .await
                     .map_err(Error::invalid)?;
-                call(caller, codec.decode(&body)?).await
+                // In a task, so that a client that leaves cuts no input short.
+                let call = tokio::spawn(call(caller, codec.decode(&body)?));
+                call.await.map_err(|e| Code::Failed.because(e))?
             };
             let kind = [(CONTENT_TYPE, format!("application/{}", codec.name()))];
             match answer.await {

@@ -61,13 +61,18 @@ pub(super) async fn upload_files(
     let mut written = Vec::new();
     while let Some(field) = form.next_field().await.map_err(Error::invalid)? {
         let path = match (field.name(), url.path.as_str()) {
-            (Some("file"), "") => field.file_name().unwrap_or_default().to_owned(),
+            (Some("file"), "") => unescape_name(field.file_name().unwrap_or_default()),
             (Some("file"), path) => path.to_owned(),
             _ => continue,
         };
         written.push(write_file(&caller, &path, field.map_err(io::Error::other).boxed()).await?);
     }
     Ok(Json(written))
+}
+
+/// Undoes the escapes of a file name in a form.
+fn unescape_name(name: &str) -> String {
+    name.replace(r"\\", r"\").replace("%22", "\"")
 }
 
 async fn write_file(caller: &Caller, path: &str, mut content: Content) -> Result<Value> {

@@ -46,8 +46,9 @@ impl StartGate {
                 },
             };
             let Some(event) = event else { return };
+            let is_last = matches!(event, ExecEvent::Error { .. });
             if let Some(new) = progress.take_new(event)
-                && self.client.send(new).await.is_err()
+                && (self.client.send(new).await.is_err() || is_last)
             {
                 return;
             }
@@ -67,17 +68,20 @@ impl StartGate {
             return held;
         };
         if !resumed {
-            let collected = self.collect_events(&mut held, MAX_HELD_EVENTS);
+            let collected = self.collect_events(&mut held);
             let _ = tokio::time::timeout(SHORT_COMMAND, collected).await;
         }
         if !self.events.is_closed()
             && let Err(e) = self.host.save_job(&self.sandbox, &key).await
         {
+            let is_dead = self.sandbox.info().state == SandboxState::Dead;
+            if is_dead || matches!(e.kind, ErrorKind::Unavailable | ErrorKind::Fenced) {
+                // The client repeats its request, and finds the command by its key.
+                let error = HostError::new(ErrorKind::Unavailable, e.message).to_api();
+                return vec![ExecEvent::Error { error }];
+            }
             // A sandbox that cannot be dumped still runs commands. Its `capture_error` tells.
             tracing::warn!(key, error = %e, "no checkpoint holds the start of a command");
-            if self.sandbox.info().state == SandboxState::Dead {
-                self.collect_events(&mut held, 2 * MAX_HELD_EVENTS).await;
-            }
         }
         match held.last() {
             Some(error @ ExecEvent::Error { .. }) => vec![error.clone()],
@@ -85,8 +89,8 @@ impl StartGate {
         }
     }
 
-    async fn collect_events(&mut self, held: &mut Vec<ExecEvent>, max: usize) {
-        while held.len() < max
+    async fn collect_events(&mut self, held: &mut Vec<ExecEvent>) {
+        while held.len() < MAX_HELD_EVENTS
             && let Some(event) = self.events.recv().await
         {
             held.push(event);

@@ -1,6 +1,7 @@
 //! Handling the death of a sandbox: finding its reason, and restoring it after lack of memory.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
@@ -108,6 +109,10 @@ impl Sandbox {
     /// Explains why the sandbox ended under a command that began at `since_ms`.
     pub(crate) fn explain_end(&self, since_ms: u64) -> HostError {
         let name = &self.record.name;
+        if self.rolled_back_ms.load(Ordering::Relaxed) >= since_ms {
+            // Clients repeat a command after `Unavailable`, which would undo the rollback.
+            return HostError::conflict(format!("{name} was rolled back while the command ran"));
+        }
         let last = self.deaths.lock().last();
         let death = last.filter(|death| death.at_ms >= since_ms);
         let why = match death.map(|death| death.reason) {

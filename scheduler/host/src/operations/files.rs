@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt;
@@ -26,6 +26,7 @@ use crate::turn::command::FinishedCommand;
 
 /// The most bytes of a list of files.
 const MAX_DOCUMENT: usize = 48 << 20;
+const SMALL_FILE: usize = 1 << 20;
 
 /// The files of one sandbox, as one user sees them.
 pub(crate) struct Files {
@@ -68,8 +69,21 @@ impl Files {
     pub(crate) async fn write_content(
         &self,
         query: &FileQuery,
-        content: Body,
+        mut content: Body,
     ) -> FileResult<FileInfo> {
+        // Small writes go one by one, which is faster: no turn has to dump the tools of others.
+        let mut _alone = None;
+        if content
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= SMALL_FILE as u64)
+        {
+            content = axum::body::to_bytes(content, SMALL_FILE)
+                .await
+                .map_err(describe_cut)?
+                .into();
+            _alone = Some(self.sandbox.small_writes.lock().await);
+        }
         let operation = if query.archive { "unpack" } else { "write" };
         let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
         let turn = FinishedCommand::new(checked_key(query.key.clone(), "write")?, description);
@@ -170,8 +184,7 @@ impl Files {
 async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()> {
     let mut pieces = content.into_data_stream();
     while let Some(piece) = pieces.next().await {
-        let piece =
-            piece.map_err(|e| HostError::invalid(format!("the upload was cut off: {e}")))?;
+        let piece = piece.map_err(describe_cut)?;
         if let Some(input) = &tool
             && input.stdin(&piece).await.is_err()
         {
@@ -183,6 +196,10 @@ async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()>
         let _ = input.close_stdin().await;
     }
     Ok(())
+}
+
+fn describe_cut(e: axum::Error) -> HostError {
+    HostError::invalid(format!("the upload was cut off: {e}"))
 }
 
 /// Waits for the first output, so that most failures get an HTTP status. A later one breaks the

@@ -15,6 +15,7 @@ use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, TurnNo};
 use tidepool_store_client::Commit;
 
+use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::check_key;
@@ -154,6 +155,9 @@ impl Host {
         // If another host has taken the sandbox over meanwhile, the claim fails.
         let assignment = self.claim(sandbox.id, "restored here").await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
+        if !target.is_newest {
+            sandbox.rolled_back_ms.store(now_ms(), Ordering::Relaxed);
+        }
         self.tear_down(sandbox, &mut state).await?;
         let switched = self.switch_to(sandbox, &mut state, target, staged, report);
         let switched = switched.await;

@@ -63,6 +63,10 @@ pub struct Sandbox {
     pub(crate) turn_state: tokio::sync::Mutex<TurnState>,
     /// Held while the container is started or removed, so that the two never overlap.
     pub(crate) container: tokio::sync::Mutex<()>,
+    /// Held while a small file is written and committed.
+    pub(crate) small_writes: tokio::sync::Mutex<()>,
+    /// When a user last replaced the running sandbox by a chosen checkpoint.
+    pub(crate) rolled_back_ms: AtomicU64,
     /// Bytes that its turns added to the store since the disk is nearly full.
     pub(crate) taken_disk_space: Arc<AtomicU64>,
     /// The version of the assignment under which it was started here; 0 without a cluster.
@@ -199,6 +203,8 @@ impl Sandbox {
             staged_ahead: tokio::sync::Mutex::default(),
             turn_state: tokio::sync::Mutex::new(turn_state),
             container: tokio::sync::Mutex::default(),
+            small_writes: tokio::sync::Mutex::default(),
+            rolled_back_ms: AtomicU64::default(),
             taken_disk_space: Arc::default(),
             assignment: AtomicU64::default(),
         };

@@ -120,13 +120,24 @@ fn write_file(path: &Path, mode: Option<u32>) -> io::Result<()> {
     io::copy(&mut widen_stream(io::stdin())?, &mut file).map(drop)
 }
 
+/// Writes a tar of a directory, without pipes, sockets and devices.
 fn pack_dir(path: &Path) -> io::Result<()> {
     // Fails before the first byte if this is no directory.
     fs::read_dir(path)?;
     let output = BufWriter::with_capacity(BUFFER_BYTES, widen_stream(io::stdout())?);
     let mut archive = tar::Builder::new(output);
     archive.follow_symlinks(false);
-    archive.append_dir_all("", path.join(""))?;
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(path.join(&dir))? {
+            let entry = entry?;
+            let (name, kind) = (dir.join(entry.file_name()), entry.file_type()?);
+            if kind.is_file() || kind.is_dir() || kind.is_symlink() {
+                archive.append_path_with_name(entry.path(), &name)?;
+            }
+            dirs.extend(kind.is_dir().then_some(name));
+        }
+    }
     archive.into_inner()?.flush()
 }
 

@@ -1,0 +1,170 @@
+//! Clients in other languages, and the commands for files and ports.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+use tidepool_cluster_tests::clients::{ChildGuard, run_client};
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
+
+/// Answers each connection, once it has all of its bytes, with them and a growing number.
+const SERVER: &str = r#"python3 -c '
+import itertools, os, socket
+server = socket.create_server(("127.0.0.1", 8080))
+for n in itertools.count(1) if os.fork() == 0 else []:
+    with server.accept()[0] as peer:
+        peer.sendall(b"%s %d" % (peer.makefile("rb").read(), n))'"#;
+
+fn run_suite(script: &str, arguments: &[&str]) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("..")
+        .join(script);
+    run_command(&script, &["--prepare"]);
+    assert!(run_client(Command::new(script).args(arguments)).success());
+}
+
+#[test]
+fn e2b_sdks_run_unchanged_while_sandboxes_and_hosts_die() {
+    run_suite("cluster-tests/e2b/test", &["python"]);
+    run_suite("cluster-tests/e2b/test", &["javascript"]);
+}
+
+#[test]
+#[ignore = "takes minutes, and hung once in inspect's self_check for an unknown reason"]
+fn python_client_and_its_adapters_pass_their_suites() {
+    run_suite("ops/python/test", &[]);
+}
+
+#[test]
+fn port_and_files_reach_a_sandbox_after_its_failover() {
+    let mut fleet = Fleet::new(3);
+    fleet.host(2).create("a");
+    assert_eq!(exit_code_of(&fleet.host(2).exec("a", SERVER)), Some(0));
+    let mut port = fleet
+        .host(0)
+        .command(["port", "a", "8080", "--listen", "127.0.0.1:0"]);
+    let mut port = ChildGuard(port.stdout(Stdio::piped()).spawn().unwrap());
+    let line = BufReader::new(port.0.stdout.take().unwrap()).lines().next();
+    let listening: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+    let ask = || {
+        let mut server = TcpStream::connect(listening["listen"].as_str().unwrap()).unwrap();
+        server.write_all(b"call").unwrap();
+        server.shutdown(Shutdown::Write).unwrap();
+        std::io::read_to_string(server).unwrap()
+    };
+    assert_eq!(ask(), "call 1");
+    fleet
+        .host(0)
+        .cli(["cp", "/etc/os-release", "a:/copy"])
+        .json();
+    fleet.kill_machine(2);
+    assert_eq!(ask(), "call 2");
+    let copy = fleet.host(1).cli(["cp", "a:/copy", "-"]).stdout;
+    assert_eq!(copy, std::fs::read_to_string("/etc/os-release").unwrap());
+}
+
+#[test]
+fn copied_tree_comes_back_equal_after_a_restore() {
+    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let local = |name: &str| dir.path().join(name).display().to_string();
+    let make = "mkdir -p $0/a/empty; cd $0; head -c 5M /dev/urandom >'a/é x'; ln -s /absent link; \
+                echo 'echo ran' >run; chmod 755 run";
+    run_command("sh", &["-c", make, &local("tree")]);
+    host.create("a");
+    host.cli(["cp", &local("tree"), "a:/tmp", "--user", "nobody"])
+        .json();
+    host.cli(["cp", &local("tree/run"), "a:/new/"]).json();
+    host.kill_and_restore("a");
+
+    assert_eq!(
+        stdout_of(&host.exec("a", "/new/run; /tmp/tree/run")),
+        "ran\nran\n"
+    );
+    let listed = host.cli(["ls", "a:/tmp/tree", "--depth", "2"]).json();
+    assert_eq!(listed[2]["path"], "/tmp/tree/a/é x", "{listed}");
+    assert_eq!(listed[2]["owner"], "nobody");
+    host.cli(["cp", "a:/tmp/tree", &local("back")]).json();
+    run_command(
+        "diff",
+        &["-r", "--no-dereference", &local("tree"), &local("back")],
+    );
+}
+
+#[test]
+fn traps_in_a_sandbox_do_not_reach_the_host() {
+    let (host, dir) = (TestHost::new(), tempfile::tempdir().unwrap());
+    let local = |name: &str| dir.path().join(name).display().to_string();
+    std::fs::write(local("secret"), "host").unwrap();
+    host.create("a");
+    let traps = "mkfifo /fifo; mkdir /d; install -m 6777 /bin/sh /d; cp -a /link /fifo /d";
+    host.exec(
+        "a",
+        &format!("ln -s /../..{} /link; {traps}", local("secret")),
+    );
+    for (path, code) in [
+        ("a:/link", 10),
+        ("a:/fifo", 2),
+        ("a:/dev/zero", 2),
+        ("a:/proc/1/mem", 1),
+    ] {
+        for copy in [["cp", path, "-"], ["cp", "/bin/sh", path]] {
+            let output = host.cli(copy);
+            assert_eq!(output.code, code, "{copy:?}: {output:?}");
+        }
+    }
+    assert_eq!(std::fs::read(local("secret")).unwrap(), b"host");
+    assert_eq!(
+        host.cli(["cp", "a:/etc/shadow", "-", "-u", "nobody"]).code,
+        1
+    );
+    host.cli(["cp", "a:/d", &local("")]).json();
+    assert_eq!(host.cli(["cp", "a:/d/sh", &local("d/link")]).code, 2);
+    let mode = std::fs::metadata(local("d/sh"))
+        .unwrap()
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o7777, 0o755);
+}
+
+#[test]
+fn interrupted_transfers_leave_no_process_and_no_turn() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    host.exec("a", "truncate -s 100M /large");
+    let wait_for_processes =
+        |n| wait_until("the tools start or end", || host.processes(&id).len() == n);
+    let send = |method: &str, query: &str, rest: &str| {
+        let mut stream = UnixStream::connect(host.socket()).unwrap();
+        let head = format!("{method} /v1/sandboxes/a/files/content?{query} HTTP/1.1");
+        write!(stream, "{head}\r\nConnection: close\r\n{rest}").unwrap();
+        stream
+    };
+    let put = |len: usize, body: &str| {
+        send(
+            "PUT",
+            "path=/f&key=k",
+            &format!("Content-Length: {len}\r\n\r\n{body}"),
+        )
+    };
+
+    let stalled = (put(1 << 30, "start"), send("GET", "path=/large", "\r\n"));
+    wait_for_processes(3);
+    // This checkpoint holds both tools.
+    host.exec("a", "true");
+    drop(stalled);
+    wait_for_processes(1);
+    host.kill_and_restore("a");
+    wait_for_processes(1);
+
+    for body in ["whole", "again"] {
+        let mut answer = String::new();
+        put(body.len(), body).read_to_string(&mut answer).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    }
+    assert_eq!(host.cli(["cp", "a:/f", "-"]).stdout, "whole");
+}

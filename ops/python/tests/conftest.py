@@ -1,0 +1,44 @@
+import os
+import tempfile
+
+import pytest
+from cluster import IMAGE
+
+from tidepool import AsyncClient, Client
+
+
+def pytest_configure(config):
+    """Gives the harnesses an empty home before they are imported."""
+    home = tempfile.TemporaryDirectory()
+    config.add_cleanup(home.cleanup)
+    for name in ["HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME", "XDG_STATE_HOME"]:
+        os.environ[name] = home.name
+    os.environ.update(
+        HARBOR_TELEMETRY="0",
+        INSPECT_DISPLAY="none",
+        LITELLM_LOCAL_MODEL_COST_MAP="True",
+        OPENAI_AGENTS_DISABLE_TRACING="1",
+    )
+
+
+def pytest_collection_modifyitems(items):
+    """Kills hosts last: a dead one costs every new client a time-out."""
+    items.sort(key=lambda item: item.path.name == "test_failover.py")
+
+
+@pytest.fixture(scope="session")
+def client():
+    with Client() as client:
+        yield client
+
+
+@pytest.fixture
+async def async_client():
+    async with AsyncClient() as client:
+        yield client
+
+
+@pytest.fixture
+def sandbox(client):
+    with client.create(IMAGE, cwd="/work") as sandbox:
+        yield sandbox

@@ -1,0 +1,90 @@
+import multiprocessing
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import rollouts
+from cluster import HOSTS, IMAGE, SOCKETS, kill_sandbox
+
+import tidepool
+from tidepool import Client, ConflictError, DeadSandboxError, NotFoundError, UnavailableError
+
+
+@pytest.mark.parametrize("name", ["Client", "Sandbox", "Command", "Files"])
+def test_blocking_class_has_every_async_method(name):
+    def list_methods(name):
+        return [method for method in dir(getattr(tidepool, name)) if not method.startswith("_")]
+
+    assert list_methods(name) == list_methods(f"Async{name}")
+
+
+def test_sandbox_is_found_until_removed(client):
+    with client.create(IMAGE, name="named", env={"A": "b"}, user="nobody") as sandbox:
+        assert client.get("named").exec("echo $A $(whoami)").text == "b nobody\n"
+        assert sandbox.id in [info.id for info in client.list_sandboxes()]
+        with pytest.raises(ConflictError):
+            client.create(IMAGE, name="named")
+    with pytest.raises(NotFoundError):
+        client.get("named")
+    sandbox.remove()
+
+
+def test_every_address_reaches_the_sandbox(sandbox):
+    for address in HOSTS + SOCKETS:
+        with Client(["/nobody/listens", address]) as client:
+            found = client.get(sandbox.name)
+            found.files.write("via", address)
+            assert found.exec("cat via -", input="!").text == f"{address}!"
+
+
+def test_host_of_another_authority_is_refused(tmp_path):
+    identity = Path(shutil.copytree(os.environ["TIDEPOOL_IDENTITY"], tmp_path / "identity"))
+    shutil.copy(identity / "client.pem", identity / "ca.pem")
+    with Client(identity=identity, retry_for=0) as client:
+        with pytest.raises(UnavailableError, match="CERTIFICATE_VERIFY_FAILED"):
+            client.list_sandboxes()
+
+
+def test_forked_process_can_use_a_new_client(sandbox):
+    def write_file():
+        Client().get(sandbox.id).files.write("child", "here")
+
+    child = multiprocessing.get_context("fork").Process(target=write_file)
+    child.start()
+    child.join()
+    assert sandbox.files.read("child") == b"here"
+
+
+def test_imported_image_is_listed(client, tmp_path):
+    (tmp_path / "file").write_text("12345")
+    assert client.import_image("tiny", tmp_path).bytes == 5
+    assert "tiny" in [image.name for image in client.list_images()]
+
+
+def test_fork_and_rollback_start_at_their_checkpoint(sandbox):
+    first = sandbox.exec("printf 1 >n").checkpoint
+    sandbox.exec("printf 2 >n")
+    with sandbox.fork() as new, sandbox.fork_many(1, checkpoint=first)[0] as old:
+        assert (new.files.read("n"), old.files.read("n")) == (b"2", b"1")
+    sandbox.rollback(first)
+    assert sandbox.files.read("n") == b"1"
+
+
+@pytest.mark.parametrize("end", [tidepool.Sandbox.stop, kill_sandbox])
+def test_ended_sandbox_is_dead_until_restored(sandbox, end):
+    command = sandbox.start("read a; read b; echo $a $b", stdin=True)
+    command.send("before\n")
+    end(sandbox)
+    with pytest.raises(DeadSandboxError):
+        sandbox.exec("true")
+    with pytest.raises(DeadSandboxError):
+        sandbox.files.list()
+    sandbox.restore()
+    sandbox.restore()
+    command.send("after\n")
+    assert command.wait().text == "before after\n"
+
+
+async def test_rollouts_example_takes_one_path_in_each_fork():
+    assert await rollouts.main(IMAGE, 4) == [-3, -2, -1, 0]

@@ -1,0 +1,57 @@
+"""A backend for deepagents: `create_deep_agent(backend=TidepoolBackend(sandbox))`."""
+
+from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
+from deepagents.backends.sandbox import BaseSandbox
+
+from .. import Sandbox
+from . import MAX_OUTPUT_BYTES, merge_output
+
+FILE_ERRORS = {
+    FileNotFoundError: "file_not_found",
+    PermissionError: "permission_denied",
+    IsADirectoryError: "is_directory",
+    NotADirectoryError: "invalid_path",
+}
+
+
+class TidepoolBackend(BaseSandbox):
+    """The image needs bash, grep and python3. The caller removes the sandbox."""
+
+    def __init__(self, sandbox: Sandbox, *, timeout: int = 30 * 60) -> None:
+        self.sandbox = sandbox
+        self._timeout = timeout
+
+    @property
+    def id(self) -> str:
+        return self.sandbox.id
+
+    def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
+        timeout = self._timeout if timeout is None else timeout
+        argv = merge_output(["bash", "-c", command])
+        result = self.sandbox.exec(argv, timeout=timeout or None, max_output=MAX_OUTPUT_BYTES)
+        note = f"\nThe command timed out after {timeout} seconds." if result.timed_out else ""
+        output = result.text + result.error_text + note
+        return ExecuteResponse(output, result.code, result.truncated)
+
+    def upload_files(self, files: list[tuple[str, bytes]]) -> list[FileUploadResponse]:
+        return [self._upload_file(path, content) for path, content in files]
+
+    def download_files(self, paths: list[str]) -> list[FileDownloadResponse]:
+        return [self._download_file(path) for path in paths]
+
+    def _upload_file(self, path: str, content: bytes) -> FileUploadResponse:
+        if not path.startswith("/"):
+            return FileUploadResponse(path, error="invalid_path")
+        try:
+            self.sandbox.files.write(path, content)
+        except OSError as error:
+            return FileUploadResponse(path, error=FILE_ERRORS.get(type(error), str(error)))
+        return FileUploadResponse(path)
+
+    def _download_file(self, path: str) -> FileDownloadResponse:
+        if not path.startswith("/"):
+            return FileDownloadResponse(path, error="invalid_path")
+        try:
+            return FileDownloadResponse(path, self.sandbox.files.read(path))
+        except OSError as error:
+            return FileDownloadResponse(path, error=FILE_ERRORS.get(type(error), str(error)))

@@ -1,0 +1,167 @@
+"""A sandbox provider for inspect_ai, and hooks that give a resumed sample its processes back."""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from inspect_ai.solver import TaskState
+from inspect_ai.util import (
+    ExecResult,
+    OutputLimitExceededError,
+    ResumeReport,
+    SandboxEnvironment,
+    SandboxEnvironmentConfigType,
+    SandboxTimeoutError,
+    SandboxUnavailableError,
+    sandbox,
+    sandboxenv,
+)
+from inspect_ai.util import SandboxEnvironmentLimits as Limits
+from pydantic import BaseModel
+
+from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
+from ..sandbox import make_name
+
+NAME_PREFIX = "inspect"
+STORE_KEY = "tidepool:checkpoint"
+
+
+class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
+    """Arguments of `AsyncClient.create`."""
+
+    image: str
+    cwd: str | None = None
+    user: str | None = None
+    network: bool = False
+    memory_bytes: int | None = None
+    disk_bytes: int | None = None
+
+
+@sandboxenv(name="tidepool")
+class TidepoolEnvironment(SandboxEnvironment):
+    def __init__(self, client: AsyncClient, sandbox: AsyncSandbox) -> None:
+        super().__init__()
+        self.client = client
+        self.sandbox = sandbox
+        self.is_resumable = False
+
+    @classmethod
+    def config_deserialize(cls, config: dict[str, Any]) -> TidepoolConfig:
+        return TidepoolConfig(**config)
+
+    @classmethod
+    async def sample_init(
+        cls, task_name: str, config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]
+    ) -> dict[str, SandboxEnvironment]:
+        if config is None and (image := os.getenv("TIDEPOOL_IMAGE")):
+            config = TidepoolConfig(image=image)
+        if not isinstance(config, TidepoolConfig):
+            raise ValueError(
+                f"{task_name} has the sandbox configuration {config!r}; "
+                "pass a TidepoolConfig, or pass none and set TIDEPOOL_IMAGE"
+            )
+        client = AsyncClient()
+        created = await client.create(name=make_name(NAME_PREFIX), **config.model_dump())
+        return {"default": cls(client, created)}
+
+    @classmethod
+    async def sample_cleanup(
+        cls,
+        task_name: str,
+        config: SandboxEnvironmentConfigType | None,
+        environments: dict[str, SandboxEnvironment],
+        interrupted: bool,
+    ) -> None:
+        environment = environments["default"].as_type(cls)
+        async with environment.client:
+            # A provider is not told whether the sample failed and will be resumed.
+            await environment.sandbox.remove(keep_checkpoints=environment.is_resumable)
+
+    @classmethod
+    async def cli_cleanup(cls, id: str | None) -> None:
+        """Deletes one sandbox, or all ended ones. Running ones may belong to other people."""
+        async with AsyncClient() as client:
+            if id:
+                return await (await client.get(id)).remove()
+            for info in await client.list_sandboxes():
+                if info.name.startswith(f"{NAME_PREFIX}-") and info.needs_restore:
+                    ended = await client.get(info.id)
+                    # The list also shows a sandbox as dead while its host does not answer.
+                    if (await ended.describe()).needs_restore:
+                        await ended.remove()
+
+    async def exec(
+        self,
+        cmd: list[str],
+        input: str | bytes | None = None,
+        cwd: str | None = None,
+        env: dict[str, str] | None = None,
+        user: str | None = None,
+        timeout: int | None = None,
+        timeout_retry: bool = True,
+        concurrency: bool = True,
+    ) -> ExecResult[str]:
+        limit = Limits.MAX_EXEC_OUTPUT_SIZE
+        try:
+            with report_unavailable():
+                result = await self.sandbox.exec(
+                    cmd, input=input, cwd=cwd, env=env, user=user, timeout=timeout, max_output=limit
+                )
+        except InvalidError as error:
+            return ExecResult(False, 126, "", str(error))
+        if result.timed_out:
+            message = f"the command timed out after {timeout} seconds"
+            raise SandboxTimeoutError(message, result.text + result.error_text, reason="command")
+        if result.code == 126 and result.stderr.startswith(b"tidepool: "):
+            raise PermissionError(errno.EACCES, result.error_text.strip(), cmd[0])
+        return ExecResult(result.code == 0, result.code, result.text, result.error_text)
+
+    async def write_file(
+        self, file: str, contents: str | bytes, *, user: str | None = None
+    ) -> None:
+        with report_unavailable():
+            await self.sandbox.files.as_user(user).write(file, contents)
+
+    async def read_file(self, file: str, text: bool = True, *, user: str | None = None) -> Any:
+        files = self.sandbox.files.as_user(user)
+        try:
+            with report_unavailable():
+                content = await files.read(file, max_bytes=Limits.MAX_READ_FILE_SIZE)
+        except OSError as error:
+            if error.errno == errno.EFBIG:
+                raise OutputLimitExceededError(Limits.MAX_READ_FILE_SIZE_STR, None) from None
+            raise
+        return content.decode() if text else content
+
+
+@contextmanager
+def report_unavailable() -> Iterator[None]:
+    try:
+        yield
+    except UnavailableError as error:
+        raise SandboxUnavailableError(str(error)) from error
+
+
+async def checkpoint_sandbox(state: TaskState) -> None:
+    """For `Task(on_checkpoint=...)`: notes a checkpoint of the sandbox in the sample's store."""
+    environment = sandbox().as_type(TidepoolEnvironment)
+    checkpoint = await environment.sandbox.checkpoint()
+    state.store.set(STORE_KEY, {"sandbox": environment.sandbox.id, "checkpoint": checkpoint})
+    environment.is_resumable = True
+
+
+async def resume_sandbox(state: TaskState, attempt: str) -> ResumeReport:
+    """For `Task(on_resume=...)`: replaces the new sandbox by the old one at its checkpoint."""
+    if (saved := state.store.get(STORE_KEY)) is None:
+        raise ValueError(
+            "the sample has no sandbox to resume; set on_checkpoint=checkpoint_sandbox"
+        )
+    environment = sandbox().as_type(TidepoolEnvironment)
+    resumed = await environment.client.get(saved["sandbox"])
+    await resumed.rollback(saved["checkpoint"])
+    unused, environment.sandbox = environment.sandbox, resumed
+    environment.is_resumable = True
+    await unused.remove()
+    return ResumeReport(transparent=True, data=saved)

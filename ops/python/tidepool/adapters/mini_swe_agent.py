@@ -1,0 +1,88 @@
+"""An environment for mini-swe-agent, with the settings of its Docker environment.
+
+Set `environment_class: tidepool.adapters.mini_swe_agent.TidepoolEnvironment`.
+"""
+
+import os
+import threading
+import weakref
+from functools import cached_property
+from typing import Any
+
+from minisweagent.exceptions import Submitted
+from pydantic import BaseModel
+
+from .. import Client, Sandbox
+from ..blocking import is_loop_thread
+from ..sandbox import make_name
+from . import MAX_OUTPUT_BYTES, merge_output
+
+SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
+
+
+class TidepoolConfig(BaseModel):
+    image: str
+    cwd: str | None = None
+    env: dict[str, str] = {}
+    forward_env: list[str] = []
+    timeout: int = 30
+    interpreter: list[str] = ["bash", "-lc"]
+    network: bool = False
+
+
+class TidepoolEnvironment:
+    def __init__(self, **settings: Any) -> None:
+        self.config = config = TidepoolConfig(**settings)
+        forwarded = {name: os.environ[name] for name in config.forward_env if name in os.environ}
+        client = Client()
+        self.sandbox = client.create(
+            config.image,
+            name=make_name("mini"),
+            cwd=config.cwd,
+            env=forwarded | config.env,
+            network=config.network,
+        )
+        # The harness never calls this. It expects an environment to clean up when it is dropped.
+        self.cleanup = weakref.finalize(self, remove_sandbox, client, self.sandbox)
+
+    def execute(
+        self, action: dict[str, Any], cwd: str = "", *, timeout: int | None = None
+    ) -> dict[str, Any]:
+        argv = merge_output([*self.config.interpreter, action.get("command", "")])
+        timeout = timeout or self.config.timeout
+        result = self.sandbox.exec(
+            argv, cwd=cwd or None, timeout=timeout, max_output=MAX_OUTPUT_BYTES
+        )
+        if result.timed_out:
+            reason = f"The command timed out after {timeout} seconds."
+            return {"output": result.text, "returncode": -1, "exception_info": reason}
+        first_line, _, submission = result.text.lstrip().partition("\n")
+        if result.code == 0 and first_line.strip() == SUBMIT_LINE:
+            extra = {"exit_status": "Submitted", "submission": submission}
+            raise Submitted({"role": "exit", "content": submission, "extra": extra})
+        return {"output": result.text, "returncode": result.code, "exception_info": ""}
+
+    def get_template_vars(self, **variables: Any) -> dict[str, Any]:
+        return self.config.model_dump() | self._uname | variables
+
+    def serialize(self) -> dict[str, Any]:
+        config = {
+            "environment": self.config.model_dump(mode="json"),
+            "environment_type": f"{type(self).__module__}.{type(self).__name__}",
+        }
+        return {"info": {"config": config}}
+
+    @cached_property
+    def _uname(self) -> dict[str, str]:
+        values = self.sandbox.exec("for field in s n r v m; do uname -$field; done").text
+        names = ["system", "node", "release", "version", "machine"]
+        return dict(zip(names, values.splitlines(), strict=False))
+
+
+def remove_sandbox(client: Client, sandbox: Sandbox) -> None:
+    if is_loop_thread():
+        # The garbage collector may run on the client's own thread, which must not wait for itself.
+        threading.Thread(target=remove_sandbox, args=(client, sandbox), daemon=False).start()
+        return
+    with client:
+        sandbox.remove()

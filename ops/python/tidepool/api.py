@@ -1,0 +1,150 @@
+"""Requests to the host API, and their retries on other hosts."""
+
+import asyncio
+import json
+import ssl
+import time
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
+
+import httpx
+
+from .endpoints import Endpoint
+from .errors import DeadSandboxError, TidepoolError, UnavailableError, parse_error
+from .records import Json, SandboxInfo, parse_record
+
+TRANSIENT_ERRORS = (httpx.TransportError, ssl.SSLError, UnavailableError)
+FIRST_DELAY_S = 0.05
+MAX_DELAY_S = 1.0
+# If no host has ever answered, the address is probably wrong. These tries take a few seconds.
+FIRST_CONTACT_TRIES = 8
+
+
+def make_key() -> str:
+    return uuid.uuid4().hex
+
+
+class Api:
+    """The hosts of one cluster. Each of them answers for every sandbox."""
+
+    def __init__(self, endpoints: list[Endpoint], retry_for: float) -> None:
+        self.endpoints = endpoints
+        """The first one gets the next request."""
+        self.retry_for = retry_for
+        self.has_answered = False
+
+    @asynccontextmanager
+    async def open(self, method: str, path: str, **options: Any) -> AsyncIterator[httpx.Response]:
+        """Sends a request once. The options are those of `httpx.Request`."""
+        endpoint = self.endpoints[0]
+        request = httpx.Request(method, f"{endpoint.url}/v1/{path}", **options)
+        async with aclosing(await endpoint.send(request)) as response:
+            self.has_answered = True
+            if response.is_error:
+                raise parse_failure(response.status_code, await response.aread())
+            yield response
+
+    async def call(self, method: str, path: str, *, needs: str = "", **options: Any) -> Any:
+        """Repeats a request until it has a result. `needs` names a sandbox that has to run."""
+        retry = Retry(self, needs)
+        while True:
+            async with retry, self.open(method, path, **options) as response:
+                return await read_result(response)
+
+    def skip_endpoint(self, failed: Endpoint) -> None:
+        self.endpoints = sorted(self.endpoints, key=lambda endpoint: endpoint is failed)
+
+
+class Retry:
+    """Surrounds each try of one request. Swallows its error if another try may work."""
+
+    def __init__(self, api: Api, sandbox_id: str) -> None:
+        self._api = api
+        self._sandbox_id = sandbox_id
+        self._began_ms = time.time() * 1000
+        self._left_s = api.retry_for
+        self._delay_s = FIRST_DELAY_S
+        self._failures = 0
+        self._seemed_dead = False
+
+    def note_progress(self) -> None:
+        """Exempts this try from the time limit: its stream may rightly last for hours."""
+        self._is_timed = False
+
+    async def __aenter__(self) -> None:
+        self._endpoint = self._api.endpoints[0]
+        self._tried_at = time.monotonic()
+        self._is_timed = self._failures > 0
+
+    async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
+        if not isinstance(error, TRANSIENT_ERRORS):
+            return False
+        self._api.skip_endpoint(self._endpoint)
+        if isinstance(error, UnavailableError) and await self._has_sandbox_died():
+            raise DeadSandboxError(str(error)) from None
+        if not self._allow_retry():
+            reason = str(error) or type(error).__name__
+            raise UnavailableError(
+                f"gave up after {self._failures} tries, the last at {self._endpoint.address}: "
+                f"{reason}; check the hosts with `tidepool status`"
+            ) from error
+        await asyncio.sleep(self._delay_s)
+        self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
+        return True
+
+    def _allow_retry(self) -> bool:
+        self._failures += 1
+        self._left_s -= self._delay_s
+        if self._is_timed:
+            self._left_s -= time.monotonic() - self._tried_at
+        is_early = self._failures < len(self._api.endpoints) + FIRST_CONTACT_TRIES
+        return self._left_s > 0 and (self._api.has_answered or is_early)
+
+    async def _has_sandbox_died(self) -> bool:
+        if not self._sandbox_id:
+            return False
+        try:
+            async with self._api.open("GET", f"sandboxes/{self._sandbox_id}") as response:
+                info: Json = await read_result(response)
+        except TRANSIENT_ERRORS:
+            return False
+        death = info.get("last_death")
+        # The host restores such a sandbox, but the same command would kill it again.
+        if death and death["reason"] == "out_of_memory" and death["at_ms"] >= self._began_ms:
+            return True
+        # A sandbox between two lives seems dead for a moment, so ask twice.
+        seemed_dead_before = self._seemed_dead
+        self._seemed_dead = parse_record(SandboxInfo, info).needs_restore
+        return seemed_dead_before and self._seemed_dead
+
+
+def parse_failure(status: int, body: bytes) -> Exception:
+    try:
+        return parse_error(json.loads(body))
+    except (ValueError, KeyError):
+        return TidepoolError(f"the host answered with status {status}: {body[:200]!r}")
+
+
+async def read_result(response: httpx.Response) -> Any:
+    """Reads an answer that is one value, or events that end with one."""
+    last_line = (await response.aread()).rstrip().rpartition(b"\n")[2]
+    match json.loads(last_line or b'{"type": "progress"}'):
+        case {"type": "done", "result": result}:
+            return result
+        case {"type": "error", "error": error}:
+            raise parse_error(error)
+        case {"type": "progress"}:
+            raise UnavailableError("the answer ended before its result")
+        case value:
+            return value
+
+
+async def read_lines(response: httpx.Response) -> AsyncIterator[Any]:
+    """Yields lines of JSON. `aiter_lines` would also split at U+2028 within a string."""
+    rest = b""
+    async for chunk in response.aiter_raw():
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            yield json.loads(line)

@@ -1,0 +1,140 @@
+"""Commands in a sandbox. A command's key lets a repeated request find it again."""
+
+import asyncio
+import math
+from base64 import b64encode
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from typing import Any, TypedDict
+from urllib.parse import quote
+
+from .api import Api, Retry, make_key, read_lines
+from .errors import InvalidError, NotFoundError, UnavailableError
+from .output import ExecProgress, collect_result
+from .records import ExecEvent, ExecResult, Exit, Json, Started
+
+INPUT_PIECE_BYTES = 1 << 20
+MAX_INPUT_RESENDS = 5
+
+
+class ExecOptions(TypedDict, total=False):
+    cwd: str | None
+    env: Mapping[str, str] | None
+    user: str | None
+    timeout: float | None
+    """Seconds until the command is killed."""
+    key: str | None
+    """With your own key, the command runs once even if your program starts again."""
+
+
+def build_request(command: str | Sequence[str], options: ExecOptions) -> Json:
+    if unknown := options.keys() - ExecOptions.__annotations__.keys():
+        raise TypeError(f"unknown options of a command: {', '.join(sorted(unknown))}")
+    timeout = options.get("timeout")
+    return {
+        "argv": ["/bin/sh", "-c", command] if isinstance(command, str) else list(command),
+        "cwd": options.get("cwd"),
+        "env": format_env(options.get("env")),
+        "user": options.get("user"),
+        "timeout_ms": None if timeout is None else math.ceil(timeout * 1000),
+        "key": options.get("key") or make_key(),
+    }
+
+
+def format_env(env: Mapping[str, str] | None) -> list[str]:
+    return [f"{name}={value}" for name, value in (env or {}).items()]
+
+
+class AsyncCommand:
+    """A command that runs on without its caller."""
+
+    def __init__(self, api: Api, sandbox_id: str, request: Json, stdin_bytes: int = 0) -> None:
+        self.key: str = request["key"]
+        self.argv: list[str] = request["argv"]
+        self._api = api
+        self._sandbox_id = sandbox_id
+        self._request = request
+        self._stdin_bytes = stdin_bytes
+        self._stdin_lock = asyncio.Lock()
+
+    async def stream(self) -> AsyncGenerator[ExecEvent, None]:
+        """Yields `Started`, the output, and `Exit`. A late reader may miss early output."""
+        path = f"sandboxes/{self._sandbox_id}/exec"
+        retry, progress, event = Retry(self._api, self._sandbox_id), ExecProgress(), None
+        while not isinstance(event, Exit):
+            async with retry, self._api.open("POST", path, json=self._request) as response:
+                async for line in read_lines(response):
+                    if event := progress.take_new(line):
+                        yield event
+                    retry.note_progress()
+                if not isinstance(event, Exit):
+                    raise UnavailableError("the answer ended before the command")
+
+    async def wait(self, *, max_output: int | None = None) -> ExecResult:
+        """Waits for the command's end."""
+        result = await collect_result(self.stream(), max_output)
+        if result.truncated:
+            # A late reader of a running command gets only recent output. The journal has more.
+            result = await collect_result(self.stream(), max_output)
+        return result
+
+    async def send(self, data: str | bytes, *, close: bool = False) -> None:
+        """Writes to stdin, and takes a checkpoint. A command that has ended drops the input."""
+        data = data.encode() if isinstance(data, str) else data
+        async with self._stdin_lock:
+            with suppress(NotFoundError):
+                await self._deliver_input(data, close)
+            self._stdin_bytes += len(data)
+
+    async def kill(self, signal: int = 9) -> None:
+        """Sends a signal, unless the command has ended."""
+        with suppress(NotFoundError):
+            await self._post("signal", signal=signal)
+
+    async def _deliver_input(self, data: bytes, close: bool) -> None:
+        for _ in range(MAX_INPUT_RESENDS):
+            # A restore loses the pieces since the last checkpoint. The next offset is then invalid.
+            with suppress(InvalidError):
+                return await self._send_pieces(data, close)
+        await self._send_pieces(data, close)
+
+    async def _send_pieces(self, data: bytes, close: bool) -> None:
+        for start in range(0, len(data) or 1, INPUT_PIECE_BYTES):
+            end = start + INPUT_PIECE_BYTES
+            is_last = end >= len(data)
+            await self._post(
+                "input",
+                offset=self._stdin_bytes + start,
+                data=b64encode(data[start:end]).decode(),
+                close=close and is_last,
+                checkpoint=is_last,
+            )
+
+    async def _post(self, action: str, **body: object) -> None:
+        path = f"sandboxes/{self._sandbox_id}/execs/{quote(self.key, safe='')}/{action}"
+        await self._api.call("POST", path, json=body, needs=self._sandbox_id)
+
+
+async def stream_with_input(
+    api: Api, sandbox_id: str, request: Json, data: str | bytes
+) -> AsyncGenerator[ExecEvent, None]:
+    """Sends the input while it reads the output, and again if the command starts anew."""
+    request = request | {"background": True, "stdin": True}
+    tasks: set[asyncio.Future[Any]] = set()
+    async with aclosing(AsyncCommand(api, sandbox_id, request).stream()) as events:
+        try:
+            while True:
+                tasks.add(reading := asyncio.ensure_future(anext(events, None)))
+                while reading in tasks:
+                    done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.gather(*done)  # Raises the error of a sender too.
+                if (event := reading.result()) is None:
+                    return
+                if isinstance(event, Started) and event.pid is not None:
+                    sending = AsyncCommand(api, sandbox_id, request).send(data, close=True)
+                    tasks.add(asyncio.create_task(sending))
+                yield event
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)

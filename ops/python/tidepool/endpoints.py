@@ -1,0 +1,67 @@
+"""The addresses of host daemons: unix sockets, or IP:PORT with mutual TLS."""
+
+import os
+import socket
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+
+import httpx
+
+from .errors import InvalidError
+
+DEFAULT_SOCKET = "/run/tidepool/host.sock"
+DEFAULT_IDENTITY = "/etc/tidepool/user"
+SERVER_NAME = "tidepool-host"
+CONNECT_TIME_S = 3
+
+# A dead machine closes no connection, and a command may be silent for hours. So TCP has to probe.
+_PROBES = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5, "TCP_USER_TIMEOUT": 8000}
+TCP_OPTIONS = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
+    (socket.IPPROTO_TCP, getattr(socket, name), value)
+    for name, value in _PROBES.items()
+    if hasattr(socket, name)
+]
+
+
+class Endpoint:
+    """One daemon and the open connections to it."""
+
+    def __init__(self, address: str, identity: Path) -> None:
+        self.address = address
+        self.tls = None if address.startswith("/") else load_identity(identity)
+        self.url = httpx.URL(f"https://{address}" if self.tls else f"http://{SERVER_NAME}")
+        self.transport = httpx.AsyncHTTPTransport(
+            verify=self.tls or False,
+            uds=None if self.tls else address,
+            socket_options=TCP_OPTIONS if self.tls else None,
+            limits=httpx.Limits(max_connections=None, max_keepalive_connections=32),
+        )
+
+    async def send(self, request: httpx.Request) -> httpx.Response:
+        request.extensions = {"sni_hostname": SERVER_NAME, "timeout": {"connect": CONNECT_TIME_S}}
+        return await self.transport.handle_async_request(request)
+
+
+def find_endpoints(
+    hosts: str | Sequence[str] | None, identity: str | Path | None
+) -> list[Endpoint]:
+    """Completes the arguments from the environment, as the `tidepool` command does."""
+    hosts = hosts or os.getenv("TIDEPOOL_HOSTS")
+    hosts = hosts or [os.path.abspath(os.getenv("TIDEPOOL_SOCKET") or DEFAULT_SOCKET)]
+    identity = Path(identity or os.getenv("TIDEPOOL_IDENTITY") or DEFAULT_IDENTITY)
+    addresses = hosts.split(",") if isinstance(hosts, str) else hosts
+    return [Endpoint(address.strip(), identity) for address in addresses]
+
+
+def load_identity(directory: Path) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(directory / "ca.pem")
+        context.load_cert_chain(directory / "client.pem", directory / "client.key")
+    except OSError as error:
+        raise InvalidError(
+            f"cannot use the certificate in {directory}: {error}; create one with "
+            "`tidepool-store issue-client --role user`, and set TIDEPOOL_IDENTITY"
+        ) from error
+    return context

@@ -1,0 +1,60 @@
+"""The errors of calls. A refusal by the sandbox's file system is a plain `OSError` instead."""
+
+import errno
+
+from .records import ExecResult, Json
+
+
+class TidepoolError(Exception):
+    """A call failed."""
+
+
+class InvalidError(TidepoolError):
+    """The request is wrong, and a retry fails again."""
+
+
+class NotFoundError(TidepoolError):
+    """The sandbox, image, checkpoint or command does not exist."""
+
+
+class ConflictError(TidepoolError):
+    """The request conflicts with existing state, such as a name in use."""
+
+
+class UnavailableError(TidepoolError):
+    """No host carried out the request in time. It may still have taken effect."""
+
+
+class DeadSandboxError(UnavailableError):
+    """The sandbox was stopped or killed, or ran out of memory. `restore()` brings it back."""
+
+
+class CommandError(TidepoolError):
+    """A command that ran with `check=True` failed."""
+
+    def __init__(self, result: ExecResult) -> None:
+        super().__init__(result)
+        self.result = result
+
+    def __str__(self) -> str:
+        return f"the command ended with status {self.result.code}: {self.result.error_text[-2000:]}"
+
+
+ERRORS_BY_KIND = {
+    "invalid": InvalidError,
+    "not_found": NotFoundError,
+    "conflict": ConflictError,
+    "unavailable": UnavailableError,
+    "fenced": UnavailableError,
+}
+
+
+def parse_error(error: Json) -> Exception:
+    if error.get("errno"):
+        return OSError(error["errno"], error["message"])
+    return ERRORS_BY_KIND.get(error["kind"], TidepoolError)(error["message"])
+
+
+def check_size(path: str, size: int, max_bytes: int | None) -> None:
+    if max_bytes is not None and size > max_bytes:
+        raise OSError(errno.EFBIG, f"Larger than the limit of {max_bytes} bytes", path)

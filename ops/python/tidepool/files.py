@@ -1,0 +1,165 @@
+"""The files of a running sandbox."""
+
+import asyncio
+import builtins
+import io
+import tempfile
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+from typing import IO, Any
+
+from .api import Api, Retry, make_key, read_lines, read_result
+from .archives import pack_directory, unpack_directory
+from .errors import TidepoolError, UnavailableError, check_size
+from .records import FileEvent, FileInfo, Json, parse_record
+
+CHUNK_BYTES = 1 << 20
+# An unreadable file breaks a download as a dead host does, but every time.
+MAX_BROKEN_DOWNLOADS = 5
+
+
+class AsyncFiles:
+    """A path is absolute, or starts at the working directory. Every change is a committed turn."""
+
+    def __init__(self, api: Api, sandbox_id: str, user: str | None = None) -> None:
+        self._api = api
+        self._sandbox_id = sandbox_id
+        self._user = user
+        self._url = f"sandboxes/{sandbox_id}/files"
+
+    def as_user(self, user: str | None) -> "AsyncFiles":
+        """Returns the same files with the permissions of another user."""
+        return AsyncFiles(self._api, self._sandbox_id, user)
+
+    async def read(self, path: str, *, max_bytes: int | None = None) -> bytes:
+        """Reads a file. More than `max_bytes` raise an `OSError` with `EFBIG`."""
+        content = io.BytesIO()
+        await self._receive_content(content, max_bytes, path=path)
+        return content.getvalue()
+
+    async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> FileInfo:
+        """Writes a file, and makes its parent directories."""
+        content = io.BytesIO(data.encode() if isinstance(data, str) else data)
+        return await self._send_content(content, path=path, mode=mode)
+
+    async def upload(self, source: str | Path, path: str) -> FileInfo:
+        """Streams a local file into the sandbox, with its permission bits."""
+        mode = Path(source).stat().st_mode & 0o777
+        with open(source, "rb") as content:
+            return await self._send_content(content, path=path, mode=mode)
+
+    async def download(
+        self, path: str, target: str | Path, *, max_bytes: int | None = None
+    ) -> None:
+        """Streams a file out of the sandbox. A failure leaves `target` as it was."""
+        partial = Path(target).with_name(f".tidepool-{make_key()}")
+        partial.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            with partial.open("xb") as content:
+                await self._receive_content(content, max_bytes, path=path)
+            partial.replace(target)
+        finally:
+            partial.unlink(missing_ok=True)
+
+    async def upload_dir(self, source: str | Path, path: str) -> FileInfo:
+        """Copies the entries of a local directory into `path`."""
+        with tempfile.TemporaryFile() as archive:
+            await asyncio.to_thread(pack_directory, Path(source), archive)
+            return await self._send_content(archive, path=path, archive=True)
+
+    async def download_dir(
+        self, path: str, target: str | Path, *, max_bytes: int | None = None
+    ) -> builtins.list[str]:
+        """Copies the entries of `path` into `target`. Returns the names skipped as unsafe."""
+        with tempfile.TemporaryFile() as archive:
+            await self._receive_content(archive, max_bytes, path=path, archive=True)
+            return await asyncio.to_thread(unpack_directory, archive, Path(target), max_bytes)
+
+    async def stat(self, path: str) -> FileInfo:
+        """Describes a file of any kind."""
+        return parse_record(FileInfo, await self._get("stat", path=path))
+
+    async def list(self, path: str = ".", *, depth: int = 1) -> builtins.list[FileInfo]:
+        """Lists `depth` levels of a directory, sorted by path."""
+        entries = await self._get("list", path=path, depth=depth)
+        return [parse_record(FileInfo, entry) for entry in entries]
+
+    async def make_dir(self, path: str) -> FileInfo:
+        """Makes a directory and its parents. Fails if the path exists."""
+        return parse_record(FileInfo, await self._change(op="make_dir", path=path))
+
+    async def move(self, path: str, to: str) -> FileInfo:
+        """Renames a file or directory. Replaces a file at `to`."""
+        return parse_record(FileInfo, await self._change(op="move", path=path, to=to))
+
+    async def remove(self, path: str) -> None:
+        """Removes a file, or a directory with its entries. The path may be absent."""
+        await self._change(op="remove", path=path)
+
+    @asynccontextmanager
+    async def watch(
+        self, path: str, *, recursive: bool = False
+    ) -> AsyncIterator[AsyncGenerator[FileEvent, None]]:
+        """Gives the changes in a directory from the start of the `with` block on."""
+        async with aclosing(self._follow_changes(path=path, recursive=recursive)) as events:
+            await anext(events)
+            yield events
+
+    async def _follow_changes(self, **query: Any) -> AsyncGenerator[FileEvent, None]:
+        """Yields `lost` whenever the watch is set up, also the first time."""
+        url, params = f"{self._url}/watch", self._add_user(query)
+        retry = Retry(self._api, self._sandbox_id)
+        while True:
+            async with retry, self._api.open("GET", url, params=params) as response:
+                lines = read_lines(response)
+                if await anext(lines, None) is not None:
+                    retry.note_progress()
+                    yield FileEvent("", "lost")
+                async for line in lines:
+                    for event in line:
+                        yield parse_record(FileEvent, event)
+                raise UnavailableError(f"the watch of {query['path']} ended")
+
+    async def _receive_content(self, file: IO[bytes], max_bytes: int | None, **query: Any) -> None:
+        url, params = f"{self._url}/content", self._add_user(query)
+        retry, downloads = Retry(self._api, self._sandbox_id), 0
+        while downloads < MAX_BROKEN_DOWNLOADS:
+            async with retry, self._api.open("GET", url, params=params) as response:
+                retry.note_progress()
+                downloads += 1
+                file.seek(0)
+                file.truncate()
+                async for chunk in response.aiter_raw():
+                    check_size(query["path"], file.tell() + len(chunk), max_bytes)
+                    file.write(chunk)
+                return
+        raise TidepoolError(
+            f"reading {query['path']} broke off {downloads} times; check that all of it is readable"
+        )
+
+    async def _send_content(self, file: IO[bytes], **query: Any) -> FileInfo:
+        url, params = f"{self._url}/content", self._add_user(query | {"key": make_key()})
+        retry = Retry(self._api, self._sandbox_id)
+        while True:
+            request = self._api.open("PUT", url, params=params, content=read_chunks(file))
+            async with retry, request as response:
+                return parse_record(FileInfo, await read_result(response))
+
+    async def _get(self, action: str, **query: Any) -> Any:
+        url, params = f"{self._url}/{action}", self._add_user(query)
+        return await self._api.call("GET", url, params=params, needs=self._sandbox_id)
+
+    async def _change(self, **change: str) -> Any:
+        body = self._add_user(change | {"key": make_key()})
+        return await self._api.call("POST", self._url, json=body, needs=self._sandbox_id)
+
+    def _add_user(self, fields: Json) -> Json:
+        fields = fields | {"user": self._user}
+        return {name: value for name, value in fields.items() if value is not None}
+
+
+async def read_chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+    file.seek(0)
+    while chunk := file.read(CHUNK_BYTES):
+        yield chunk

@@ -1,0 +1,89 @@
+"""Forwards a local port to a port in a sandbox."""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing
+
+from .api import Api, Retry
+from .connections import Connection, open_connection
+from .endpoints import SERVER_NAME, Endpoint
+from .errors import TidepoolError, UnavailableError
+
+log = logging.getLogger("tidepool")
+
+
+class PortForwarder:
+    """Opens a tunnel for each local connection, so new ones follow the sandbox to its next host."""
+
+    def __init__(self, api: Api, sandbox_id: str, port: int) -> None:
+        self._api = api
+        self._sandbox_id = sandbox_id
+        self._port = port
+        self._relays: set[asyncio.Task[None]] = set()
+
+    @asynccontextmanager
+    async def listen(self, local_port: int) -> AsyncIterator[int]:
+        server = await asyncio.start_server(self._start_relay, "127.0.0.1", local_port)
+        try:
+            yield server.sockets[0].getsockname()[1]
+        finally:
+            server.close()
+            for relay in self._relays:
+                relay.cancel()
+            await asyncio.gather(*self._relays, return_exceptions=True)
+
+    def _start_relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        relay = asyncio.create_task(self._relay_bytes(Connection(reader, writer)))
+        self._relays.add(relay)
+        relay.add_done_callback(self._relays.discard)
+        relay.add_done_callback(lambda _: writer.close())
+
+    async def _relay_bytes(self, local: Connection) -> None:
+        try:
+            remote, first_bytes = await self._open_tunnel()
+            with closing(remote):
+                await local.write(first_bytes)
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(copy_bytes(local, remote))
+                    group.create_task(copy_bytes(remote, local))
+        except* TidepoolError as errors:
+            log.warning("cannot forward to port %d: %s", self._port, errors.exceptions[0])
+        except* OSError as errors:
+            log.debug("connection to port %d broke: %s", self._port, errors.exceptions[0])
+
+    async def _open_tunnel(self) -> tuple[Connection, bytes]:
+        path = f"/v1/sandboxes/{self._sandbox_id}/ports/{self._port}"
+        retry = Retry(self._api, self._sandbox_id)
+        while True:
+            async with retry:
+                try:
+                    return await request_upgrade(self._api.endpoints[0], path)
+                except OSError as error:
+                    raise UnavailableError(repr(error)) from error
+
+
+async def request_upgrade(endpoint: Endpoint, path: str) -> tuple[Connection, bytes]:
+    """Returns the upgraded connection, and the bytes that came with the answer."""
+    headers = f"Host: {SERVER_NAME}\r\nConnection: upgrade\r\nUpgrade: tcp\r\n"
+    with ExitStack() as on_failure:
+        connection = on_failure.enter_context(closing(await open_connection(endpoint)))
+        await connection.write(f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
+        answer = b""
+        while b"\r\n\r\n" not in answer:
+            if not (data := await connection.read()):
+                raise UnavailableError("the host closed the connection")
+            answer += data
+        head, _, rest = answer.partition(b"\r\n\r\n")
+        status = int(head.split()[1])
+        if status != 101:
+            error = UnavailableError if status == 503 else TidepoolError
+            raise error(f"the host answered with status {status}: {rest.decode(errors='replace')}")
+        on_failure.pop_all()
+    return connection, rest
+
+
+async def copy_bytes(source: Connection, target: Connection) -> None:
+    while data := await source.read():
+        await target.write(data)
+    target.write_eof()

@@ -1,0 +1,107 @@
+"""The values that calls return. `proto/src/api.rs` describes their fields."""
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Literal, TypeVar
+
+T = TypeVar("T")
+Json = dict[str, Any]
+Stream = Literal["stdout", "stderr"]
+
+_get_signature = cache(inspect.signature)
+
+
+def parse_record(record: Callable[..., T], fields: Json) -> T:
+    """Builds a record from JSON. Unknown fields are dropped, and absent ones are None."""
+    return record(**{name: fields.get(name) for name in _get_signature(record).parameters})
+
+
+@dataclass(frozen=True)
+class ImageInfo:
+    name: str
+    bytes: int
+    files: int
+
+
+@dataclass(frozen=True)
+class SandboxInfo:
+    id: str
+    name: str
+    image: str
+    state: Literal["running", "paused", "dead", "starting"]
+    host: str | None
+    turn: int
+    checkpoint: str | None
+    created_ms: int
+    capture_error: str | None
+    stranded: str | None
+
+    @property
+    def needs_restore(self) -> bool:
+        """The sandbox was stopped or killed, and no host will start it unasked."""
+        return self.state == "dead" and self.stranded is None
+
+
+@dataclass(frozen=True)
+class FileInfo:
+    path: str
+    kind: Literal["file", "directory", "other"]
+    bytes: int
+    mode: int
+    owner: str
+    group: str
+    modified_ms: int
+    link: str | None
+
+
+@dataclass(frozen=True)
+class FileEvent:
+    """A change in a watched directory. After `lost`, list the directory again."""
+
+    path: str
+    kind: Literal["created", "written", "removed", "moved", "metadata", "lost"]
+
+
+@dataclass(frozen=True)
+class Started:
+    """The command's output begins. If this comes again, the output before it is void."""
+
+    pid: int | None
+
+
+@dataclass(frozen=True)
+class Output:
+    stream: Stream
+    data: bytes
+
+
+@dataclass(frozen=True)
+class Exit:
+    """The command has ended, and its turn is committed."""
+
+    code: int
+    """As in a shell: 128 + N after signal N, and 124 after a time-out."""
+    timed_out: bool
+    truncated: bool
+    """Some output is missing."""
+    checkpoint: str
+    """The state of the sandbox after the command."""
+
+
+ExecEvent = Started | Output | Exit
+
+
+@dataclass(frozen=True)
+class ExecResult(Exit):
+    stdout: bytes
+    stderr: bytes
+
+    @property
+    def text(self) -> str:
+        return self.stdout.decode(errors="replace")
+
+    @property
+    def error_text(self) -> str:
+        return self.stderr.decode(errors="replace")

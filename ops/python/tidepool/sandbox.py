@@ -1,0 +1,143 @@
+"""One sandbox: its commands, ports and checkpoints."""
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
+from typing import Any, Self, Unpack
+
+from .api import Api, make_key
+from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
+from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError, TidepoolError
+from .files import AsyncFiles
+from .output import collect_result
+from .ports import PortForwarder
+from .records import ExecEvent, ExecResult, Json, SandboxInfo, parse_record
+
+
+def make_name(prefix: str) -> str:
+    return f"{prefix}-{make_key()[:12]}"
+
+
+class AsyncSandbox:
+    """A sandbox on any host. The end of a `with` block removes it."""
+
+    def __init__(self, api: Api, info: Json) -> None:
+        self.id: str = info["id"]
+        self.name: str = info["name"]
+        self.files = AsyncFiles(api, self.id)
+        self._api = api
+        self._url = f"sandboxes/{self.id}"
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.remove()
+
+    async def describe(self) -> SandboxInfo:
+        """Fetches the present state."""
+        return parse_record(SandboxInfo, await self._api.call("GET", self._url))
+
+    async def exec(
+        self,
+        command: str | Sequence[str],
+        *,
+        input: str | bytes | None = None,
+        max_output: int | None = None,
+        check: bool = False,
+        **options: Unpack[ExecOptions],
+    ) -> ExecResult:
+        """Runs a shell script or a list of arguments, and returns once its turn is committed.
+
+        Keeps the last `max_output` bytes of each stream. With `check`, a failure raises.
+        """
+        result = await collect_result(self.stream(command, input=input, **options), max_output)
+        if check and result.code != 0:
+            raise CommandError(result)
+        return result
+
+    def stream(
+        self,
+        command: str | Sequence[str],
+        *,
+        input: str | bytes | None = None,
+        **options: Unpack[ExecOptions],
+    ) -> AsyncGenerator[ExecEvent, None]:
+        """Runs a command. Yields `Started`, any number of `Output`, and `Exit`."""
+        request = build_request(command, options)
+        if input:
+            return stream_with_input(self._api, self.id, request, input)
+        return AsyncCommand(self._api, self.id, request).stream()
+
+    async def start(
+        self, command: str | Sequence[str], *, stdin: bool = False, **options: Unpack[ExecOptions]
+    ) -> AsyncCommand:
+        """Starts a command in the background, and returns once a checkpoint holds it."""
+        request = build_request(command, options) | {"background": True, "stdin": stdin}
+        started = AsyncCommand(self._api, self.id, request)
+        async with aclosing(started.stream()) as events:
+            await anext(events)
+        return started
+
+    async def list_commands(self) -> list[AsyncCommand]:
+        """Finds the running commands, also those of other clients."""
+        jobs = await self._api.call("GET", f"{self._url}/jobs", needs=self.id)
+        return [
+            AsyncCommand(self._api, self.id, job["request"], job["stdin_bytes"]) for job in jobs
+        ]
+
+    def forward_port(self, port: int, *, local_port: int = 0) -> AbstractAsyncContextManager[int]:
+        """Gives a port of 127.0.0.1 that leads to `port` during the `with` block."""
+        return PortForwarder(self._api, self.id, port).listen(local_port)
+
+    async def checkpoint(self) -> str:
+        """Commits the files and processes as they are now. Returns the checkpoint's id."""
+        turn = await self._api.call("POST", f"{self._url}/checkpoints", needs=self.id)
+        return str(turn["checkpoint"])
+
+    async def fork(self, *, name: str = "", checkpoint: str | None = None) -> "AsyncSandbox":
+        """Starts a copy of the present state, or of a checkpoint."""
+        made = await self._post("fork", name=name or make_name("fork"), checkpoint=checkpoint)
+        return AsyncSandbox(self._api, made["sandbox"])
+
+    async def fork_many(
+        self, count: int, *, name: str = "", checkpoint: str | None = None
+    ) -> "list[AsyncSandbox]":
+        """Starts the copies `NAME-1` to `NAME-count` across the hosts: all of them, or none."""
+        if checkpoint is None:
+            # Otherwise a retry could make the remaining forks from a newer state.
+            with suppress(DeadSandboxError):
+                checkpoint = await self.checkpoint()
+        name = name or make_name("fork")
+        result = await self._post("forks", name=name, count=count, checkpoint=checkpoint)
+        forks = [AsyncSandbox(self._api, made["sandbox"]) for made in result["made"]]
+        if failed := result["failed"]:
+            for fork in forks:
+                await fork.remove()
+            raise TidepoolError(f"{len(failed)} of {count} forks failed: {failed[0]['reason']}")
+        return sorted(forks, key=lambda fork: (len(fork.name), fork.name))
+
+    async def rollback(self, checkpoint: str) -> None:
+        """Takes files and processes back to a checkpoint: an id, or a turn as `@N`."""
+        await self._post("rollback", checkpoint=checkpoint)
+
+    async def restore(self) -> None:
+        """Starts a stopped or killed sandbox from its newest checkpoint. A running one runs on."""
+        try:
+            await self._post("restore")
+        except ConflictError:
+            if (await self.describe()).needs_restore:
+                raise
+
+    async def stop(self) -> None:
+        """Takes a checkpoint and ends the sandbox, until `restore`."""
+        with suppress(DeadSandboxError):
+            await self._api.call("POST", f"{self._url}/stop", needs=self.id)
+
+    async def remove(self, *, keep_checkpoints: bool = False) -> None:
+        """Ends the sandbox and deletes it. It may be gone already."""
+        with suppress(NotFoundError):
+            await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
+
+    async def _post(self, action: str, **fields: object) -> Any:
+        body = fields | {"key": make_key()}
+        return await self._api.call("POST", f"{self._url}/{action}", json=body)

@@ -1,0 +1,125 @@
+"""The blocking client. Its methods are those of the async classes, and any thread may call them."""
+
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Self
+
+from .blocking import Wrapper, block, derive, enter, iterate, wait_for
+from .client import RETRY_TIME_S, AsyncClient
+from .commands import AsyncCommand
+from .files import AsyncFiles
+from .records import FileEvent
+from .sandbox import AsyncSandbox
+
+
+class Command(Wrapper[AsyncCommand]):
+    """A command that runs on without its caller."""
+
+    def __init__(self, inner: AsyncCommand) -> None:
+        super().__init__(inner)
+        self.key = inner.key
+        self.argv = inner.argv
+
+    stream = derive(AsyncCommand.stream, iterate)
+    wait = block(AsyncCommand.wait)
+    send = block(AsyncCommand.send)
+    kill = block(AsyncCommand.kill)
+
+
+class Files(Wrapper[AsyncFiles]):
+    """The files of a running sandbox."""
+
+    read = block(AsyncFiles.read)
+    write = block(AsyncFiles.write)
+    upload = block(AsyncFiles.upload)
+    download = block(AsyncFiles.download)
+    upload_dir = block(AsyncFiles.upload_dir)
+    download_dir = block(AsyncFiles.download_dir)
+    stat = block(AsyncFiles.stat)
+    list = block(AsyncFiles.list)
+    make_dir = block(AsyncFiles.make_dir)
+    move = block(AsyncFiles.move)
+    remove = block(AsyncFiles.remove)
+
+    def as_user(self, user: str | None) -> "Files":
+        """Returns the same files with the permissions of another user."""
+        return Files(self._inner.as_user(user))
+
+    @contextmanager
+    def watch(self, path: str, *, recursive: bool = False) -> Iterator[Iterator[FileEvent]]:
+        """Gives the changes in a directory from the start of the `with` block on."""
+        with enter(self._inner.watch(path, recursive=recursive)) as events:
+            yield iterate(events)
+
+
+def wait_for_command(work: Awaitable[AsyncCommand]) -> Command:
+    return Command(wait_for(work))
+
+
+def wait_for_commands(work: Awaitable[list[AsyncCommand]]) -> list[Command]:
+    return [Command(command) for command in wait_for(work)]
+
+
+def wait_for_sandbox(work: Awaitable[AsyncSandbox]) -> "Sandbox":
+    return Sandbox(wait_for(work))
+
+
+def wait_for_sandboxes(work: Awaitable[list[AsyncSandbox]]) -> "list[Sandbox]":
+    return [Sandbox(sandbox) for sandbox in wait_for(work)]
+
+
+class Sandbox(Wrapper[AsyncSandbox]):
+    """A sandbox on any host. The end of a `with` block removes it."""
+
+    def __init__(self, inner: AsyncSandbox) -> None:
+        super().__init__(inner)
+        self.id = inner.id
+        self.name = inner.name
+        self.files = Files(inner.files)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.remove()
+
+    describe = block(AsyncSandbox.describe)
+    exec = block(AsyncSandbox.exec)
+    stream = derive(AsyncSandbox.stream, iterate)
+    start = derive(AsyncSandbox.start, wait_for_command)
+    list_commands = derive(AsyncSandbox.list_commands, wait_for_commands)
+    forward_port = derive(AsyncSandbox.forward_port, enter)
+    checkpoint = block(AsyncSandbox.checkpoint)
+    fork = derive(AsyncSandbox.fork, wait_for_sandbox)
+    fork_many = derive(AsyncSandbox.fork_many, wait_for_sandboxes)
+    rollback = block(AsyncSandbox.rollback)
+    restore = block(AsyncSandbox.restore)
+    stop = block(AsyncSandbox.stop)
+    remove = block(AsyncSandbox.remove)
+
+
+class Client(Wrapper[AsyncClient]):
+    """Talks to a host or a cluster. `AsyncClient` describes the arguments."""
+
+    def __init__(
+        self,
+        hosts: str | Sequence[str] | None = None,
+        *,
+        identity: str | Path | None = None,
+        retry_for: float = RETRY_TIME_S,
+    ) -> None:
+        super().__init__(AsyncClient(hosts, identity=identity, retry_for=retry_for))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    close = block(AsyncClient.close)
+    create = derive(AsyncClient.create, wait_for_sandbox)
+    get = derive(AsyncClient.get, wait_for_sandbox)
+    list_sandboxes = block(AsyncClient.list_sandboxes)
+    import_image = block(AsyncClient.import_image)
+    list_images = block(AsyncClient.list_images)

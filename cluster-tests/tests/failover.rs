@@ -229,12 +229,12 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     assert_eq!(shown["arrival"]["turn"], 2, "{shown}");
     assert!(shown["arrival"]["went_back"].is_string(), "{shown}");
 
-    let refused = fleet.host(1).cli(["exec", "stays", "--", "true"]);
-    assert_eq!(refused.code, 12, "{refused:?}");
-    assert!(
-        refused.stderr.contains("no host can restore it"),
-        "{refused:?}"
-    );
+    // A command that meets a host's failing try gets that host's error instead.
+    wait_until("all hosts have tried", || {
+        let refused = fleet.host(1).cli(["exec", "stays", "--", "true"]);
+        assert_eq!(refused.code, 12, "{refused:?}");
+        refused.stderr.contains("no host can restore it")
+    });
     let shown = fleet.host(2).cli(["sandbox", "show", "stays"]).json();
     assert!(shown["stranded"].is_string(), "{shown}");
     let rollback = ["rollback", "stays", "--to", "@2"];

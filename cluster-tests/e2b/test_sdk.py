@@ -57,7 +57,8 @@ def test_commands_give_output_and_status_once(create):
 def test_background_command_keeps_its_pid_and_input(box):
     pid = start(box(), "sort", stdin=True, envs={"A": "1"}, cwd="/tmp")
     [listed] = box().commands.list()
-    assert (listed.pid, listed.args[-1], listed.envs, listed.cwd) == (pid, "sort", {"A": "1"}, "/tmp")
+    assert (listed.pid, listed.args[-1]) == (pid, "sort")
+    assert (listed.envs, listed.cwd) == ({"A": "1"}, "/tmp")
     box().commands.send_stdin(pid, "c\n")
     box().commands.stream_input(pid, [b"b\n", b"a\n"])
     readers = [box().commands.connect(pid), box.streaming().commands.connect(pid)]
@@ -154,7 +155,8 @@ def test_watcher_reports_each_change_once(box):
     assert take_events() == []
     box().files.write("d/e/f", "x")
     box().files.rename("d/e/f", "d/g")
-    assert take_events() == [("e/f", "create"), ("e/f", "write"), ("e/f", "rename"), ("g", "create")]
+    events = take_events()
+    assert events == [("e/f", "create"), ("e/f", "write"), ("e/f", "rename"), ("g", "create")]
     box().commands.run("chmod 600 d/g; rm d/g")
     assert take_events() == [("g", "chmod"), ("g", "remove")]
     watcher.stop()

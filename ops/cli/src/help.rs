@@ -194,8 +194,8 @@ A copy into a sandbox is a turn: it is committed when the command returns.
 
 Examples:
   tidepool cp data.csv web:/srv/      to /srv/data.csv
-  tidepool cp project/. web:/work     the entries of a directory
-  tidepool cp web:/work/out .         to ./out
+  tidepool cp project/. web:/code     the entries of a directory
+  tidepool cp web:/code/out .         to ./out
   tidepool cp web:/var/log/app.log -  to stdout; a directory comes as a tar";
 
 pub(crate) const LS_AFTER: &str = "\

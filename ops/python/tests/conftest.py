@@ -40,5 +40,5 @@ async def async_client():
 
 @pytest.fixture
 def sandbox(client):
-    with client.create(IMAGE, cwd="/work") as sandbox:
+    with client.create(IMAGE, cwd="/code") as sandbox:
         yield sandbox

@@ -77,7 +77,7 @@ def test_command_ended_by_a_rollback_does_not_run_again(sandbox):
 
 async def test_async_commands_run_side_by_side(async_client):
     script = "touch $0; until [ $(ls | wc -l) = 4 ]; do sleep 0.05; done; printf $0"
-    async with await async_client.create(IMAGE, cwd="/work") as sandbox:
+    async with await async_client.create(IMAGE, cwd="/code") as sandbox:
         results = await asyncio.gather(*(sandbox.exec(["sh", "-c", script, n]) for n in "abcd"))
     assert [result.text for result in results] == list("abcd")
 

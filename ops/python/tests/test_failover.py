@@ -54,7 +54,7 @@ async def begin_command(sandbox, script, **options):
 )
 async def test_host_killed_during_calls_runs_each_once(async_client, addresses, own_first):
     data = os.urandom(4_000_000)
-    created = await async_client.create(IMAGE, cwd="/work")
+    created = await async_client.create(IMAGE, cwd="/code")
     ordered = await order_hosts(created, addresses, own_first)
     async with AsyncClient(ordered) as client, await client.get(created.id) as sandbox:
         resumed = await begin_command(sandbox, f"echo 1 >>a; {WAIT}; cat a")

@@ -13,12 +13,12 @@ ODD_NAME = "a b+&?#%\u2028é"
 def test_file_is_written_moved_listed_and_removed(sandbox):
     files = sandbox.files
     info = files.write(f"a/{ODD_NAME}", "text", mode=0o600)
-    assert (info.path, info.bytes, info.mode) == (f"/work/a/{ODD_NAME}", 4, 0o600)
+    assert (info.path, info.bytes, info.mode) == (f"/code/a/{ODD_NAME}", 4, 0o600)
     assert files.stat(info.path) == info
     assert files.make_dir("b").kind == "directory"
     files.move(info.path, "b/c")
     files.remove("a")
-    assert [entry.path for entry in files.list("/work", depth=2)] == ["/work/b", "/work/b/c"]
+    assert [entry.path for entry in files.list("/code", depth=2)] == ["/code/b", "/code/b/c"]
     assert files.read("b/c") == b"text"
 
 

@@ -16,7 +16,7 @@ UNPRIVILEGED = {
 
 @pytest.fixture(scope="module")
 def of_root(client):
-    with client.create(IMAGE, cwd="/work") as sandbox:
+    with client.create(IMAGE, cwd="/code") as sandbox:
         yield sandbox
 
 

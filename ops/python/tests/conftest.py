@@ -1,3 +1,5 @@
+"""Fixtures and settings that pytest gives to all tests here."""
+
 import os
 import tempfile
 

@@ -15,20 +15,20 @@ UNPRIVILEGED = {
 
 
 @pytest.fixture(scope="module")
-def of_root(client):
+def root_sandbox(client):
     with client.create(IMAGE, cwd="/code") as sandbox:
         yield sandbox
 
 
 @pytest.fixture(scope="module")
-def of_nobody(client):
+def nobody_sandbox(client):
     with client.create(IMAGE, cwd="/tmp", user="nobody") as sandbox:
         yield sandbox
 
 
 @pytest.fixture(params=["plain", "killed"])
-async def sandbox_env(request, async_client, of_root, of_nobody):
-    sandbox = of_nobody if request.node.originalname in UNPRIVILEGED else of_root
+async def sandbox_env(request, async_client, root_sandbox, nobody_sandbox):
+    sandbox = nobody_sandbox if request.node.originalname in UNPRIVILEGED else root_sandbox
     if request.param == "killed":
         kill_sandbox(sandbox)
         sandbox.restore()

@@ -1,4 +1,7 @@
-"""Requests to the host API, and their retries on other hosts."""
+"""Requests to the host API, and their retries on other hosts.
+
+The client, sandboxes, commands, files and ports all reach the hosts through this module.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Directories as tar archives.
+"""Directories as tar archives, for `upload_dir` and `download_dir` in `files.py`.
 
 An archive from a sandbox is hostile. Python before 3.11.4 has no filters for `extractall`, so
 this module creates each entry itself.

@@ -1,4 +1,7 @@
-"""Derives blocking methods from async ones, with their signatures. One thread runs them all."""
+"""Derives blocking methods from async ones, with their signatures. One thread runs them all.
+
+`sync.py` builds the blocking client from these helpers.
+"""
 
 import asyncio
 import os

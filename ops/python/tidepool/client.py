@@ -1,4 +1,7 @@
-"""The entry point: images, and the making and finding of sandboxes."""
+"""The entry point: manages images, and creates and finds sandboxes.
+
+Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
+"""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path

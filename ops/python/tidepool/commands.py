@@ -1,4 +1,7 @@
-"""Commands in a sandbox. A command's key lets a repeated request find it again."""
+"""Commands in a sandbox. A command's key lets a repeated request find it again.
+
+`AsyncSandbox` uses this module for `exec`, `stream` and `start`.
+"""
 
 import asyncio
 import math

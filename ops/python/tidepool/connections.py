@@ -1,4 +1,7 @@
-"""Byte streams whose directions end separately. The TLS of asyncio and httpx cannot do that."""
+"""Byte streams whose directions end separately. The TLS of asyncio and httpx cannot do that.
+
+`ports.py` uses them for forwarded ports.
+"""
 
 import asyncio
 import ssl

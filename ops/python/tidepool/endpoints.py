@@ -1,4 +1,7 @@
-"""The addresses of host daemons: unix sockets, or IP:PORT with mutual TLS."""
+"""The addresses of host daemons: unix sockets, or IP:PORT with mutual TLS.
+
+`client.py` finds the endpoints. `api.py` and `connections.py` connect to them.
+"""
 
 import os
 import socket

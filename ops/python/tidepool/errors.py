@@ -1,4 +1,7 @@
-"""The errors of calls. A refusal by the sandbox's file system is a plain `OSError` instead."""
+"""The errors of calls. A refusal by the sandbox's file system is a plain `OSError` instead.
+
+The client raises them, and programs import them from `tidepool`.
+"""
 
 import errno
 

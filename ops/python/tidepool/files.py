@@ -1,4 +1,7 @@
-"""The files of a running sandbox."""
+"""The files of a running sandbox.
+
+Programs use this module as `sandbox.files`.
+"""
 
 import asyncio
 import builtins

@@ -1,4 +1,7 @@
-"""Turns the lines of an exec's answers into events, and the events into a result."""
+"""Turns the lines of an exec's answers into events, and the events into a result.
+
+`commands.py` and `sandbox.py` use this module.
+"""
 
 from base64 import b64decode
 from collections.abc import AsyncIterable

@@ -1,4 +1,7 @@
-"""Forwards a local port to a port in a sandbox."""
+"""Forwards a local port to a port in a sandbox.
+
+`AsyncSandbox.forward_port` uses this module.
+"""
 
 import asyncio
 import logging

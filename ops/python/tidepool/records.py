@@ -1,4 +1,7 @@
-"""The values that calls return. `proto/src/api.rs` describes their fields."""
+"""The values that calls return. `proto/src/api.rs` describes their fields.
+
+The client builds them from a host's JSON, and programs import them from `tidepool`.
+"""
 
 import inspect
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""One sandbox: its commands, ports and checkpoints."""
+"""One sandbox: its commands, ports and checkpoints.
+
+Programs get an `AsyncSandbox` from `AsyncClient`, or by forking another one.
+"""
 
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, suppress

@@ -1,4 +1,7 @@
-"""The blocking client. Its methods are those of the async classes, and any thread may call them."""
+"""The blocking client. Its methods are those of the async classes, and any thread may call them.
+
+Programs without an event loop use it as `tidepool.Client`.
+"""
 
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager

@@ -30,15 +30,15 @@ VERDICTS = ("clean", "files", "processes", "full")
 
 
 class Failure(Exception):
-    """What went wrong, for the user."""
+    """An error whose text is shown to the user."""
 
 
-# A daemon that answers late, never or with something else is a failure of the demo, not of this program.
+# Errors that a late, missing or malformed answer of the daemon causes. They get no traceback.
 ERRORS = (Failure, OSError, subprocess.SubprocessError, ValueError, KeyError)
 
 
 def size(n):
-    """Bytes for people."""
+    """Formats a number of bytes, such as `1.5 KiB`."""
     for unit in ("B", "KiB", "MiB", "GiB"):
         if n < 1024 or unit == "GiB":
             return f"{n} B" if unit == "B" else f"{n:.1f} {unit}"
@@ -72,14 +72,14 @@ class Host:
         until = time.monotonic() + 60
         while time.monotonic() < until:
             if self.daemon.poll() is not None:
-                raise Failure(f"the host daemon ended at once with {self.daemon.returncode}; the end of its log:\n{self.tail()}")
+                raise Failure(f"the host daemon ended at once with {self.daemon.returncode}; the end of its log:\n{self.read_log_tail()}")
             done = self.call("status", check=False)
             if done.returncode == 0 and json.loads(done.stdout)["store"]["ready"]:
                 return
             time.sleep(0.05)
-        raise Failure(f"the host daemon does not get ready within a minute; the end of its log:\n{self.tail()}")
+        raise Failure(f"the host daemon does not get ready within a minute; the end of its log:\n{self.read_log_tail()}")
 
-    def tail(self):
+    def read_log_tail(self):
         self.log.flush()
         lines = Path(self.log.name).read_text(errors="replace").splitlines()
         return "\n".join(lines[-15:])
@@ -90,7 +90,7 @@ class Host:
             self.daemon.wait()
 
     def stop(self):
-        """In good order; it may leave sandboxes running."""
+        """Ends the daemon by SIGTERM, or by SIGKILL after 30 s. Sandboxes may keep running."""
         if self.daemon is not None and self.daemon.poll() is None:
             self.daemon.terminate()
             try:
@@ -111,8 +111,8 @@ class Host:
                           f"\n{done.stdout.decode(errors='replace')[-1500:]}")
         return done
 
-    def ask(self, *args, **kwargs):
-        """The JSON that a command prints."""
+    def call_json(self, *args, **kwargs):
+        """Runs a `tidepool` command and returns the JSON that it prints."""
         out = self.call(*args, **kwargs).stdout.decode()
         try:
             return json.loads(out)
@@ -134,7 +134,7 @@ def pids_of(sandbox):
 
 
 def kill_sandbox(sandbox):
-    """SIGKILL to all of it; returns when nothing of it runs."""
+    """Kills all processes of a sandbox, waits for their end and returns their number."""
     killed = set()
     until = time.monotonic() + 20
     while pids := [p for p in pids_of(sandbox) if not is_zombie(p)]:
@@ -153,7 +153,7 @@ def kill_sandbox(sandbox):
 
 
 def thaw(pid):
-    """Lets a killed process die that a capture had frozen: version 1 of cgroups holds it even against SIGKILL."""
+    """Thaws a process that a capture froze: the freezer of cgroup v1 delays even SIGKILL."""
     try:
         for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
@@ -222,7 +222,7 @@ class Demo:
         self.state = Path(tempfile.mkdtemp(prefix="tpdemo-", dir=CACHE))
         self.host = Host(args.bin, self.state, open(self.state / "host.log", "wb"))
         self.sandboxes = {}
-        # All names by which something left behind would be known as this demo's.
+        # A leftover belongs to this demo if its line contains one of these paths, ids or names.
         self.marks = {str(self.state), str(self.host.dumps)}
         self.cgroups = set()
         self.kills = self.verified = self.passed = 0
@@ -236,7 +236,8 @@ class Demo:
         return ["exec", *flags, name, "--", "bash", "-c", turn["cmd"]]
 
     def die_and_restore(self, name, pending=None):
-        """Kills all there is, deletes the directory, restores. `pending`: the running client of an unanswered turn."""
+        """Kills daemon and sandbox, then restores. `pending` is the client of an unanswered turn.
+        Returns the number of killed processes, the restore's JSON and its time in seconds."""
         sandbox = self.sandboxes[name]
         # The daemon first: it could otherwise notice the sandbox's death and act on it.
         self.host.kill()
@@ -249,14 +250,15 @@ class Demo:
         self.kills += 1
         began = time.monotonic()
         self.host.start()
-        info = self.host.ask("restore", name)
+        info = self.host.call_json("restore", name)
         self.marks |= netns_of(sandbox)
         took = time.monotonic() - began
         self.restores.append(info["duration_ms"])
         return count, info, took
 
     def run_turn(self, name, n, turn, workdir, death):
-        """One turn. `death`: None, or how: `after` it was answered, or `during` it after this many seconds."""
+        """Runs one turn. `death` is None or `(when, seconds)`: the kill comes "after" the answer,
+        or "during" the turn, `seconds` after its start."""
         key = f"demo-{self.args.seed}-{name}-{n}"
         argv = self.exec_argv(name, key, turn, workdir)
         stdin = turn.get("stdin")
@@ -265,7 +267,7 @@ class Demo:
                 client = subprocess.Popen(self.host.argv(*argv), stdin=data, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
                                           env=self.host.env)
             time.sleep(death[1])
-            self.tell(death, *self.die_and_restore(name, pending=client))
+            self.report_restore(death, *self.die_and_restore(name, pending=client))
         done = self.host.call(*argv, stdin=stdin, check=False)
         try:
             answer = json.loads(done.stdout)
@@ -276,20 +278,20 @@ class Demo:
             raise Failure(f"turn {n} of {name} ended with {done.returncode}: {turn['cmd']}\n"
                           f"{(said + done.stderr).decode(errors='replace')[-2000:]}")
         info = answer["turn"]
-        self.row(info, turn["cmd"], answer["replayed"])
+        self.print_turn(info, turn["cmd"], answer["replayed"])
         if death and death[0] == "after":
-            story = self.die_and_restore(name)
-            self.tell(death, *story)
+            killed, restored, took = self.die_and_restore(name)
+            self.report_restore(death, killed, restored, took)
             # A clean turn's state is the checkpoint of an earlier one; the sandbox knows the turn all the same.
-            if story[1]["sandbox"]["turn"] != info["turn"]:
-                raise Failure(f"turn {info['turn']} was answered, but {story[1]['sandbox']['turn']} is the last one known after the restore")
+            if restored["sandbox"]["turn"] != info["turn"]:
+                raise Failure(f"turn {info['turn']} was answered, but {restored['sandbox']['turn']} is the last one known after the restore")
 
-    def row(self, turn, command, replayed):
+    def print_turn(self, turn, command, replayed):
         stats = turn["stats"]
         self.say(f"  {turn['turn']:>4}  {turn['verdict']:<9}  {size(stats['captured_bytes']):>10}  {size(stats['sent_bytes']):>10}"
                  f"  {stats['frozen_us'] / 1000:>7.0f} ms  {stats['exposed_us'] / 1000:>7.0f} ms  {'(journaled) ' if replayed else ''}{' '.join(command.split())[:60]}")
 
-    def tell(self, death, count, info, took):
+    def report_restore(self, death, count, info, took):
         when = "after the turn was answered" if death[0] == "after" else "in the middle of the turn"
         checked = "verified" if info["verified"] else "NOT VERIFIED"
         self.say(f"        killed {count} processes and the daemon {when}; restored the checkpoint of turn {info['turn']}: {info['processes_restored']} processes, "
@@ -307,7 +309,7 @@ class Demo:
         death = (how, self.random.uniform(0.0, 0.12))
         self.say(f"\n{name} ({task['kind']}; {task['source']}): dies {how} turn {fatal + 1} of {len(turns)}")
         self.say(f"  {'turn':>4}  {'verdict':<9}  {'captured':>10}  {'sent':>10}  {'frozen':>10}  {'exposed':>10}  command")
-        created = self.host.ask("sandbox", "create", name, task["base"])
+        created = self.host.call_json("sandbox", "create", name, task["base"])
         self.sandboxes[name] = created["id"]
         self.marks |= {created["id"]} | netns_of(created["id"])
         self.cgroups |= cgroups_of(created["id"])
@@ -317,7 +319,7 @@ class Demo:
         self.run_turn(name, len(turns) + 1, {"cmd": task["test_cmd"]}, task["workdir"], None)
         self.passed += 1
         self.say(f"        {name}: its own tests pass")
-        self.turns += self.host.ask("turn", "list", name)
+        self.turns += self.host.call_json("turn", "list", name)
         self.host.call("sandbox", "rm", name)
         del self.sandboxes[name]
 
@@ -325,7 +327,7 @@ class Demo:
         self.say(f"seed {self.args.seed}")
         self.host.start()
         began = time.monotonic()
-        image = self.host.ask("image", "import", "tasks", self.args.base, timeout=900)
+        image = self.host.call_json("image", "import", "tasks", self.args.base, timeout=900)
         self.say(f"image tasks: {image['files']} files, {size(image['bytes'])}, {size(image['sent_bytes'])} sent, {time.monotonic() - began:.1f} s")
         tasks = sorted(p for p in Path(self.args.tasks).iterdir() if (p / "task.json").exists())
         if self.args.task:
@@ -339,7 +341,7 @@ class Demo:
                 self.run_task(directory)
             except ERRORS as error:
                 failed.append(directory.name)
-                self.say(f"  FAILED: {type(error).__name__}: {error}\n  the end of the daemon's log:\n{self.host.tail()}")
+                self.say(f"  FAILED: {type(error).__name__}: {error}\n  the end of the daemon's log:\n{self.host.read_log_tail()}")
                 if self.host.daemon is None or self.host.daemon.poll() is not None:
                     self.host.start()
                 if directory.name in self.sandboxes:
@@ -366,7 +368,7 @@ class Demo:
         return result
 
     def close(self, before):
-        """Takes away all that the demo made, however it ended. Returns what is left all the same."""
+        """Removes everything that the demo created. Returns the leftovers that still remain."""
         if self.sandboxes:
             try:
                 # Only the daemon knows all that belongs to a sandbox; it may be dead, if this comes in the middle of a restore.

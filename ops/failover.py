@@ -24,6 +24,7 @@ from demo import CACHE, ERRORS, Failure, Host, kill_sandbox, leftovers, size, un
 HOSTS = 3
 # The steps from death to answer, with their colours in the picture.
 STEPS = (("lease", "#c44536"), ("placement", "#e09f3e"), ("fetch", "#335c67"), ("restore", "#5b8e7d"), ("command", "#8cb369"))
+# The width of the picture and the height of its bar, in pixels.
 WIDTH, BAR = 960, 46
 
 
@@ -40,7 +41,7 @@ def kill_machine(host, sandbox):
     kill_sandbox(sandbox)
 
 
-def draw(steps, path):
+def draw_time_line(steps, path):
     """Writes the time line as a picture."""
     total = sum(ms for _, ms in steps) or 1
     colours, x, parts = dict(STEPS), 20, []
@@ -105,7 +106,7 @@ class Failover:
         address, launcher = self.network.add_host(n)
         options = ["--listen", f"{address}:7440", "--host-name", f"host-{n}"]
         if self.hosts:
-            options += ["--join", self.hosts[0].ask("host", "invite")["token"]]
+            options += ["--join", self.hosts[0].call_json("host", "invite")["token"]]
         state = Path(tempfile.mkdtemp(prefix="tpdemo-", dir=CACHE))
         host = Host(self.args.bin, state, open(state / "host.log", "wb"), options, launcher)
         self.hosts.append(host)
@@ -113,7 +114,7 @@ class Failover:
 
     def wait_for_copies(self):
         until = time.monotonic() + 120
-        while self.hosts[0].ask("status")["store"]["copies"] < HOSTS:
+        while self.hosts[0].call_json("status")["store"]["copies"] < HOSTS:
             if time.monotonic() > until:
                 raise Failure("the store does not get a copy on each host")
             time.sleep(0.2)
@@ -129,7 +130,7 @@ class Failover:
     def run_turn(self, client, task, turn, directory):
         stdin = directory / turn["stdin"] if turn.get("stdin") else None
         flags = ["-i"] if stdin else ["-w", task["workdir"]]
-        done = client.ask("exec", *flags, "agent", "--", "bash", "-c", turn["cmd"], stdin=stdin)
+        done = client.call_json("exec", *flags, "agent", "--", "bash", "-c", turn["cmd"], stdin=stdin)
         self.say(f"  turn {done['turn']['turn']:>2}  {' '.join(turn['cmd'].split())[:90]}")
 
     def run(self):
@@ -137,7 +138,7 @@ class Failover:
         for _ in range(HOSTS):
             self.add_host()
         client = self.hosts[0]
-        client.ask("image", "import", "tasks", self.args.base, timeout=900)
+        client.call_json("image", "import", "tasks", self.args.base, timeout=900)
         self.wait_for_copies()
         self.wait_for_images()
         # The agent's client knows all hosts; the first that answers is asked.
@@ -145,7 +146,7 @@ class Failover:
         client.env = {**client.env, "TIDEPOOL_HOSTS": ",".join(str(host.socket) for host in self.hosts)}
         directory = sorted(p for p in Path(self.args.tasks).iterdir() if (p / "task.json").exists())[0]
         task = json.loads((directory / "task.json").read_text())
-        self.sandbox = client.ask("sandbox", "create", "agent", task["base"])["id"]
+        self.sandbox = client.call_json("sandbox", "create", "agent", task["base"])["id"]
         self.say(f"an agent works on {task['name']} on host-1")
         fatal = max(1, len(task["turns"]) // 2)
         for turn in task["turns"][:fatal]:
@@ -155,8 +156,8 @@ class Failover:
         self.say("  host-1 is killed: its daemon, its store node, its sandboxes")
         self.run_turn(client, task, task["turns"][fatal], directory)
         total = round((time.monotonic() - began) * 1000)
-        shown = client.ask("sandbox", "show", "agent")
-        steps = self.split(shown["arrival"], died_ms, total)
+        shown = client.call_json("sandbox", "show", "agent")
+        steps = self.split_delay(shown["arrival"], died_ms, total)
         self.say(f"  answered from {shown['host']} after {total} ms: " + ", ".join(f"{name} {ms} ms" for name, ms in steps))
         self.say(f"  {size(shown['arrival']['fetched_bytes'])} fetched, back at turn {shown['arrival']['turn']}: nothing is lost")
         for turn in task["turns"][fatal + 1:]:
@@ -165,11 +166,11 @@ class Failover:
         self.run_turn(client, task, unpack, directory)
         self.run_turn(client, task, {"cmd": task["test_cmd"]}, directory)
         picture = Path(self.args.picture)
-        draw(steps, picture)
+        draw_time_line(steps, picture)
         self.say(f"the task's own tests pass; the time line is in {picture}")
         return {"answer_ms": total, **{f"{name}_ms": ms for name, ms in steps}}
 
-    def split(self, arrival, died_ms, total):
+    def split_delay(self, arrival, died_ms, total):
         """The time from death to answer, step by step."""
         marks = [died_ms] + [arrival[f"{name}_ms"] for name in ("assigned", "began", "fetched", "restored")]
         steps = [max(0, round(b - a)) for a, b in zip(marks, marks[1:])]
@@ -177,7 +178,7 @@ class Failover:
         return [(name, ms) for (name, _), ms in zip(STEPS, steps)]
 
     def close(self):
-        """Takes away all that was made. The store needs a majority, so all hosts clean up together."""
+        """Removes sandbox, hosts and network. Dead hosts start first: the store needs a quorum."""
         try:
             for host in self.hosts:
                 if host.daemon is None or host.daemon.poll() is not None:
@@ -213,7 +214,7 @@ def main():
     try:
         result = failover.run()
     except ERRORS as error:
-        logs = "\n".join(host.tail() for host in failover.hosts)
+        logs = "\n".join(host.read_log_tail() for host in failover.hosts)
         print(f"error: {error}\nthe ends of the daemons' logs:\n{logs}", file=sys.stderr)
     finally:
         failover.close()

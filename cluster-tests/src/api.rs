@@ -1,4 +1,5 @@
-//! A small client of the daemon's API: one request at a time over its unix socket.
+//! A small client of the daemon's API: one request at a time over its unix socket. `api-bench` and
+//! the recovery fuzzer use it instead of the command line.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 /// Far more than any answer takes; only to end a hang.
-const PATIENCE: Duration = Duration::from_secs(180);
+const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long to wait for further lines that the daemon has already sent.
 const IN_FLIGHT: Duration = Duration::from_millis(2);
 
@@ -69,7 +70,9 @@ impl Api {
     pub fn exec(&self, sandbox: &str, request: &ExecRequest) -> Result<ExecAnswer> {
         let path = format!("/v1/sandboxes/{sandbox}/exec");
         let body = self.run(async {
-            let answer = self.send(Method::POST, &path, json(request)?).await?;
+            let answer = self
+                .send(Method::POST, &path, encode_json(request)?)
+                .await?;
             Ok(answer.into_body().collect().await?.to_bytes())
         })?;
         let (mut stdout, mut stderr, mut replayed) = (Vec::new(), Vec::new(), false);
@@ -106,7 +109,7 @@ impl Api {
         probe: impl Fn() -> bool,
     ) -> Result<(T, Vec<ProbedStage>)> {
         self.run(async {
-            let answer = self.send(Method::POST, path, json(request)?).await?;
+            let answer = self.send(Method::POST, path, encode_json(request)?).await?;
             let mut body = answer.into_body();
             let (mut text, mut stages) = (Vec::new(), Vec::new());
             while let Some(frame) = body.frame().await {
@@ -136,7 +139,7 @@ impl Api {
 
     fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.runtime.block_on(async {
-            timeout(PATIENCE, work)
+            timeout(HANG_TIMEOUT, work)
                 .await
                 .context("the daemon does not answer")?
         })
@@ -169,6 +172,6 @@ impl Api {
     }
 }
 
-fn json(request: &impl Serialize) -> Result<Bytes> {
+fn encode_json(request: &impl Serialize) -> Result<Bytes> {
     Ok(serde_json::to_vec(request)?.into())
 }

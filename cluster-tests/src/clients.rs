@@ -1,4 +1,5 @@
-//! A cluster for tests in other languages. They find it by these variables:
+//! A cluster for tests in other languages, started by `tidepool-test-cluster` and
+//! `tests/clients.rs`. The tests find it by these variables:
 //!
 //! | variable | value |
 //! |---|---|
@@ -19,7 +20,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::network::{ip, run_in, spawn_in};
-use crate::output::id_of;
+use crate::output::{EXIT_NOT_FOUND, id_of};
 use crate::{Fleet, issue_certificate, program, wait_until};
 
 const HOSTS: usize = 3;
@@ -130,7 +131,7 @@ impl FaultyCluster {
         wait_until("the sandbox has settled", || {
             let output = living.cli(["sandbox", "show", name]);
             shown = serde_json::from_str(&output.stdout).unwrap_or_default();
-            matches!(output.code, 0 | 10)
+            matches!(output.code, 0 | EXIT_NOT_FOUND)
                 && shown["stranded"].is_null()
                 && shown["state"] != "starting"
         });

@@ -1,4 +1,5 @@
 //! A store of several nodes: `tidepool-store` processes, each on a host of a [`TestNetwork`].
+//! `tests/cluster.rs` injects faults into it.
 //!
 //! After a failed test, dropping the cluster prints the last log lines of each node.
 
@@ -74,7 +75,7 @@ impl TestCluster {
         self.dir.path().join(format!("node{n}"))
     }
 
-    fn log(&self, n: u64) -> PathBuf {
+    fn log_path(&self, n: u64) -> PathBuf {
         self.dir.path().join(format!("node{n}.log"))
     }
 
@@ -83,10 +84,10 @@ impl TestCluster {
         let (image, data) = (self.dir.path().join(format!("disk{n}.img")), self.data(n));
         mount_disk(&image, mib, &data);
         let _ = std::fs::remove_dir(data.join("lost+found"));
-        self.host(n).has_disk = true;
+        self.host_mut(n).has_disk = true;
     }
 
-    fn host(&mut self, n: u64) -> &mut Host {
+    fn host_mut(&mut self, n: u64) -> &mut Host {
         self.hosts.get_mut(&n).expect("there is such a host")
     }
 
@@ -120,10 +121,10 @@ impl TestCluster {
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.log(n))
+            .open(self.log_path(n))
             .expect("a log file");
         let (data, netns) = (self.data(n), self.network.name(n));
-        let host = self.host(n);
+        let host = self.host_mut(n);
         assert!(host.child.is_none(), "node {n} is already running");
         let mut child = Command::new("ip")
             .args(["netns", "exec", &netns])
@@ -154,16 +155,16 @@ impl TestCluster {
     pub fn expect_failed_start(&mut self, n: u64) -> String {
         assert!(!self.try_spawn(n, "run", &[]), "node {n} started");
         self.reap(n);
-        read_tail(&self.log(n)).unwrap_or_default()
+        read_tail(&self.log_path(n)).unwrap_or_default()
     }
 
     fn signal(&mut self, n: u64, signal: Signal) {
-        let child = self.host(n).child.as_ref().expect("the node runs");
+        let child = self.host_mut(n).child.as_ref().expect("the node runs");
         kill_process(Pid::from_child(child), signal).expect("it can be signalled");
     }
 
     pub fn kill(&mut self, n: u64) {
-        let mut child = self.host(n).child.take().expect("the node runs");
+        let mut child = self.host_mut(n).child.take().expect("the node runs");
         child.kill().expect("it can be killed");
         child.wait().expect("it ends");
     }
@@ -171,7 +172,7 @@ impl TestCluster {
     /// Ends a node with SIGTERM, which must succeed.
     pub fn terminate(&mut self, n: u64) {
         self.signal(n, Signal::TERM);
-        let mut child = self.host(n).child.take().expect("the node runs");
+        let mut child = self.host_mut(n).child.take().expect("the node runs");
         let status = child.wait().expect("it ends");
         assert!(status.success(), "node {n} ended with {status}");
     }
@@ -187,13 +188,17 @@ impl TestCluster {
 
     /// Returns whether the process of a started node ended by itself.
     pub fn has_ended(&mut self, n: u64) -> bool {
-        let child = self.host(n).child.as_mut().expect("the node was started");
+        let child = self
+            .host_mut(n)
+            .child
+            .as_mut()
+            .expect("the node was started");
         child.try_wait().expect("it can be looked at").is_some()
     }
 
     /// Reaps a process that ended by itself.
     fn reap(&mut self, n: u64) {
-        if let Some(mut child) = self.host(n).child.take() {
+        if let Some(mut child) = self.host_mut(n).child.take() {
             let _ = child.wait();
         }
     }
@@ -376,7 +381,7 @@ impl Drop for TestCluster {
         }
         if std::thread::panicking() {
             for n in self.hosts.keys() {
-                if let Some(tail) = read_tail(&self.log(*n)) {
+                if let Some(tail) = read_tail(&self.log_path(*n)) {
                     eprintln!("--- end of the log of node {n}:\n{tail}");
                 }
             }

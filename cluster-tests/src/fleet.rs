@@ -1,4 +1,5 @@
 //! Several hosts that form a cluster, each with a store node and a network namespace of its own.
+//! Tests and benches of failovers, moves and forks use it.
 
 use std::ffi::OsString;
 use std::process::{Command, Stdio};
@@ -8,12 +9,13 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::network::{TestNetwork, ip, spawn_in};
+use crate::output::EXIT_NOT_FOUND;
 use crate::{CommandOutput, TestHost, issue_certificate};
 
 /// How long the store of a new cluster may take to copy everything.
 const COPY_TIME: Duration = Duration::from_secs(120);
 /// How often the removal of a sandbox is tried.
-const REMOVALS: usize = 30;
+const REMOVAL_ATTEMPTS: usize = 30;
 /// The port of every host.
 const PORT: u16 = 7440;
 /// The number of the host that clients run on.
@@ -40,6 +42,7 @@ impl Fleet {
     pub fn with_options(hosts: usize, options: impl Fn(usize) -> Vec<OsString>) -> Self {
         let mut fleet = Self {
             hosts: Vec::new(),
+            // One spare machine, for `add_host_without_store`.
             network: TestNetwork::new((1..=hosts as u64 + 1).chain([CLIENT_HOST])),
             _alone: ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner),
         };
@@ -49,7 +52,7 @@ impl Fleet {
                 _ => vec!["--join".into(), fleet.invite().into()],
             };
             let options = [join, options(i)].concat();
-            let mut host = fleet.prepare(number(i), options);
+            let mut host = fleet.prepare(network_number(i), options);
             host.start();
             fleet.hosts.push(host);
         }
@@ -62,7 +65,7 @@ impl Fleet {
     pub fn add_host_without_store(&mut self) {
         let i = self.hosts.len();
         let first = self.hosts[0].state();
-        let mut host = self.prepare(number(i), Vec::new());
+        let mut host = self.prepare(network_number(i), Vec::new());
         std::fs::create_dir(host.state()).expect("a directory for the state");
         let identity = host.state().join("identity");
         issue_certificate(&first.join("store"), "host", &identity);
@@ -78,7 +81,7 @@ impl Fleet {
 
     /// Returns the address of a host, for clients of [`Self::client`].
     pub fn addr(&self, i: usize) -> String {
-        format!("{}:{PORT}", ip(number(i)))
+        format!("{}:{PORT}", ip(network_number(i)))
     }
 
     fn prepare(&self, n: u64, more: Vec<OsString>) -> TestHost {
@@ -102,7 +105,7 @@ impl Fleet {
             .expect("the client's namespace")
     }
 
-    /// Runs a command on that machine.
+    /// Runs a command on the clients' machine, see [`Self::open_client_network`].
     pub fn client(&self, command: &mut Command) -> CommandOutput {
         let netns = self.open_client_network();
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -112,7 +115,7 @@ impl Fleet {
 
     /// Lets no packet pass between two hosts, until [`Self::heal`].
     pub fn separate(&self, a: usize, b: usize) {
-        self.network.separate(number(a), number(b));
+        self.network.separate(network_number(a), network_number(b));
     }
 
     pub fn heal(&self) {
@@ -214,9 +217,9 @@ impl Drop for Fleet {
         for id in list.as_array().into_iter().flatten() {
             let id = id["id"].as_str().unwrap_or_default();
             // Its host may still be starting it.
-            let is_removed = (0..REMOVALS).any(|_| {
+            let is_removed = (0..REMOVAL_ATTEMPTS).any(|_| {
                 let removed = first.cli(["sandbox", "rm", "--forget", id]);
-                removed.code == 0 || removed.code == 10 || {
+                removed.code == 0 || removed.code == EXIT_NOT_FOUND || {
                     eprintln!("--- {id} was not removed: {removed:?}");
                     std::thread::sleep(Duration::from_secs(1));
                     false
@@ -233,7 +236,7 @@ impl Drop for Fleet {
     }
 }
 
-/// Returns the number of a host in the network.
-fn number(i: usize) -> u64 {
+/// Returns the number of a host in the network, which counts from 1.
+fn network_number(i: usize) -> u64 {
     i as u64 + 1
 }

@@ -1,4 +1,5 @@
-//! A host daemon in a process of its own, driven through the command line.
+//! A host daemon in a process of its own, driven through the command line. Most end-to-end tests,
+//! benches and fuzzers start one.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -129,6 +130,7 @@ impl TestHost {
         self.options.extend([name.into(), value.into()]);
     }
 
+    /// Returns the state directory of the daemon.
     pub fn state(&self) -> PathBuf {
         self.dir.path().join("state")
     }
@@ -278,7 +280,7 @@ impl TestHost {
         let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         // The cgroup of a sandbox is named after it, and lies in that of its host.
-        let cgroup = format!("/tidepool-{}/{id}-", &self.tag()[..8]);
+        let cgroup = format!("/tidepool-{}/{id}-", &self.hash_state_path()[..8]);
         let is_inside = |pid: &u32| {
             let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"));
             let is_alive = std::fs::read_link(format!("/proc/{pid}/exe")).is_ok();
@@ -304,11 +306,11 @@ impl TestHost {
 
     /// Returns the directory of process images.
     pub fn dump_dir(&self) -> PathBuf {
-        format!("/dev/shm/tidepool-{}", &self.tag()[..12]).into()
+        format!("/dev/shm/tidepool-{}", &self.hash_state_path()[..12]).into()
     }
 
     /// Returns the hash of the state path, which names the daemon's cgroup and dump directory.
-    fn tag(&self) -> String {
+    fn hash_state_path(&self) -> String {
         let state = std::fs::canonicalize(self.state()).expect("a state directory");
         blake3::hash(state.as_os_str().as_encoded_bytes()).to_string()
     }
@@ -375,6 +377,7 @@ impl TestHost {
     }
 }
 
+/// Returns whether a process has pid 1 in its own pid namespace.
 fn is_init(pid: &u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pids = status.lines().find(|l| l.starts_with("NSpid:"));

@@ -1,4 +1,5 @@
-//! End-to-end tests with real processes: daemon, store nodes and command line.
+//! The harness of the end-to-end tests in `tests/`, and of the benches and fuzzers beside them. It
+//! runs real processes: daemon, store nodes and command line.
 //!
 //! - [`agents`]: real agents with a scripted model
 //! - [`api`]: requests to a daemon without the command line
@@ -8,10 +9,10 @@
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
 //! - [`store`]: a single store process
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
-//! - [`signals`]: regular ends of long runs
+//! - [`signals`]: a clean shutdown of long runs on a signal
 //!
-//! All helpers but [`api`] panic on failure. Dropping a [`TestHost`], [`StoreProcess`] or
-//! [`cluster::TestCluster`] removes all it created, also after a failed test.
+//! All helpers panic on failure, unless they return a `Result`. Dropping a [`TestHost`],
+//! [`StoreProcess`] or [`cluster::TestCluster`] removes all it created, also after a failed test.
 
 pub mod agents;
 pub mod api;

@@ -1,4 +1,5 @@
 //! A self-checking load on a store: writers commit turns, readers read acknowledged turns back.
+//! `tests/cluster.rs` runs it during faults.
 //!
 //! Failed requests are repeated, as a host does. Only acknowledged turns count.
 
@@ -101,7 +102,7 @@ pub struct Load {
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
-fn lock(history: &Mutex<History>) -> History {
+fn read_history(history: &Mutex<History>) -> History {
     *history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -169,13 +170,16 @@ impl Load {
 
     /// Returns the numbers of turns acknowledged and read back so far.
     pub fn counts(&self) -> (u64, u64) {
-        let turns = self.histories.iter().map(|h| lock(h).turns).sum();
+        let turns = self.histories.iter().map(|h| read_history(h).turns).sum();
         (turns, self.reads.load(Relaxed))
     }
 
     /// Returns the number of acknowledged turns of each writer.
     pub fn turns_by_writer(&self) -> Vec<u64> {
-        self.histories.iter().map(|h| lock(h).turns).collect()
+        self.histories
+            .iter()
+            .map(|h| read_history(h).turns)
+            .collect()
     }
 
     /// Returns the longest times of a commit and of a read since the last call.
@@ -195,7 +199,7 @@ impl Load {
         for task in self.tasks {
             task.await.expect("a writer or reader failed");
         }
-        let histories = self.histories.iter().map(|h| lock(h)).collect();
+        let histories = self.histories.iter().map(|h| read_history(h)).collect();
         AcknowledgedTurns { histories }
     }
 }
@@ -206,7 +210,7 @@ async fn write_turns(
     stop: Arc<AtomicBool>,
     longest: Arc<LongestTimes>,
 ) {
-    let mut at = lock(&history);
+    let mut at = read_history(&history);
     let mut session = [0; 16];
     session[..8].copy_from_slice(&at.sandbox.to_le_bytes());
     while !stop.load(Relaxed) {
@@ -243,12 +247,13 @@ async fn read_turns(
     longest: Arc<LongestTimes>,
     seed: u64,
 ) {
+    // A linear congruential generator. Its high bits choose the sandbox and the turn.
     let mut n = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     while !stop.load(Relaxed) {
         n = n
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        let history = lock(&histories[(n >> 33) as usize % histories.len()]);
+        let history = read_history(&histories[(n >> 33) as usize % histories.len()]);
         if history.turns == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;

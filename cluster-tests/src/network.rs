@@ -1,5 +1,5 @@
 //! Hosts in network namespaces, each with a link to a common switch. Nothing reaches the machine's
-//! own network.
+//! own network. `Fleet` and `TestCluster` run their processes in it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,6 +14,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::run_command;
 
+/// Counts the networks of this process, to give their namespaces unique names.
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
 /// Several hosts and the network between them.
@@ -54,8 +55,8 @@ impl TestNetwork {
         run_command("ip", &["-n", &netns, "addr", "add", &addr, "dev", "eth0"]);
         run_command("ip", &["-n", &netns, "link", "set", "eth0", "up"]);
         run_command("ip", &["-n", &netns, "link", "set", "lo", "up"]);
-        self.nft(n, "add table inet tp");
-        self.nft(
+        self.run_nft(n, "add table inet tp");
+        self.run_nft(
             n,
             "add chain inet tp in { type filter hook input priority 0; }",
         );
@@ -75,14 +76,14 @@ impl TestNetwork {
         File::open(PathBuf::from("/run/netns").join(self.name(n)))
     }
 
-    fn nft(&self, n: u64, command: &str) {
+    fn run_nft(&self, n: u64, command: &str) {
         run_command("ip", &["netns", "exec", &self.name(n), "nft", command]);
     }
 
     /// Drops all packets from `from` to `to`, but not those in the other direction.
     pub fn drop_packets(&self, from: u64, to: u64) {
         let rule = format!("add rule inet tp in ip saddr {} drop", ip(from));
-        self.nft(to, &rule);
+        self.run_nft(to, &rule);
     }
 
     /// Drops all packets between two hosts.
@@ -94,7 +95,7 @@ impl TestNetwork {
     /// Drops this percentage of the packets to `n`.
     pub fn drop_random_packets(&self, n: u64, percent: u32) {
         let rule = format!("add rule inet tp in numgen random mod 100 < {percent} drop");
-        self.nft(n, &rule);
+        self.run_nft(n, &rule);
     }
 
     /// Limits what a host sends to `kbit` per second, with a queue of half a second.
@@ -108,7 +109,7 @@ impl TestNetwork {
     /// Removes all packet filters.
     pub fn heal(&self) {
         for n in &self.hosts {
-            self.nft(*n, "flush chain inet tp in");
+            self.run_nft(*n, "flush chain inet tp in");
         }
     }
 }

@@ -6,9 +6,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
+// Exit codes of `tidepool`, as in `ErrorKind::exit_code`.
+pub const EXIT_INVALID: i32 = 2;
+pub const EXIT_NOT_FOUND: i32 = 10;
+pub const EXIT_CONFLICT: i32 = 11;
+pub const EXIT_UNAVAILABLE: i32 = 12;
+pub const EXIT_CORRUPTION: i32 = 13;
+
 /// The result of a finished command.
 #[derive(Debug)]
 pub struct CommandOutput {
+    /// The exit code, or -1 if a signal ended the command.
     pub code: i32,
     pub stdout: String,
     pub stderr: String,

@@ -1,4 +1,5 @@
-//! Random choices that a printed seed repeats, as far as real time allows.
+//! Seeded random choices for tests, benches and fuzzers. A seed repeats the choices of a run, but
+//! not its timing.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! Lets long runs shut down cleanly on a signal, so that they remove their sandboxes.
+//! Lets benches and fuzzers shut down cleanly on a signal, so that they remove their sandboxes.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

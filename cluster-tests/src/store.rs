@@ -1,4 +1,5 @@
-//! A single store node in a process of its own.
+//! A single store node in a process of its own. `tests/operator.rs` and `tests/separate_store.rs`
+//! start it.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};

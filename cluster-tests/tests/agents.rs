@@ -161,6 +161,7 @@ fn failed_checkpoint_lets_the_agent_go_on_loudly_or_blocks_it() {
     let client = wait_for_agent(client, "it tries again", || tries() > 2);
     assert!(!Task::has_begun(&host, &id_of(&show_sandbox(&host)), 0));
     host.cli(["command", "kill", "a", "agent"]).json();
+    // 128 + SIGTERM.
     assert_eq!(CommandOutput::wait_for(client).code, 143);
 }
 

@@ -13,6 +13,7 @@ use tidepool_store_client::Client;
 use tokio::runtime::Runtime;
 
 const SHARDS: u32 = 4;
+const REPLICAS: usize = 3;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster and a runtime for its clients.
@@ -55,7 +56,7 @@ impl Cluster {
         let (config, members) = (self.nodes.client_config("operator"), members.to_vec());
         self.run(async move {
             let client = Client::connect(config).await.unwrap();
-            wait_until_settled(&client, &members, SHARDS, 3).await;
+            wait_until_settled(&client, &members, SHARDS, REPLICAS).await;
         });
     }
 
@@ -87,7 +88,7 @@ impl Cluster {
     }
 }
 
-fn pause(ms: u64) {
+fn sleep_ms(ms: u64) {
     std::thread::sleep(Duration::from_millis(ms));
 }
 
@@ -97,7 +98,7 @@ fn wait_for_turns(load: &Load, more: u64) {
     while load.counts().0 < from + more {
         assert!(!load.has_failed());
         assert!(began.elapsed() < PROGRESS_TIMEOUT, "no progress");
-        pause(50);
+        sleep_ms(50);
     }
 }
 
@@ -111,7 +112,7 @@ fn wait_for_turns_of_each_writer(load: &Load, more: u64) {
     while behind(load) {
         assert!(!load.has_failed());
         assert!(began.elapsed() < PROGRESS_TIMEOUT, "no progress");
-        pause(50);
+        sleep_ms(50);
     }
 }
 
@@ -131,7 +132,7 @@ fn cause_fault(nodes: &mut TestCluster, random: &mut Random, members: u64) -> St
     match random.below(7) {
         0 => {
             nodes.kill(n);
-            pause(ms);
+            sleep_ms(ms);
             nodes.start(n);
             format!("node {n} killed, started after {ms} ms")
         }
@@ -142,25 +143,25 @@ fn cause_fault(nodes: &mut TestCluster, random: &mut Random, members: u64) -> St
         }
         2 => {
             nodes.pause(n);
-            pause(ms);
+            sleep_ms(ms);
             nodes.resume(n);
             format!("node {n} paused for {ms} ms")
         }
         3 => {
             nodes.isolate(n);
-            pause(ms);
+            sleep_ms(ms);
             nodes.network().heal();
             format!("node {n} isolated for {ms} ms")
         }
         4 => {
             nodes.network().drop_packets(n, other);
-            pause(ms);
+            sleep_ms(ms);
             nodes.network().heal();
             format!("packets from node {n} to {other} dropped for {ms} ms")
         }
         5 => {
             nodes.network().drop_random_packets(n, 30);
-            pause(ms);
+            sleep_ms(ms);
             nodes.network().heal();
             format!("30 % of the packets to node {n} dropped for {ms} ms")
         }
@@ -184,7 +185,7 @@ fn acknowledged_turns_survive_random_faults() {
             let ended = cluster.nodes.has_ended(n);
             assert!(!ended, "round {round}: {fault}: node {n} ended");
         }
-        pause(random.below(1500));
+        sleep_ms(random.below(1500));
         let (turns, reads) = load.counts();
         eprintln!("round {round}: {fault}; {turns} turns, {reads} read back");
     }
@@ -206,13 +207,13 @@ fn two_of_five_nodes_lost_one_after_the_other_are_replaced_under_load() {
     let mut random = Random::from_env("TIDEPOOL_SEED");
     let mut cluster = Cluster::start(7, 5);
     let load = cluster.start_load(2);
-    pause(2000);
+    sleep_ms(2000);
     // Each shard has three replicas, so the second loss must wait for the first replacement.
     let mut alive: Vec<u64> = (1..=5).collect();
     for new in [6, 7] {
         let dead = alive.remove(random.below(alive.len() as u64) as usize);
         cluster.nodes.kill(dead);
-        pause(1000);
+        sleep_ms(1000);
         cluster.nodes.join(new);
         alive.push(new);
         cluster.remove_lost_node(dead);
@@ -300,7 +301,7 @@ fn requests_during_the_death_of_a_leader_complete() {
         let n = round % 3 + 1;
         load.take_longest();
         cluster.nodes.kill(n);
-        pause(4000);
+        sleep_ms(4000);
         wait_for_turns_of_each_writer(&load, 3);
         let killed = load.take_longest();
         eprintln!("node {n} killed: longest commit and read {killed:?}");

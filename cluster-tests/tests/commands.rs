@@ -77,6 +77,7 @@ fn turns_of_many_commands_follow_one_another() {
         turns.push(ended["turn"]["turn"].as_u64().expect("a turn"));
     }
     turns.sort_unstable();
+    // Turn 1 is the creation of the sandbox.
     assert_eq!(turns, (2..10).collect::<Vec<u64>>());
     host.kill_and_restore("a");
     assert_eq!(

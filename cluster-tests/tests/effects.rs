@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::process::Command;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{id_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::output::{EXIT_INVALID, id_of, stdout_of, verdict_of};
 use tidepool_cluster_tests::{TestHost, program};
 
 fn start_host_with_probes(set: &str) -> TestHost {
@@ -359,7 +359,7 @@ fn change_of_ignored_paths_or_equal_contents_alone_creates_no_checkpoint() {
         ("--agent", "nobody", "is known"),
     ] {
         let refused = host.cli(["sandbox", "create", "b", "--image", "small", option, value]);
-        assert_eq!(refused.code, 2, "{refused:?}");
+        assert_eq!(refused.code, EXIT_INVALID, "{refused:?}");
         assert!(format!("{refused:?}").contains(why), "{refused:?}");
     }
 }

@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{
+    EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
+};
 use tidepool_cluster_tests::{Fleet, TestHost, program, run_command, wait_until};
 
 /// Counts in a file as long as it lives.
@@ -79,7 +81,10 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
     );
     fleet.host(0).cli(["sandbox", "rm", "a"]).json();
     fleet.host(1).cli(["sandbox", "rm", "--forget", "a"]).json();
-    assert_eq!(fleet.host(0).cli(["sandbox", "show", "a"]).code, 10);
+    assert_eq!(
+        fleet.host(0).cli(["sandbox", "show", "a"]).code,
+        EXIT_NOT_FOUND
+    );
 }
 
 #[test]
@@ -232,7 +237,7 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     // A command that meets a host's failing try gets that host's error instead.
     wait_until("all hosts have tried", || {
         let refused = fleet.host(1).cli(["exec", "stays", "--", "true"]);
-        assert_eq!(refused.code, 12, "{refused:?}");
+        assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
         refused.stderr.contains("no host can restore it")
     });
     let shown = fleet.host(2).cli(["sandbox", "show", "stays"]).json();
@@ -260,9 +265,9 @@ fn stranger_gets_neither_answers_nor_the_domain_key() {
         fleet.client(command.env("TIDEPOOL_IDENTITY", out))
     };
     assert_eq!(ask_as(&["user"]).json()[0]["name"], "small");
-    assert_eq!(ask_as(&["operator"]).code, 12);
+    assert_eq!(ask_as(&["operator"]).code, EXIT_UNAVAILABLE);
     for role in ["user", "host"] {
-        assert_eq!(ask_as(&[role, "--domain", "b"]).code, 12);
+        assert_eq!(ask_as(&[role, "--domain", "b"]).code, EXIT_UNAVAILABLE);
     }
 
     let token = fleet.invite();

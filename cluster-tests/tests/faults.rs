@@ -11,7 +11,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{exit_code_of, id_of};
+use tidepool_cluster_tests::output::{
+    EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of,
+};
 use tidepool_cluster_tests::{TestHost, rootfs};
 
 /// A process that CRIU cannot dump, because its parent traces it.
@@ -92,7 +94,7 @@ fn host_without_criu_commits_files_and_refuses_processes() {
         "-c",
         "setsid sleep 1000 >/dev/null 2>&1 &",
     ]);
-    assert_eq!(refused.code, 12, "{refused:?}");
+    assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("CRIU"), "{refused:?}");
     assert_eq!(
         host.cli(["sandbox", "show", "a"]).json()["state"],
@@ -157,13 +159,13 @@ fn restore_from_damaged_chunks_is_refused() {
         &["rollback", "a", "--to", "@2"],
     ] {
         let failed = host.cli(command);
-        assert_eq!(failed.code, 13, "{failed:?}");
+        assert_eq!(failed.code, EXIT_CORRUPTION, "{failed:?}");
         let noise = host.exec("a", "test $(stat -c %s /root/noise) = 3000000");
         assert_eq!(exit_code_of(&noise), Some(0), "{noise}");
     }
     host.kill_sandbox(&id);
     let failed = host.cli(["restore", "a"]);
-    assert_eq!(failed.code, 13, "{failed:?}");
+    assert_eq!(failed.code, EXIT_CORRUPTION, "{failed:?}");
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["state"], "dead", "{shown}");
     let mut left = host.find_leftovers(std::slice::from_ref(&id));
@@ -185,7 +187,7 @@ fn turn_on_a_full_disk_fails_and_succeeds_after_space_is_freed() {
         (done.code != 0).then_some(done)
     });
     let filled = filled.expect("the store takes everything");
-    assert_eq!(filled.code, 12, "{filled:?}");
+    assert_eq!(filled.code, EXIT_UNAVAILABLE, "{filled:?}");
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["state"], "running", "{shown}");
     // With free space, turns are committed again, and earlier ones are complete.
@@ -264,7 +266,7 @@ fn archive_with_paths_outside_the_image_is_refused() {
             "x".as_ref(),
             path.as_os_str(),
         ]);
-        assert_eq!(output.code, 2, "{}: {output:?}", path.display());
+        assert_eq!(output.code, EXIT_INVALID, "{}: {output:?}", path.display());
     }
     // An archive that ends in the middle of a file.
     let whole = fs::read(tar("cut.tar", &["f", "cut.tar", "dots.tar"])).unwrap();
@@ -275,7 +277,7 @@ fn archive_with_paths_outside_the_image_is_refused() {
         "x".as_ref(),
         dir.path().join("cut.tar").as_os_str(),
     ]);
-    assert_eq!(output.code, 2, "{output:?}");
+    assert_eq!(output.code, EXIT_INVALID, "{output:?}");
     assert_eq!(host.cli(["image", "list"]).json(), Value::Array(Vec::new()));
     assert_eq!(
         fs::read_dir(host.state().join("fs/images"))

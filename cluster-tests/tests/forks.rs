@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost};
 
 /// Returns the values of a field of each fork.
-fn list(forks: &Value, field: &str) -> BTreeSet<String> {
+fn collect_field(forks: &Value, field: &str) -> BTreeSet<String> {
     let made = forks["made"].as_array().into_iter().flatten();
     let field = made.map(|fork| {
         fork["sandbox"][field]
@@ -28,8 +28,12 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
     let fork = ["fork", "agent", "agent", "--count", "7", "--key", "k"];
     let forks = host.cli(fork).json();
     assert_eq!(forks["failed"], serde_json::json!([]));
-    assert_eq!(list(&forks, "name").len(), 7, "{forks}");
-    assert_eq!(list(&forks, "host").len(), 2, "both hosts make some");
+    assert_eq!(collect_field(&forks, "name").len(), 7, "{forks}");
+    assert_eq!(
+        collect_field(&forks, "host").len(),
+        2,
+        "both hosts make some"
+    );
     let length = "wc -c < /repository/pack";
     assert_eq!(
         stdout_of(&fleet.host(1).exec("agent-7", length)),
@@ -53,7 +57,7 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
 
     // A client that lost the answer repeats the request and gets the same forks.
     let again = host.cli(fork).json();
-    assert_eq!(list(&again, "id"), list(&forks, "id"));
+    assert_eq!(collect_field(&again, "id"), collect_field(&forks, "id"));
 }
 
 #[test]
@@ -65,9 +69,9 @@ fn repeated_request_makes_and_restores_nothing_again() {
     let other = host.cli([
         "sandbox", "create", "a", "small", "--env", "X=1", "--key", "k",
     ]);
-    assert_eq!(other.code, 11, "{other:?}");
+    assert_eq!(other.code, EXIT_CONFLICT, "{other:?}");
     let unkeyed = host.cli(["sandbox", "create", "a", "small"]);
-    assert_eq!(unkeyed.code, 11, "{unkeyed:?}");
+    assert_eq!(unkeyed.code, EXIT_CONFLICT, "{unkeyed:?}");
 
     host.exec("a", "echo 1 > /root/f");
     let restore = ["restore", "--force", "a", "--key", "r"];
@@ -77,5 +81,5 @@ fn repeated_request_makes_and_restores_nothing_again() {
     assert_eq!(host.processes(&id), running);
     assert_eq!(stdout_of(&host.exec("a", "cat /root/f")), "1\n");
     let other = host.cli(["rollback", "a", "--to", "@1", "--key", "r"]);
-    assert_eq!(other.code, 11, "{other:?}");
+    assert_eq!(other.code, EXIT_CONFLICT, "{other:?}");
 }

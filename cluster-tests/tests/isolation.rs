@@ -1,4 +1,5 @@
-//! What sandboxes and users of a host cannot do to each other.
+//! Users of a host cannot run a sandbox's setuid programs, and a sandbox cannot change the host's
+//! devices.
 
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;

@@ -4,7 +4,7 @@
 use std::process::{Child, Stdio};
 
 use serde_json::Value;
-use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
 fn exec_args<'a>(key: &'a str, script: &'a str) -> [&'a str; 8] {
@@ -17,7 +17,7 @@ fn run(host: &TestHost, key: &str, script: &str) -> Value {
 }
 
 fn assert_refused(output: &CommandOutput, key: &str) {
-    assert_eq!(output.code, 11, "{output:?}");
+    assert_eq!(output.code, EXIT_CONFLICT, "{output:?}");
     let message = format!("key {key} belongs to another command");
     assert!(output.stderr.contains(&message), "{output:?}");
 }

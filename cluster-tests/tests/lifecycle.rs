@@ -6,7 +6,9 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{
+    EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
+};
 use tidepool_cluster_tests::{EXHAUST_MEMORY, TestHost, run_command, wait_until};
 
 /// Starts a command in sandbox `a` and waits until its processes are there.
@@ -18,7 +20,7 @@ fn start(host: &TestHost, key: &str, script: &str, processes: usize) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the command line runs");
-    // The list also holds init, which `processes` does not count.
+    // `>` because the list also holds init.
     wait_until("the command runs", || host.processes(&id).len() > processes);
     child
 }
@@ -65,7 +67,7 @@ fn command_whose_client_died_is_listed_and_killed() {
     let next: Value = serde_json::from_slice(&next.stdout).expect("JSON");
     assert_eq!(next["status"]["signal"], 9, "{next}");
     assert_eq!(list_commands(&host), json!([]));
-    assert_eq!(host.cli(["command", "kill", "a", "k"]).code, 10);
+    assert_eq!(host.cli(["command", "kill", "a", "k"]).code, EXIT_NOT_FOUND);
 }
 
 #[test]
@@ -123,7 +125,7 @@ fn removal_leaves_deletion_to_the_trash_and_spares_mounted_files() {
     });
 }
 
-/// Unmounts what is mounted below `dir` and whose source ends with `source`.
+/// Unmounts the one mount below `dir` whose source ends with `source`.
 fn unmount_below(dir: &Path, source: &str) {
     let table = fs::read_to_string("/proc/self/mountinfo").expect("the mounts");
     let mut unmounted = 0;
@@ -210,7 +212,7 @@ fn sandbox_that_runs_out_of_memory_is_restored_three_times() {
     for death_number in 1..=4 {
         host.expose_init(&id);
         let failed = host.cli(["exec", "a", "--", "sh", "-c", EXHAUST_MEMORY]);
-        assert_eq!(failed.code, 12, "{failed:?}");
+        assert_eq!(failed.code, EXIT_UNAVAILABLE, "{failed:?}");
         assert!(failed.stderr.contains("ran out of memory"), "{failed:?}");
         // Commands wait for the restore.
         let next = host.cli(["exec", "a", "--", "cat", "/root/kept"]);
@@ -225,7 +227,7 @@ fn sandbox_that_runs_out_of_memory_is_restored_three_times() {
         } else {
             assert_eq!(
                 (next.code, &shown["state"]),
-                (12, &json!("dead")),
+                (EXIT_UNAVAILABLE, &json!("dead")),
                 "{shown}"
             );
             assert!(death["not_restored"].is_string(), "{shown}");

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::output::{exit_code_of, id_of};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of};
 
 /// Keeps 100 MiB in memory and tells when it has them.
 const HOLD_MEMORY: &str = r#"nohup python3 -c '
@@ -87,7 +87,7 @@ fn sandboxes_cannot_fill_the_disk_of_the_store() {
         (done.code != 0).then_some(done)
     });
     let refused = refused.expect("the store takes everything");
-    assert_eq!(refused.code, 12, "{refused:?}");
+    assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("nearly full"), "{refused:?}");
 }
 

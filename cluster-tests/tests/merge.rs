@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, stdout_of};
 
 /// Runs a script that has to succeed, and returns what it prints.
 fn run(host: &TestHost, sandbox: &str, script: &str) -> String {
@@ -54,7 +54,11 @@ fn changes_of_a_fork_are_merged_into_the_running_sandbox() {
 
     for options in [&["--dry-run"][..], &[]] {
         let (code, found) = merge(&host, options);
-        assert_eq!((code, &found["turn"]), (11, &Value::Null), "{found}");
+        assert_eq!(
+            (code, &found["turn"]),
+            (EXIT_CONFLICT, &Value::Null),
+            "{found}"
+        );
         assert_eq!(paths_of(&found["conflicts"]), ["srv/both"]);
         let changes = [
             "etc/debian_version",
@@ -107,7 +111,7 @@ fn sandboxes_without_a_common_checkpoint_are_not_merged() {
     host.create("web");
     host.create("fork");
     let refused = host.cli(["checkpoint", "merge", "fork", "--into", "web"]);
-    assert_eq!(refused.code, 2, "{refused:?}");
+    assert_eq!(refused.code, EXIT_INVALID, "{refused:?}");
     assert!(
         refused.stderr.contains("no checkpoint in common"),
         "{refused:?}"

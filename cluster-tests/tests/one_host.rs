@@ -1,10 +1,13 @@
-//! The command line against one host.
+//! The basic features through the command line on one host: verdicts, restores, keys, forks,
+//! rollbacks, removal and exit codes.
 
 use std::ffi::OsStr;
 use std::process::Stdio;
 use std::time::Duration;
 
-use tidepool_cluster_tests::output::{id_of, stdout_of, verdict_of};
+use tidepool_cluster_tests::output::{
+    EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of, verdict_of,
+};
 use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
 
 /// A server that counts its connections in memory and answers with the count.
@@ -93,7 +96,7 @@ fn sandbox_is_restored_after_the_loss_of_its_processes_daemon_and_files() {
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["state"], "dead", "{shown}");
     let refused = host.cli(["exec", "a", "--", "true"]);
-    assert_eq!(refused.code, 12, "{refused:?}");
+    assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
 
     let restored = host.cli(["restore", "a"]).json();
     assert_eq!(restored["verified"], true, "{restored}");
@@ -176,7 +179,7 @@ fn repeated_key_runs_its_command_once() {
     let cut = child.wait_with_output().unwrap();
     assert_eq!(
         cut.status.code(),
-        Some(12),
+        Some(EXIT_UNAVAILABLE),
         "the client reports the lost daemon"
     );
     host.start();
@@ -298,7 +301,7 @@ fn removed_sandbox_leaves_nothing_on_the_host() {
     // Without --forget the checkpoints stay, and with them the sandbox.
     host.cli(["restore", "a"]).json();
     assert_eq!(ask_counter(&host, "a"), 2);
-    assert_eq!(host.cli(["restore", "b"]).code, 10);
+    assert_eq!(host.cli(["restore", "b"]).code, EXIT_NOT_FOUND);
     host.cli(["sandbox", "rm", "--forget", "a"]).json();
     assert_eq!(host.find_leftovers(&ids), Vec::<String>::new());
 }
@@ -315,18 +318,30 @@ fn invalid_request_has_the_exit_code_of_its_error() {
         );
         output.code
     };
-    assert_eq!(code(&["sandbox", "create", "x", "--image", "nope"]), 10);
-    assert_eq!(code(&["sandbox", "create", "a", "--image", "small"]), 11);
-    assert_eq!(code(&["sandbox", "create", "../a", "--image", "small"]), 2);
-    assert_eq!(code(&["exec", "nobody", "--", "true"]), 10);
-    assert_eq!(code(&["restore", "a"]), 11, "it runs");
+    assert_eq!(
+        code(&["sandbox", "create", "x", "--image", "nope"]),
+        EXIT_NOT_FOUND
+    );
+    assert_eq!(
+        code(&["sandbox", "create", "a", "--image", "small"]),
+        EXIT_CONFLICT
+    );
+    assert_eq!(
+        code(&["sandbox", "create", "../a", "--image", "small"]),
+        EXIT_INVALID
+    );
+    assert_eq!(code(&["exec", "nobody", "--", "true"]), EXIT_NOT_FOUND);
+    assert_eq!(code(&["restore", "a"]), EXIT_CONFLICT, "it runs");
     assert_eq!(
         code(&["restore", "a", "--force", "--checkpoint", "ffffffff"]),
-        10
+        EXIT_NOT_FOUND
     );
-    assert_eq!(code(&["rollback", "a", "--to", "@99"]), 10);
-    assert_eq!(code(&["image", "import", "y", "/does/not/exist"]), 10);
-    assert_eq!(code(&["image", "import", "bad/name", "/tmp"]), 2);
+    assert_eq!(code(&["rollback", "a", "--to", "@99"]), EXIT_NOT_FOUND);
+    assert_eq!(
+        code(&["image", "import", "y", "/does/not/exist"]),
+        EXIT_NOT_FOUND
+    );
+    assert_eq!(code(&["image", "import", "bad/name", "/tmp"]), EXIT_INVALID);
     // Refused requests did not change the sandbox.
     assert_eq!(stdout_of(&host.exec("a", "echo fine")), "fine\n");
     let missing = host.cli(["exec", "a", "--", "/no/such/program"]);
@@ -343,7 +358,7 @@ fn paused_sandbox_stays_paused_over_a_daemon_restart_and_resumes() {
         "setsid sh -c 'while :; do date +%s%N > /root/new; mv /root/new /root/now; sleep 0.02; done' >/dev/null 2>&1 &",
     );
     host.cli(["sandbox", "pause", "a"]).json();
-    assert_eq!(host.cli(["exec", "a", "--", "true"]).code, 11);
+    assert_eq!(host.cli(["exec", "a", "--", "true"]).code, EXIT_CONFLICT);
     let taken = host.cli(["checkpoint", "create", "a"]).json();
     assert_eq!(taken["verdict"], "full", "{taken}");
     host.kill();

@@ -9,6 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
+use tidepool_cluster_tests::output::{
+    EXIT_CONFLICT, EXIT_CORRUPTION, EXIT_INVALID, EXIT_NOT_FOUND,
+};
 use tidepool_cluster_tests::{CommandOutput, StoreProcess, issue_certificate};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
@@ -20,7 +23,7 @@ use tidepool_store_client::{Client, ClientConfig, ClientIdentity, Commit};
 use tidepool_store_testing::turns::{sample_manifest, sample_record};
 
 /// Large chunks, so that the freed disk space can be measured.
-const LEAF: usize = 256 << 10;
+const LEAF_BYTES: usize = 256 << 10;
 const LEAVES: u64 = 4;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -108,7 +111,7 @@ fn make_chunk(plain: &[u8], links: &[ChunkName]) -> Chunk {
 /// Makes a tree whose leaves are unique to the seed.
 fn make_tree(seed: u64) -> (TreeId, Vec<Chunk>) {
     let mut chunks: Vec<Chunk> = (0..LEAVES)
-        .map(|i| make_chunk(&random_bytes(seed * LEAVES + i, LEAF), &[]))
+        .map(|i| make_chunk(&random_bytes(seed * LEAVES + i, LEAF_BYTES), &[]))
         .collect();
     let links: Vec<ChunkName> = chunks.iter().map(|(n, _)| *n).collect();
     let root = make_chunk(&seed.to_le_bytes(), &links);
@@ -277,14 +280,14 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
     let apply = format!("retention apply {}", file.display());
     store.run("retention set --keep-last 9").json();
     let stale = store.run(&apply);
-    assert_eq!(stale.code, 11, "{stale:?}");
+    assert_eq!(stale.code, EXIT_CONFLICT, "{stale:?}");
     store.run("retention set --clear").json();
     store.run(&make).json();
     store
         .run(&format!("retention keep a {second} --release"))
         .json();
     let stale = store.run(&apply);
-    assert_eq!(stale.code, 11, "{stale:?}");
+    assert_eq!(stale.code, EXIT_CONFLICT, "{stale:?}");
     store.run(&format!("retention keep a {second}")).json();
     assert_eq!(client.manifests(a).await.unwrap().len(), 6);
     let again = store.run(&make).json();
@@ -295,7 +298,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
         json!({"removed": 2, "sandboxes": 1, "changed": []})
     );
     let twice = store.run(&apply);
-    assert_eq!(twice.code, 11, "{twice:?}");
+    assert_eq!(twice.code, EXIT_CONFLICT, "{twice:?}");
     let left = client.manifests(a).await.unwrap();
     let turns: Vec<u64> = left.iter().map(|(turn, ..)| turn.0).collect();
     assert_eq!(turns, [2, 3, 5, 6]);
@@ -380,8 +383,8 @@ async fn scrub_reports_a_damaged_chunk_until_an_upload_heals_it() {
     assert_eq!(as_host.code, 1, "{as_host:?}");
     let as_host = store.process().cli(&store.host, ["scrub", "status"]);
     assert_eq!(as_host.json(), clean);
-    assert_eq!(store.run("scrub status --node 7").code, 10);
-    assert_eq!(store.run("scrub start --pace 0").code, 2);
+    assert_eq!(store.run("scrub status --node 7").code, EXIT_NOT_FOUND);
+    assert_eq!(store.run("scrub start --pace 0").code, EXIT_INVALID);
 
     // Flip one bit of a chunk under the running node.
     let (name, body) = &chunks[7];
@@ -392,14 +395,14 @@ async fn scrub_reports_a_damaged_chunk_until_an_upload_heals_it() {
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     file.write_all_at(&[stored[at] ^ 8], at as u64).unwrap();
     let found = store.run(scrub);
-    assert_eq!(found.code, 13, "{found:?}");
+    assert_eq!(found.code, EXIT_CORRUPTION, "{found:?}");
     let report: Value = serde_json::from_str(&found.stdout).unwrap();
     assert_eq!(
         (&report[0]["damaged"], &report[0]["quarantined_names"]),
         (&json!(1), &json!([name.to_string()]))
     );
     assert!(found.stderr.contains(&name.to_string()), "{found:?}");
-    assert_eq!(store.run("scrub status").code, 13);
+    assert_eq!(store.run("scrub status").code, EXIT_CORRUPTION);
     assert!(client.get(&[*name]).await.is_err());
 
     // The damage is still known after a restart. An upload of the same data heals it.

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{EXHAUST_MEMORY, StoreProcess, TestHost, issue_certificate};
 
 /// Returns the options of a host that uses the store at `addr`, whose data is in `data`.
@@ -54,7 +54,7 @@ fn turn_during_the_death_of_the_store_is_committed_after_its_restart() {
         "echo x >> /root/two",
     ];
     let failed = host.cli(args);
-    assert_eq!(failed.code, 12, "{failed:?}");
+    assert_eq!(failed.code, EXIT_UNAVAILABLE, "{failed:?}");
     assert_eq!(host.cli(["sandbox", "list"]).json()[0]["state"], "running");
 
     // With the store back, the same key commits the turn; the command does not run twice.
@@ -86,7 +86,7 @@ fn sandbox_that_another_host_took_over_is_not_restored_after_lack_of_memory() {
 
     old.cli(["exec", "a", "--", "sh", "-c", EXHAUST_MEMORY]);
     // Commands wait until the death is handled.
-    assert_eq!(old.cli(["exec", "a", "--", "true"]).code, 12);
+    assert_eq!(old.cli(["exec", "a", "--", "true"]).code, EXIT_UNAVAILABLE);
     let shown = old.cli(["sandbox", "show", "a"]).json();
     let death = &shown["last_death"];
     assert_eq!(death["reason"], "out_of_memory", "{shown}");

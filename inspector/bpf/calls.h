@@ -1,5 +1,5 @@
 // One bit for each system call of x86-64 that changes no file. The test in
-// src/ebpf/readonly_syscalls.rs compares this with its table.
+// src/ebpf/readonly_syscalls.rs compares this with its table. files_syscalls.h uses it.
 #ifndef TIDEPOOL_CALLS_H
 #define TIDEPOOL_CALLS_H
 

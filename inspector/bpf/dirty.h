@@ -1,4 +1,5 @@
-// Logs dirty inodes. docs/design/01-dirty-inodes.md explains why no change is missed.
+// Logs dirty inodes. docs/design/01-dirty-inodes.md explains why no change is missed. All probe
+// sets except `syscalls` use this.
 #ifndef TIDEPOOL_DIRTY_H
 #define TIDEPOOL_DIRTY_H
 

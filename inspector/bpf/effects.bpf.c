@@ -100,7 +100,7 @@ int tp_exit(u64 *ctx)
 		bpf_ringbuf_submit(event, BPF_RB_NO_WAKEUP);
 #ifdef SYSCALLS
 	// The kernel has written a core file without a system call.
-	if (task->exit_code & 0x80) {
+	if (task->exit_code & 0x80) { // WCOREDUMP
 		struct sandbox *sandbox;
 		u32 level;
 

@@ -1,4 +1,4 @@
-// The maps, and the filter at the start of every program.
+// The maps, and the filter at the start of every program. "The loader" is the Rust side, src/ebpf/.
 #ifndef TIDEPOOL_MAPS_H
 #define TIDEPOOL_MAPS_H
 

@@ -11,10 +11,10 @@
 #define INTERNAL(entry) (((entry) & 3) == 2)
 #define HIGHEST_MARK 4096
 
-// Most steps of a walk: one for each entry of a node, and one for its end.
+// The most steps of a walk: one for each entry of a node, and one for its end.
 #define STEPS (1 << 20)
 
-// Copies the slots of a node and continues with them. Not 0 ends the walk.
+// Copies the slots of a node and continues with them. A nonzero result ends the walk.
 static __always_inline long enter_node(struct walk *walk, u32 depth, u64 entry)
 {
 	const void *slots;
@@ -29,7 +29,7 @@ static __always_inline long enter_node(struct walk *walk, u32 depth, u64 entry)
 	return 0;
 }
 
-// Records the task of a process number, if it still has one. Not 0 ends the walk.
+// Records the task of a process number, if it still has one. A nonzero result ends the walk.
 static __always_inline long record_task(struct walk *walk, const void *pid)
 {
 	struct task_record *record;
@@ -71,7 +71,7 @@ static __always_inline long record_task(struct walk *walk, const void *pid)
 	return 0;
 }
 
-// Handles the next entry. Not 0 ends the walk.
+// Handles the next entry. A nonzero result ends the walk.
 static long walk_step(u32 i, void *unused)
 {
 	struct walk *walk;

@@ -1,4 +1,5 @@
 // Finds changes that the host makes to a sandbox's upper directory, also through /proc/PID/root.
+// inode.h and files_trampoline.h call log_host_write.
 //
 // A task in no sandbox changed an inode. Its names lead up through their directories to the root of
 // an upper or of the file system. Inodes that are surely in no upper are remembered, since hosts
@@ -8,9 +9,9 @@
 
 #include "dirty.h"
 
-// Most names of one file that are followed. Some hosts have files with hundreds of links.
+// The most names of one file that are followed. Some hosts have files with hundreds of links.
 #define NAMES 16
-// Most directories above a file. The place of a deeper one counts as unknown.
+// The most directories above a file. The place of a deeper one counts as unknown.
 #define DEPTH 48
 
 // Nothing is remembered for two seconds after a change in an upper. This is far longer than the
@@ -85,13 +86,13 @@ static __always_inline void log_host_write(struct task_struct *task, const struc
 {
 	struct sandbox *sandbox;
 	struct outside *outside;
-	u32 zero = 0, bit = device_bit(dev);
+	u32 key = 0, bit = device_bit(dev);
 	u64 ino, word, now;
 	int at, is_known_dev;
 
 	if (task->flags & PF_KTHREAD)
 		return;
-	outside = bpf_map_lookup_elem(&OUTSIDE, &zero);
+	outside = bpf_map_lookup_elem(&OUTSIDE, &key);
 	if (!outside)
 		return;
 	if (!(*(volatile u64 *)&outside->devices[bit / 64] >> (bit & 63) & 1))
@@ -121,8 +122,8 @@ static __always_inline void log_host_write(struct task_struct *task, const struc
 	}
 	*(volatile u64 *)&outside->changed = now;
 	__sync_fetch_and_add(&outside->generation, 1);
-	zero = at;
-	sandbox = bpf_map_lookup_elem(&SANDBOXES, &zero);
+	key = at;
+	sandbox = bpf_map_lookup_elem(&SANDBOXES, &key);
 	if (!sandbox || !sandbox->pid_ns || sandbox->dev != dev)
 		return;
 	// Before the entry, so that a reading that has the entry also has its reason.

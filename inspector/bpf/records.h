@@ -15,7 +15,7 @@ struct sandbox {
 	u32 slot;   // never used twice while the programs are loaded
 	u32 dev;    // device of the upper, kernel form (major << 20 | minor)
 	u32 pad;
-	u64 interval; // number of the time until the next reading; never 0
+	u64 interval; // number of the current interval, which the next reading ends; never 0
 	u64 allow; // limit of `logged` until the loader drains LOG
 	u64 full;  // the interval that ran out of room: nothing more is logged in it
 	u64 pad1[3];
@@ -25,7 +25,7 @@ struct sandbox {
 	u64 events;      // process events, delivered or lost
 	u64 events_lost; // process events that found no room in EVENTS
 	u64 calls;       // the `syscalls` set: calls that may have changed files
-	u64 last_call;   // one of them
+	u64 last_call;   // the number of the latest such call
 	u64 rings;       // the `syscalls` set: asynchronous rings created; they act without calls
 	u64 outside;     // changes made by the host
 

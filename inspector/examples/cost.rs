@@ -33,6 +33,7 @@ fn main() {
     let inspector = Inspector::load(&options).expect("loaded");
     let (mut with, mut without, mut takes) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..2 * rounds {
+        // Without, with, with, without: a steady drift affects both equally.
         let watch = (round % 2 == 0) != (round % 4 < 2);
         let (cpu, take) = measure_unpacking(watch.then_some(&inspector), files);
         if round < 2 {
@@ -114,7 +115,7 @@ fn measure_unpacking(inspector: Option<&Inspector>, files: usize) -> (Duration, 
         }
     }
     let mut pid = [0; 4];
-    // The first messages of the two children come in either order.
+    // The inner process's `m` (mounted) and its pid, sent by the middle one, come in either order.
     let mut first = [0; 5];
     done_r.read_exact(&mut first).expect("told");
     pid.copy_from_slice(if first[0] == b'm' {

@@ -1,4 +1,4 @@
-//! The result of one reading. Plain data.
+//! The result of one reading, as `Inspector::take` returns it. Plain data.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -130,7 +130,7 @@ pub struct ExitEvent {
 /// A position in the activity of a sandbox. Two marks differ if something happened between them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// Counters of file changes.
+    /// The kernel's counters of file changes: `logged`, `overflow` and `calls`.
     pub(crate) files: (u64, u64, u64),
     /// Counter of process events.
     pub(crate) events: u64,

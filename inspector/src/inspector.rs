@@ -1,4 +1,5 @@
-//! The inspector: one for each host process, shared by all its sandboxes.
+//! The inspector: one for each host process, shared by all its sandboxes. The host daemon loads it.
+//! Its methods lock the registry, which does the work.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! One complete look at a sandbox at a turn boundary.
+//! One complete look at a sandbox at a turn boundary. The host daemon calls [`observe`].
 //!
 //! Tasks are read before files. So a change that a task makes between the two readings is either in
 //! the files, or the task shows as having run.
@@ -194,12 +194,13 @@ fn compare_processes(
     let alive = find_living(now, init);
     let mut happened = Vec::new();
     let Some(baseline) = baseline else {
-        let unknown = alive.is_empty().then_some(0);
+        // Without a baseline the counts are unknown, unless no process lives.
+        let count = alive.is_empty().then_some(0);
         let seen = Processes {
             alive: alive.len() as u64,
-            ran: unknown,
-            born: unknown,
-            exited: unknown,
+            ran: count,
+            born: count,
+            exited: count,
             lost: false,
         };
         return (seen, happened);

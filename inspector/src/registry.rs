@@ -1,4 +1,6 @@
-//! The registered sandboxes, and the readings of each.
+//! The registered sandboxes, and the readings of each. `Inspector` and `ThawWatch` share the
+//! [`Registry`] behind one lock. Here a *slot* is the number of a registration, and a *cell* is the
+//! sandbox's entry in the table of the eBPF programs.
 //!
 //! `docs/design/01-dirty-inodes.md` explains why no change falls between two readings.
 
@@ -185,6 +187,7 @@ impl Registry {
             ipc: None,
             memory_writes: MemoryWrites::default(),
             last: start,
+            // A file may have been mapped before the registration.
             had_mapped_file: true,
         };
         self.sandboxes.insert(slot, sandbox);

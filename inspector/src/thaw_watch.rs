@@ -1,4 +1,5 @@
-//! Watches a sandbox from before its thaw until all its threads rest.
+//! Watches a sandbox from before its thaw until all its threads rest. The host daemon begins a
+//! watch with `Inspector::watch_thaw`.
 //!
 //! This file makes the readings, and [`crate::processes::thaw`] decides from them. Their order
 //! matters, as `docs/design/04-what-ran-after-a-thaw.md` explains.

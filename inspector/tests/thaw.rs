@@ -246,6 +246,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
     }
     watched.settle();
     let threads = watched.tasks().tasks.len();
+    // The program `threads` starts four more tasks, and `shell` one.
     assert!(threads >= IDLE.len() + 5, "{threads}");
     for round in 0..20 {
         let watch = watched.dump().await;

@@ -1,4 +1,4 @@
-//! Chunk bodies: a chunk as the store keeps it, compressed, sealed and with a checksum.
+//! Chunk bodies: a chunk as the store keeps it, compressed, sealed (encrypted) and with a checksum.
 //!
 //! A body holds a header, the chunk's *links* in clear, the payload and an unkeyed checksum. Store
 //! nodes check the checksum and follow the links without being able to read the payload. The name
@@ -23,9 +23,11 @@ pub const MAX_BODY_LEN: usize = MAX_CHUNK_LEN + MAX_LINKS * ChunkName::LEN + 64;
 
 const FORMAT: &str = "chunk body";
 const VERSION: u8 = 2;
+// Bits of the flags byte.
 const ZSTD: u8 = 1;
 const SEALED: u8 = 2;
 const LINKED: u8 = 4;
+
 const CHECKSUM_LEN: usize = 16;
 const TAG_LEN: usize = 16;
 const ZSTD_LEVEL: i32 = 1;
@@ -50,10 +52,12 @@ impl DomainKey {
         &self.0
     }
 
+    /// Returns the name of a chunk without links.
     pub fn name(&self, plain: &[u8]) -> ChunkName {
         ChunkName(*blake3::keyed_hash(&self.0, plain).as_bytes())
     }
 
+    /// Returns the name of a chunk whose plaintext refers to the chunks in `links`.
     pub fn name_linked(&self, plain: &[u8], links: &[ChunkName]) -> ChunkName {
         if links.is_empty() {
             return self.name(plain);
@@ -255,6 +259,7 @@ pub fn links(body: &[u8]) -> Result<Vec<ChunkName>, FormatError> {
     Ok(split_links(head.link_bytes))
 }
 
+/// Tells from the flags byte whether a body has links. Does not check the body.
 pub fn is_linked(body: &[u8]) -> bool {
     body.get(1).is_some_and(|flags| flags & LINKED != 0)
 }
@@ -337,6 +342,7 @@ mod tests {
         assert!(DomainKey::new([8; 32]).open(&name, &sealed).is_err());
         assert_ne!(DomainKey::new([8; 32]).name(b"a"), name);
     }
+
     #[test]
     fn links_are_readable_without_key_and_part_of_the_name() {
         let links: Vec<ChunkName> = (0..100u8).map(|i| key().name(&[i])).collect();

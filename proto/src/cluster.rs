@@ -1,4 +1,5 @@
-//! Messages about the cluster: its nodes, the leaders of its groups, joining and leaving.
+//! Messages about the cluster: its nodes, the leaders of its groups, joining and leaving. Store
+//! nodes, their clients and the CLI use them.
 //!
 //! `proto/wire/cluster.proto` defines them. They are operations of the requests and responses in
 //! [`crate::wire`].

@@ -1,4 +1,5 @@
-//! Hosts, their leases, and which sandbox each of them runs.
+//! Hosts, their leases, and which sandbox each of them runs. The store and the host daemon share
+//! these types.
 //!
 //! `proto/wire/hosts.proto` defines the messages. They are operations of the requests and responses
 //! in [`crate::wire`].

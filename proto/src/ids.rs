@@ -222,6 +222,9 @@ impl GcRound {
 pub struct DomainId(String);
 
 impl DomainId {
+    /// The longest id, in bytes.
+    pub(crate) const MAX_LEN: usize = 64;
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -238,7 +241,7 @@ impl FromStr for DomainId {
     type Err = ParseIdError;
 
     fn from_str(s: &str) -> Result<Self, ParseIdError> {
-        if valid_label(s, 64) {
+        if valid_label(s, Self::MAX_LEN) {
             Ok(Self(s.to_owned()))
         } else {
             Err(ParseIdError::new("domain", s))

@@ -8,7 +8,7 @@
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
 //!   `proto/tests/golden`; `docs/formats.md` describes them;
-//! - [`cluster`] and [`wire`], the messages of the store, defined in `proto/wire`;
+//! - [`cluster`], [`hosts`] and [`wire`], the messages of the store, defined in `proto/wire`;
 //! - [`api`], the host daemon's HTTP API.
 //!
 //! A chunk is stored compressed, under a name that only its domain can compute:

@@ -1,4 +1,5 @@
-//! The manifest: the record of one checkpoint.
+//! The manifest: the record of one checkpoint. The host daemon builds it and commits it to the
+//! store.
 //!
 //! It names the file tree (the sandbox's upper layer over an image), the process image if there is
 //! one, and the requirements on a host that restores it. A manifest is complete by itself: `parent`
@@ -119,7 +120,7 @@ impl Manifest {
             created_ms: r.varint()?,
             verdict: Verdict::read(&mut r)?,
             domain: {
-                let text = r.text(64)?;
+                let text = r.text(DomainId::MAX_LEN)?;
                 text.parse().map_err(|_| r.invalid("not a domain"))?
             },
             image_name: r.text(MAX_TEXT)?,

@@ -1,4 +1,5 @@
-//! Recipes: the ordered chunk slices and holes of one file or memory image.
+//! Recipes: the ordered chunk slices and holes of one file or memory image. The crates in
+//! `scheduler` write and read them.
 //!
 //! A segment may be a slice of a chunk, so that a memory image can refer to single pages in a pack.
 //! Segments carry full chunk names instead of indexes into a table: a long recipe is itself chunked
@@ -16,6 +17,15 @@ const VERSION: u8 = 1;
 pub const MAX_SEGMENTS: usize = 1 << 24;
 /// The most bytes of an encoded recipe.
 pub const MAX_RECIPE_LEN: usize = 1 << 30;
+const MAX_BLOB_CHUNKS: usize = 1 << 16;
+/// The bytes of the shortest encoded segment: the tag and the length of a hole.
+const MIN_SEGMENT_LEN: usize = 2;
+
+// The first byte of an encoded segment.
+const TAG_HOLE: u8 = 0;
+const TAG_NAMED_CHUNK: u8 = 1;
+/// Data from the same chunk as the previous data segment; the name is left out.
+const TAG_SAME_CHUNK: u8 = 2;
 
 /// A contiguous part of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,14 +118,14 @@ impl Recipe {
         for s in &self.segments {
             match s {
                 Segment::Hole { len } => {
-                    w.u8(0);
+                    w.u8(TAG_HOLE);
                     w.varint(*len);
                 }
                 Segment::Data { chunk, offset, len } => {
                     if last == Some(chunk) {
-                        w.u8(2);
+                        w.u8(TAG_SAME_CHUNK);
                     } else {
-                        w.u8(1);
+                        w.u8(TAG_NAMED_CHUNK);
                         w.link(chunk);
                     }
                     w.varint(u64::from(*offset));
@@ -135,16 +145,16 @@ impl Recipe {
 
     /// Reads a recipe of at most `max` segments.
     pub(crate) fn read(r: &mut Reader<'_>, max: usize) -> Result<Self, FormatError> {
-        let n = r.count(max, 2)?;
+        let n = r.count(max, MIN_SEGMENT_LEN)?;
         let mut segments = Vec::with_capacity(n);
         let mut last: Option<ChunkName> = None;
         let mut total = 0u64;
         for _ in 0..n {
             let segment = match r.u8()? {
-                0 => Segment::Hole { len: r.varint()? },
-                tag @ (1 | 2) => {
+                TAG_HOLE => Segment::Hole { len: r.varint()? },
+                tag @ (TAG_NAMED_CHUNK | TAG_SAME_CHUNK) => {
                     let chunk = match (tag, last) {
-                        (1, _) => r.chunk_name()?,
+                        (TAG_NAMED_CHUNK, _) => r.chunk_name()?,
                         (_, Some(chunk)) => chunk,
                         (_, None) => return Err(r.invalid("the first segment names no chunk")),
                     };
@@ -189,7 +199,7 @@ impl BlobRef {
 
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, FormatError> {
         let len = r.varint()?;
-        let n = r.count(1 << 16, ChunkName::LEN)?;
+        let n = r.count(MAX_BLOB_CHUNKS, ChunkName::LEN)?;
         if len > MAX_RECIPE_LEN as u64 || len > (n * MAX_CHUNK_LEN) as u64 || len < n as u64 {
             return Err(r.invalid(format!("a blob of {len} bytes does not fit {n} chunks")));
         }

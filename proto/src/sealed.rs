@@ -11,7 +11,6 @@ use crate::ids::{ChunkName, DomainId};
 
 const FORMAT: &str = "sealed record";
 const VERSION: u8 = 1;
-const MAX_DOMAIN: usize = 64;
 
 /// Tells the keys of a domain apart, and reveals nothing of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +61,7 @@ impl SealedRecord {
 
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         let mut r = Reader::versioned(FORMAT, bytes, VERSION)?;
-        let domain = r.text(MAX_DOMAIN)?;
+        let domain = r.text(DomainId::MAX_LEN)?;
         let domain = domain.parse().map_err(|_| r.invalid("not a domain"))?;
         let (key, name) = (KeyId(r.array()?), ChunkName(r.array()?));
         let body = r.raw(r.left())?.to_vec();

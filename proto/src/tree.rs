@@ -1,4 +1,5 @@
-//! Trees: a directory as a Merkle node of names, metadata and content.
+//! Trees: a directory as a Merkle node of names, metadata and content. `scheduler/fs` captures and
+//! restores them.
 //!
 //! A node is the sorted list of a directory's entries. An entry carries its own metadata; a
 //! directory's entry refers to the node of its children. The root node has a single entry with an
@@ -28,6 +29,9 @@ pub const MAX_NAME: usize = 255;
 pub const MAX_TARGET: usize = 4096;
 const MAX_XATTRS: usize = 1024;
 const MAX_XATTR_VALUE: usize = 1 << 16;
+// Lower bounds on encoded bytes, by which the decoder checks a count before it allocates.
+const MIN_ENTRY_LEN: usize = 10;
+const MIN_XATTR_LEN: usize = 2;
 
 /// A directory's entries, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -174,7 +178,7 @@ impl TreeNode {
     /// Decodes a node. Refuses entries that are unsorted, repeated or could escape the root.
     pub fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         let mut r = Reader::versioned(FORMAT, bytes, VERSION)?;
-        let n = r.count(MAX_ENTRIES, 10)?;
+        let n = r.count(MAX_ENTRIES, MIN_ENTRY_LEN)?;
         let mut entries: Vec<Entry> = Vec::with_capacity(n);
         for _ in 0..n {
             let e = Entry::read(&mut r)?;
@@ -275,7 +279,7 @@ impl Entry {
         if meta.mode & !0o7777 != 0 || meta.mtime_ns >= 1_000_000_000 {
             return Err(r.invalid("mode or time is out of range"));
         }
-        for _ in 0..r.count(MAX_XATTRS, 2)? {
+        for _ in 0..r.count(MAX_XATTRS, MIN_XATTR_LEN)? {
             let key = r.bytes(MAX_NAME)?.to_vec();
             let value = r.bytes(MAX_XATTR_VALUE)?.to_vec();
             if key.is_empty()

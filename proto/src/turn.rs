@@ -31,8 +31,8 @@ pub const MAX_INLINE_OUTPUT: usize = 256;
 pub const MAX_OUTPUT_CHUNKS: usize = 512;
 /// The most bytes of the head of a model's answer.
 pub const MAX_ANSWER_HEAD: usize = 16 << 10;
-/// An answer up to this many bytes is stored inside the record, which saves its agent two requests
-/// to the store.
+/// An answer up to this many bytes is stored inside the record, so that its agent waits for two
+/// store requests fewer.
 pub const MAX_INLINE_ANSWER: usize = 32 << 10;
 const MAX_SAMPLES: usize = 64;
 const MAX_TEXT: usize = 4096;
@@ -187,8 +187,8 @@ pub struct TurnStats {
 /// The conversation of an agent inside the sandbox with its model.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conversation {
-    /// The first turn with an answer that the record's checkpoint has not seen. An agent that is
-    /// restored from it gets the answers from there on again.
+    /// The first turn with an answer that the record's checkpoint has not seen. After a restore of
+    /// that checkpoint, the answers from this turn on are replayed.
     pub unseen_from: Option<TurnNo>,
     /// The answer that this turn journals.
     pub answer: Option<ModelAnswer>,

@@ -40,9 +40,9 @@ pub const SERVER_NAME: &str = "tidepool-store";
 pub const HOST_SERVER_NAME: &str = "tidepool-host";
 /// The most bytes of one message.
 pub const MAX_FRAME: usize = (16 << 20) + (64 << 10);
-/// A client puts at most so many body bytes into one request.
+/// A client puts at most this many body bytes into one request.
 pub const MAX_PUT_BYTES: usize = 8 << 20;
-/// A client puts at most so many bodies into one request.
+/// A client puts at most this many bodies into one request.
 pub const MAX_PUT_BODIES: usize = 4096;
 /// The most names, ids or bodies in one list.
 pub const MAX_NAMES: usize = 8192;

@@ -40,7 +40,7 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 /// Returns the most memory held at once while decoding these bytes as each format.
-fn peak(bytes: &[u8]) -> usize {
+fn measure_peak(bytes: &[u8]) -> usize {
     let key = DomainKey::new([1; 32]);
     let name = key.name(b"x");
     let decoders: [&dyn Fn(); 7] = [
@@ -83,7 +83,7 @@ fn decoder_memory_is_bounded_by_input() {
                 let mut bytes = sample[..at].to_vec();
                 bytes.extend_from_slice(lie);
                 bytes.extend_from_slice(&sample[at..]);
-                let peak = peak(&bytes);
+                let peak = measure_peak(&bytes);
                 assert!(
                     peak <= bound(bytes.len()),
                     "{peak} bytes for {} at {at}",
@@ -96,6 +96,7 @@ fn decoder_memory_is_bounded_by_input() {
     let mut w = Writer::versioned(1);
     w.varint(1);
     w.bytes(b"name");
+    // Seven fields of metadata, then the tag of an inline recipe, no link group, and the count.
     for _ in 0..7 {
         w.varint(0);
     }
@@ -106,6 +107,6 @@ fn decoder_memory_is_bounded_by_input() {
     for _ in 0..1 << 22 {
         bytes.extend_from_slice(&[0, 1]);
     }
-    let peak = peak(&bytes);
+    let peak = measure_peak(&bytes);
     assert!(peak < bytes.len(), "{peak} bytes for {}", bytes.len());
 }

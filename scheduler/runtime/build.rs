@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, exit};
 use std::{env, fs};
 
-fn required(name: &str) -> PathBuf {
+fn require_env(name: &str) -> PathBuf {
     env::var_os(name)
         .map(PathBuf::from)
         .unwrap_or_else(|| fail(&format!("{name} is not set")))
@@ -26,9 +26,9 @@ fn main() {
 /// Compiles the plugin with rustc alone: it is one file without dependencies.
 fn build_criu_plugin() {
     println!("cargo::rerun-if-changed=criu-plugin.rs");
-    let mut rustc = Command::new(required("RUSTC"));
+    let mut rustc = Command::new(require_env("RUSTC"));
     rustc.args(["--edition", "2024", "--crate-type", "cdylib"]);
-    rustc.args(["--target".into(), required("TARGET")]);
+    rustc.args(["--target".into(), require_env("TARGET")]);
     rustc.args([
         "-C",
         "panic=abort",
@@ -39,7 +39,7 @@ fn build_criu_plugin() {
     ]);
     rustc
         .arg("-o")
-        .arg(required("OUT_DIR").join("criu-plugin.so"));
+        .arg(require_env("OUT_DIR").join("criu-plugin.so"));
     match rustc.arg("criu-plugin.rs").status() {
         Ok(status) if status.success() => {}
         Ok(status) => fail(&format!("rustc ended with {status} for criu-plugin.rs")),
@@ -48,15 +48,15 @@ fn build_criu_plugin() {
 }
 
 fn build_init() {
-    let init = required("CARGO_MANIFEST_DIR").join("../init");
-    let out = required("OUT_DIR");
-    let target = required("TARGET");
+    let init = require_env("CARGO_MANIFEST_DIR").join("../init");
+    let out = require_env("OUT_DIR");
+    let target = require_env("TARGET");
     let target_dir = out.join("init-target");
     for source in ["src", "Cargo.toml", "../../Cargo.toml", "../../Cargo.lock"] {
         println!("cargo::rerun-if-changed={}", init.join(source).display());
     }
 
-    let mut cargo = Command::new(required("CARGO"));
+    let mut cargo = Command::new(require_env("CARGO"));
     // Remove settings that are meant only for the outer build: its flags, or clippy as the
     // compiler.
     for (name, _) in env::vars_os() {

@@ -27,8 +27,9 @@ unsafe extern "C" {
     fn setresuid(real: c_uint, effective: c_uint, saved: c_uint) -> c_int;
 }
 
-/// Holds the host's id of root in the sandbox.
+/// The environment variable with the host's id of root in the sandbox.
 const ROOT_ID: &CStr = c"TIDEPOOL_ROOT_ID";
+/// Tells `setresuid` and `setresgid` to leave an id as it is.
 const UNCHANGED: c_uint = c_uint::MAX;
 const PR_SET_DUMPABLE: c_int = 4;
 const PR_SET_SECUREBITS: c_int = 28;

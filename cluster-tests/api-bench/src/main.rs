@@ -1,4 +1,4 @@
-//! `tidepool-api-bench`: what the requests of a harness cost.
+//! `tidepool-api-bench`: measures the daemon's API as a client sees it. `ops/bench api` runs it.
 
 mod requests;
 mod rollouts;

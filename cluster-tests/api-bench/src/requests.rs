@@ -1,4 +1,5 @@
-//! Single requests to one host, each in turn with the plain way to do the same.
+//! The default mode of the bench: times commands, creations and file transfers on one host.
+//! Commands alternate with `runc exec`, and transfers with a copy on the disk, as baselines.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -52,7 +53,7 @@ pub(crate) fn measure(options: &Options, stop: &AtomicBool) -> Result<Value> {
     }
     eprintln!("creations");
     for n in rounds(CREATIONS) {
-        create.measure(|| create_and_ask(&api, &format!("new-{n}")))?;
+        create.measure(|| create_and_run_turn(&api, &format!("new-{n}")))?;
     }
     eprintln!("transfers");
     let mut transfers = Transfers::default();
@@ -80,7 +81,7 @@ fn find_runc() -> Result<String> {
         .context("run this bench by `ops/bench api`")
 }
 
-fn create_and_ask(api: &Api, name: &str) -> Result<()> {
+fn create_and_run_turn(api: &Api, name: &str) -> Result<()> {
     let request = CreateSandbox {
         name: name.into(),
         image: "small".into(),

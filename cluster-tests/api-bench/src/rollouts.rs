@@ -1,4 +1,5 @@
-//! The pattern of reinforcement learning: one checkpoint, many forks, a path for each.
+//! The `rollouts` mode, the pattern of reinforcement learning: forks one checkpoint many times, and
+//! runs a different step in each fork. A *path* is the list of steps that a sandbox has taken.
 
 use std::time::Instant;
 

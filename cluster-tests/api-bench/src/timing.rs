@@ -1,4 +1,4 @@
-//! Times in milliseconds, and the command that most of them end with.
+//! Helpers of both modes of the bench: times in milliseconds, and running a command as a turn.
 
 use std::time::Instant;
 

@@ -1,9 +1,9 @@
-//! A turn boundary like that of the daemon.
+//! A turn boundary like that of the daemon. `run.rs` takes one after each turn.
 //!
 //! It waits until only the first process is active and observes the sandbox with [`observe`]. If
 //! files may have changed, it re-arms shared mappings with [`rearm::mapped`] and captures the dirty
 //! inodes, or all files if any may have changed. [`Reported`] collects the reported changes until
-//! the next comparison with the truth.
+//! the next comparison with the real state, [`crate::truth`].
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -40,11 +40,11 @@ pub(crate) struct Reported {
 
 impl Reported {
     pub(crate) fn any(&self) -> bool {
-        self.files || self.image()
+        self.files || self.needs_dump()
     }
 
     /// Returns whether a change requires a new process dump.
-    pub(crate) fn image(&self) -> bool {
+    pub(crate) fn needs_dump(&self) -> bool {
         self.memory || !self.around.is_empty() || !self.processes.is_empty()
     }
 }
@@ -62,7 +62,8 @@ pub(crate) struct Watched<'a> {
     pub(crate) inspector: &'a Inspector,
     pub(crate) slot: SandboxSlot,
     pub(crate) sandbox: TestSandbox,
-    pub(crate) what: Option<Break>,
+    /// The deliberate error of the inspector, if any.
+    pub(crate) defect: Option<Break>,
     pub(crate) broken: Broken,
     pub(crate) key: DomainKey,
     pub(crate) index: Option<TreeIndex>,
@@ -84,11 +85,11 @@ impl Watched<'_> {
             ipc: observation.ipc,
             around: Some(observation.around),
         };
-        self.broken.files(&mut files, &self.sandbox.upper());
+        self.broken.drop_inodes(&mut files, &self.sandbox.upper());
         if self.index.is_some() && files.is_none() {
             return Ok(BoundaryCapture::default());
         }
-        if self.what != Some(Break::NoRearm) {
+        if self.defect != Some(Break::NoRearm) {
             self.rearm()?;
         }
         let before = self.index.take();
@@ -106,8 +107,8 @@ impl Watched<'_> {
     }
 
     fn report(&mut self, observation: &Observation) {
-        let what = self.what;
-        if what != Some(Break::NoProcesses) {
+        let defect = self.defect;
+        if defect != Some(Break::NoProcesses) {
             let init = self.sandbox.init();
             let ran = match &self.baseline.tasks {
                 Some(before) => observation.tasks.ran_since(before),
@@ -120,18 +121,18 @@ impl Watched<'_> {
             let others = ran.filter(|r| r.task.tgid != init).map(|r| r.task.tgid);
             self.reported.processes.extend(others);
         }
-        if observation.memory_changed != Changed::No && what != Some(Break::NoTmpfs) {
+        if observation.memory_changed != Changed::No && defect != Some(Break::NoTmpfs) {
             self.reported.memory = true;
         }
         // A broken inspector that ignores processes ignores their kernel state too.
-        if !matches!(what, Some(Break::NoSurroundings | Break::NoProcesses)) {
+        if !matches!(defect, Some(Break::NoSurroundings | Break::NoProcesses)) {
             let unknown = || vec!["there is no earlier state to compare with".to_owned()];
             let differs = observation.differs.clone().unwrap_or_else(unknown);
             let (pokes, differs): (Vec<String>, Vec<String>) = differs
                 .into_iter()
                 .partition(|d| d.starts_with(MEMORY_WRITE));
             self.reported.around.extend(differs);
-            if what != Some(Break::NoPokes) {
+            if defect != Some(Break::NoPokes) {
                 let pids = pokes.iter().filter_map(|p| {
                     let pid = p.strip_prefix(MEMORY_WRITE)?.split(':').next()?;
                     pid.parse::<u32>().ok()
@@ -181,7 +182,7 @@ impl Watched<'_> {
             .as_ref()
             .map(living_processes)
             .unwrap_or_default();
-        if self.what == Some(Break::RearmByName) {
+        if self.defect == Some(Break::RearmByName) {
             for pid in living {
                 let mapped = shared_writable_mappings(pid)?;
                 let names = mapped

@@ -1,4 +1,4 @@
-//! Deliberately broken inspectors, which the fuzzer must catch.
+//! Deliberately broken inspectors, which the fuzzer must catch. `--break` selects one.
 //!
 //! `WOnly`, `NoJournal` and `PagesOnly` leave out real hooks. The others change the inspector's
 //! results as a plausible bug would.
@@ -61,27 +61,27 @@ const TICK_NS: i64 = 1_000_000_000;
 
 /// Drops dirty inodes from readings, as the chosen [`Break`] demands.
 pub(crate) struct Broken {
-    what: Option<Break>,
+    defect: Option<Break>,
     /// Change times of files at the last boundary at which each was dirty.
     changed: HashMap<u64, i64>,
 }
 
 impl Broken {
-    pub(crate) fn new(what: Option<Break>) -> Self {
+    pub(crate) fn new(defect: Option<Break>) -> Self {
         Self {
-            what,
+            defect,
             changed: HashMap::new(),
         }
     }
 
-    pub(crate) fn files(&mut self, files: &mut FileEffects, upper: &Path) {
+    pub(crate) fn drop_inodes(&mut self, files: &mut FileEffects, upper: &Path) {
         let FileEffects::Inodes(inodes) = files else {
             return;
         };
-        match self.what {
+        match self.defect {
             Some(Break::Lru) => {
-                let many = inodes.len().saturating_sub(8);
-                inodes.drain(..many);
+                let excess = inodes.len().saturating_sub(8);
+                inodes.drain(..excess);
             }
             Some(Break::NoDirectories) => {
                 let all = read_inodes(upper);

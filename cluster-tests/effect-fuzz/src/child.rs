@@ -1,4 +1,5 @@
-//! The inside of the sandbox: its first process, and the processes that this one starts.
+//! The inside of the sandbox: its first process, and the processes that this one starts. `main.rs`
+//! calls [`run`] when it finds itself in a sandbox.
 //!
 //! The first process reads a turn (a count and as many lines) and passes each line to the process
 //! in its slot, one after the other. All other processes wait in a read of their own pipe. Between
@@ -59,17 +60,17 @@ fn run_turns(inside: &Inside) -> Result<()> {
     let mut held = Held::default();
     inside.report_ready()?;
     loop {
-        let count: usize = read_line(0, None)?.parse()?;
+        let count: usize = read_line(libc::STDIN_FILENO, None)?.parse()?;
         let mut lines = Vec::new();
         for _ in 0..count {
-            lines.push(read_line(0, None)?);
+            lines.push(read_line(libc::STDIN_FILENO, None)?);
         }
         for line in lines {
             let outcome = dispatch(&mut slots, &mut held, &line);
             reap();
-            write_line(1, &outcome)?;
+            write_line(libc::STDOUT_FILENO, &outcome)?;
         }
-        write_line(1, "end")?;
+        write_line(libc::STDOUT_FILENO, "end")?;
     }
 }
 
@@ -87,7 +88,7 @@ fn try_dispatch(slots: &mut [Slot], held: &mut Held, line: &str) -> Result<Strin
     let number = |at: usize| -> Result<usize> { Ok(words.get(at).context("number")?.parse()?) };
     if slot == 0 && matches!(words[0], "stop" | "continue" | "kill") {
         let slot = slots.get_mut(number(1)?).context("slot")?;
-        let outcome = signal(slot, words[0]);
+        let outcome = send_signal(slot, words[0]);
         held.pids[number(1)?] = slot.pid;
         return outcome;
     }
@@ -125,8 +126,8 @@ fn block_signal(signal: i32) -> Result<()> {
 fn execute(slots: &[Slot], held: &mut Held, words: &[&str]) -> String {
     let outcome = match words {
         ["fork", k] => return fork(slots, held, k),
-        ["orphan", k] => return orphan(slots, held, k),
-        ["bear", rest @ ..] => bear(held, rest),
+        ["orphan", k] => return fork_orphan(slots, held, k),
+        ["bear", rest @ ..] => run_in_child(held, rest),
         words => held.operate(words),
     };
     match outcome {
@@ -144,7 +145,7 @@ fn fork(slots: &[Slot], held: &mut Held, k: &str) -> String {
     match unsafe { libc::fork() } {
         -1 => format!("fork: {}", std::io::Error::last_os_error()),
         0 => {
-            held.without_threads();
+            held.forget_threads();
             let _ = serve(slots, held, slot);
             // SAFETY: ends the child without running what its parent registered for its own end.
             unsafe { libc::_exit(1) }
@@ -154,8 +155,8 @@ fn fork(slots: &[Slot], held: &mut Held, k: &str) -> String {
 }
 
 /// Starts a process in slot `k` whose parent ends immediately, so that it is reparented.
-fn orphan(slots: &[Slot], held: &mut Held, k: &str) -> String {
-    let Ok((mut answer, mut teller)) = std::io::pipe() else {
+fn fork_orphan(slots: &[Slot], held: &mut Held, k: &str) -> String {
+    let Ok((mut answer, mut writer)) = std::io::pipe() else {
         return "no pipe".into();
     };
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
@@ -163,12 +164,12 @@ fn orphan(slots: &[Slot], held: &mut Held, k: &str) -> String {
         -1 => format!("fork: {}", std::io::Error::last_os_error()),
         0 => {
             let said = fork(slots, held, k);
-            let _ = teller.write_all(said.as_bytes());
+            let _ = writer.write_all(said.as_bytes());
             // SAFETY: ends the child without running what its parent registered for its own end.
             unsafe { libc::_exit(0) }
         }
         between => {
-            drop(teller);
+            drop(writer);
             let mut status = 0;
             // SAFETY: `status` outlives the call.
             unsafe { libc::waitpid(between, &raw mut status, 0) };
@@ -199,7 +200,7 @@ fn serve(slots: &[Slot], held: &mut Held, slot: &Slot) -> Result<()> {
 }
 
 /// Runs an operation in a new process that ends after it.
-fn bear(held: &mut Held, words: &[&str]) -> Result<()> {
+fn run_in_child(held: &mut Held, words: &[&str]) -> Result<()> {
     // SAFETY: this process's other threads only wait, so the child can go on as it is.
     match unsafe { libc::fork() } {
         -1 => Err(std::io::Error::last_os_error().into()),
@@ -219,7 +220,7 @@ fn bear(held: &mut Held, words: &[&str]) -> Result<()> {
 }
 
 /// Sends a signal and waits for its effect.
-fn signal(slot: &mut Slot, what: &str) -> Result<String> {
+fn send_signal(slot: &mut Slot, what: &str) -> Result<String> {
     ensure!(slot.pid > 0, "nobody there");
     let number = match what {
         "stop" => libc::SIGSTOP,
@@ -234,12 +235,12 @@ fn signal(slot: &mut Slot, what: &str) -> Result<String> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", slot.pid)).unwrap_or_default();
         let state = stat.rsplit(") ").next().and_then(|s| s.chars().next());
         let state = if stat.is_empty() { None } else { state };
-        let there = match what {
+        let has_effect = match what {
             "stop" => state == Some('T'),
             "continue" => state.is_some_and(|s| s != 'T'),
             _ => matches!(state, None | Some('Z')),
         };
-        if there {
+        if has_effect {
             if what == "kill" {
                 slot.pid = 0;
             }

@@ -1,5 +1,5 @@
-//! Changes to a sandbox's upper by the host. A separate process makes them, because the inspector
-//! ignores writes of its own process.
+//! Changes to a sandbox's upper by the host, which `run.rs` requests after some turns. A separate
+//! process makes them, because the inspector ignores writes of its own process.
 //!
 //! An overlay tolerates only some changes: to existing files of the upper, and new files under
 //! names that the sandbox does not use.
@@ -26,7 +26,7 @@ pub(crate) fn change_upper(upper: &Path, line: &str) -> Result<bool> {
     Ok(status.success())
 }
 
-/// Makes the change.
+/// The entry point of the new process: applies a line `OPERATION NUMBER PATH`.
 pub fn run(upper: &Path, line: &str) -> ExitCode {
     match apply(upper, line) {
         Ok(()) => ExitCode::SUCCESS,

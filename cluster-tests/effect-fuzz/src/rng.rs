@@ -1,4 +1,5 @@
-//! Random choices that depend only on the seed, not on the machine or a dependency.
+//! Random choices that depend only on the seed, not on the machine or a dependency. Both script
+//! generators use them.
 
 /// SplitMix64.
 #[derive(Clone, Debug)]
@@ -7,6 +8,7 @@ pub struct Rng(u64);
 impl Rng {
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        // The constant is "tidepool" in ASCII.
         Self(seed ^ 0x7469_6465_706f_6f6c)
     }
 

@@ -1,4 +1,5 @@
-//! Runs the turns of a seed and compares the reported changes with the truth.
+//! Runs the turns of a seed for `main.rs`, and compares the reported changes with the *truth*: the
+//! real state of the sandbox, read by [`crate::truth`].
 
 use anyhow::{Context, Result, bail, ensure};
 use tidepool_fs::NullSink;
@@ -63,7 +64,7 @@ pub struct Options<'a> {
 /// How often a boundary is repeated at most, until it sees the same state as the truth.
 const MAX_BOUNDARIES: u32 = 20;
 
-struct Seed<'a> {
+struct SeedRun<'a> {
     watched: Watched<'a>,
     show: bool,
     /// The host changes files too.
@@ -81,12 +82,12 @@ pub fn run_seed(
 ) -> Result<Option<Miss>> {
     let sandbox = start_sandbox()?;
     let slot = options.inspector.register(&sandbox.target()?)?;
-    let mut run = Seed {
+    let mut run = SeedRun {
         watched: Watched {
             inspector: options.inspector,
             slot,
             sandbox,
-            what: options.broken,
+            defect: options.broken,
             broken: Broken::new(options.broken),
             key: DomainKey::new([7; 32]),
             index: None,
@@ -99,18 +100,18 @@ pub fn run_seed(
         truth: Truth::default(),
         counts: *counts,
     };
-    let outcome = run.turns(number, turns);
+    let outcome = run.run_turns(number, turns);
     *counts = run.counts;
     options.inspector.unregister(slot);
     outcome
 }
 
-impl Seed<'_> {
-    fn turns(&mut self, seed: u64, turns: u64) -> Result<Option<Miss>> {
+impl SeedRun<'_> {
+    fn run_turns(&mut self, seed: u64, turns: u64) -> Result<Option<Miss>> {
         let mut script = Script::new(seed);
         // Capture everything before the first turn.
         self.watched.take_boundary()?;
-        self.truth = self.truth()?;
+        self.truth = self.read_truth()?;
         self.watched.reported = Reported::default();
         let mut lines = Vec::new();
         // Whether a busy turn ran or the host changed a file since the last comparison, and the
@@ -144,7 +145,7 @@ impl Seed<'_> {
                 continue;
             }
             self.counts.checked += 1;
-            let mut truth = self.truth()?;
+            let mut truth = self.read_truth()?;
             // On a busy machine a process may still have run, or a mount may have disappeared with
             // a directory that the host removed. The truth is then too late, so take another
             // boundary.
@@ -156,7 +157,7 @@ impl Seed<'_> {
                 }
                 self.counts.late += 1;
                 done = self.watched.take_boundary().with_context(context)?;
-                truth = self.truth()?;
+                truth = self.read_truth()?;
             }
             if let Some(what) = self.find_missed(&truth)? {
                 return Ok(Some(Miss {
@@ -180,7 +181,7 @@ impl Seed<'_> {
         Ok(None)
     }
 
-    fn truth(&self) -> Result<Truth> {
+    fn read_truth(&self) -> Result<Truth> {
         let sandbox = &self.watched.sandbox;
         Truth::read(&sandbox.upper(), sandbox.init())
     }
@@ -258,7 +259,7 @@ fn find_missed_process(truth: &Truth, before: &Truth, reported: &Reported) -> Op
         if now.memory != was.memory {
             return Some(format!("process {pid} (of {start}): memory or state"));
         }
-        if !reported.image() {
+        if !reported.needs_dump() {
             let what = differing(&now.kernel, &was.kernel);
             return Some(format!("process {pid} (of {start}): {what:?}"));
         }

@@ -1,4 +1,5 @@
-//! The sandbox for random operations, seen from the host. [`crate::child`] is its inside.
+//! The sandbox for random operations, seen from `run.rs` on the host. [`crate::child`] is its
+//! inside.
 
 use std::fs;
 

@@ -101,9 +101,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
         }
         kill_host(&mut fleet, &mut task, target, &mut random, &mut report);
     }
-    let is_whole = report.recovered == report.kills && report.wrong_states == 0;
+    let nothing_lost = report.recovered == report.kills && report.wrong_states == 0;
     print_report(arguments, report);
-    Ok(is_whole)
+    Ok(nothing_lost)
 }
 
 /// Kills the sandbox's host, and waits for the answer of a command from another. Half of the
@@ -116,6 +116,7 @@ fn kill_host(
     random: &mut Random,
     report: &mut Report,
 ) {
+    // Any host but the holder.
     let asked = (holder + 1 + random.below(STORES as u64) as usize) % (STORES + 1);
     let is_under_way = random.below(2) == 0;
     let early = is_under_way.then(|| {

@@ -1,4 +1,4 @@
-//! A task whose state shows every lost and every doubled turn.
+//! A task whose state shows every lost and every doubled turn. `main.rs` kills its hosts.
 //!
 //! Each turn appends its number to a file and counts once in the memory of a living process.
 

@@ -16,7 +16,7 @@ pub(crate) static STOP: AtomicBool = AtomicBool::new(false);
 /// to the upper.
 pub(crate) const PROGRAM: &str = "/mnt/fuzz";
 /// Time for requests that only a broken daemon fails to answer, even for a hostile sandbox.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 /// Steps of the hostile sandboxes that a finding names.
 const REMEMBERED_STEPS: usize = 20;
 

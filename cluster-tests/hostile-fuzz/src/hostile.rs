@@ -1,4 +1,6 @@
-//! A hostile sandbox: raids between and during its turns, dumps, restores, forks and removals.
+//! A hostile sandbox: raids between and during its turns, dumps, restores, forks and removals. A
+//! *raid* is a command that runs several attacks. `run.rs` drives each such sandbox from its own
+//! thread.
 //!
 //! Its requests may fail. Only creations and removals must succeed.
 
@@ -7,16 +9,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidepool_cluster_tests::CommandOutput;
-use tidepool_cluster_tests::output::id_of;
+use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, id_of};
 use tidepool_cluster_tests::random::Random;
 
-use crate::context::{Context, PATIENCE, PROGRAM, Phase};
+use crate::context::{Context, HANG_TIMEOUT, PROGRAM, Phase};
 use crate::inside::raid::{self, ATTACKS, End};
 
 /// Failed raids after which a sandbox is replaced: it may have lost its programs.
 const MAX_FAILURES: u32 = 3;
-/// The exit code of the command line if there is no such sandbox.
-const NOT_FOUND: i32 = 10;
 /// The exit code of a command whose program, or a library of it, is missing.
 const NO_PROGRAM: i32 = 127;
 
@@ -44,7 +44,7 @@ impl<'a> Hostile<'a> {
         }
     }
 
-    /// Rages in all raging phases, and is paused between them.
+    /// Attacks during each [`Phase::Raging`], and pauses the sandbox between them.
     pub(crate) fn run(mut self) {
         while self.context.begin_raging() {
             if self.id.is_some() {
@@ -152,7 +152,7 @@ impl<'a> Hostile<'a> {
         words.extend(raid.iter().map(String::as_str));
         let (context, pause) = (self.context, Duration::from_millis(self.random.below(2000)));
         std::thread::scope(|scope| {
-            scope.spawn(|| context.request(&words, PATIENCE));
+            scope.spawn(|| context.request(&words, HANG_TIMEOUT));
             std::thread::sleep(pause);
             match self.random.below(3) {
                 0 => self.remove(),
@@ -173,7 +173,7 @@ impl<'a> Hostile<'a> {
         self.restore(&["fork", &name, &fork]);
         let removed = self.request(&["sandbox", "rm", "--forget", &fork]);
         // A fork that failed leaves no sandbox.
-        if removed.code != 0 && removed.code != NOT_FOUND {
+        if removed.code != 0 && removed.code != EXIT_NOT_FOUND {
             self.context
                 .report(format!("cannot remove a fork: {}", removed.stderr));
         }
@@ -188,7 +188,7 @@ impl<'a> Hostile<'a> {
     }
 
     fn request(&self, words: &[&str]) -> CommandOutput {
-        let output = self.context.request(words, PATIENCE);
+        let output = self.context.request(words, HANG_TIMEOUT);
         let mut step = format!("{}: {}", words.join(" "), output.code);
         if !output.stderr.is_empty() {
             step = format!("{step}: {}", output.stderr.trim());

@@ -1,4 +1,5 @@
-//! Times of the neighbour's turns, compared between phases of the same run.
+//! Times of the well-behaved neighbour's turns. `run.rs` compares them between phases in which the
+//! hostile sandboxes are paused ("quiet") and phases in which they attack ("raging").
 
 use std::fmt;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// A comparison needs this many quiet turns of one kind, and as many raging turns.
-const ENOUGH: usize = 100;
+const MIN_TURNS: usize = 100;
 
 /// The times of one kind of turn.
 #[derive(Debug, Default)]
@@ -76,7 +77,7 @@ impl Comparison {
     /// Returns whether the median or the 95th percentile grew to more than `limit` times its quiet
     /// value. Few turns prove nothing.
     pub(crate) fn exceeds(&self, limit: f64) -> bool {
-        self.quiet.turns.min(self.raging.turns) >= ENOUGH
+        self.quiet.turns.min(self.raging.turns) >= MIN_TURNS
             && self.median_ratio().max(self.p95_ratio()) > limit
     }
 

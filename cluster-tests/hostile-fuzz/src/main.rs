@@ -1,12 +1,12 @@
 //! `tidepool-hostile-fuzz`: hostile sandboxes, a well-behaved neighbour, and a watch on the host.
 //!
-//! - [`run`] alternates between phases in which the hostile sandboxes rage and phases in which they
-//!   are paused
+//! - [`run`] alternates between phases in which the hostile sandboxes attack ("rage") and phases in
+//!   which they are paused
 //! - [`hostile`]: one hostile sandbox, with its turns, dumps, restores, forks and removals
 //! - [`neighbour`]: the sandbox whose turns, files and memory must stay right; [`latency`] compares
 //!   its times between the phases
-//! - [`watch`]: what must not change on the host
-//! - [`context`]: what all of them share
+//! - [`watch`]: checks that the host stays unharmed
+//! - [`context`]: the state that all threads share
 //! - [`inside`]: the programs that run in sandboxes
 
 mod context;

@@ -1,4 +1,5 @@
-//! The well-behaved neighbour: its turns, and what its files and its resident process must hold.
+//! The well-behaved sandbox beside the hostile ones. `run.rs` times its turns, which check its
+//! files and the memory of its long-lived ("resident") process.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ const FILES: usize = 16;
 /// Bytes of one file. They travel as an argument.
 const FILE_BYTES: usize = 2000;
 /// Far more than a turn takes, also beside hostile sandboxes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kinds of turns whose times are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +50,7 @@ impl<'a> Neighbour<'a> {
         let words = [
             "sandbox", "create", NAME, "--image", "small", "--mount", &mount,
         ];
-        let created = context.request(&words, PATIENCE);
+        let created = context.request(&words, HANG_TIMEOUT);
         ensure!(
             created.code == 0,
             "cannot create the neighbour: {created:?}"
@@ -81,7 +82,7 @@ impl<'a> Neighbour<'a> {
     pub(crate) fn restore(&mut self) -> Result<()> {
         let restored = self
             .context
-            .request(&["restore", "--force", NAME], PATIENCE);
+            .request(&["restore", "--force", NAME], HANG_TIMEOUT);
         ensure!(
             restored.code == 0,
             "cannot restore the neighbour: {restored:?}"
@@ -133,7 +134,7 @@ impl<'a> Neighbour<'a> {
     fn run_program(&self, program: &[&str]) -> Result<(Duration, String)> {
         let words = [&["exec", NAME, "--"], program].concat();
         let begun = Instant::now();
-        let output = self.context.request(&words, PATIENCE);
+        let output = self.context.request(&words, HANG_TIMEOUT);
         let time = begun.elapsed();
         let failed = || format!("a turn of the neighbour failed: {program:?}: {output:?}");
         let document: Value = serde_json::from_str(&output.stdout).with_context(failed)?;

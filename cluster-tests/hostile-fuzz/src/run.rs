@@ -1,4 +1,5 @@
-//! A run: phases in which the hostile sandboxes rage, and phases in which they are paused.
+//! One run of the fuzzer, for `main.rs`: alternates between phases in which the hostile sandboxes
+//! attack ("rage") and phases in which they are paused.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,5 @@
-// The reference tracer, similar to those of security tools. It writes a record to a ring buffer at the
-// entry and at the exit of each system call of one pid namespace.
+// The reference tracer, similar to those of security tools. It writes a record to a ring buffer at
+// the entry and at the exit of each system call of one pid namespace. src/tracer.rs loads it.
 //
 // It costs less than such tools, because it traces one sandbox instead of the whole host and copies no
 // paths or buffers.
@@ -36,7 +36,7 @@ struct task_struct {
 	struct pid *thread_pid;
 };
 
-// x86-64. Elsewhere the fields do not exist, which the program asks before it reads them.
+// x86-64. The program checks that `orig_ax` exists before it reads these fields.
 struct pt_regs {
 	unsigned long r10, r9, r8, dx, si, di, orig_ax;
 };
@@ -68,7 +68,8 @@ struct call {
 	char comm[16];
 };
 
-static __always_inline struct call *new_call(void)
+// Reserves a record. Null if the current task is not traced or the ring buffer is full.
+static __always_inline struct call *reserve_call(void)
 {
 	struct task_struct *task = (struct task_struct *)bpf_get_current_task();
 	const void *pid = BPF_CORE_READ(task, thread_pid);
@@ -101,7 +102,7 @@ SEC("raw_tracepoint/sys_enter")
 int ref_enter(struct bpf_raw_tracepoint_args *ctx)
 {
 	const struct pt_regs *regs = (const struct pt_regs *)ctx->args[0];
-	struct call *call = new_call();
+	struct call *call = reserve_call();
 
 	if (!call)
 		return 0;
@@ -122,7 +123,7 @@ int ref_enter(struct bpf_raw_tracepoint_args *ctx)
 SEC("raw_tracepoint/sys_exit")
 int ref_exit(struct bpf_raw_tracepoint_args *ctx)
 {
-	struct call *call = new_call();
+	struct call *call = reserve_call();
 
 	if (!call)
 		return 0;

@@ -1,4 +1,5 @@
-//! Processor time of workloads with and without the probes.
+//! Processor time of workloads with and without the probes. `main` runs this as the part
+//! `workloads`.
 //!
 //! The difference is below 1 %, and the noise of a machine is many times that. Therefore:
 //!
@@ -27,10 +28,12 @@ use crate::stats::{Estimate, estimate, median};
 use crate::tracer::Tracer;
 use crate::workloads::{Workload, prepare};
 
+/// How a slice runs: without or with the probes, or under the reference tracer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Mode {
     Without,
     With,
+    /// Without the probes too; the difference from `Without` is the noise.
     Again,
     Reference,
 }
@@ -54,6 +57,7 @@ pub(crate) struct Compared {
     pub(crate) rounds: u32,
     /// Medians of processor time in milliseconds, in the order of [`MODES`].
     cpu_ms: [f64; 4],
+    /// Ratios of `With`, `Again` and `Reference`, in this order, to slices without probes.
     pub(crate) ratio: Estimate,
     pub(crate) noise: Estimate,
     pub(crate) reference: Estimate,
@@ -157,7 +161,7 @@ pub(crate) fn compare_workload(
     bench.run_slice(Mode::With)?;
     bench.spent = Spent::default();
 
-    let mut rounds_of: BTreeMap<Mode, Vec<f64>> = BTreeMap::new();
+    let mut ratios_of: BTreeMap<Mode, Vec<f64>> = BTreeMap::new();
     let mut slices: BTreeMap<Mode, Vec<f64>> = BTreeMap::new();
     let (mut references, mut traced, mut dirty) = (Vec::new(), (0, 0), 0);
     for round in 0..rounds {
@@ -174,10 +178,11 @@ pub(crate) fn compare_workload(
         if round % REFERENCE_EVERY == 0 {
             let done = bench.run_slice(Mode::Reference)?;
             slices.entry(Mode::Reference).or_default().push(done.cpu_ms);
+            // `without` is the time of two slices.
             references.push(2.0 * done.cpu_ms / without);
             traced = done.traced.unwrap_or(traced);
         }
-        let mut add = |mode, ratio| rounds_of.entry(mode).or_default().push(ratio);
+        let mut add = |mode, ratio| ratios_of.entry(mode).or_default().push(ratio);
         add(Mode::With, of(Mode::With) / without);
         add(Mode::Again, of(Mode::Again) / of(Mode::Without));
     }
@@ -188,8 +193,8 @@ pub(crate) fn compare_workload(
         workload,
         rounds,
         cpu_ms: MODES.map(|m| median(&of(&slices, m))),
-        ratio: estimate(&of(&rounds_of, Mode::With)),
-        noise: estimate(&of(&rounds_of, Mode::Again)),
+        ratio: estimate(&of(&ratios_of, Mode::With)),
+        noise: estimate(&of(&ratios_of, Mode::Again)),
         reference: estimate(&references),
         others: spent.others(),
         stolen: spent.stolen / spent.own,
@@ -204,6 +209,7 @@ pub(crate) fn compare_workload(
 /// Milliseconds of processor time while slices ran.
 #[derive(Clone, Copy, Debug, Default)]
 struct Spent {
+    /// Of the workload alone.
     own: f64,
     machine: f64,
     stolen: f64,
@@ -277,7 +283,7 @@ impl Bench {
     }
 
     /// Runs a slice while the kernel counts the programs. Separate, because counting costs time
-    /// too.
+    /// too. Returns the processor time in milliseconds and the runs by program.
     fn run_counted_slice(&mut self) -> Result<(f64, BTreeMap<String, Runs>)> {
         self.sandbox.dir().sync()?;
         let slot = self.inspector.register(&self.sandbox.target()?)?;

@@ -1,4 +1,4 @@
-//! A new ext4 in memory for each measurement.
+//! A new ext4 in memory for each measurement. It holds the layers of a `BenchSandbox`.
 //!
 //! The state of the host's file system would influence a workload more than any probe. An ext4
 //! without a journal, for example, does not reuse a freed inode for minutes and skips all of them
@@ -56,7 +56,7 @@ impl BenchDisk {
         let at = tempfile::Builder::new()
             .prefix("tp-inspector-bench-")
             .tempdir_in(std::env::temp_dir())?;
-        let (device, held) = create_device()?;
+        let (device, open_device) = create_device()?;
         let made = Command::new("mkfs.ext4")
             .args(["-q", "-F", "-O", "has_journal", "-J", "size=256", "-N"])
             .arg((SPARE_INODES + files).to_string())
@@ -69,7 +69,7 @@ impl BenchDisk {
         ensure!(made.success(), "mkfs.ext4: {made}");
         mount(&device, at.path(), "ext4", MountFlags::NOATIME, None)
             .with_context(|| format!("mounting {}", device.display()))?;
-        drop(held);
+        drop(open_device);
         let disk = Self { at, device };
         check_ext4(disk.path()).map_err(anyhow::Error::msg)?;
         Ok(disk)
@@ -99,6 +99,7 @@ impl Drop for BenchDisk {
     }
 }
 
+/// The kernel's `struct loop_info64`.
 #[repr(C)]
 struct LoopInfo {
     device: u64,
@@ -114,6 +115,7 @@ struct LoopInfo {
     init: [u64; 2],
 }
 
+/// The kernel's `struct loop_config`.
 #[repr(C)]
 struct LoopConfig {
     fd: u32,
@@ -138,7 +140,7 @@ fn create_device() -> Result<(PathBuf, File)> {
         );
         let path = PathBuf::from(format!("/dev/loop{number}"));
         let device = open(&path).with_context(|| format!("{}", path.display()))?;
-        // SAFETY: all of it numbers, for which zero is valid.
+        // SAFETY: all fields are numbers, for which zero is valid.
         let mut config: LoopConfig = unsafe { std::mem::zeroed() };
         config.fd = image.as_raw_fd().cast_unsigned();
         config.block_size = 4096;

@@ -1,4 +1,4 @@
-//! Idle sandboxes: pid namespaces with a few sleeping processes each.
+//! Idle sandboxes: pid namespaces with a few sleeping processes each. `scale` starts them.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -69,8 +69,8 @@ fn start_sandboxes(count: &str) -> Result<()> {
     let count: u32 = count.parse()?;
     for _ in 0..count {
         let flags = libc::CLONE_NEWPID | libc::SIGCHLD;
-        // SAFETY: without a stack this is a fork; this process has one thread, so the child is a
-        // whole one.
+        // SAFETY: without a stack this is a fork; this process has one thread, so the child
+        // inherits no lock of another thread.
         match unsafe { libc::syscall(libc::SYS_clone, flags, 0, 0, 0, 0) } {
             -1 => bail!("clone: {}", std::io::Error::last_os_error()),
             0 => {

@@ -1,4 +1,5 @@
-//! Counters of the kernel for this process's eBPF programs and maps.
+//! Counters of the kernel for this process's eBPF programs and maps. `compare` and `storm` read
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,6 +1,6 @@
 //! Summaries over all workloads, and results of several runs combined into one.
 //!
-//! A complete run takes longer than most machines can stay idle.
+//! `main` offers `--merge` because a complete run takes longer than most machines can stay idle.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ const WORKLOADS: &str = "workloads";
 /// Adds the means and maxima of the ratios to the results of the workloads.
 pub(crate) fn with_summary(workloads: Map<String, Value>) -> Map<String, Value> {
     let mut all = Map::new();
-    for (name, of) in [
+    for (name, path) in [
         ("", "/ratio/median"),
         ("noise_", "/noise_ratio/median"),
         ("reference_", "/reference_ratio/median"),
@@ -26,7 +26,7 @@ pub(crate) fn with_summary(workloads: Map<String, Value>) -> Map<String, Value> 
         let offset = f64::from(u8::from(name == "inside_"));
         let ratios: Vec<f64> = workloads
             .values()
-            .filter_map(|w| Some(w.pointer(of)?.as_f64()? + offset))
+            .filter_map(|w| Some(w.pointer(path)?.as_f64()? + offset))
             .collect();
         let highest = ratios.iter().copied().fold(f64::NAN, f64::max);
         let mean = geometric_mean(&ratios);

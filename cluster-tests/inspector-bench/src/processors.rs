@@ -1,4 +1,5 @@
-//! Reserves a processor for workloads, and reads the processor time of the whole machine.
+//! Reserves a processor for workloads, and reads the processor time of the whole machine. `main`
+//! reserves, `sandbox` pins, and `compare` reads.
 
 use std::fs;
 
@@ -8,7 +9,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Returns the last processor that this process may use, if it has several.
 fn last_processor() -> Result<Option<usize>> {
-    let all = allowed()?;
+    let all = list_allowed_processors()?;
     Ok((all.len() > 1).then(|| all[all.len() - 1]))
 }
 
@@ -18,7 +19,7 @@ pub(crate) fn reserve_one() -> Result<Option<usize>> {
         eprintln!("only one processor: workloads share it with this program");
         return Ok(None);
     };
-    let mut rest = allowed()?;
+    let mut rest = list_allowed_processors()?;
     rest.retain(|cpu| *cpu != own);
     pin_to(None, &rest)?;
     Ok(Some(own))
@@ -31,7 +32,7 @@ pub(crate) fn pin_to(thread: Option<Pid>, cpus: &[usize]) -> Result<()> {
     sched_setaffinity(thread, &set).with_context(|| format!("processors {cpus:?}"))
 }
 
-fn allowed() -> Result<Vec<usize>> {
+fn list_allowed_processors() -> Result<Vec<usize>> {
     let set = sched_getaffinity(None)?;
     Ok((0..CpuSet::MAX_CPU)
         .filter(|cpu| set.is_set(*cpu))

@@ -1,7 +1,7 @@
 //! The sandbox that workloads run in, with a second overlay over `/usr`.
 //!
-//! Its first process runs each line in a child and answers with the processor time of that child
-//! and its descendants.
+//! Every measurement sends it *lines*: commands of `workloads::run`. Its first process runs each
+//! line in a child and answers with the processor time of that child and its descendants.
 
 use std::fs;
 use std::path::Path;
@@ -38,7 +38,7 @@ pub(crate) fn run() -> ExitCode {
     run_inside(|inside| {
         // As in a real sandbox, programs come from an overlay. If that fails, use those of the
         // host.
-        if let Err(e) = cover_programs(inside) {
+        if let Err(e) = mount_usr_overlay(inside) {
             eprintln!("programs are not on an overlay: {e:#}");
         }
         fs::create_dir_all("tmp")?;
@@ -48,7 +48,7 @@ pub(crate) fn run() -> ExitCode {
 }
 
 /// Mounts an overlay over `/usr`.
-fn cover_programs(inside: &Inside) -> Result<()> {
+fn mount_usr_overlay(inside: &Inside) -> Result<()> {
     let (upper, work) = (
         inside.dir().join("usr-upper"),
         inside.dir().join("usr-work"),
@@ -74,8 +74,7 @@ fn run_in_child(words: &[&str]) -> Result<()> {
         _ => 0u32,
     };
     for _ in 0..resting {
-        // SAFETY: this process has one thread, so the child is a whole one, which does nothing but
-        // wait.
+        // SAFETY: this process has one thread, so the child inherits no lock of another thread.
         match unsafe { libc::fork() } {
             -1 => bail!("fork: {}", std::io::Error::last_os_error()),
             0 => loop {
@@ -88,7 +87,7 @@ fn run_in_child(words: &[&str]) -> Result<()> {
     if resting > 0 {
         return Ok(());
     }
-    // SAFETY: this process has one thread, so the child is a whole one.
+    // SAFETY: this process has one thread, so the child inherits no lock of another thread.
     let pid = match unsafe { libc::fork() } {
         -1 => bail!("fork: {}", std::io::Error::last_os_error()),
         0 => {
@@ -96,7 +95,7 @@ fn run_in_child(words: &[&str]) -> Result<()> {
             if let Err(e) = &outcome {
                 eprintln!("{words:?}: {e:?}");
             }
-            // SAFETY: ends the child without running what its parent registered for its own end.
+            // SAFETY: ends the child without running its parent's exit handlers.
             unsafe { libc::_exit(i32::from(outcome.is_err())) }
         }
         pid => pid,

@@ -1,4 +1,5 @@
-//! Costs by number of sandboxes: one works, all others are idle.
+//! Costs by number of sandboxes: one works, all others are idle. `main` runs this as the part
+//! `scale`.
 
 use std::time::Instant;
 
@@ -39,6 +40,7 @@ pub(crate) fn measure_scale(
         inspector.take(*slot)?;
     }
     let (mut tasks, mut takes, mut clean) = (Vec::new(), Vec::new(), Vec::new());
+    // Expect 5 tasks, the first process and its 4 sleepers, and the 20 files that `change` writes.
     for turn in 0..turns {
         sandbox.run(&format!("change {turn}"))?;
         let began = Instant::now();
@@ -66,6 +68,7 @@ pub(crate) fn measure_scale(
     for line in WORK {
         let mut ratio = Vec::new();
         for round in 0..rounds {
+            // Without and with the probes.
             let mut cpu = [0.0; 2];
             // Forwards and backwards, so that a steady drift affects both equally.
             for half in [0, 1, 1, 0] {

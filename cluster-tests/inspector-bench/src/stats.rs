@@ -1,8 +1,11 @@
-//! Quantiles, means, and medians with confidence intervals.
+//! Quantiles, means, and medians with confidence intervals. The measurements summarise their
+//! samples with them.
 
 use std::fmt;
 
 use tidepool_effect_fuzz::rng::Rng;
+
+const RESAMPLES: usize = 1000;
 
 /// A median with its 95 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,8 +41,8 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 /// Estimates the median and its interval by bootstrapping with a fixed seed.
 pub(crate) fn estimate(values: &[f64]) -> Estimate {
     let mut rng = Rng::new(1);
-    let mut medians = Vec::with_capacity(1000);
-    for _ in 0..1000 {
+    let mut medians = Vec::with_capacity(RESAMPLES);
+    for _ in 0..RESAMPLES {
         let resample: Vec<f64> = (0..values.len())
             .map(|_| values[rng.below(values.len() as u64) as usize])
             .collect();

@@ -1,5 +1,5 @@
 //! A storm of events: one turn dirties far more inodes than the inspector can keep. It must report
-//! "everything" and stay small and fast.
+//! "everything" and stay small and fast. `main` runs this as the part `storm`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ pub(crate) fn measure_storm(inodes: u64, pumped: bool, processor: Option<usize>)
         anyhow::bail!("{inodes} inodes did not overflow");
     };
 
-    // The next turn is exact again.
+    // The next turn is exact again: `change` writes 20 files.
     sandbox.run("change 1")?;
     let began = Instant::now();
     let files = inspector.take(slot)?.files;

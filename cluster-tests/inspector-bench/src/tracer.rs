@@ -1,4 +1,5 @@
 //! The reference tracer: loads `bpf/tracer.bpf.c` and reads its records, as a security tool does.
+//! `compare` measures its cost beside that of the probes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The time from the boundary of a clean turn to its verdict.
+//! The time from the boundary of a clean turn to its verdict. `main` runs this as the part
+//! `verdicts`.
 //!
 //! The sandbox has an upper of 5,000 files and some sleeping processes. There are three kinds of
 //! turns: nothing happens, a command only reads, or a file is created and removed, so that the
@@ -61,7 +62,7 @@ struct WatchedSandbox<'a> {
     init: u32,
     upper: std::path::PathBuf,
     key: DomainKey,
-    seen: Baseline,
+    baseline: Baseline,
     index: TreeIndex,
 }
 
@@ -93,7 +94,7 @@ pub(crate) fn measure_verdicts(turns: u32, processor: Option<usize>) -> Result<V
         init: sandbox.init(),
         upper: sandbox.upper(),
         key,
-        seen: Baseline::default(),
+        baseline: Baseline::default(),
         index: full.index,
     };
     // The first observation has nothing to compare with.
@@ -115,12 +116,12 @@ pub(crate) fn measure_verdicts(turns: u32, processor: Option<usize>) -> Result<V
 impl WatchedSandbox<'_> {
     /// Takes a boundary. Returns whether the turn was clean.
     fn take_boundary(&mut self) -> Result<bool> {
-        let observation = observe(self.inspector, self.slot, self.init, &self.seen)?;
+        let observation = observe(self.inspector, self.slot, self.init, &self.baseline)?;
         let p = &observation.processes;
         let rested = (p.ran, p.born, p.exited, p.lost) == (Some(0), Some(0), Some(0), false)
             && observation.memory_changed == Changed::No
             && observation.differs.as_ref().is_some_and(Vec::is_empty);
-        self.seen = Baseline {
+        self.baseline = Baseline {
             tasks: Some(observation.tasks),
             memory: Some(observation.memory),
             ipc: observation.ipc,

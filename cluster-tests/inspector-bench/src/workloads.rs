@@ -1,4 +1,5 @@
-//! The workloads, and their files, which are generated from fixed seeds.
+//! The workloads, and their files, which are generated from fixed seeds. The measurements call
+//! [`prepare`] on the host; `sandbox` calls [`run`] inside.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};

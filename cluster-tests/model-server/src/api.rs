@@ -1,9 +1,10 @@
-//! Reading requests and writing answers in the formats of four model APIs.
+//! Reading requests and writing answers in the formats of four model APIs. `server.rs` and
+//! `script.rs` use it.
 
 use serde_json::{Value, json};
 
-/// The last word of the model.
-const LAST_WORD: &str = "The task is done.";
+/// The model's text at the end of the script.
+const FINAL_TEXT: &str = "The task is done.";
 /// Its text before a tool call.
 const THOUGHT: &str = "Next step.";
 
@@ -123,15 +124,15 @@ impl ModelApi {
     }
 }
 
-fn split(step: &Step) -> (&'static str, Option<&ToolCall>) {
+fn split_step(step: &Step) -> (&'static str, Option<&ToolCall>) {
     match step {
         Step::Run(call) => (THOUGHT, Some(call)),
-        Step::End => (LAST_WORD, None),
+        Step::End => (FINAL_TEXT, None),
     }
 }
 
 fn answer_anthropic(id: &str, model: &str, step: &Step) -> Value {
-    let (text, call) = split(step);
+    let (text, call) = split_step(step);
     let mut content = vec![json!({"type": "text", "text": text})];
     content.extend(call.map(|call| {
         json!({"type": "tool_use", "id": call.id, "name": call.tool, "input": call.arguments})
@@ -182,7 +183,7 @@ fn describe_call(call: &ToolCall) -> Value {
 }
 
 fn answer_chat(id: &str, model: &str, step: &Step) -> Value {
-    let (text, call) = split(step);
+    let (text, call) = split_step(step);
     let mut message = json!({"role": "assistant", "content": text});
     if let Some(call) = call {
         message["tool_calls"] = json!([describe_call(call)]);
@@ -196,7 +197,7 @@ fn answer_chat(id: &str, model: &str, step: &Step) -> Value {
 }
 
 fn stream_chat(id: &str, model: &str, step: &Step) -> Vec<Value> {
-    let (text, call) = split(step);
+    let (text, call) = split_step(step);
     let chunk = |delta: Value, reason: Option<&str>| {
         json!({
             "id": format!("chatcmpl-{id}"), "object": "chat.completion.chunk", "created": 1,
@@ -212,7 +213,7 @@ fn stream_chat(id: &str, model: &str, step: &Step) -> Vec<Value> {
 
 /// Lists the items that the Responses API puts out.
 fn list_output(id: &str, step: &Step) -> Vec<Value> {
-    let (text, call) = split(step);
+    let (text, call) = split_step(step);
     let text = json!({"type": "output_text", "text": text, "annotations": []});
     let mut output = vec![json!({
         "type": "message", "id": format!("item_{id}"), "role": "assistant",
@@ -264,7 +265,7 @@ fn stream_responses(id: &str, model: &str, step: &Step) -> Vec<Value> {
 }
 
 fn answer_gemini(id: &str, model: &str, step: &Step) -> Value {
-    let (text, call) = split(step);
+    let (text, call) = split_step(step);
     let mut parts = vec![json!({"text": text})];
     parts.extend(
         call.map(|call| json!({"functionCall": {"name": call.tool, "args": call.arguments}})),

@@ -1,4 +1,5 @@
-//! The script of the model: one shell command after the other, and a last word.
+//! The script of the model: one shell command after the other, and a final text. `server.rs` asks
+//! it for each step.
 //!
 //! The script keeps no state. The step is the number of tool calls in the conversation, so a
 //! restored agent gets the step that follows its restored state.

@@ -1,4 +1,5 @@
-//! Serving requests: latency, broken connections, and a list of what was asked.
+//! The HTTP server of the scripted model: adds latency, breaks connections and records the
+//! requested steps. `main.rs` runs it as a program; tests run it in their own process.
 
 use std::io;
 use std::ops::RangeInclusive;

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 /// How long a test waits for something that must not come.
-const A_WHILE: Duration = Duration::from_millis(300);
+const SILENCE_TIME: Duration = Duration::from_millis(300);
 
 /// The senders that say that a turn is captured, and that it is committed.
 type TurnSignals = (oneshot::Sender<()>, oneshot::Sender<()>);
@@ -162,7 +162,7 @@ impl Agent {
     async fn gets_nothing(&mut self) -> bool {
         let mut part = [0; 1];
         let next = self.stream.peek(&mut part);
-        tokio::time::timeout(A_WHILE, next).await.is_err()
+        tokio::time::timeout(SILENCE_TIME, next).await.is_err()
     }
 }
 

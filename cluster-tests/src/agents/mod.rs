@@ -1,4 +1,4 @@
-//! Agents inside sandboxes, for `tests/agents.rs` and the bench of turns: how each is started, its
+//! Agents inside sandboxes, for `tests/agents.rs` and `turns-bench`: how each is started, its
 //! [`Task`], and the [`ScriptedModel`] that dictates the task.
 
 mod model;
@@ -37,6 +37,7 @@ pub struct TestAgent {
 }
 
 impl TestAgent {
+    /// Installs the agent if needed, and prepares a command line that asks no questions.
     pub fn install(profile: &str) -> Self {
         let (command, env): (&str, &[&str]) = match profile {
             "claude" => ("claude -p work --dangerously-skip-permissions", &[]),

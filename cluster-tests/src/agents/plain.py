@@ -1,6 +1,6 @@
 """The smallest agent: asks its model, runs the command of the answer, and asks again.
 
-It goes on from its history file, if there is one.
+`mod.rs` embeds it as the agent `other`. It goes on from its history file, if there is one.
 """
 
 import http.client

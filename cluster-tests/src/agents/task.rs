@@ -1,4 +1,5 @@
-//! Tasks of ten steps, whose log shows every step that was lost or ran twice.
+//! Tasks of ten steps, whose log shows every step that was lost or ran twice. The scripted model
+//! dictates them to the agents of `tests/agents.rs` and `turns-bench`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

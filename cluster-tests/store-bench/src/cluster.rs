@@ -1,4 +1,4 @@
-//! A cluster of `tidepool-store` processes on loopback.
+//! A cluster of `tidepool-store` processes on loopback. `main.rs` starts it for the measurements.
 
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};

@@ -1,4 +1,5 @@
-//! An etcd cluster, and a minimal client of its gRPC interface.
+//! An etcd cluster, and a minimal client of its gRPC interface. `replicated.rs` compares the store
+//! with it.
 //!
 //! The client makes unary calls over HTTP/2 without TLS; the messages follow etcd's `rpc.proto`.
 //! All clients talk to the leader, so that etcd never has to forward a request.

@@ -1,4 +1,5 @@
 //! Durable puts of one body per request. Each client has its own connection and one open request.
+//! `replicated.rs` runs them against the store and etcd.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,9 @@ use tidepool_store_client::Client;
 
 use crate::etcd::EtcdClient;
 use crate::stats::ms;
+
+/// Room for the frame that encoding adds to a body's plaintext.
+pub(crate) const FRAME_BYTES: usize = 64;
 
 pub(crate) enum Target {
     Store(Client, SessionId),
@@ -73,10 +77,11 @@ impl Putter {
         }
     }
 
-    async fn run(self, time: Duration, most: u64) -> Result<(Self, u64, Vec<f64>)> {
+    /// Returns this client for the next round, the bytes that it put, and its latencies.
+    async fn run(self, time: Duration, max_bytes: u64) -> Result<(Self, u64, Vec<f64>)> {
         let begun = Instant::now();
         let (mut bytes, mut latencies) = (0, Vec::new());
-        while begun.elapsed() < time && bytes < most {
+        while begun.elapsed() < time && bytes < max_bytes {
             let at = Instant::now();
             self.put().await?;
             latencies.push(ms(at.elapsed()));
@@ -86,23 +91,23 @@ impl Putter {
     }
 }
 
-/// Lets all clients put for this time, or until each has put `most` bytes.
+/// Lets all clients put for this time, or until each has put `max_bytes` bytes.
 pub(crate) async fn run_round(
     putters: &mut Vec<Putter>,
     time: Duration,
-    most: u64,
+    max_bytes: u64,
 ) -> Result<Round> {
     let begun = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for putter in putters.drain(..) {
-        tasks.spawn(putter.run(time, most));
+        tasks.spawn(putter.run(time, max_bytes));
     }
     let (mut bytes, mut latencies) = (0, Vec::new());
     while let Some(done) = tasks.join_next().await {
-        let (putter, more, of) = done??;
+        let (putter, its_bytes, its_latencies) = done??;
         putters.push(putter);
-        bytes += more;
-        latencies.extend(of);
+        bytes += its_bytes;
+        latencies.extend(its_latencies);
     }
     Ok(Round {
         bytes,

@@ -1,6 +1,6 @@
 //! `tidepool-store-bench`: measures the store, and in the same run the machine and etcd.
 //!
-//! - Machines are noisy, so the important results are ratios: the compared systems run by turns,
+//! - Machines are noisy, so the important results are ratios: the compared systems alternate,
 //!   and the median of all rounds is reported.
 //! - Servers are real processes on loopback with their data on one file system. Clients run in this
 //!   process.
@@ -115,70 +115,70 @@ fn print_result(what: &str, value: &Value) {
     println!("{what}: {value}");
 }
 
-async fn run(o: &Options) -> Result<()> {
+async fn run(options: &Options) -> Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("tp-store-bench-")
-        .tempdir_in(&o.dir)
-        .with_context(|| o.dir.display().to_string())?;
-    let mut all = json!({"nodes": o.nodes, "rounds": o.rounds});
-    if o.has("replicated") || o.has("commits") {
-        measure_cluster(o, dir.path(), &mut all).await?;
+        .tempdir_in(&options.dir)
+        .with_context(|| options.dir.display().to_string())?;
+    let mut all = json!({"nodes": options.nodes, "rounds": options.rounds});
+    if options.has("replicated") || options.has("commits") {
+        measure_cluster(options, dir.path(), &mut all).await?;
     }
-    if o.has("disk") || o.has("reads") {
+    if options.has("disk") || options.has("reads") {
         let at = dir.path().join("one");
         std::fs::create_dir(&at)?;
         eprintln!("one node beside the raw disk and QUIC");
         let cluster = Cluster::start(&at, 1).await?;
-        let names = if o.has("disk") {
-            let disk = single::measure_disk(&cluster, &at, o).await?;
+        let names = if options.has("disk") {
+            let disk = single::measure_disk(&cluster, &at, options).await?;
             print_result("one node, 16 MiB batches", &disk.value);
             all["ratio_vs_raw_disk"] = json!(round(disk.ratio));
             all["disk"] = disk.value;
             disk.names
         } else {
-            single::fill(&cluster, o).await?
+            single::fill(&cluster, options).await?
         };
-        if o.has("reads") {
+        if options.has("reads") {
             let quic = Quic::start().await?;
-            let (value, ratio) = single::measure_reads(&cluster, &quic, &names, o).await?;
+            let (value, ratio) = single::measure_reads(&cluster, &quic, &names, options).await?;
             print_result("reads", &value);
             all["read_ratio_vs_quic"] = json!(round(ratio));
             all["reads"] = value;
         }
     }
-    if o.json {
+    if options.json {
         println!("{all}");
     }
     Ok(())
 }
 
-async fn measure_cluster(o: &Options, dir: &std::path::Path, all: &mut Value) -> Result<()> {
+async fn measure_cluster(options: &Options, dir: &std::path::Path, all: &mut Value) -> Result<()> {
     let at = dir.join("many");
     std::fs::create_dir(&at)?;
-    eprintln!("a cluster of {} nodes", o.nodes);
-    let cluster = Cluster::start(&at, o.nodes as usize).await?;
+    eprintln!("a cluster of {} nodes", options.nodes);
+    let cluster = Cluster::start(&at, options.nodes as usize).await?;
     all["leads"] = json!(cluster.leads);
-    if o.has("commits") {
+    if options.has("commits") {
         let quic = Quic::start().await?;
-        let commits = single::measure_commits(&cluster, &quic, &at, o).await?;
+        let commits = single::measure_commits(&cluster, &quic, &at, options).await?;
         print_result("commits", &commits.value);
         all["commit_ms_p50"] = json!(round(commits.p50));
         all["commit_ms_p99"] = json!(round(commits.p99));
         all["commits"] = commits.value;
     }
-    if !o.has("replicated") {
+    if !options.has("replicated") {
         return Ok(());
     }
     let mut written: f64 = 0.0;
     for (len, label) in [(64 << 10, "64k"), (1 << 20, "1m")] {
         eprintln!("replicated puts of {label} bodies");
-        // The frame adds up to 64 bytes, so that the stored body has the given size.
-        let len = len - 64;
+        // The size in the label includes the frame.
+        let len = len - load::FRAME_BYTES;
         ensure!(len > 0, "no body");
-        let etcd = (!o.no_etcd).then_some(o.etcd.as_path());
+        let etcd = (!options.no_etcd).then_some(options.etcd.as_path());
         let peers = dir.join(format!("etcd-{label}"));
         std::fs::create_dir(&peers)?;
-        let done = replicated::measure(&cluster, etcd, &peers, len, o).await?;
+        let done = replicated::measure(&cluster, etcd, &peers, len, options).await?;
         std::fs::remove_dir_all(&peers)?;
         print_result(&format!("replicated puts, {label}"), &done.value);
         if let Some(ratio) = done.ratio {

@@ -1,4 +1,5 @@
 //! Server processes that always end with this program, and their costs as counted by the kernel.
+//! `cluster.rs`, `etcd.rs` and `quic.rs` start their servers with it.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -47,6 +48,7 @@ impl Process {
             .split_whitespace()
             .collect();
         let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<u64>().ok());
+        // `utime` and `stime`, counted from the field after the name.
         let (user, system) = ticks(11).zip(ticks(12)).context("no times in stat")?;
         let io = fs::read_to_string(dir.join("io"))?;
         let written = io

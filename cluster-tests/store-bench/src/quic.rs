@@ -1,4 +1,5 @@
 //! Plain QUIC with the store's transport settings: the upper limit for any store over QUIC.
+//! `single.rs` uses it as the baseline of reads and commits.
 //!
 //! The server is a separate process. It reads a length of eight bytes from each stream and answers
 //! with as many bytes.

@@ -1,4 +1,5 @@
-//! Durable replicated puts: the store and an etcd cluster of the same size, by turns.
+//! The part `replicated` of the bench: durable puts to the store and to an etcd cluster of the same
+//! size, in alternating rounds.
 
 use std::path::Path;
 use std::time::Duration;
@@ -63,10 +64,15 @@ pub(crate) struct Replicated {
 async fn run_measured_round(
     putters: &mut Vec<Putter>,
     nodes: &[Process],
-    o: &Options,
+    options: &Options,
 ) -> Result<(Round, Cost)> {
     let before = Cost::of(nodes)?;
-    let done = run_round(putters, o.round_time(), o.round_bytes() / CLIENTS as u64).await?;
+    let done = run_round(
+        putters,
+        options.round_time(),
+        options.round_bytes() / CLIENTS as u64,
+    )
+    .await?;
     tokio::time::sleep(WRITE_BACK).await;
     Ok((done, Cost::of(nodes)?.since(before)))
 }
@@ -78,7 +84,7 @@ pub(crate) async fn measure(
     etcd_program: Option<&Path>,
     etcd_dir: &Path,
     len: usize,
-    o: &Options,
+    options: &Options,
 ) -> Result<Replicated> {
     let bytes = make_body(len);
     let mut store_putters = Vec::new();
@@ -101,16 +107,16 @@ pub(crate) async fn measure(
     run_round(&mut etcd_putters, warm, u64::MAX).await?;
     tokio::time::sleep(WRITE_BACK).await;
     let (mut store, mut other) = (Totals::default(), Totals::default());
-    for number in 0..o.rounds {
+    for number in 0..options.rounds {
         // The systems take turns at going first.
         let store_first = number % 2 == 0;
         for is_store in [store_first, !store_first] {
             if is_store {
-                let measured = run_measured_round(&mut store_putters, &cluster.nodes, o);
+                let measured = run_measured_round(&mut store_putters, &cluster.nodes, options);
                 let (done, cost) = measured.await?;
                 store.add(done, cost);
             } else if let Some(etcd) = &etcd {
-                let measured = run_measured_round(&mut etcd_putters, &etcd.nodes, o);
+                let measured = run_measured_round(&mut etcd_putters, &etcd.nodes, options);
                 let (done, cost) = measured.await?;
                 other.add(done, cost);
             }

@@ -1,5 +1,6 @@
-//! One node against the limits of the machine: the raw disk, plain QUIC, and the latency of one
-//! sync and one round trip. The store and the limit run by turns.
+//! The parts `disk`, `reads` and `commits` of the bench. Each alternates between the store and a
+//! limit of the machine: the raw disk, plain QUIC, or one sync and one round trip. Commits use the
+//! whole cluster, the other parts one node.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -18,7 +19,7 @@ use tidepool_store_testing::turns::sample_record;
 
 use crate::Options;
 use crate::cluster::Cluster;
-use crate::load::{make_body, random_name};
+use crate::load::{FRAME_BYTES, make_body, random_name};
 use crate::process::Cost;
 use crate::quic::Quic;
 use crate::stats::{median, ms, quantile, rate, ratios, round};
@@ -42,21 +43,25 @@ pub(crate) struct DiskResult {
     pub(crate) names: Vec<ChunkName>,
 }
 
-pub(crate) async fn measure_disk(cluster: &Cluster, dir: &Path, o: &Options) -> Result<DiskResult> {
+pub(crate) async fn measure_disk(
+    cluster: &Cluster,
+    dir: &Path,
+    options: &Options,
+) -> Result<DiskResult> {
     let client = cluster.client().await?;
     let path = dir.join("plain");
     let mut file = File::create(&path)?;
     let bodies: Vec<Bytes> = (0..BATCH_BYTES / CHUNK_BYTES)
-        .map(|_| make_body(CHUNK_BYTES - 64))
+        .map(|_| make_body(CHUNK_BYTES - FRAME_BYTES))
         .collect();
     let plain = bodies.concat();
-    let batches = (o.round_bytes() / BATCH_BYTES as u64).max(4) as usize;
-    let (mut raw, mut one, mut some) = (Vec::new(), Vec::new(), Vec::new());
+    let batches = (options.round_bytes() / BATCH_BYTES as u64).max(4) as usize;
+    let (mut raw, mut serial, mut parallel) = (Vec::new(), Vec::new(), Vec::new());
     let mut names = Vec::new();
     let (mut cost, mut bytes) = (Cost::default(), 0);
     // Fill the caches.
     put_batches(&client, &bodies, 1, 1).await?;
-    for _ in 0..o.rounds {
+    for _ in 0..options.rounds {
         let begun = Instant::now();
         for _ in 0..batches {
             file.write_all(&plain)?;
@@ -64,7 +69,7 @@ pub(crate) async fn measure_disk(cluster: &Cluster, dir: &Path, o: &Options) -> 
         }
         raw.push(rate((batches * plain.len()) as u64, begun.elapsed()));
         let before = Cost::of(&cluster.nodes)?;
-        for (under_way, rates) in [(1, &mut one), (PARALLEL_BATCHES, &mut some)] {
+        for (under_way, rates) in [(1, &mut serial), (PARALLEL_BATCHES, &mut parallel)] {
             let (put, took) = put_batches(&client, &bodies, batches, under_way).await?;
             rates.push(rate((batches * plain.len()) as u64, took));
             names.extend(put);
@@ -74,11 +79,11 @@ pub(crate) async fn measure_disk(cluster: &Cluster, dir: &Path, o: &Options) -> 
     }
     drop(file);
     std::fs::remove_file(path)?;
-    let ratio = median(&ratios(&some, &raw));
+    let ratio = median(&ratios(&parallel, &raw));
     let value = json!({
-        "batch_bytes": plain.len(), "raw_mb_s": round(median(&raw)), "store_mb_s": round(median(&some)),
+        "batch_bytes": plain.len(), "raw_mb_s": round(median(&raw)), "store_mb_s": round(median(&parallel)),
         "ratio": round(ratio), "under_way": PARALLEL_BATCHES,
-        "store_one_under_way_mb_s": round(median(&one)), "ratio_one_under_way": round(median(&ratios(&one, &raw))),
+        "store_one_under_way_mb_s": round(median(&serial)), "ratio_one_under_way": round(median(&ratios(&serial, &raw))),
         "cpu_s_per_gb": round(cost.cpu_s / (bytes as f64 / 1e9)),
         "disk_bytes_per_byte": round(cost.written as f64 / bytes as f64),
     });
@@ -90,12 +95,12 @@ pub(crate) async fn measure_disk(cluster: &Cluster, dir: &Path, o: &Options) -> 
 }
 
 /// Writes the chunks for reads without measuring it.
-pub(crate) async fn fill(cluster: &Cluster, o: &Options) -> Result<Vec<ChunkName>> {
+pub(crate) async fn fill(cluster: &Cluster, options: &Options) -> Result<Vec<ChunkName>> {
     let client = cluster.client().await?;
     let bodies: Vec<Bytes> = (0..BATCH_BYTES / CHUNK_BYTES)
-        .map(|_| make_body(CHUNK_BYTES - 64))
+        .map(|_| make_body(CHUNK_BYTES - FRAME_BYTES))
         .collect();
-    let batches = o.round_bytes() as usize / BATCH_BYTES;
+    let batches = options.round_bytes() as usize / BATCH_BYTES;
     Ok(put_batches(&client, &bodies, batches, 1).await?.0)
 }
 
@@ -142,22 +147,22 @@ async fn check_stored(put: Put, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Measures reads of cached chunks against plain QUIC.
+/// Measures reads of cached chunks against plain QUIC. Returns all figures, and the ratio.
 pub(crate) async fn measure_reads(
     cluster: &Cluster,
     quic: &Quic,
     names: &[ChunkName],
-    o: &Options,
+    options: &Options,
 ) -> Result<(Value, f64)> {
     let client = cluster.client().await?;
-    let each = (o.round_bytes() as usize / CHUNK_BYTES / READERS).min(names.len() / READERS);
+    let each = (options.round_bytes() as usize / CHUNK_BYTES / READERS).min(names.len() / READERS);
     // The newest chunks are still in memory.
     let names = &names[names.len() - each * READERS..];
     let (mut alone, mut ours) = (Vec::new(), Vec::new());
     let (mut cost, mut total) = (Cost::default(), 0);
     get_all(&client, names, each).await?;
     quic.fetch(READERS, 1 << 20).await?;
-    for turn in 0..o.rounds {
+    for turn in 0..options.rounds {
         for side in [turn % 2, (turn + 1) % 2] {
             if side == 0 {
                 let before = Cost::of(&cluster.nodes)?;
@@ -213,7 +218,7 @@ pub(crate) async fn measure_commits(
     cluster: &Cluster,
     quic: &Quic,
     dir: &Path,
-    o: &Options,
+    options: &Options,
 ) -> Result<CommitResult> {
     let client = cluster.client().await?;
     let sandbox = SandboxId(rand::random());
@@ -223,7 +228,7 @@ pub(crate) async fn measure_commits(
     let echo = UdpEcho::start()?;
     let (mut syncs, mut trips, mut plain_trips, mut ours) = (vec![], vec![], vec![], vec![]);
     let mut turn = 0;
-    for _ in 0..=o.rounds {
+    for _ in 0..=options.rounds {
         for _ in 0..SMALL_OPERATIONS {
             turn += 1;
             let one = make_commit(sandbox, turn);
@@ -277,16 +282,16 @@ fn make_commit(sandbox: SandboxId, turn: u64) -> Commit {
 /// A thread that echoes every datagram.
 struct UdpEcho {
     socket: UdpSocket,
-    stop: std::net::SocketAddr,
+    echo_addr: std::net::SocketAddr,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl UdpEcho {
     fn start() -> Result<Self> {
         let far = UdpSocket::bind("127.0.0.1:0")?;
-        let stop = far.local_addr()?;
+        let echo_addr = far.local_addr()?;
         let socket = UdpSocket::bind("127.0.0.1:0")?;
-        socket.connect(stop)?;
+        socket.connect(echo_addr)?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
         let thread = std::thread::spawn(move || {
             let mut buf = [0; 2048];
@@ -297,7 +302,7 @@ impl UdpEcho {
         });
         Ok(Self {
             socket,
-            stop,
+            echo_addr,
             thread: Some(thread),
         })
     }
@@ -313,7 +318,7 @@ impl UdpEcho {
 
 impl Drop for UdpEcho {
     fn drop(&mut self) {
-        let sent = self.socket.send_to(&[], self.stop);
+        let sent = self.socket.send_to(&[], self.echo_addr);
         if sent.is_ok()
             && let Some(thread) = self.thread.take()
         {

@@ -1,4 +1,4 @@
-//! Medians, quantiles, ratios and rounding.
+//! Medians, quantiles, ratios and rounding for the results of the bench.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Many agents on one host, beside sandboxes that do nothing.
+//! The `density` mode: many agents on one host, beside sandboxes that do nothing.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their use.
+//! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their benefit.
 //!
 //! [`overhead`], [`recovery`] and [`density`] each make [`run`]s of agents on a real daemon.
 //! [`simulation`] runs the engine's queue alone. `docs/agents.md` has the results.

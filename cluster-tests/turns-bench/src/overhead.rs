@@ -1,4 +1,5 @@
-//! Added time, exposed delay and bytes: the same task with and without checkpoints, alternately.
+//! The default mode: runs the same task with and without checkpoints, alternately. Reports the
+//! added time, the bytes, and the *exposed* delay: how long answers were held back.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Four strategies of recovery on the same tasks, each task with one kill.
+//! The `recovery` mode: four strategies of recovery on the same tasks, each task with one kill.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! One run of an agent's task, under one strategy of recovery.
+//! One run of an agent's task, under one strategy of recovery. All modes but the simulation are
+//! made of such runs.
 
 use std::ops::RangeInclusive;
 use std::process::{Child, Command, Stdio};
@@ -55,9 +56,11 @@ pub(crate) struct Outcome {
     pub(crate) seconds: f64,
     /// The delay of each answer of the model.
     pub(crate) exposed_ms: Vec<f64>,
+    /// Answers that the agent got although their turn was not safe.
     pub(crate) unprotected_answers: u64,
     pub(crate) captured_bytes: u64,
     pub(crate) sent_bytes: u64,
+    /// The bytes of a full checkpoint at every turn.
     pub(crate) full_bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The engine's queue on one large host, in simulated time. All times are microseconds.
+//! The `simulate` mode: the queue of checkpoints on one large host, in simulated time. Times are
+//! microseconds, unless their name says otherwise.
 //!
 //! Each sandbox works, asks its model, and goes on once it has the answer and its checkpoint. The
 //! stages of a checkpoint are taken as one, which holds a core.
@@ -56,6 +57,7 @@ struct Simulation {
     queue: StageQueue<()>,
     /// The sandbox and the cost of each queued checkpoint.
     queued: HashMap<Ticket, (usize, u64)>,
+    /// How long each answer waited for its checkpoint.
     exposed_ms: Vec<f64>,
 }
 

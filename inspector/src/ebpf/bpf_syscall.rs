@@ -1,5 +1,5 @@
 //! Commands of bpf(2) that aya does not offer: counting skipped runs, and an iterator over one
-//! task.
+//! task. `probes` calls them.
 
 use std::fs::File;
 use std::io;

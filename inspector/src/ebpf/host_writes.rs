@@ -1,4 +1,5 @@
-//! The maps by which the programs find changes that the host makes to upper directories.
+//! The maps by which the programs find changes that the host makes to upper directories. The
+//! registry adds and removes the upper of each sandbox.
 //!
 //! `docs/design/03-changes-from-the-host.md` explains how the programs use them.
 
@@ -18,7 +19,7 @@ const DEVICES: usize = 1 << 15;
 
 /// `struct outside` of `bpf/records.h`.
 #[repr(C)]
-struct Shared {
+struct Outside {
     own: AtomicU32,
     dev: AtomicU32,
     generation: AtomicU64,
@@ -28,10 +29,10 @@ struct Shared {
     devices: [AtomicU64; DEVICES / 64],
 }
 
-const _: () = assert!(size_of::<Shared>() == 32 + 8 * KNOWN + DEVICES / 8);
+const _: () = assert!(size_of::<Outside>() == 32 + 8 * KNOWN + DEVICES / 8);
 
 // SAFETY: atomics only, in the layout of `struct outside`.
-unsafe impl SharedWithKernel for Shared {}
+unsafe impl SharedWithKernel for Outside {}
 
 /// The root of an upper directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +67,7 @@ fn to_kernel_dev(st_dev: u64) -> u32 {
 
 /// The maps `OUTSIDE` and `UPPERS`.
 pub(crate) struct HostWrites {
-    shared: MappedArray<Shared>,
+    shared: MappedArray<Outside>,
     uppers: HashMap<MapData, UpperKey, u32>,
     /// The device of each upper in `uppers`.
     devices: Vec<u32>,
@@ -78,7 +79,7 @@ impl HostWrites {
         map: BorrowedFd<'_>,
         uppers: HashMap<MapData, UpperKey, u32>,
     ) -> io::Result<Self> {
-        let shared: MappedArray<Shared> = MappedArray::map(map, 1)?;
+        let shared: MappedArray<Outside> = MappedArray::map(map, 1)?;
         shared[0].own.store(std::process::id(), Ordering::SeqCst);
         Ok(Self {
             shared,

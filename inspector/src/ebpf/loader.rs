@@ -1,4 +1,5 @@
-//! Loads a probe set into the kernel.
+//! Loads a probe set into the kernel. `Inspector::load` calls this. A *form* is one compilation of
+//! a set; the `ext4` set has a second form for older kernels.
 
 use aya::programs::{Iter, Program, ProgramError, RawTracePoint};
 use aya::{Btf, Ebpf, EbpfLoader};

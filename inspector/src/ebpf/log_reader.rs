@@ -1,5 +1,5 @@
 //! Drains the kernel's logs for all sandboxes, and keeps the entries of each until its next
-//! reading.
+//! reading. The registry owns the one [`LogReader`].
 //!
 //! `docs/design/01-dirty-inodes.md` explains why no change falls between two readings.
 
@@ -16,6 +16,7 @@ use crate::error::InspectorError;
 
 /// Far longer than a program needs to write one entry.
 const MAX_WAIT: Duration = Duration::from_millis(200);
+const SPINS_BEFORE_YIELD: u32 = 1000;
 
 pub(crate) struct LogReader {
     limits: PendingLimits,
@@ -29,6 +30,7 @@ pub(crate) struct LogReader {
 
 /// The log entries of one sandbox.
 struct SandboxLog {
+    /// None with the `walk` probe set.
     cell: Option<CellIndex>,
     /// Entries drained so far, to compare with the kernel's counters.
     inodes_read: u64,
@@ -72,12 +74,12 @@ impl LogReader {
         }
     }
 
-    /// Begins to keep the entries of a sandbox. `counters` are those at the end of interval `over`.
+    /// Begins to keep the entries of a sandbox. `counters` were read after `ended_interval`.
     pub(crate) fn add(
         &mut self,
         slot: u32,
         cell: Option<CellIndex>,
-        over: u64,
+        ended_interval: u64,
         counters: &Counters,
     ) {
         let log = SandboxLog {
@@ -85,7 +87,7 @@ impl LogReader {
             inodes_read: counters.logged,
             events_read: counters.events_delivered(),
             pending: PendingEffects::new(
-                over + 1,
+                ended_interval + 1,
                 "this is the first reading since the sandbox was registered",
             ),
         };
@@ -142,7 +144,7 @@ impl LogReader {
                 return;
             }
             match round {
-                0..1000 => std::hint::spin_loop(),
+                0..SPINS_BEFORE_YIELD => std::hint::spin_loop(),
                 _ => std::thread::yield_now(),
             }
         }
@@ -166,6 +168,7 @@ impl LogReader {
                 log.pending.push_dirty(dirty, self.limits);
             }
         });
+        // Renew the quota of each sandbox whose entries were drained.
         touched.sort_unstable();
         touched.dedup();
         for slot in touched {

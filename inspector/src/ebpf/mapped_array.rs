@@ -1,4 +1,4 @@
-//! An eBPF array map in this process's memory.
+//! An eBPF array map in this process's memory. `sandbox_table` and `host_writes` build on it.
 
 use std::io;
 use std::ops::Deref;

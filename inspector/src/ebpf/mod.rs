@@ -1,8 +1,8 @@
 //! The eBPF programs from user space: loading, attaching, and reading their maps and logs.
 //!
 //! From top to bottom: [`log_reader`] keeps the log entries of each sandbox until its next reading,
-//! [`loader`] loads a probe set, [`probes`] is a loaded one, and the other files are its maps.
-//! The programs themselves are in `bpf/`.
+//! [`loader`] loads a probe set, [`probes`] is a loaded one, and the other files are its maps,
+//! records and helpers. The programs themselves are in `bpf/`.
 
 mod bpf_syscall;
 pub(crate) mod host_writes;

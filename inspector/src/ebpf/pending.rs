@@ -1,4 +1,5 @@
 //! Effects of one sandbox that were drained from the kernel and wait for its next reading. Pure.
+//! `log_reader` fills them, and the registry takes them.
 //!
 //! The kernel's logs are shared by all sandboxes and drained for all at once. Beyond the limits the
 //! details are dropped, and the reading reports that everything may have changed.

@@ -1,4 +1,5 @@
 //! A loaded probe set: attaches its hooks, drains its logs, reads tasks and counts system calls.
+//! `loader` creates it, and the registry owns it.
 //!
 //! Programs are loaded once and attached only while they are needed: hooks on files and processes
 //! while a sandbox is registered, those on system calls while a thaw is watched.

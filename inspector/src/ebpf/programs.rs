@@ -1,5 +1,5 @@
 //! The compiled eBPF objects that are embedded in this library, and the targets of their file
-//! hooks.
+//! hooks. `loader` chooses among them.
 
 use aya::include_bytes_aligned;
 

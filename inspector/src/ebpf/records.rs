@@ -1,4 +1,5 @@
-//! The records of `bpf/records.h`, decoded from the kernel's bytes.
+//! The records of `bpf/records.h`, decoded from the kernel's bytes. `probes` decodes them; the C
+//! header explains the fields.
 //!
 //! Decoding copies fields at fixed offsets and needs no `unsafe`. A slice of the wrong length is
 //! None.

@@ -1,4 +1,5 @@
-//! The table of registered sandboxes: the map `SANDBOXES` in this process's memory.
+//! The table of registered sandboxes: the map `SANDBOXES` in this process's memory. The registry
+//! claims one cell for each sandbox.
 //!
 //! It is an open hash table by the inode of the pid namespace. Programs look into it without a
 //! call, and this side reads counters and begins intervals without a system call.
@@ -23,7 +24,7 @@ const SEEN: usize = 64;
 /// With more sandboxes than this, one may find no cell although some are free.
 pub(crate) const MAX_SANDBOXES: u32 = CELLS / 4;
 
-/// `struct sandbox` of `bpf/records.h`, which says who writes which field.
+/// `struct sandbox` of `bpf/records.h`, which says which side writes which field.
 #[repr(C)]
 struct Cell {
     pid_ns: AtomicU32,

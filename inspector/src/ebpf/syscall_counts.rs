@@ -1,4 +1,4 @@
-//! Counts of system calls and signals behind a [`ThawWatch`](crate::ThawWatch).
+//! Counts of system calls and signals behind a [`ThawWatch`](crate::ThawWatch). `probes` owns them.
 //!
 //! The hooks run at every system call of the machine, so they are attached only while a watch
 //! lives. Watch ids are never reused: a late entry of an old watch cannot count for a new one.

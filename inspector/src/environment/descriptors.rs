@@ -1,4 +1,5 @@
 //! Describes the state of pipes, sockets and terminals through a duplicate of the descriptor.
+//! `objects` calls this.
 //!
 //! Nothing is consumed: contents are copied or peeked at. Each function returns words to append to
 //! a descriptor's state, so the text starts with a space. States are compared for equality and
@@ -18,6 +19,8 @@ use super::entries::short_hash;
 /// The most bytes hashed for each pipe or unix socket: the default capacity of a pipe.
 const MAX_PEEK: usize = 64 << 10;
 const TCP_ESTABLISHED: u8 = 1;
+/// The number of counters that `SO_MEMINFO` returns.
+const SK_MEMINFO_VARS: usize = 9;
 
 /// An established TCP connection of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +66,7 @@ pub(super) fn describe_pipe(fd: &OwnedFd) -> io::Result<String> {
 pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> String {
     let waiting = count_waiting_bytes(fd);
     let mut state = describe_waiting(waiting);
-    let mut memory = [0u32; 9];
+    let mut memory = [0u32; SK_MEMINFO_VARS];
     if get_option(fd, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut memory) {
         let received = memory[libc::SK_MEMINFO_RMEM_ALLOC as usize];
         let queued = memory[libc::SK_MEMINFO_WMEM_QUEUED as usize];

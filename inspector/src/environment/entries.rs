@@ -1,4 +1,4 @@
-//! The entries of an [`Environment`](super::Environment): bounded, comparable, readable.
+//! Limits and text helpers for the modules that fill an [`Environment`](super::Environment).
 
 /// Most entries of one kind.
 pub(super) const MAX_ENTRIES: usize = 4096;
@@ -14,6 +14,7 @@ pub(super) fn process_key(pid: u32) -> String {
 pub(super) fn shorten(mut text: String) -> String {
     if text.len() > MAX_TEXT {
         let hash = blake3::hash(text.as_bytes()).to_hex();
+        // Leave room for the 16 digits of the hash.
         let mut end = MAX_TEXT - 20;
         while !text.is_char_boundary(end) {
             end -= 1;

@@ -1,5 +1,5 @@
-//! System V objects of a sandbox. Their contents cannot be read from outside, so a sandbox
-//! that has any counts as changed.
+//! System V objects of a sandbox. Their contents cannot be read from outside, so a sandbox that has
+//! any counts as changed. The registry keeps the [`IpcLists`] of each sandbox.
 
 use std::fs::{self, File};
 use std::io::{self, Seek};

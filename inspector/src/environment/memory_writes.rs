@@ -1,4 +1,5 @@
-//! Detects writes to the memory of sleeping processes through `/proc/PID/mem`.
+//! Detects writes to the memory of sleeping processes through `/proc/PID/mem`. The registry owns
+//! one [`WriteNotifier`], and the [`MemoryWrites`] of each sandbox.
 //!
 //! The target process does not run, so no scheduler counter moves. But the write goes to a file in
 //! the one procfs that a pid namespace has, and fanotify reports it. The kernel keeps 16,384
@@ -33,7 +34,7 @@ pub(crate) struct MemoryWrites {
 }
 
 impl MemoryWrites {
-    /// Sets the procfs that is watched from now on. About earlier writes in it nothing is known.
+    /// Sets the procfs that is watched from now on. Earlier writes in it count as unknown.
     pub(crate) fn set_procfs(&mut self, procfs: Option<ProcfsInstance>) {
         if self.procfs != procfs {
             self.procfs = procfs;

@@ -1,4 +1,5 @@
 //! Surroundings that the processes of a sandbox can notice, apart from their files and memory.
+//! `observation` reads them.
 //!
 //! A process that does not run can still be changed: another one writes into its pipe, changes its
 //! terminal or limits, sends it a signal that it blocks, or connects to its socket. No scheduler
@@ -55,7 +56,7 @@ impl RestingProcesses<'_> {
     /// Whether a process is surely still in the namespaces of the first one. It was at the earlier
     /// reading, and a process has to run to enter others.
     fn shares_namespaces(&self, pid: u32, first: &BTreeMap<String, String>) -> bool {
-        let own_suffix = of_process(pid);
+        let own_suffix = format_suffix(pid);
         self.pids.contains(&pid)
             && self.earlier.unsure.is_none()
             && self.earlier.objects.contains_key(&process_key(pid))
@@ -66,7 +67,7 @@ impl RestingProcesses<'_> {
                 .any(|n| n.ends_with(&own_suffix))
             && first
                 .iter()
-                .all(|(kind, name)| self.earlier.namespaces.contains(&of_first(kind, name)))
+                .all(|(kind, name)| self.earlier.namespaces.contains(&format_first(kind, name)))
     }
 }
 
@@ -148,7 +149,7 @@ impl Environment {
         resting: Option<RestingProcesses<'_>>,
     ) -> io::Result<()> {
         let first = read_namespaces(init)?;
-        let named = first.iter().map(|(kind, name)| of_first(kind, name));
+        let named = first.iter().map(|(kind, name)| format_first(kind, name));
         self.namespaces.extend(named);
         self.mounts = parse_mounts(mount_table)?;
         self.network = read_network(init)?;
@@ -190,17 +191,19 @@ impl Environment {
                 self.mounts.extend(mounts.map(|m| format!("{m} in {name}")));
             }
             self.namespaces
-                .insert(format!("{kind} {name}{}", of_process(pid)));
+                .insert(format!("{kind} {name}{}", format_suffix(pid)));
         }
         Ok(())
     }
 }
 
-fn of_first(kind: &str, name: &str) -> String {
+/// Formats the entry of `namespaces` for a namespace of the first process.
+fn format_first(kind: &str, name: &str) -> String {
     format!("{kind} {name} of the first process")
 }
 
-fn of_process(pid: u32) -> String {
+/// Formats the end of the entries of `namespaces` for another process.
+fn format_suffix(pid: u32) -> String {
     format!(" of process {pid}")
 }
 

@@ -1,4 +1,5 @@
-//! The mounts of a mount table, in a form that can be compared between readings.
+//! The mounts of a mount table, in a form that can be compared between readings. They become
+//! `Environment::mounts`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

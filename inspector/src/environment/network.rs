@@ -1,4 +1,5 @@
-//! The network configuration of a sandbox, and its connections to other hosts.
+//! The network configuration of a sandbox, and its connections to other hosts. They become
+//! `Environment::network` and `Environment::outside`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,10 +30,12 @@ pub(super) fn read_network(pid: u32) -> io::Result<BTreeSet<String>> {
     for line in read("ipv6_route")?.lines() {
         let link_local = ["fe8", "ff"].iter().any(|p| line.starts_with(p));
         if !link_local && !line.trim_end().ends_with(" lo") {
+            // Destination, prefix length, next hop, device.
             found.extend(pick_fields(line, &[0, 1, 4, 9]).map(|r| format!("route {r}")));
         }
     }
     for line in read("if_inet6")?.lines().filter(|l| !l.starts_with("fe8")) {
+        // Address, prefix length, device.
         found.extend(pick_fields(line, &[0, 2, 5]).map(|a| format!("address {a}")));
     }
     found.extend(find_local_addresses(&read("fib_trie")?));

@@ -1,4 +1,5 @@
-//! Kernel objects that the processes of a sandbox hold: descriptors, limits, pending signals.
+//! Kernel objects that the processes of a sandbox hold: descriptors, limits, pending signals. They
+//! become `Environment::objects`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -128,6 +129,7 @@ impl KnownFile {
 }
 
 /// Whether the descriptors of two processes share one open file. False if the kernel cannot tell.
+/// Each argument is a process id and a descriptor.
 fn is_same_open_file(one: (u32, i32), other: (u32, i32)) -> bool {
     const KCMP_FILE: i32 = 0;
     // SAFETY: numbers only.

@@ -1,4 +1,5 @@
-//! Checks that a directory is on ext4, as the `ctime` and `ext4` probe sets need.
+//! Checks that a directory is on ext4, as the `ctime` and `ext4` probe sets need. The registry
+//! checks each upper at its registration.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! Files that the processes of a sandbox have mapped shared.
+//! Files that the processes of a sandbox have mapped shared. Re-arming and the `syscalls` probe set
+//! need them.
 //!
 //! A dirty page of such a mapping takes stores without any event. Either treat the file as dirty at
 //! every turn, or re-arm it while the sandbox is frozen (see [`rearm`](super::rearm)).

@@ -1,4 +1,5 @@
-//! The contents of a sandbox's memory-backed file systems, read from outside.
+//! The contents of a sandbox's memory-backed file systems, read from outside. `observation`
+//! compares their digest with the previous one.
 //!
 //! No probe set sees tmpfs, and a store through a shared mapping leaves no other trace. The
 //! contents are small, so they are walked and hashed at every boundary. POSIX message queues cannot

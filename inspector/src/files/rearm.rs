@@ -1,4 +1,5 @@
-//! Re-arms files, so that their next change raises an event again.
+//! Re-arms files, so that their next change raises an event again. The host daemon and the effect
+//! fuzzer call this.
 //!
 //! Stores to a dirty mapped page raise no event, and neither does a second change within one clock
 //! tick. Call this between the reading and the capture, while the sandbox is frozen: freeze,
@@ -22,7 +23,9 @@ const MAX_TICK: Duration = Duration::from_millis(11);
 /// Pause between two looks at the clock.
 const CLOCK_POLL: Duration = Duration::from_micros(300);
 
-/// The moment of a reading, by the clock of change times.
+const MAX_OPEN_ATTEMPTS: u32 = 64;
+
+/// The moment of a reading, by the clock of change times: seconds and nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment(i64, i64);
 
@@ -128,8 +131,8 @@ fn rearm_mapping(
 ) -> io::Result<()> {
     let mapping = &mapped.mapping;
     let link = format!("/proc/{}/map_files/{}", mapping.pid, mapped.range);
-    let place = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-    let stat = rustix::fs::fstat(&place)?;
+    let path_fd = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let stat = rustix::fs::fstat(&path_fd)?;
     // Only regular files have pages in an upper directory. Opening others could have side effects.
     if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile
         || !done.insert((stat.st_dev, stat.st_ino))
@@ -149,7 +152,7 @@ fn rearm_mapping(
     }
     let open = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::open(
-        format!("/proc/self/fd/{}", place.as_raw_fd()),
+        format!("/proc/self/fd/{}", path_fd.as_raw_fd()),
         open,
         Mode::empty(),
     )?;
@@ -167,8 +170,8 @@ fn rearm_beneath(root: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
 }
 
 /// Re-arms the file of an `O_PATH` descriptor.
-fn rearm_path(place: BorrowedFd<'_>) -> io::Result<()> {
-    let mode = query_change_time(place)?;
+fn rearm_path(path_fd: BorrowedFd<'_>) -> io::Result<()> {
+    let mode = query_change_time(path_fd)?;
     if FileType::from_raw_mode(mode) != FileType::RegularFile {
         // Only regular files have pages to write back. Opening a pipe or a device could block or
         // act.
@@ -176,7 +179,7 @@ fn rearm_path(place: BorrowedFd<'_>) -> io::Result<()> {
     }
     let open = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = rustix::fs::open(
-        format!("/proc/self/fd/{}", place.as_raw_fd()),
+        format!("/proc/self/fd/{}", path_fd.as_raw_fd()),
         open,
         Mode::empty(),
     )?;
@@ -190,7 +193,7 @@ fn openat2(
     resolve: ResolveFlags,
 ) -> io::Result<OwnedFd> {
     // EAGAIN: a rename during the walk, so that the kernel could not rule out an escape.
-    for _ in 0..64 {
+    for _ in 0..MAX_OPEN_ATTEMPTS {
         match rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve) {
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => {}
             // Includes a component that became a symbolic link: then the dirty file has lost this

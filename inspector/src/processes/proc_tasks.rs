@@ -1,4 +1,5 @@
-//! The tasks of a sandbox without eBPF, read from `/proc`.
+//! The tasks of a sandbox without eBPF, read from `/proc`. The registry uses this for the `walk`
+//! probe set.
 //!
 //! It costs a look at every process of the host, some microseconds each, and it is no snapshot: to
 //! get one, freeze the sandbox or read twice. A task that starts and ends between two readings
@@ -19,6 +20,8 @@ const MAX_LISTINGS: u32 = 8;
 const MAX_NESTED: usize = 32;
 /// `NS_GET_PARENT`, the same on all architectures with current kernels.
 const NS_GET_PARENT: libc::c_ulong = 0xb702;
+/// `/proc` gives start times in hundredths of a second.
+const NANOS_PER_TICK: u64 = 10_000_000;
 
 /// Returns the inode of a process's pid namespace, by which a [`Target`](crate::Target) names a
 /// sandbox.
@@ -123,6 +126,7 @@ fn parse_task(
     let comm = String::from_utf8_lossy(stat.get(open + 1..close)?).into_owned();
     let rest = std::str::from_utf8(stat.get(close + 2..)?).ok()?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
+    // After the name, index 0 is the state, 1 the parent and 19 the start time; see proc(5).
     let state = *fields.first()?;
     let start_ticks: u64 = fields.get(19)?.parse().ok()?;
 
@@ -132,6 +136,7 @@ fn parse_task(
     let id_inside = |key: &str| line(key)?.split_ascii_whitespace().nth(1)?.parse().ok();
     let counter = |key: &str| line(key)?.trim().parse().ok();
 
+    // Time on a CPU, time in its queue, number of time slices.
     let schedstat = std::str::from_utf8(schedstat).ok()?;
     let mut sched = schedstat.split_ascii_whitespace();
     Some(TaskInfo {
@@ -141,7 +146,7 @@ fn parse_task(
         ns_tid: id_inside("NSpid:").unwrap_or(0),
         ns_tgid: id_inside("NStgid:").unwrap_or(0),
         parent_tgid: fields.get(1)?.parse().ok()?,
-        start_boottime_ns: start_ticks.saturating_mul(10_000_000),
+        start_boottime_ns: start_ticks.saturating_mul(NANOS_PER_TICK),
         comm,
         exited: matches!(state, "Z" | "X"),
         running: state == "R",

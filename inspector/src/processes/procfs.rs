@@ -1,4 +1,5 @@
-//! Reads files of `/proc` in few system calls: one boundary reads dozens of them.
+//! Reads files of `/proc` in few system calls: one boundary reads dozens of them. `environment`,
+//! `files` and `proc_tasks` share these helpers.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};

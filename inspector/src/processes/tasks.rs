@@ -1,4 +1,4 @@
-//! Which tasks of a sandbox ran between two readings.
+//! Which tasks of a sandbox ran between two readings. `Inspector::tasks` returns the tables.
 //!
 //! A task ran if its scheduler counters moved. Those of a task on a CPU, or queued for one, move
 //! only at the next tick or switch, so a task that was runnable at either reading counts as having

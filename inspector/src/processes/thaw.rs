@@ -6,6 +6,8 @@
 //! - `calls`: system calls and signals since just before `frozen`;
 //! - `now`: the threads after the thaw.
 //!
+//! A thread *rests* if it sleeps in a system call, is stopped, or had already ended.
+//!
 //! In doubt, a thread counts as having run. `docs/design/04-what-ran-after-a-thaw.md` proves each
 //! rule.
 
@@ -69,6 +71,7 @@ pub enum ThawBecause {
     Doubt,
 }
 
+// Results of a system call as `ax` holds them: the kernel's error numbers, negated.
 const EINTR: i64 = -4;
 const ENOSYS: i64 = -38;
 const ERESTARTSYS: i64 = -512;
@@ -90,6 +93,7 @@ const STOPPED: u32 = 0x4;
 const NOT_RESTING: u32 = 0x2 | 0x8 | 0x40 | 0x80 | 0x200 | 0x8000;
 
 /// Returns whether a system call of x86-64 only waits until it has something to return.
+/// `si`, `dx` and `r10` are its second, third and fourth arguments.
 fn only_waits(nr: i64, si: u64, dx: u64, r10: u64) -> bool {
     const MSG_WAITALL: u64 = 0x100;
     match nr {
@@ -277,8 +281,8 @@ fn judge_interrupted_call(
 /// its call. CRIU ends the stop and releases the thread with a signal that stops it anew.
 fn was_stopped_again(frozen: &TaskRecord, calls: &TaskSyscalls, now: &TaskRecord) -> bool {
     let was_in_call = frozen.regs.is_some_and(|r| r.orig_ax >= 0);
-    let left_nothing = calls.count == 0 && frozen.regs == now.regs;
-    frozen.stopping && was_in_call && left_nothing && now.running == 0 && is_stopped(now)
+    let still_in_call = calls.count == 0 && frozen.regs == now.regs;
+    frozen.stopping && was_in_call && still_in_call && now.running == 0 && is_stopped(now)
 }
 
 /// Returns whether a thread is stopped by job control.

@@ -1,8 +1,9 @@
-//! Tests every rule of the decision with one change at a time.
+//! Tests every rule of `judge_thaw` with one change at a time.
 
 use super::*;
 use crate::ebpf::syscall_counts::SyscallEntry;
 
+/// The address just behind the `syscall` instruction, which is two bytes long.
 const PLACE: u64 = 0x7000;
 const STACK: u64 = 0x9000;
 const ACCEPT4: i64 = 288;
@@ -10,7 +11,13 @@ const EPOLL_WAIT: i64 = 232;
 const NANOSLEEP: i64 = 35;
 const FUTEX: i64 = 202;
 const INIT: u32 = 1;
+const TASK_UNINTERRUPTIBLE: u32 = 0x2;
+const TASK_TRACED: u32 = 0x8;
+const TASK_WAKING: u32 = 0x200;
+const TASK_FROZEN: u32 = 0x8000;
+const EXIT_ZOMBIE: u32 = 0x20;
 
+/// One thread while frozen (`was`), its calls since (`did`), and after the thaw (`now`).
 #[derive(Debug)]
 struct Readings {
     was: TaskRecord,
@@ -182,6 +189,7 @@ fn thread_in_a_call_that_may_act_has_run() {
         );
     }
     // With the same number, the arguments decide whether a call only waits.
+    // The operations are FUTEX_WAIT, FUTEX_WAIT_BITSET_PRIVATE and FUTEX_LOCK_PI.
     for (si, what) in [
         (0, Decision::Rests),
         (9 | 128, Decision::Rests),
@@ -198,6 +206,7 @@ fn thread_in_a_call_that_may_act_has_run() {
     let mut r = readings(FUTEX, EINTR, PLACE, FUTEX);
     r.did.first.si = 6;
     assert_eq!(decide(&r), ran(ThawBecause::MayAct));
+    // recvfrom and recvmsg, with MSG_WAITALL and with MSG_DONTWAIT.
     assert!(!only_waits(45, 0, 0, 0x100) && only_waits(45, 0, 0, 0x40));
     assert!(!only_waits(47, 0, 0x100, 0) && only_waits(47, 0, 0x40, 0));
 }
@@ -227,10 +236,10 @@ fn thread_that_does_not_sleep_yet_is_pending() {
         |r| r.did.count = 0,
         |r| r.now.running = 1,
         |r| r.now.nvcsw = r.did.first.nvcsw,
-        |r| r.now.state = 0x2,
-        |r| r.now.state = 0x200,
-        |r| r.now.state = 0x8000 | INTERRUPTIBLE,
-        |r| r.now.state = 0x8,
+        |r| r.now.state = TASK_UNINTERRUPTIBLE,
+        |r| r.now.state = TASK_WAKING,
+        |r| r.now.state = TASK_FROZEN | INTERRUPTIBLE,
+        |r| r.now.state = TASK_TRACED,
     ];
     for (i, change) in changes.into_iter().enumerate() {
         let mut r = turned_back();
@@ -243,7 +252,7 @@ fn thread_that_does_not_sleep_yet_is_pending() {
 fn thread_that_did_not_move_has_not_run() {
     let frozen_asleep = || {
         let mut r = readings(NANOSLEEP, ENOSYS, PLACE, NANOSLEEP);
-        r.was.state = 0x8000;
+        r.was.state = TASK_FROZEN;
         r.now = TaskRecord {
             state: INTERRUPTIBLE,
             ..r.was.clone()
@@ -259,7 +268,7 @@ fn thread_that_did_not_move_has_not_run() {
     r.did.count = 1;
     assert_eq!(decide(&r), ran(ThawBecause::Called));
     let mut r = frozen_asleep();
-    r.now.state = 0x8000;
+    r.now.state = TASK_FROZEN;
     assert_eq!(decide(&r), Decision::Pending);
     // A thread that has to enter its call again and did not move is not thawed yet.
     let mut r = turned_back();
@@ -324,9 +333,9 @@ fn born_or_ended_task_has_run() {
     assert_eq!((tasks.tasks.len(), resumed.len()), (2, 0));
 
     let mut r = turned_back();
-    r.now.exit_state = 32;
+    r.now.exit_state = EXIT_ZOMBIE;
     assert_eq!(decide(&r), ran(ThawBecause::Gone));
-    r.was.exit_state = 32;
+    r.was.exit_state = EXIT_ZOMBIE;
     assert_eq!(decide(&r), Decision::Rests);
 }
 

@@ -12,14 +12,15 @@ use std::os::unix::net::UnixListener;
 use anyhow::Result;
 use rustix::fs::AtFlags;
 
-pub(crate) use crate::ops::Cx;
+pub(crate) use crate::ops::CaseState;
 use crate::ops::{
     append, copy_file_range, direct_write, exchange, fallocate, in_child, link_open_file, mknod,
-    rw, sendfile, set_acl, set_flags, set_xattr, sparse_write, splice, times, tmpfile,
+    rw, sendfile, set_acl, set_flags, set_times, set_xattr, sparse_write, splice, tmpfile,
     vectored_write, write_received_descriptor,
 };
 
-type Half = fn(&mut Cx) -> Result<()>;
+/// The preparation or the act of a case. `child` runs both inside the sandbox.
+type Half = fn(&mut CaseState) -> Result<()>;
 
 pub(crate) struct Case {
     pub(crate) name: &'static str,
@@ -145,7 +146,7 @@ pub(crate) const CASES: &[Case] = &[
     case(
         "first_store_to_a_mapping",
         |cx| cx.map_new("f"),
-        Cx::store,
+        CaseState::store,
         &["f"],
     ),
     case(
@@ -154,7 +155,7 @@ pub(crate) const CASES: &[Case] = &[
             cx.map_new("f")?;
             cx.store()
         },
-        Cx::store,
+        CaseState::store,
         &["f"],
     ),
     // Attributes.
@@ -176,17 +177,22 @@ pub(crate) const CASES: &[Case] = &[
         |_| Ok(lchown("l", Some(12), Some(34))?),
         &["l"],
     ),
-    case("utimens", FILE, |_| times("f", AtFlags::empty()), &["f"]),
+    case(
+        "utimens",
+        FILE,
+        |_| set_times("f", AtFlags::empty()),
+        &["f"],
+    ),
     case(
         "utimens_of_a_directory",
         FILE_AND_DIR,
-        |_| times("dir", AtFlags::empty()),
+        |_| set_times("dir", AtFlags::empty()),
         &["dir"],
     ),
     case(
         "utimens_of_a_symlink",
         |_| Ok(symlink("f", "l")?),
-        |_| times("l", AtFlags::SYMLINK_NOFOLLOW),
+        |_| set_times("l", AtFlags::SYMLINK_NOFOLLOW),
         &["l"],
     ),
     case("setxattr", FILE, |_| set_xattr("f", "user.a", b"b"), &["f"]),
@@ -463,6 +469,7 @@ pub(crate) const CASES: &[Case] = &[
         },
         &["f"],
     ),
+    // The flag of `in_child` asks for a nested pid namespace.
     case(
         "write_by_a_child",
         FILE,

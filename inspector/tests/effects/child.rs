@@ -12,7 +12,7 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tidepool_inspector_testing::{run_inside, send_line};
 
-use crate::cases::{CASES, Case, Cx};
+use crate::cases::{CASES, Case, CaseState};
 use crate::ops::{mknod, rw};
 
 /// First argument that makes this binary a process that holds objects and sleeps.
@@ -21,7 +21,7 @@ pub(crate) const HOLD: &str = "--tp-hold";
 pub(crate) fn run() -> ExitCode {
     run_inside(|inside| {
         let merged = std::env::current_dir()?;
-        let mut cx = Cx::default();
+        let mut cx = CaseState::default();
         inside.serve(|command| {
             let outcome = run_command(&mut cx, command);
             std::env::set_current_dir(&merged)?;
@@ -31,7 +31,7 @@ pub(crate) fn run() -> ExitCode {
 }
 
 /// Runs a command. Only `hold` has a result: the process id inside.
-fn run_command(cx: &mut Cx, command: &str) -> Result<String> {
+fn run_command(cx: &mut CaseState, command: &str) -> Result<String> {
     let (verb, rest) = command.split_once(' ').unwrap_or((command, ""));
     match verb {
         "nothing" => {}
@@ -103,7 +103,7 @@ fn enter_case(name: &str) -> Result<&'static Case> {
     Ok(case)
 }
 
-fn prepare_case(cx: &mut Cx, case: &Case) -> Result<()> {
+fn prepare_case(cx: &mut CaseState, case: &Case) -> Result<()> {
     fs::write("still", b"must not be dirty")?;
     (case.prepare)(cx)
 }

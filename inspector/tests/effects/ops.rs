@@ -13,13 +13,13 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
 /// State that a case keeps from its preparation to its act.
 #[derive(Default)]
-pub(crate) struct Cx {
+pub(crate) struct CaseState {
     pub(crate) file: Option<File>,
     map: Option<*mut u8>,
     stored: u8,
 }
 
-impl Cx {
+impl CaseState {
     pub(crate) fn held(&mut self) -> Result<&mut File> {
         self.file.as_mut().context("nothing held")
     }
@@ -150,7 +150,7 @@ pub(crate) fn vectored_write(path: &str) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn times(path: &str, flags: AtFlags) -> Result<()> {
+pub(crate) fn set_times(path: &str, flags: AtFlags) -> Result<()> {
     let at = |tv_sec| rustix::fs::Timespec { tv_sec, tv_nsec: 5 };
     let times = rustix::fs::Timestamps {
         last_access: at(1_000_000),

@@ -91,6 +91,7 @@ pub(crate) fn file_moved_into_upper_is_followed() -> Result<()> {
     let dir = create_scratch_dir()?;
     with_each_set(|watched| {
         let at = dir.path();
+        // `sleep 3` outlasts `QUIET_TIME` of bpf/outside.h, during which no inode is remembered.
         // These files are known to be outside, and then come into the upper.
         run_on_host(
             watched,

@@ -135,6 +135,7 @@ pub(crate) fn both_iterators_report_the_same_tasks() -> Result<()> {
             let used = watched.inspector.quick_readings() - before;
             let all = whole.tasks(slot)?;
             ensure!(quick == all, "{more} more: {quick:?}\n{all:?}");
+            // The fast iterator reports at most 192 tasks: `MEMBERS` of bpf/records.h.
             // The first reading is always a slow one, which finds the first task.
             ensure!(
                 (used > 0) == (all.tasks.len() <= 192),

@@ -86,7 +86,7 @@ impl Watched {
 
     /// Waits for the end of a tick on kernels without multigrain time stamps, as a host does.
     pub(crate) fn wait_if_coarse(&self) {
-        if !multigrain() {
+        if !has_multigrain_stamps() {
             Moment::now().outlast();
         }
     }
@@ -143,7 +143,7 @@ fn paths_by_inode(upper: &Path) -> Result<HashMap<u64, Vec<String>>> {
 }
 
 /// Whether the kernel has multigrain time stamps (6.13).
-fn multigrain() -> bool {
+fn has_multigrain_stamps() -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut parts = release.split('.').map_while(|p| p.parse::<u32>().ok());
     (parts.next(), parts.next()) >= (Some(6), Some(13))

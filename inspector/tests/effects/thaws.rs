@@ -10,6 +10,9 @@ use tidepool_inspector_testing::HANG_TIMEOUT;
 
 use crate::sandbox::Watched;
 
+/// Makes `ThawWatch::poll` ignore no process.
+const NO_PID: u32 = 0;
+
 /// A cgroup for one process. Dropping it thaws the process and removes the cgroup.
 struct Freezer {
     dir: PathBuf,
@@ -85,7 +88,7 @@ impl Drop for Freezer {
 fn wait_for_answer(watch: &ThawWatch) -> Result<ThawOutcome> {
     let start = Instant::now();
     while start.elapsed() < HANG_TIMEOUT {
-        match watch.poll(0)? {
+        match watch.poll(NO_PID)? {
             ThawOutcome::Pending => std::thread::sleep(Duration::from_millis(1)),
             thaw => return Ok(thaw),
         }
@@ -99,7 +102,7 @@ fn has_run(thaw: &ThawOutcome, because: ThawBecause) -> bool {
 
 /// Rounds in which one waiting thread may count as having run. On a busy machine a thread can have
 /// to wait for a lock or a page on its way back, which looks like a wake-up.
-const DOUBTS: u32 = 3;
+const MAX_DOUBTS: u32 = 3;
 
 pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
     for (root, v2) in Freezer::hierarchies()? {
@@ -113,14 +116,14 @@ pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
         for round in 0..50 {
             freezer.freeze()?;
             let watch = watched.inspector.watch_thaw(watched.slot)?;
-            let before = watch.poll(0)?;
+            let before = watch.poll(NO_PID)?;
             freezer.thaw()?;
             // The freezer may stop a thread in the middle of something; then the answer comes at
             // once.
             if before != ThawOutcome::Pending {
                 let what = format!("v2 {v2}, round {round}, while frozen: {before:?}");
                 ensure!(
-                    matches!(before, ThawOutcome::Ran(_)) && doubted < DOUBTS,
+                    matches!(before, ThawOutcome::Ran(_)) && doubted < MAX_DOUBTS,
                     "{what}"
                 );
                 eprintln!("{what}");
@@ -130,7 +133,7 @@ pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
             }
             let thaw = wait_for_answer(&watch)?;
             drop(watch);
-            if has_run(&thaw, ThawBecause::Moved) && doubted < DOUBTS {
+            if has_run(&thaw, ThawBecause::Moved) && doubted < MAX_DOUBTS {
                 doubted += 1;
                 watched.settled()?;
                 continue;
@@ -228,7 +231,7 @@ pub(crate) fn dropped_watch_detaches_its_hooks() -> Result<()> {
     let second = watched.inspector.watch_thaw(watched.slot)?;
     ensure!(count_attached()? == 1, "one program for all watches");
     ensure!(
-        has_run(&first.poll(0)?, ThawBecause::Doubt),
+        has_run(&first.poll(NO_PID)?, ThawBecause::Doubt),
         "a replaced watch still answers"
     );
     drop(first);
@@ -241,7 +244,7 @@ pub(crate) fn dropped_watch_detaches_its_hooks() -> Result<()> {
     let third = watched.inspector.watch_thaw(watched.slot)?;
     watched.inspector.unregister(watched.slot);
     ensure!(matches!(
-        third.poll(0),
+        third.poll(NO_PID),
         Err(InspectorError::UnknownSlot(slot)) if slot == watched.slot
     ));
     ensure!(matches!(

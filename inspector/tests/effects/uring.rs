@@ -1,5 +1,5 @@
 //! One write by a kernel-side worker of io_uring. It uses plain system calls, since nothing else
-//! needs a ring.
+//! needs a ring. The case `io_uring_write` calls it.
 
 use std::fs::File;
 use std::io;
@@ -15,8 +15,13 @@ const ENTER_GETEVENTS: u32 = 1;
 const OFF_SQ_RING: i64 = 0;
 const OFF_CQ_RING: i64 = 0x800_0000;
 const OFF_SQES: i64 = 0x1000_0000;
-const SQE: usize = 64;
-const CQE: usize = 16;
+/// Bytes of a submission entry and of a completion entry.
+const SQE_LEN: usize = 64;
+const CQE_LEN: usize = 16;
+/// Indices into `Offsets::word`.
+const SQ_TAIL: usize = 1;
+const SQ_ARRAY: usize = 6;
+const CQ_CQES: usize = 5;
 
 /// `struct io_uring_params`: ten words, then the offsets of both rings.
 #[repr(C)]
@@ -96,26 +101,26 @@ pub(crate) fn write_by_a_worker(file: &File, data: &[u8]) -> Result<()> {
     let submissions = Mapping::new(
         &ring,
         OFF_SQ_RING,
-        sq[6] as usize + 4 * params.sq_entries as usize,
+        sq[SQ_ARRAY] as usize + 4 * params.sq_entries as usize,
     )?;
     let completions = Mapping::new(
         &ring,
         OFF_CQ_RING,
-        cq[5] as usize + CQE * params.cq_entries as usize,
+        cq[CQ_CQES] as usize + CQE_LEN * params.cq_entries as usize,
     )?;
-    let entries = Mapping::new(&ring, OFF_SQES, SQE * params.sq_entries as usize)?;
+    let entries = Mapping::new(&ring, OFF_SQES, SQE_LEN * params.sq_entries as usize)?;
 
-    let mut entry = [0u8; SQE];
+    let mut entry = [0u8; SQE_LEN];
     entry[0] = OP_WRITE;
     entry[1] = SQE_ASYNC;
     entry[4..8].copy_from_slice(&file.as_raw_fd().to_ne_bytes());
     entry[16..24].copy_from_slice(&(data.as_ptr() as u64).to_ne_bytes());
     entry[24..28].copy_from_slice(&u32::try_from(data.len())?.to_ne_bytes());
     let (slot, index) = (
-        entries.place::<[u8; SQE]>(0)?,
-        submissions.place::<u32>(sq[6])?,
+        entries.place::<[u8; SQE_LEN]>(0)?,
+        submissions.place::<u32>(sq[SQ_ARRAY])?,
     );
-    let tail = submissions.place::<AtomicU32>(sq[1])?;
+    let tail = submissions.place::<AtomicU32>(sq[SQ_TAIL])?;
     // SAFETY: places inside live mappings; the kernel reads them only after the tail has moved.
     unsafe {
         slot.write(entry);
@@ -140,7 +145,7 @@ pub(crate) fn write_by_a_worker(file: &File, data: &[u8]) -> Result<()> {
         "io_uring_enter: {submitted}: {}",
         io::Error::last_os_error()
     );
-    let completion = completions.place::<[u8; CQE]>(cq[5])?;
+    let completion = completions.place::<[u8; CQE_LEN]>(cq[CQ_CQES])?;
     // SAFETY: a place inside a live mapping, complete since the call before has returned.
     let completion = unsafe { completion.read_volatile() };
     let result = i32::from_ne_bytes(completion[8..12].try_into()?);

@@ -1,4 +1,4 @@
-//! The top level of the command line. Each command's own arguments are in its module.
+//! The top level of the command line, parsed by `main`. Each command's arguments are in its module.
 
 use std::path::PathBuf;
 

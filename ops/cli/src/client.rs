@@ -1,5 +1,5 @@
 //! HTTP client of the host daemon's API, with one connection per request and size limits on
-//! answers.
+//! answers. `main` creates one `Client` and passes it to the command.
 //!
 //! It repeats only requests with an idempotency key: repeating others may be unsafe.
 
@@ -32,6 +32,8 @@ pub(crate) const MAX_REPEATS: u32 = 20;
 pub(crate) const REPEAT_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum size of an error response.
 const MAX_ERROR_BODY: usize = 1 << 20;
+/// How much of an unparsable line an error message quotes.
+const QUOTED_LINE_BYTES: usize = 200;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 type Headers = &'static [(&'static str, &'static str)];
@@ -68,7 +70,7 @@ impl Client {
         path: &str,
         body: Option<&B>,
     ) -> Result<T, Failure> {
-        let (headers, body) = json(body)?;
+        let (headers, body) = build_json_body(body)?;
         let response = self.send(Method::POST, path, headers, body).await?;
         read_document(response).await
     }
@@ -132,7 +134,7 @@ impl Client {
         path: &str,
         body: Option<&B>,
     ) -> Result<Lines, Failure> {
-        let (headers, body) = json(body)?;
+        let (headers, body) = build_json_body(body)?;
         let response = self.send(Method::POST, path, headers, body).await?;
         Ok(Lines::new(response.into_body()))
     }
@@ -186,7 +188,7 @@ impl Client {
         body: Body,
     ) -> Result<Response<Incoming>, Failure> {
         let started = Instant::now();
-        let named = format!("{method} {path}");
+        let request_line = format!("{method} {path}");
         let stream = self.endpoints.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
@@ -211,7 +213,7 @@ impl Client {
             .map_err(|e| connection_broken(&e))?;
         let status = response.status();
         self.ui.detail(&format!(
-            "{named}: {} after {}",
+            "{request_line}: {} after {}",
             status.as_u16(),
             crate::human::micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)),
         ));
@@ -248,8 +250,8 @@ pub(crate) fn query(mut path: String, pairs: &[(&str, String)]) -> String {
     path
 }
 
-/// Encodes all characters but the unreserved ones of RFC 3986. Dots are encoded only in a segment
-/// of nothing but dots, which servers would resolve as a relative path.
+/// Encodes all characters but `@` and the unreserved ones of RFC 3986. Dots are encoded only in a
+/// segment of nothing but dots, which servers would resolve as a relative path.
 fn percent_encode(text: &str, out: &mut String) {
     let dots = text.bytes().all(|b| b == b'.');
     for b in text.bytes() {
@@ -264,7 +266,8 @@ fn percent_encode(text: &str, out: &mut String) {
 /// Parses one line of JSON.
 pub(crate) fn parse_line<T: DeserializeOwned>(line: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(line).map_err(|e| {
-        let shown: String = String::from_utf8_lossy(line.get(..200).unwrap_or(line)).into_owned();
+        let start = line.get(..QUOTED_LINE_BYTES).unwrap_or(line);
+        let shown: String = String::from_utf8_lossy(start).into_owned();
         unexpected_answer(&e.to_string())
             .hint(format!("the answer was: {}", crate::human::escape(&shown)))
     })
@@ -278,7 +281,7 @@ fn empty() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-fn json<B: Serialize>(body: Option<&B>) -> Result<(Headers, Body), Failure> {
+fn build_json_body<B: Serialize>(body: Option<&B>) -> Result<(Headers, Body), Failure> {
     let Some(body) = body else {
         return Ok((&[], empty()));
     };

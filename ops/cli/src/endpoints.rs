@@ -1,4 +1,5 @@
-//! Connections to host daemons: by the socket of this host, or to any of several hosts.
+//! Connections to host daemons: by the socket of this host, or to any of several hosts. `Client`
+//! opens one for each request.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Long texts of `--help`.
+//! Long texts of `--help`, for `cli` and `commands`. A text named `*_AFTER` follows the options.
 
 pub(crate) const LONG_ABOUT: &str = "\
 Tidepool runs agent sandboxes that survive the death of their host. Each command in a sandbox is \

@@ -1,4 +1,5 @@
 //! Human-readable values: sizes in base-2 units, times in UTC, text safe to print on a terminal.
+//! The commands format their tables and messages with these.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,4 +1,5 @@
-//! Idempotency keys of requests.
+//! Idempotency keys: the daemon carries out a repeated request with the same key only once. Used by
+//! `exec` and by the commands that create or restore a sandbox.
 
 use clap::Args;
 use tidepool_proto::turn::MAX_KEY;

@@ -1,4 +1,5 @@
-//! Reads a streamed HTTP body line by line, with a limit on the length of a line.
+//! Reads a streamed HTTP body line by line, with a limit on the length of a line. `client` and
+//! `exec` read the daemon's events with it.
 
 use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;

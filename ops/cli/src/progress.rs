@@ -1,4 +1,4 @@
-//! A progress bar for long requests, if stderr is a terminal.
+//! A progress bar for long requests, if stderr is a terminal. `client` feeds it.
 
 use std::io::IsTerminal;
 

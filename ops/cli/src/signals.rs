@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM.
+//! Catches SIGINT and SIGTERM. `main` cancels its request on them; `exec` handles them itself.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

@@ -1,4 +1,4 @@
-//! Connections to the store itself, for commands of its operators.
+//! Connections to the store itself, for the operators' commands `node`, `gc`, `retention`, `scrub`.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

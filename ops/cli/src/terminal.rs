@@ -1,4 +1,4 @@
-//! Raw mode of the terminal for `exec -it`, undone on every exit path.
+//! The user's terminal: its size, and raw mode for `exec -it`, undone on every exit path.
 
 use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Output: data to stdout, everything else to stderr.
+//! The output of all commands: data to stdout, everything else to stderr.
 //!
 //! Writes go directly to the file descriptors: `println!` panics when a pipe closes, and loses
 //! output on a descriptor that another process made non-blocking.

@@ -1,4 +1,5 @@
-//! Requests for the files of a running sandbox, below `/v1/sandboxes/{sandbox}`.
+//! Requests for the files of a running sandbox, below `/v1/sandboxes/{sandbox}`. The host daemon
+//! serves them to the CLI and the gateway.
 //!
 //! | request | body | answer |
 //! |---|---|---|
@@ -71,7 +72,7 @@ pub struct FileInfo {
     pub bytes: u64,
     /// The permission bits.
     pub mode: u32,
-    /// A name, or a number that has none.
+    /// The owner's name, or the numeric id if it has no name.
     pub owner: String,
     pub group: String,
     pub modified_ms: i64,
@@ -113,7 +114,7 @@ pub enum FileKind {
 /// A change in a watched directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEvent {
-    /// From the watched directory.
+    /// Relative to the watched directory.
     pub path: String,
     pub kind: FileEventKind,
 }

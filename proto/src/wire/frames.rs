@@ -1,4 +1,5 @@
-//! Frames of messages, and lists of names and bodies as bytes.
+//! Frames of messages, and lists of names and bodies as bytes. Store nodes and their clients use
+//! them through `wire`.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -25,37 +26,38 @@ pub fn frame(message: &impl Message) -> Result<Bytes, WireError> {
 /// Equals [`frame`], but copies no body.
 pub fn frame_bodies(bodies: Vec<Bytes>) -> Result<Vec<Bytes>, WireError> {
     use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-    /// The tags of `response::Op::Bodies`, `response::Bodies::lens` and
-    /// `response::Bodies::bodies`.
-    const TAGS: [u32; 3] = [6, 1, 2];
+    // The protobuf tags of `response::Op::Bodies` and of its two fields.
+    const OP_TAG: u32 = 6;
+    const LENS_TAG: u32 = 1;
+    const BODIES_TAG: u32 = 2;
     let total: u64 = bodies.iter().map(|b| b.len() as u64).sum();
     let mut lens = BytesMut::with_capacity(bodies.len() * 4);
     for body in &bodies {
         lens.extend_from_slice(&(body.len() as u32).to_le_bytes());
     }
     // Tags below 16 take one byte. An empty field is left out.
-    let field = |len: u64| match len {
+    let field_len = |len: u64| match len {
         0 => 0,
         len => 1 + encoded_len_varint(len) as u64 + len,
     };
-    let inner = field(lens.len() as u64) + field(total);
+    let inner = field_len(lens.len() as u64) + field_len(total);
     let outer = 1 + encoded_len_varint(inner) as u64 + inner;
     if outer > MAX_FRAME as u64 {
         return Err(WireError::TooLong { len: outer });
     }
     let mut head = BytesMut::with_capacity(32 + lens.len());
     head.extend_from_slice(&(outer as u32).to_le_bytes());
-    let mut open = |tag: u32, len: u64, bytes: &[u8]| {
+    let mut begin_field = |tag: u32, len: u64, bytes: &[u8]| {
         encode_key(tag, WireType::LengthDelimited, &mut head);
         encode_varint(len, &mut head);
         head.extend_from_slice(bytes);
     };
-    open(TAGS[0], inner, &[]);
+    begin_field(OP_TAG, inner, &[]);
     if !lens.is_empty() {
-        open(TAGS[1], lens.len() as u64, &lens);
+        begin_field(LENS_TAG, lens.len() as u64, &lens);
     }
     if total > 0 {
-        open(TAGS[2], total, &[]);
+        begin_field(BODIES_TAG, total, &[]);
     }
     let mut pieces = Vec::with_capacity(1 + bodies.len());
     pieces.push(head.freeze());

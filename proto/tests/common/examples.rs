@@ -1,5 +1,5 @@
 //! Examples of messages in text files: a line with the message as Rust prints it, then a line with
-//! its bytes in hex.
+//! its bytes in hex. Tests of `proto` and of `store/state-machine` include this file.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

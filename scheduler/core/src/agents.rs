@@ -1,5 +1,5 @@
 //! Profiles of known agents, from `agents.toml`: how each finds the model proxy, and which of its
-//! requests and files do not matter.
+//! requests and files do not matter. The host's `agent/` and `tidepool run` look them up by name.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -109,7 +109,7 @@ pub fn decide(effects: &TurnEffects) -> CapturePlan {
     reasons.extend(effects.forced.clone());
     let forced = first || effects.forced.is_some();
 
-    let (files, full_walk) = match &effects.files {
+    let (captures_files, full_walk) = match &effects.files {
         FileChanges::None | FileChanges::Inodes(0) => (forced, first),
         FileChanges::Inodes(_) => (true, first),
         FileChanges::Unknown(why) => {
@@ -117,9 +117,9 @@ pub fn decide(effects: &TurnEffects) -> CapturePlan {
             (true, true)
         }
     };
-    let processes = plan_processes(effects, forced, files, &mut reasons);
+    let processes = plan_processes(effects, forced, captures_files, &mut reasons);
     CapturePlan {
-        verdict: Verdict::of(files, processes != ProcessPlan::Keep),
+        verdict: Verdict::of(captures_files, processes != ProcessPlan::Keep),
         processes,
         full_walk,
         reasons,
@@ -137,7 +137,7 @@ pub fn verdict_after_capture(plan: &CapturePlan, tree_changed: bool) -> Verdict 
 fn plan_processes(
     effects: &TurnEffects,
     forced: bool,
-    files: bool,
+    captures_files: bool,
     reasons: &mut Vec<String>,
 ) -> ProcessPlan {
     let had_processes = matches!(effects.previous, PreviousCheckpoint::WithProcesses(1..));
@@ -163,7 +163,7 @@ fn plan_processes(
         ));
     }
     dump.add_process_changes(&effects.processes, alive);
-    dump.add_kernel_changes(effects, files);
+    dump.add_kernel_changes(effects, captures_files);
     if dump.0.is_empty() {
         return ProcessPlan::Keep;
     }
@@ -199,7 +199,7 @@ impl DumpReasons {
 
     /// Adds changes of state that lives in the process image. An open dirty file counts only if
     /// files are captured.
-    fn add_kernel_changes(&mut self, effects: &TurnEffects, files: bool) {
+    fn add_kernel_changes(&mut self, effects: &TurnEffects, captures_files: bool) {
         self.add_if_changed(
             effects.tmpfs,
             "a memory file system changed",
@@ -210,7 +210,7 @@ impl DumpReasons {
             "kernel state of a surviving process changed (pipes, sockets, limits)",
             "kernel state of surviving processes is unknown (pipes, sockets, limits)",
         );
-        if files {
+        if captures_files {
             self.add_if_changed(
                 effects.open_dirty,
                 "a surviving process has a changed file open or mapped",

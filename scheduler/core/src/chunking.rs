@@ -1,4 +1,5 @@
-//! Content-defined chunking: splits files into chunks named by their domain's key.
+//! Content-defined chunking: splits files into chunks named by their domain's key. `scheduler/fs`
+//! calls it during a capture.
 //!
 //! The [`Chunker`] uses FastCDC with chunks of 4, 16 and 64 KiB (minimum, average, maximum). It is
 //! fed piece by piece, so a file of any size takes bounded memory.

@@ -1,4 +1,5 @@
-//! Lists the differences between two trees, by path.
+//! Lists the differences between two trees, by path. The host's `store/history.rs` and the tree
+//! index of `scheduler/fs` call it.
 //!
 //! Equal subtrees are never loaded. The comparison keeps its own stack, so a tree may have any
 //! depth. The caller loads the nodes.
@@ -116,7 +117,7 @@ fn children(e: &Entry) -> Option<&BlobRef> {
     }
 }
 
-/// Returns the bytes of an entry for listings.
+/// Returns the size of an entry in bytes, as listings show it.
 pub(crate) fn size(kind: &Kind) -> u64 {
     match kind {
         Kind::File { content, .. } => content.len(),

@@ -1,5 +1,6 @@
 //! The engine queue: decides which checkpoint of a host gets the next slot of a stage.
 //!
+//! A stage is a step of checkpoints with a limit on concurrency; a slot is the right to run in it.
 //! A job whose answer already waits goes first, then the one whose answer is due earliest, then
 //! bulk work. Domains of equal urgency take turns. The daemon has one [`StageQueue`] for each
 //! stage, and `ops/bench turns simulate` runs the same code with thousands of sandboxes.
@@ -123,8 +124,8 @@ impl ModelLatencies {
     }
 }
 
-/// Returns the time between checkpoints of a long command, so that it stands still for at most 1 %
-/// of its run time. `frozen` is the freeze of its last checkpoint.
+/// Returns the time between checkpoints of a long command: at least 30 s, and so long that it is
+/// frozen for at most 1 % of the time. `frozen` is how long its last checkpoint froze it.
 pub fn choose_interval(frozen: Duration) -> Duration {
     frozen.saturating_mul(100).max(Duration::from_secs(30))
 }

@@ -1,4 +1,5 @@
-//! Ignore rules: paths whose changes alone are not worth a checkpoint.
+//! Ignore rules: paths whose changes alone are not worth a checkpoint. The host's `turn/files.rs`
+//! applies them.
 //!
 //! Rules are lines of gitignore syntax. By default, and in case of doubt, a path is not ignored. An
 //! ignored path is still captured by every checkpoint that is made for another reason.
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn the_syntax_is_gits() {
+    fn rules_match_paths_as_gitignore_does() {
         let rules = IgnoreRules::new(["*.pyc", "/tmp/", "!keep.pyc", "root/*.log"]).unwrap();
         for (path, dir, ignored) in [
             ("a/b/c.pyc", false, true),
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_bounded_and_checked() {
+    fn malformed_or_oversized_rules_are_refused() {
         assert!(IgnoreRules::new(["a\nb"]).is_err());
         assert!(IgnoreRules::new(["x".repeat(MAX_LINE + 1)]).is_err());
         assert!(IgnoreRules::new(vec!["x"; MAX_LINES + 1]).is_err());

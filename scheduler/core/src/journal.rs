@@ -1,8 +1,8 @@
 //! The journaled answers that the agents of a sandbox may still ask for.
 //!
 //! An answer is replayed only to a copy of the sandbox that has not seen it. So an agent that
-//! repeats a request on purpose gets a new answer from its model. The daemon's `agent/` keeps one
-//! [`AnswerJournal`] for each running sandbox.
+//! repeats a request on purpose gets a new answer from its model. The host's `store/journal.rs`
+//! keeps one [`AnswerJournal`] for each running sandbox.
 
 use std::collections::BTreeMap;
 

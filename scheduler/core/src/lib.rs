@@ -26,7 +26,7 @@
 //! };
 //! assert_eq!(decide(&effects).processes, ProcessPlan::Keep);
 //!
-//! // What is unknown is captured.
+//! // If the processes are unknown, they are dumped.
 //! effects.processes.alive = None;
 //! assert_eq!(decide(&effects).processes, ProcessPlan::Dump);
 //! ```

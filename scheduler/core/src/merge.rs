@@ -1,4 +1,5 @@
-//! Merges the file changes of one sandbox into another.
+//! Plans the merge of one sandbox's file changes into another. The host's `operations/merge.rs`
+//! calls it, and `scheduler/fs` applies the edits.
 //!
 //! Three versions of the files are compared: the state that both sandboxes began with (`base`), the
 //! sandbox that receives the changes (`ours`) and the one that made them (`theirs`).
@@ -29,7 +30,7 @@ use crate::diff::{join, printable_or_root, same_content, size};
 use crate::overlay::{Entries, LayeredDir, VisibleEntry, overlay_nodes};
 
 /// Files that identify a sandbox. They are never merged.
-const IDENTITY: [&[u8]; 3] = [b"etc/hostname", b"etc/hosts", b"etc/machine-id"];
+const IDENTITY_FILES: [&[u8]; 3] = [b"etc/hostname", b"etc/hosts", b"etc/machine-id"];
 
 /// The three versions of something.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -84,11 +85,11 @@ pub fn merge<E>(
         prefer,
         merge: Merge::default(),
     };
-    let see = |upper: &TreeNode| overlay_nodes(image.clone(), upper.clone());
-    let roots = align(Versions {
-        base: see(uppers.base),
-        ours: see(uppers.ours),
-        theirs: see(uppers.theirs),
+    let list_visible = |upper: &TreeNode| overlay_nodes(image.clone(), upper.clone());
+    let roots = align_entries(Versions {
+        base: list_visible(uppers.base),
+        ours: list_visible(uppers.ours),
+        theirs: list_visible(uppers.theirs),
     });
     let mut levels = vec![(Vec::new(), roots)];
     while let Some((dir, entries)) = levels.last_mut() {
@@ -98,10 +99,10 @@ pub fn merge<E>(
         };
         let path = join(dir, &name);
         if let Some(children) = walk.merge_entry(&path, entry)? {
-            levels.push((path, align(walk.list(&children)?)));
+            levels.push((path, align_entries(walk.list(&children)?)));
         }
     }
-    walk.find_kept_links(see(uppers.ours), see(uppers.theirs))?;
+    walk.find_kept_links(list_visible(uppers.ours), list_visible(uppers.theirs))?;
     Ok(walk.merge)
 }
 
@@ -109,7 +110,7 @@ pub fn merge<E>(
 type EntryVersions = Versions<Option<VisibleEntry>>;
 
 /// Lists the versions of each entry of a directory, by name.
-fn align(lists: Versions<Entries>) -> btree_map::IntoIter<Vec<u8>, EntryVersions> {
+fn align_entries(lists: Versions<Entries>) -> btree_map::IntoIter<Vec<u8>, EntryVersions> {
     let mut aligned: BTreeMap<Vec<u8>, EntryVersions> = BTreeMap::new();
     for (name, entry) in lists.base {
         aligned.entry(name).or_default().base = Some(entry);
@@ -132,7 +133,7 @@ fn only_theirs_has_new_time(entry: &EntryVersions) -> bool {
     is_same_file && ours.meta == base.meta && theirs.meta != base.meta
 }
 
-/// What becomes of an entry of `ours`.
+/// The merge's decision about one entry of `ours`.
 enum Outcome {
     Stays,
     BecomesTheirs,
@@ -152,7 +153,7 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
         path: &[u8],
         entry: EntryVersions,
     ) -> Result<Option<Versions<LayeredDir>>, E> {
-        if IDENTITY.contains(&path) {
+        if IDENTITY_FILES.contains(&path) {
             return Ok(None);
         }
         let is_dir = |entry: &Option<VisibleEntry>| entry.as_ref().is_some_and(|e| e.is_dir());
@@ -190,14 +191,14 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
         })
     }
 
-    /// Compares the versions of an entry; `alone` leaves out the children of directories.
-    fn compare(&mut self, entry: &EntryVersions, alone: bool) -> Result<Outcome, E> {
+    /// Compares the versions of an entry; `shallow` leaves out the children of directories.
+    fn compare(&mut self, entry: &EntryVersions, shallow: bool) -> Result<Outcome, E> {
         let Versions { base, ours, theirs } = entry;
         Ok(if only_theirs_has_new_time(entry) {
             Outcome::BecomesTheirs
-        } else if self.are_alike(base, theirs, alone)? || self.are_alike(ours, theirs, alone)? {
+        } else if self.are_alike(base, theirs, shallow)? || self.are_alike(ours, theirs, shallow)? {
             Outcome::Stays
-        } else if self.are_alike(base, ours, alone)? {
+        } else if self.are_alike(base, ours, shallow)? {
             Outcome::BecomesTheirs
         } else {
             Outcome::Conflict
@@ -209,12 +210,12 @@ impl<E, L: FnMut(&BlobRef) -> Result<TreeNode, E>> MergeWalk<L> {
         &mut self,
         one: &Option<VisibleEntry>,
         other: &Option<VisibleEntry>,
-        alone: bool,
+        shallow: bool,
     ) -> Result<bool, E> {
         let (Some(one), Some(other)) = (one, other) else {
             return Ok(one.is_none() && other.is_none());
         };
-        if alone || !one.resembles(other) {
+        if shallow || !one.resembles(other) {
             return Ok(one.resembles(other));
         }
         let mut pairs = vec![(one.children.clone(), other.children.clone())];

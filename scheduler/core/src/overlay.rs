@@ -1,7 +1,7 @@
-//! The files that a sandbox's processes see: its upper over its image.
+//! The files that a sandbox's processes see: its upper over its image. `merge` compares this view.
 //!
-//! An entry of the upper hides the one of the image. A whiteout does so too, and is itself
-//! invisible. Two directories are seen as one, unless the upper's is opaque.
+//! An entry of the upper hides the one of the image. A whiteout, the mark of a removed name, does
+//! so too and is itself invisible. Two directories are seen as one, unless the upper's is opaque.
 
 use std::collections::BTreeMap;
 

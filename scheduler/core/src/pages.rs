@@ -1,4 +1,5 @@
-//! The page packer: stores memory images as references to 4 KiB pages in packs.
+//! The page packer: stores memory images as references to 4 KiB pages in packs. `scheduler/fs`
+//! calls it for the images of a process dump.
 //!
 //! The [`PagePacker`] looks up each page in the [`PageIndex`] of pages that are in some pack
 //! already. It puts new pages into new packs, which are chunks of up to 1 MiB, and turns zero pages
@@ -37,6 +38,7 @@ impl Hasher for NameHasher {
         }
     }
 
+    /// Ignores the length that an array hashes before its bytes.
     fn write_usize(&mut self, _: usize) {}
 }
 

@@ -1,4 +1,5 @@
 //! The turn machine: when a sandbox may be captured, and when its agents may have their answers.
+//! The host's `sandbox/order.rs` drives it.
 //!
 //! A sandbox is captured at *boundaries*: the end of a command, or a request of an agent to its
 //! model. Boundaries of one sandbox follow one another, in the order in which they came. Three
@@ -136,9 +137,9 @@ impl TurnMachine {
             return false;
         };
         // Time behind another answer does not count: answers that overlap would starve captures.
-        let counts = !is_free && !is_behind_answer;
-        answer.waiting_since = counts.then(|| answer.waiting_since.unwrap_or(now));
-        if is_free || counts && is_late {
+        let wait_counts = !is_free && !is_behind_answer;
+        answer.waiting_since = wait_counts.then(|| answer.waiting_since.unwrap_or(now));
+        if is_free || wait_counts && is_late {
             answer.passing_since.get_or_insert(now);
         }
         answer.passing_since.is_some()

@@ -44,6 +44,7 @@ fn each_effect_gives_its_verdict() {
     use Verdict::{Clean, Files, Full, Processes};
     type Change = fn(&mut TurnEffects);
     let inodes: Change = |o| o.files = FileChanges::Inodes(3);
+    // Each row: name, living processes, change; then the expected verdict, plan and full walk.
     let rows: &[(&str, u64, Change, Verdict, ProcessPlan, bool)] = &[
         ("nothing, only the init", 0, |_| {}, Clean, Keep, false),
         ("nothing, an idle server", 2, |_| {}, Clean, Keep, false),
@@ -329,7 +330,7 @@ fn all_effects() -> Vec<TurnEffects> {
         FileChanges::Unknown("x".into()),
     ];
     let counts = [Some(0), Some(1), None];
-    let seens = [Tristate::No, Tristate::Yes, Tristate::Unknown];
+    let tristates = [Tristate::No, Tristate::Yes, Tristate::Unknown];
     let previous = [
         PreviousCheckpoint::FilesOnly,
         PreviousCheckpoint::WithProcesses(1),
@@ -340,9 +341,9 @@ fn all_effects() -> Vec<TurnEffects> {
             for ran in counts {
                 for born in counts {
                     for exited in counts {
-                        for (open_dirty, tmpfs) in seens
+                        for (open_dirty, tmpfs) in tristates
                             .iter()
-                            .flat_map(|a| seens.iter().map(move |b| (*a, *b)))
+                            .flat_map(|a| tristates.iter().map(move |b| (*a, *b)))
                         {
                             for previous in previous {
                                 for (lost, held, forced) in [

@@ -25,9 +25,9 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 }
 
 #[derive(Default)]
-struct Got(BTreeMap<ChunkName, Vec<u8>>);
+struct Emitted(BTreeMap<ChunkName, Vec<u8>>);
 
-impl Got {
+impl Emitted {
     fn emit(
         &mut self,
     ) -> impl FnMut(ChunkName, &[u8], &[ChunkName]) -> Result<(), Infallible> + '_ {
@@ -53,15 +53,15 @@ impl Got {
     }
 }
 
-fn whole(bytes: &[u8]) -> (Recipe, Got) {
+fn chunk_whole(bytes: &[u8]) -> (Recipe, Emitted) {
     let key = key();
-    let mut got = Got::default();
+    let mut emitted = Emitted::default();
     let mut chunker = Chunker::new(&key);
-    let mut emit = got.emit();
+    let mut emit = emitted.emit();
     chunker.push(bytes, &mut emit).unwrap();
     let recipe = chunker.finish(&mut emit).unwrap();
     drop(emit);
-    (recipe, got)
+    (recipe, emitted)
 }
 
 /// Bytes with stretches of zeros of all sizes.
@@ -81,9 +81,9 @@ proptest! {
 
     #[test]
     fn recipe_reproduces_the_bytes(bytes in content()) {
-        let (recipe, got) = whole(&bytes);
+        let (recipe, emitted) = chunk_whole(&bytes);
         prop_assert_eq!(recipe.len(), bytes.len() as u64);
-        prop_assert!(got.bytes(&recipe) == bytes);
+        prop_assert!(emitted.bytes(&recipe) == bytes);
         // Zero blocks, and nothing else, are holes.
         let mut at = 0u64;
         for s in &recipe.segments {
@@ -99,12 +99,12 @@ proptest! {
             }
             at = end;
         }
-        prop_assert!(got.0.values().all(|c| c.len() <= MAX_CHUNK));
+        prop_assert!(emitted.0.values().all(|c| c.len() <= MAX_CHUNK));
     }
 
     #[test]
     fn recipe_does_not_depend_on_input_pieces(bytes in content(), cuts in proptest::collection::vec(0..50_000usize, 0..20)) {
-        let (expected, _) = whole(&bytes);
+        let (expected, _) = chunk_whole(&bytes);
         let key = key();
         let mut chunker = Chunker::new(&key);
         let mut none = |_: ChunkName, _: &[u8], _: &[ChunkName]| Ok::<(), Infallible>(());
@@ -125,10 +125,10 @@ proptest! {
 
     #[test]
     fn blob_is_the_concatenation_of_its_chunks(bytes in content()) {
-        let mut got = Got::default();
+        let mut emitted = Emitted::default();
         let value = Linked { bytes: bytes.clone(), links: Vec::new() };
-        let blob = store_blob(&key(), &value, &mut got.emit()).unwrap();
-        let back: Vec<u8> = blob.chunks.iter().flat_map(|c| got.0[c].clone()).collect();
+        let blob = store_blob(&key(), &value, &mut emitted.emit()).unwrap();
+        let back: Vec<u8> = blob.chunks.iter().flat_map(|c| emitted.0[c].clone()).collect();
         prop_assert!(back == bytes);
         prop_assert_eq!(blob.len, bytes.len() as u64);
     }
@@ -171,10 +171,10 @@ fn recipe_chunks_link_to_the_chunks_they_name() {
 #[test]
 fn inserted_bytes_change_few_chunks() {
     let bytes = noise(9, 4 << 20);
-    let (_, before) = whole(&bytes);
+    let (_, before) = chunk_whole(&bytes);
     let mut changed = bytes.clone();
     changed.splice(1_000_000..1_000_000, noise(10, 100));
-    let (_, after) = whole(&changed);
+    let (_, after) = chunk_whole(&changed);
     let known: HashSet<_> = before.0.keys().collect();
     let new = after.0.keys().filter(|n| !known.contains(n)).count();
     assert!(new <= 4, "{new} new chunks");
@@ -187,15 +187,15 @@ fn inserted_bytes_change_few_chunks() {
 fn content_is_inline_recipe_or_stored_by_size() {
     let key = key();
     let content = |bytes: &[u8]| {
-        let mut got = Got::default();
+        let mut emitted = Emitted::default();
         let mut chunker = Chunker::new(&key);
-        let mut emit = got.emit();
+        let mut emit = emitted.emit();
         for part in bytes.chunks(100) {
             chunker.push(part, &mut emit).unwrap();
         }
         let content = chunker.finish_content(&mut emit).unwrap();
         drop(emit);
-        (content, got.0.len())
+        (content, emitted.0.len())
     };
     assert_eq!(content(b""), (Content::Inline(Vec::new()), 0));
     let short = noise(1, 512);
@@ -213,8 +213,8 @@ fn content_is_inline_recipe_or_stored_by_size() {
 fn large_hole_emits_no_chunk() {
     let key = key();
     let mut chunker = Chunker::new(&key);
-    let mut got = Got::default();
-    let mut emit = got.emit();
+    let mut emitted = Emitted::default();
+    let mut emit = emitted.emit();
     chunker.push_hole(1 << 50, &mut emit).unwrap();
     chunker.push(b"end", &mut emit).unwrap();
     let recipe = chunker.finish(&mut emit).unwrap();

@@ -12,7 +12,7 @@ use tidepool_proto::api::ChangeKind;
 use tidepool_proto::tree::TreeNode;
 use tidepool_scheduler_core::diff::{TreeDiff, diff, printable};
 
-fn flat(prefix: &str, model: &Model, out: &mut BTreeMap<String, Model>) {
+fn flatten_tree(prefix: &str, model: &Model, out: &mut BTreeMap<String, Model>) {
     if let Model::Dir(_, children) = model {
         for (name, child) in children {
             let path = match prefix {
@@ -20,15 +20,15 @@ fn flat(prefix: &str, model: &Model, out: &mut BTreeMap<String, Model>) {
                 p => format!("{p}/{}", *name as char),
             };
             out.insert(path.clone(), child.clone());
-            flat(&path, child, out);
+            flatten_tree(&path, child, out);
         }
     }
 }
 
 fn expected(a: &Model, b: &Model) -> Vec<(String, ChangeKind)> {
     let (mut x, mut y) = (BTreeMap::new(), BTreeMap::new());
-    flat("", a, &mut x);
-    flat("", b, &mut y);
+    flatten_tree("", a, &mut x);
+    flatten_tree("", b, &mut y);
     let mut paths: Vec<_> = x.keys().chain(y.keys()).collect();
     paths.sort_by_key(|p| p.split('/').map(str::to_owned).collect::<Vec<_>>());
     paths.dedup();
@@ -55,6 +55,7 @@ fn expected(a: &Model, b: &Model) -> Vec<(String, ChangeKind)> {
     out
 }
 
+/// Returns the diff of two trees, and the number of nodes that it loaded.
 fn run(a: &Model, b: &Model, limit: usize) -> (TreeDiff, usize) {
     let nodes = RefCell::new(Nodes::default());
     let x = nodes.borrow_mut().root(a);

@@ -36,7 +36,7 @@ fn merge_nodes(
     merge(image, uppers, prefer, load).unwrap()
 }
 
-/// Returns what processes see of an upper over an image.
+/// Returns the tree that processes see: an upper over an image.
 fn see(image: Option<&Model>, upper: &Model) -> Model {
     let Model::Dir(mode, entries) = upper else {
         return upper.clone();
@@ -57,7 +57,7 @@ fn see(image: Option<&Model>, upper: &Model) -> Model {
     Model::Dir(*mode, seen.collect())
 }
 
-/// Applies the edits of a merge to what is seen.
+/// Applies the edits of a merge to a tree that `see` returned.
 fn apply(mut seen: Model, merge: &Merge) -> Model {
     for edit in &merge.edits {
         let mut dir = &mut seen;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, Durability, TurnLimits, TurnMachine};
 
-/// Nobody is late.
+/// Limits that never expire.
 const PATIENT: TurnLimits = TurnLimits {
     checkpoint: None,
     answer: u64::MAX / 2,
@@ -117,6 +117,7 @@ enum Step {
 struct Actor {
     boundary: Option<BoundaryId>,
     answer: Option<AnswerId>,
+    /// True for an agent, which waits for an answer; false for a command.
     asks: bool,
     step: Step,
     passing: bool,

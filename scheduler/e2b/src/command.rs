@@ -1,4 +1,5 @@
-//! One background command, followed through restores and failovers.
+//! One command, followed through restores and failovers by repeating its request under the same
+//! key. `envd/` runs processes and watchers with it.
 
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use crate::sandbox::Sandbox;
 const MAX_LINE: usize = 16 << 20;
 /// The most bytes of input in one request to the host.
 const INPUT_PIECE: usize = 1 << 20;
+/// The longest wait for a killed process to end.
 const DEATH_TIME: Duration = Duration::from_secs(5);
 const DEATH_POLL: Duration = Duration::from_millis(10);
 
@@ -177,6 +179,7 @@ pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) ->
             wait_for_death(sandbox, job).await?;
         }
         sandbox.take_checkpoint().await?;
+        // A new epoch means a restore, which may have lost the signal.
         if sandbox.read_info().await?.epoch == epoch {
             return Ok(());
         }

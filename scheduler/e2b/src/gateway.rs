@@ -25,6 +25,7 @@ pub(crate) struct Gateway {
     pub(crate) host: HostClient,
     pub(crate) domain: String,
     api_key: String,
+    /// The locks of [`Self::lock_input`], by process.
     inputs: parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>,
 }
 

@@ -1,4 +1,5 @@
-//! The client of the host's API, which `tidepool_proto::api` describes.
+//! The client of the host's API, which `tidepool_proto::api` describes. The gateway reaches
+//! sandboxes and the store only through it.
 
 use std::fmt::Display;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
 //! HTTP requests for servers inside sandboxes. As at E2B, a sandbox's id is all that they need.
+//! [`route_to_port`] sees every request before the other routes.
 
 use std::sync::Arc;
 

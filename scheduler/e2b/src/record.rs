@@ -1,4 +1,5 @@
 //! The E2B state of a sandbox or a snapshot. The store keeps it as the sandbox's annotation.
+//! `sandbox.rs` reads and updates it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,6 +1,7 @@
-//! One sandbox: requests that outlast its host, and the changes of its phase.
+//! One sandbox: requests that outlast its host, and the changes of its phase. `control`, `envd` and
+//! `ports` all work through [`Sandbox`].
 //!
-//! The record says what shall be, and changes first. If a gateway dies before the sandbox has
+//! The record holds the wanted state, and changes first. If a gateway dies before the sandbox has
 //! followed, the next request restores the sandbox, or [`enforce_timeouts`] ends it.
 
 use std::sync::Arc;
@@ -85,7 +86,7 @@ impl Sandbox {
         let (host, path) = (&self.gateway.host, self.path("/annotation"));
         loop {
             let mut annotation: Annotation = host.ask(Call::get(&path)).await?;
-            // The host also takes the start of its own id, which is easy to guess.
+            // Require the exact name: the host also accepts an id prefix, which is easy to guess.
             let old = Record::decode(&annotation.text).filter(|_| annotation.sandbox == self.id);
             let old = old.ok_or_else(|| self.describe_absence(Code::NotFound))?;
             let mut record = old.clone();

@@ -1,4 +1,6 @@
 //! Caches fetched chunks in a file, so that later reads need not wait for the store.
+//!
+//! The host daemon's merge reads its chunks through a [`ChunkSpool`].
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,10 +1,16 @@
 //! The interfaces to chunk storage, and loading of tree nodes and recipes through them.
+//!
+//! Captures write to a [`ChunkSink`], and restores read from a [`ChunkSource`]. A blob is an
+//! encoded value, such as a node or recipe, that is stored in one or more chunks.
 
 use std::collections::BTreeSet;
 
 use tidepool_proto::recipe::{BlobRef, MAX_RECIPE_LEN, Recipe};
 use tidepool_proto::tree::{Content, Kind, MAX_NODE_LEN, TreeNode};
 use tidepool_proto::{ChunkName, FormatError, MAX_CHUNK_LEN, TreeId};
+
+/// Chunks of a blob to ask for at once.
+const BATCH_CHUNKS: usize = 128;
 
 /// Receives chunks. The same chunk may come twice, and may be in the store already: the sink
 /// deduplicates.
@@ -110,6 +116,7 @@ pub(crate) fn get_one(
     }
 }
 
+/// Returns the error for a source that gave more or fewer chunks than it was asked for.
 pub(crate) fn wrong_count(name: ChunkName) -> SourceError {
     SourceError::Failed {
         name,
@@ -139,7 +146,7 @@ pub fn load_blob(
         return Err(wrong(format!("{} bytes are over the bound", blob.len)));
     }
     let mut out = Vec::new();
-    for names in blob.chunks.chunks(128) {
+    for names in blob.chunks.chunks(BATCH_CHUNKS) {
         let parts = source.get(names)?;
         if parts.len() != names.len() {
             return Err(wrong_count(names[0]));

@@ -2,6 +2,8 @@
 //!
 //! Only the deepest directories stay open. A shallower one is opened again through `..` of its
 //! child and must be the same inode: a directory moved meanwhile cannot lead a walk elsewhere.
+//!
+//! Captures, restores, removals and imports of directories walk with it.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

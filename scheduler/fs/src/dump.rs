@@ -1,4 +1,4 @@
-//! Captures a directory of CRIU image files.
+//! Captures a directory of CRIU image files. The host daemon calls it after a dump.
 //!
 //! Memory pages (`pages-*.img`) go through the page packer, with an index that all dumps of a
 //! domain on this host share. The other files, small protobufs, are captured as usual. The result
@@ -18,8 +18,8 @@ use tidepool_scheduler_core::chunking::build_content;
 use tidepool_scheduler_core::pages::{PackStats, PageIndex, PagePacker};
 
 use crate::capture::{
-    CaptureContext, CaptureError, CaptureOptions, chunking_error, emitter, encode_tree, io_error,
-    open_root, shown, walk_root,
+    CaptureContext, CaptureError, CaptureOptions, chunking_error, display_path, emitter,
+    encode_tree, io_error, open_root, walk_root,
 };
 use crate::chunks::ChunkSink;
 use crate::file_parts::{FilePart, ReadError, read_parts};
@@ -34,7 +34,7 @@ pub struct CapturedDump {
     pub files: u64,
     pub read_bytes: u64,
     pub pages: PackStats,
-    /// All packs that the images refer to. The store must have those found in the index too.
+    /// All packs that the images refer to. The store must have them all, reused ones too.
     pub packs: BTreeSet<ChunkName>,
 }
 
@@ -122,7 +122,9 @@ fn pack_page_image(
     .map_err(|e| match e {
         ReadError::Io(e) => io_error("read", &name, e),
         ReadError::Consumer(e) => chunking_error(&name, e),
-        ReadError::Truncated => CaptureError::Changed { path: shown(&name) },
+        ReadError::Truncated => CaptureError::Changed {
+            path: display_path(&name),
+        },
     })?;
     ctx.read_bytes += stat.size;
     ctx.read_files += 1;

@@ -1,4 +1,4 @@
-//! Reads a file in pieces and skips its holes.
+//! Reads a file in pieces and skips its holes, for captures, dumps and imports of directories.
 
 use std::os::fd::BorrowedFd;
 

@@ -3,6 +3,8 @@
 //! Two kinds of change are not worth one by themselves: changes of paths that the caller ignores,
 //! and files rewritten with the same contents. The next checkpoint made for another reason still
 //! contains them. The rules in full: `docs/design/52-capture-policy.md`.
+//!
+//! The host daemon asks after it has captured the files of a turn.
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd};

@@ -3,6 +3,9 @@
 //! Directories have ids of their own, so a moved directory keeps everything known about it. An
 //! index shares its parts with its successor and is never changed by it: after a failed capture it
 //! is still valid.
+//!
+//! `capture` builds an index, and the host daemon keeps it between turns. A *place* is a parent
+//! directory together with a name in it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -40,6 +43,7 @@ pub(crate) struct Dir {
     /// `stale`.
     pub(crate) files: u64,
     pub(crate) bytes: u64,
+    /// Whether it, or anything below it, has changed since its node was encoded.
     pub(crate) stale: bool,
 }
 
@@ -59,6 +63,7 @@ pub(crate) struct Leaf {
 }
 
 impl Leaf {
+    /// Tells whether this is an overlay's mark of a removed name.
     pub(crate) fn is_whiteout(&self) -> bool {
         matches!(self.kind, Kind::CharDevice { major: 0, minor: 0 })
     }
@@ -77,13 +82,13 @@ pub struct TreeIndex {
     pub(crate) dev: u64,
     pub(crate) root: DirId,
     pub(crate) dirs: HashMap<DirId, Arc<Dir>>,
-    next: u64,
-    pub(crate) by_ino: InodeMap<DirId>,
+    next_dir_id: u64,
+    pub(crate) dirs_by_ino: InodeMap<DirId>,
     /// All names of all inodes that are not directories. Whiteouts share one inode and are left
     /// out.
     pub(crate) places: InodeMap<Vec<(DirId, Name)>>,
     /// Inodes that have or had more than one name: their link groups must be checked.
-    pub(crate) grouped: BTreeSet<u64>,
+    pub(crate) hard_linked: BTreeSet<u64>,
     pub(crate) tree: TreeId,
     pub(crate) bytes: u64,
     pub(crate) files: u64,
@@ -107,10 +112,10 @@ impl TreeIndex {
             dev,
             root: DirId(0),
             dirs: HashMap::new(),
-            next: 0,
-            by_ino: InodeMap::new(),
+            next_dir_id: 0,
+            dirs_by_ino: InodeMap::new(),
             places: InodeMap::new(),
-            grouped: BTreeSet::new(),
+            hard_linked: BTreeSet::new(),
             tree: TreeId([0; 32]),
             bytes: 0,
             files: 0,
@@ -142,7 +147,7 @@ impl TreeIndex {
 
     /// Returns the paths of an inode, relative to the root. The root's own path is `.`.
     pub fn paths_of(&self, ino: u64) -> Vec<Vec<u8>> {
-        if let Some(id) = self.by_ino.get(ino) {
+        if let Some(id) = self.dirs_by_ino.get(ino) {
             let path = self.path(*id).unwrap_or_default();
             return vec![if path.is_empty() { b".".to_vec() } else { path }];
         }
@@ -230,12 +235,12 @@ impl TreeIndex {
 
     /// Adds an empty directory at its place.
     pub(crate) fn add_dir(&mut self, dir: Dir) -> DirId {
-        let id = DirId(self.next);
-        self.next += 1;
-        self.by_ino.insert(dir.ino, id);
+        let id = DirId(self.next_dir_id);
+        self.next_dir_id += 1;
+        self.dirs_by_ino.insert(dir.ino, id);
         let (parent, name) = (dir.parent, dir.name.clone());
         self.dirs.insert(id, Arc::new(dir));
-        match parent.and_then(|p| self.change(p)) {
+        match parent.and_then(|p| self.edit_dir(p)) {
             Some(parent) => {
                 parent.children.insert(name, Child::Dir(id));
             }
@@ -245,7 +250,7 @@ impl TreeIndex {
     }
 
     /// Returns a directory to change. It and all directories above it become stale.
-    pub(crate) fn change(&mut self, id: DirId) -> Option<&mut Dir> {
+    pub(crate) fn edit_dir(&mut self, id: DirId) -> Option<&mut Dir> {
         let mut at = Some(id);
         while let Some(up) = at {
             let dir = self.dirs.get_mut(&up)?;
@@ -263,16 +268,16 @@ impl TreeIndex {
     pub(crate) fn put_leaf(&mut self, dir: DirId, name: Name, leaf: Arc<Leaf>) {
         self.take_child(dir, &name);
         if !leaf.is_whiteout() && self.places.push_item(leaf.ino, (dir, name.clone())) > 1 {
-            self.grouped.insert(leaf.ino);
+            self.hard_linked.insert(leaf.ino);
         }
-        if let Some(dir) = self.change(dir) {
+        if let Some(dir) = self.edit_dir(dir) {
             dir.children.insert(name, Child::Leaf(leaf));
         }
     }
 
     /// Takes an entry out. A directory stays known until [`Self::drop_orphans`]: it may have moved.
     pub(crate) fn take_child(&mut self, dir: DirId, name: &[u8]) {
-        let Some(child) = self.change(dir).and_then(|d| d.children.remove(name)) else {
+        let Some(child) = self.edit_dir(dir).and_then(|d| d.children.remove(name)) else {
             return;
         };
         match child {
@@ -294,10 +299,10 @@ impl TreeIndex {
             dir.parent = Some(parent);
             dir.name = name.clone();
         }
-        if let Some(parent) = self.change(parent) {
+        if let Some(parent) = self.edit_dir(parent) {
             parent.children.insert(name, Child::Dir(id));
         }
-        // Stale directories inside need stale ancestors, which `change` provides.
+        // Stale directories inside need stale ancestors, which `edit_dir` provides.
     }
 
     /// Forgets directories without a place, and everything in them.
@@ -312,8 +317,8 @@ impl TreeIndex {
             let Some(dir) = self.dirs.remove(&id) else {
                 continue;
             };
-            if self.by_ino.get(dir.ino) == Some(&id) {
-                self.by_ino.remove(dir.ino);
+            if self.dirs_by_ino.get(dir.ino) == Some(&id) {
+                self.dirs_by_ino.remove(dir.ino);
             }
             for (name, child) in &dir.children {
                 match child {
@@ -331,10 +336,11 @@ impl TreeIndex {
         }
     }
 
-    pub(crate) fn count(&mut self) {
+    pub(crate) fn update_totals(&mut self) {
         self.files = self.dirs.values().map(|d| d.files).sum();
         self.bytes = self.dirs.values().map(|d| d.bytes).sum();
-        for ino in &self.grouped {
+        // Directories do not count the bytes of hard-linked files: add each such inode once.
+        for ino in &self.hard_linked {
             let first = self.places.get(*ino).and_then(|p| p.first());
             let child = first.and_then(|(dir, name)| self.dirs.get(dir)?.children.get(name));
             if let Some(Child::Leaf(leaf)) = child {
@@ -365,7 +371,7 @@ impl<'i> IndexNodes<'i> {
 }
 
 impl Dir {
-    pub(crate) fn count(&mut self) {
+    pub(crate) fn update_totals(&mut self) {
         (self.files, self.bytes) = (0, 0);
         for child in self.children.values() {
             if let Child::Leaf(leaf) = child {
@@ -381,6 +387,7 @@ impl Dir {
     }
 }
 
+/// Appends a name to a path below the root. The root's own path is empty.
 pub(crate) fn join(path: &[u8], name: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(path.len() + name.len() + 1);
     out.extend_from_slice(path);

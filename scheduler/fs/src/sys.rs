@@ -1,4 +1,4 @@
-//! System calls on directory entries, by descriptor and name.
+//! System calls on directory entries, by descriptor and name, for the rest of this crate.
 
 use std::ffi::CString;
 use std::mem::MaybeUninit;
@@ -19,7 +19,11 @@ const KEPT_FLAGS: IFlags = IFlags::IMMUTABLE
     .union(IFlags::SYNC)
     .union(IFlags::DIRSYNC);
 const MAX_XATTR_LIST: usize = 1 << 16;
-const MAX_XATTR_VALUE: usize = 1 << 16;
+pub(crate) const MAX_XATTR_VALUE: usize = 1 << 16;
+/// The lowest number of a duplicated descriptor: above those of the standard streams.
+pub(crate) const MIN_FD: i32 = 3;
+/// The most bytes of a path to open in one call; well below `PATH_MAX`.
+const MAX_PATH_PIECE: usize = 3000;
 
 /// The status of an inode, as `statx` returns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,9 +36,12 @@ pub(crate) struct Stat {
     pub(crate) gid: u32,
     pub(crate) nlink: u32,
     pub(crate) size: u64,
+    /// Allocated space, in units of 512 bytes.
     pub(crate) blocks: u64,
+    /// Seconds and nanoseconds, as in `ctime`.
     pub(crate) mtime: (i64, u32),
     pub(crate) ctime: (i64, u32),
+    /// The major and minor number of a device file.
     pub(crate) rdev: (u32, u32),
 }
 
@@ -107,6 +114,7 @@ pub(crate) fn open_file(dir: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Err
 /// Tells whether a directory with this inode number and generation lies below `root`.
 ///
 /// Looks it up by an ext4 file handle. On other file systems the answer is no.
+/// If the walk up from the directory fails, the answer is yes: the caller then reads everything.
 pub(crate) fn has_directory_below(root: BorrowedFd<'_>, ino: u64, generation: u32) -> bool {
     let Some(mut at) = open_dir_by_inode(root, ino, generation) else {
         return false;
@@ -167,12 +175,12 @@ pub(crate) fn open_root(path: &std::path::Path) -> Result<OwnedFd, Errno> {
 ///
 /// A path longer than `PATH_MAX` is opened in pieces.
 pub(crate) fn open_beneath(root: BorrowedFd<'_>, path: &[u8]) -> Result<OwnedFd, Errno> {
-    let mut at = rustix::io::fcntl_dupfd_cloexec(root, 3)?;
+    let mut at = rustix::io::fcntl_dupfd_cloexec(root, MIN_FD)?;
     let mut rest = path;
     while !rest.is_empty() {
         let take = match rest.len() {
-            n if n <= 3000 => n,
-            _ => match rest[..3000].iter().rposition(|b| *b == b'/') {
+            n if n <= MAX_PATH_PIECE => n,
+            _ => match rest[..MAX_PATH_PIECE].iter().rposition(|b| *b == b'/') {
                 Some(n) => n,
                 None => return Err(Errno::NAMETOOLONG),
             },
@@ -205,7 +213,7 @@ pub(crate) fn split_path(path: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Returns the sorted names in a directory, without `.` and `..`. Reads from the beginning.
-pub(crate) fn names(
+pub(crate) fn list_names(
     dir: BorrowedFd<'_>,
     buf: &mut Vec<MaybeUninit<u8>>,
 ) -> Result<Vec<Vec<u8>>, Errno> {
@@ -228,7 +236,7 @@ pub(crate) fn names(
 }
 
 /// Returns the `KEPT_FLAGS` that an open file has. 0 if the file system has no flags.
-pub(crate) fn flags(fd: BorrowedFd<'_>) -> Result<u32, Errno> {
+pub(crate) fn read_flags(fd: BorrowedFd<'_>) -> Result<u32, Errno> {
     match rustix::fs::ioctl_getflags(fd) {
         Ok(flags) => Ok((flags & KEPT_FLAGS).bits()),
         Err(Errno::NOTTY | Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) => Ok(0),
@@ -257,7 +265,7 @@ const FS_IOC_GETVERSION: rustix::ioctl::Opcode =
 
 /// Returns the generation of an open file's inode, which differs when a number is reused. `None` if
 /// the file system has no generations.
-pub(crate) fn generation(fd: BorrowedFd<'_>) -> Option<u32> {
+pub(crate) fn read_generation(fd: BorrowedFd<'_>) -> Option<u32> {
     // SAFETY: FS_IOC_GETVERSION writes an int, although its number says long; `Getter` has room for
     // a long.
     let value = unsafe {
@@ -286,7 +294,7 @@ pub(crate) enum XattrOf<'a> {
 }
 
 /// Returns all extended attributes whose names `keep` accepts, sorted by name.
-pub(crate) fn xattrs(of: XattrOf<'_>, keep: impl Fn(&[u8]) -> bool) -> Result<Xattrs, Errno> {
+pub(crate) fn read_xattrs(of: XattrOf<'_>, keep: impl Fn(&[u8]) -> bool) -> Result<Xattrs, Errno> {
     let mut small = [0u8; 1024];
     let path = match of {
         XattrOf::Open(_) => CString::default(),

@@ -18,6 +18,8 @@ use tidepool_fs::capture::capture_dirty;
 use tidepool_fs::restore::{RestoreOptions, restore_tree, verify_tree};
 use tidepool_fs::{CaptureOptions, DirtyInode, TreeIndex, TreeKind};
 
+/// An operation on files. Its first number picks an existing entry. Further numbers pick a target
+/// directory or a new name, or give an offset, length or value: see [`World::apply`].
 #[derive(Debug, Clone)]
 enum Op {
     Create(usize, usize),
@@ -68,6 +70,7 @@ fn op() -> impl Strategy<Value = Op> {
 /// The directory under test and its dirty inodes.
 struct World {
     root: PathBuf,
+    /// Inode number and device.
     dirty: BTreeSet<(u64, u64)>,
     /// The inode that whiteouts are linked to, outside the upper, as overlayfs has it.
     whiteout: PathBuf,
@@ -75,7 +78,8 @@ struct World {
 }
 
 impl World {
-    fn all(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    /// Returns the directories, and all other entries.
+    fn list_entries(&self) -> (Vec<PathBuf>, Vec<PathBuf>) {
         let (mut dirs, mut rest) = (vec![self.root.clone()], Vec::new());
         let mut at = 0;
         while at < dirs.len() {
@@ -95,13 +99,13 @@ impl World {
         (dirs, rest)
     }
 
-    fn dir(&self, n: usize) -> PathBuf {
-        let (dirs, _) = self.all();
+    fn pick_dir(&self, n: usize) -> PathBuf {
+        let (dirs, _) = self.list_entries();
         dirs[n % dirs.len()].clone()
     }
 
-    fn file(&self, n: usize) -> Option<PathBuf> {
-        let (_, rest) = self.all();
+    fn pick_file(&self, n: usize) -> Option<PathBuf> {
+        let (_, rest) = self.list_entries();
         let files: Vec<_> = rest
             .into_iter()
             .filter(|p| p.symlink_metadata().unwrap().is_file())
@@ -109,8 +113,8 @@ impl World {
         (!files.is_empty()).then(|| files[n % files.len()].clone())
     }
 
-    fn any(&self, n: usize) -> Option<PathBuf> {
-        let (dirs, rest) = self.all();
+    fn pick_entry(&self, n: usize) -> Option<PathBuf> {
+        let (dirs, rest) = self.list_entries();
         let mut all: Vec<_> = dirs.into_iter().skip(1).chain(rest).collect();
         all.sort();
         (!all.is_empty()).then(|| all[n % all.len()].clone())
@@ -143,7 +147,7 @@ impl World {
         self.seed += 1;
         match *op {
             Op::Create(d, n) => {
-                let path = self.dir(d).join(Self::name(n));
+                let path = self.pick_dir(d).join(Self::name(n));
                 if path.symlink_metadata().is_err() {
                     std::fs::write(&path, b"new").unwrap();
                     self.mark(&path);
@@ -151,7 +155,7 @@ impl World {
                 }
             }
             Op::Write(f, at, len) => {
-                if let Some(path) = self.file(f) {
+                if let Some(path) = self.pick_file(f) {
                     let file = std::fs::File::options().write(true).open(&path).unwrap();
                     file.write_all_at(&noise(self.seed, len), u64::from(at) * 1000)
                         .unwrap();
@@ -159,7 +163,7 @@ impl World {
                 }
             }
             Op::Append(f, len) => {
-                if let Some(path) = self.file(f) {
+                if let Some(path) = self.pick_file(f) {
                     let at = path.metadata().unwrap().len();
                     let file = std::fs::File::options().write(true).open(&path).unwrap();
                     file.write_all_at(&noise(self.seed, len), at).unwrap();
@@ -167,22 +171,24 @@ impl World {
                 }
             }
             Op::Truncate(f, len) => {
-                if let Some(path) = self.file(f) {
+                if let Some(path) = self.pick_file(f) {
                     let file = std::fs::File::options().write(true).open(&path).unwrap();
                     file.set_len(len as u64).unwrap();
                     self.mark(&path);
                 }
             }
             Op::Mkdir(d, n) => {
-                let path = self.dir(d).join(Self::name(n));
+                let path = self.pick_dir(d).join(Self::name(n));
                 if std::fs::create_dir(&path).is_ok() {
                     self.mark(&path);
                     self.mark_parent(&path);
                 }
             }
             Op::Rename(from, to, n) => {
-                let Some(from) = self.any(from) else { return };
-                let to = self.dir(to).join(Self::name(n));
+                let Some(from) = self.pick_entry(from) else {
+                    return;
+                };
+                let to = self.pick_dir(to).join(Self::name(n));
                 let replaced = to.symlink_metadata().ok().map(|m| (m.ino(), m.dev()));
                 let (ino, dev) = {
                     let m = from.symlink_metadata().unwrap();
@@ -197,7 +203,9 @@ impl World {
                 }
             }
             Op::Unlink(n) => {
-                let Some(path) = self.any(n) else { return };
+                let Some(path) = self.pick_entry(n) else {
+                    return;
+                };
                 let m = path.symlink_metadata().unwrap();
                 let gone = match m.is_dir() {
                     true => std::fs::remove_dir(&path).is_ok(),
@@ -209,7 +217,7 @@ impl World {
                 }
             }
             Op::RemoveAll(d) => {
-                let path = self.dir(d);
+                let path = self.pick_dir(d);
                 if path != self.root {
                     self.mark_all(&path);
                     self.mark_parent(&path);
@@ -217,22 +225,26 @@ impl World {
                 }
             }
             Op::Link(f, d, n) => {
-                let Some(from) = self.file(f) else { return };
-                let to = self.dir(d).join(Self::name(n));
+                let Some(from) = self.pick_file(f) else {
+                    return;
+                };
+                let to = self.pick_dir(d).join(Self::name(n));
                 if std::fs::hard_link(&from, &to).is_ok() {
                     self.mark(&to);
                     self.mark_parent(&to);
                 }
             }
             Op::Symlink(d, n) => {
-                let path = self.dir(d).join(Self::name(n));
+                let path = self.pick_dir(d).join(Self::name(n));
                 if std::os::unix::fs::symlink("/somewhere/else", &path).is_ok() {
                     self.mark(&path);
                     self.mark_parent(&path);
                 }
             }
             Op::Chmod(n, mode) => {
-                let Some(path) = self.any(n) else { return };
+                let Some(path) = self.pick_entry(n) else {
+                    return;
+                };
                 if !path.is_symlink() {
                     let mode = std::fs::Permissions::from_mode(mode | 0o700);
                     std::fs::set_permissions(&path, mode).unwrap();
@@ -240,14 +252,16 @@ impl World {
                 }
             }
             Op::Xattr(n, value) => {
-                let Some(path) = self.any(n) else { return };
+                let Some(path) = self.pick_entry(n) else {
+                    return;
+                };
                 let flags = rustix::fs::XattrFlags::empty();
                 if rustix::fs::lsetxattr(&path, "trusted.test", &[value], flags).is_ok() {
                     self.mark(&path);
                 }
             }
             Op::Whiteout(d, n) => {
-                let path = self.dir(d).join(Self::name(n));
+                let path = self.pick_dir(d).join(Self::name(n));
                 if std::fs::hard_link(&self.whiteout, &path).is_ok() {
                     // The inode shared by all whiteouts is dirtied too, which says nothing about
                     // any name.
@@ -256,21 +270,21 @@ impl World {
                 }
             }
             Op::MakeAndDelete(d) => {
-                let path = self.dir(d).join("temporary");
+                let path = self.pick_dir(d).join("temporary");
                 std::fs::write(&path, b"x").unwrap();
                 self.mark(&path);
                 std::fs::remove_file(&path).unwrap();
                 self.mark_parent(&path);
             }
             Op::Rewrite(f) => {
-                if let Some(path) = self.file(f) {
+                if let Some(path) = self.pick_file(f) {
                     let bytes = std::fs::read(&path).unwrap();
                     std::fs::write(&path, bytes).unwrap();
                     self.mark(&path);
                 }
             }
             Op::ReplaceByRename(f) => {
-                if let Some(path) = self.file(f) {
+                if let Some(path) = self.pick_file(f) {
                     let new = path.parent().unwrap().join("replacement");
                     std::fs::write(&new, noise(self.seed, 700)).unwrap();
                     self.mark(&path);
@@ -280,7 +294,7 @@ impl World {
                 }
             }
             Op::TouchDir(d) => {
-                let path = self.dir(d);
+                let path = self.pick_dir(d);
                 let times = rustix::fs::Timestamps {
                     last_access: rustix::fs::Timespec {
                         tv_sec: 5,
@@ -296,7 +310,7 @@ impl World {
                 self.mark(&path);
             }
             Op::Fifo(d, n) => {
-                let path = self.dir(d).join(Self::name(n));
+                let path = self.pick_dir(d).join(Self::name(n));
                 let name = CString::new(path.as_os_str().as_bytes()).unwrap();
                 let mode = rustix::fs::Mode::RUSR;
                 let kind = rustix::fs::FileType::Fifo;
@@ -320,7 +334,7 @@ impl World {
     }
 }
 
-fn check(scratch: &Scratch, rounds: &[Vec<Op>]) -> Result<(), TestCaseError> {
+fn check_rounds(scratch: &Scratch, rounds: &[Vec<Op>]) -> Result<(), TestCaseError> {
     let root = scratch.dir("upper");
     let whiteout = scratch.join("whiteout");
     let mode = rustix::fs::Mode::empty();
@@ -374,7 +388,7 @@ proptest! {
     #[test]
     fn dirty_capture_equals_full_capture(rounds in proptest::collection::vec(proptest::collection::vec(op(), 1..50), 1..6)) {
         let scratch = Scratch::new("dirty");
-        check(&scratch, &rounds)?;
+        check_rounds(&scratch, &rounds)?;
     }
 }
 
@@ -390,7 +404,7 @@ fn change_after_undone_change_is_captured() {
         vec![Op::Write(1, 0, 100)],
         vec![Op::Rename(1, 0, 5)],
     ];
-    check(&scratch, &rounds).unwrap();
+    check_rounds(&scratch, &rounds).unwrap();
 }
 
 #[test]

@@ -11,7 +11,7 @@ use tidepool_fs::{dump, load_node, load_root, walk_chunks};
 use tidepool_proto::tree::{Content, Kind};
 use tidepool_scheduler_core::pages::{PAGE, PageIndex};
 
-fn same(a: &Path, b: &Path) {
+fn assert_same_files(a: &Path, b: &Path) {
     let list = |d: &Path| {
         let mut all: Vec<_> = std::fs::read_dir(d)
             .unwrap()
@@ -27,7 +27,7 @@ fn same(a: &Path, b: &Path) {
 }
 
 /// Writes image files like those of a dump of two processes. `step` changes some of their pages.
-fn write(dir: &Path, step: u64) {
+fn write_dump(dir: &Path, step: u64) {
     std::fs::create_dir_all(dir).unwrap();
     std::fs::write(dir.join("inventory.img"), noise(1, 60)).unwrap();
     std::fs::write(dir.join("pstree.img"), noise(step, 200)).unwrap();
@@ -56,7 +56,7 @@ fn dumps_share_pages_and_are_restored() {
     let mut trees = Vec::new();
     for step in 0..4 {
         let dir = scratch.join(&format!("dump{step}"));
-        write(&dir, step);
+        write_dump(&dir, step);
         let done = dump::capture_dump(&dir, &key(), &mut pages, &mut chunks).unwrap();
         let logical: u64 = std::fs::read_dir(&dir)
             .unwrap()
@@ -78,7 +78,7 @@ fn dumps_share_pages_and_are_restored() {
         let dest = scratch.join(&format!("restored{n}"));
         let before = chunks.got;
         restore_tree(*tree, &dest, &mut chunks, RestoreOptions::default()).unwrap();
-        same(dir, &dest);
+        assert_same_files(dir, &dest);
         let names = walk_chunks(&mut chunks, *tree).unwrap();
         assert!(packs.is_subset(&names));
         // A pack is fetched once for all its pages in a file, not once for each.
@@ -92,7 +92,7 @@ fn pages_of_lost_pack_are_packed_again() {
     let mut chunks = Chunks::default();
     let mut pages = PageIndex::default();
     let dir = scratch.join("dump");
-    write(&dir, 1);
+    write_dump(&dir, 1);
     let first = dump::capture_dump(&dir, &key(), &mut pages, &mut chunks).unwrap();
     let lost: Vec<_> = first.packs.iter().take(1).copied().collect();
     chunks.map.remove(&lost[0]);
@@ -106,7 +106,7 @@ fn pages_of_lost_pack_are_packed_again() {
     assert!(third.packs.iter().all(|p| chunks.map.contains_key(p)));
     let dest = scratch.join("restored");
     restore_tree(third.tree, &dest, &mut chunks, RestoreOptions::default()).unwrap();
-    same(&dir, &dest);
+    assert_same_files(&dir, &dest);
 }
 
 #[test]

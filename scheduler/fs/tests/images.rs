@@ -13,7 +13,7 @@ use tidepool_fs::restore::{RestoreOptions, restore_tree, verify_tree};
 use tidepool_fs::{CaptureOptions, TreeKind, capture};
 use tidepool_proto::api::ImageKind;
 
-fn run(source: &Path, dest: &Path, chunks: &mut Chunks) -> Result<Imported, ImageError> {
+fn import_image(source: &Path, dest: &Path, chunks: &mut Chunks) -> Result<Imported, ImageError> {
     let limits = ImportLimits::default();
     import(
         source,
@@ -108,7 +108,7 @@ fn tar_is_unpacked_and_captured() {
         std::fs::write(&source, bytes).unwrap();
         assert_eq!(detect(&source).unwrap(), ImageKind::Tar);
         let dest = scratch.join(&format!("{name}.d"));
-        let done = run(&source, &dest, &mut chunks).unwrap();
+        let done = import_image(&source, &dest, &mut chunks).unwrap();
         let meta = |p: &str| dest.join(p).symlink_metadata().unwrap();
         assert_eq!(meta("usr/bin/tool").ino(), meta("usr/bin/same").ino());
         assert_eq!((meta("etc").uid(), meta("etc").gid()), (5, 6));
@@ -211,7 +211,7 @@ fn unsafe_tar_is_refused_and_destination_removed() {
         let source = scratch.join("bad.tar");
         std::fs::write(&source, bytes).unwrap();
         let dest = scratch.join("dest");
-        let e = run(&source, &dest, &mut Chunks::default()).unwrap_err();
+        let e = import_image(&source, &dest, &mut Chunks::default()).unwrap_err();
         assert!(matches!(e, ImageError::Unsafe { .. }), "{what}: {e}");
         assert!(e.is_invalid());
         assert!(e.to_string().contains(why), "{what}: {e}");
@@ -231,7 +231,7 @@ fn unsafe_tar_is_refused_and_destination_removed() {
     let source = scratch.join("replace.tar");
     std::fs::write(&source, bytes).unwrap();
     let dest = scratch.join("replace");
-    run(&source, &dest, &mut Chunks::default()).unwrap();
+    import_image(&source, &dest, &mut Chunks::default()).unwrap();
     assert_eq!(std::fs::read(dest.join("l")).unwrap(), b"mine");
     assert_eq!(std::fs::read(outside.join("secret")).unwrap(), b"secret");
 }
@@ -249,7 +249,7 @@ fn damaged_or_oversized_archive_is_refused() {
     };
     let refuse = |bytes: &[u8]| {
         std::fs::write(&source, bytes).unwrap();
-        let e = run(&source, &dest, &mut Chunks::default()).unwrap_err();
+        let e = import_image(&source, &dest, &mut Chunks::default()).unwrap_err();
         assert!(!dest.exists());
         assert!(e.is_invalid(), "{e}");
         e
@@ -288,9 +288,9 @@ fn damaged_or_oversized_archive_is_refused() {
     // Files that were there before are neither used nor removed.
     std::fs::create_dir(&dest).unwrap();
     std::fs::write(dest.join("mine"), b"x").unwrap();
-    run(&source, &dest, &mut Chunks::default()).unwrap_err();
+    import_image(&source, &dest, &mut Chunks::default()).unwrap_err();
     assert!(dest.join("mine").exists());
-    let e = run(&scratch.join("missing.tar"), &dest, &mut Chunks::default()).unwrap_err();
+    let e = import_image(&scratch.join("missing.tar"), &dest, &mut Chunks::default()).unwrap_err();
     assert!(e.to_string().contains("missing.tar"), "{e}");
 }
 
@@ -314,7 +314,7 @@ fn directory_is_copied() {
 
     let dest = scratch.join("dest");
     let mut chunks = Chunks::default();
-    let done = run(&from, &dest, &mut chunks).unwrap();
+    let done = import_image(&from, &dest, &mut chunks).unwrap();
     assert_eq!(done.notes.len(), 2, "{:?}", done.notes);
     assert!(!dest.join("sock").exists() && !dest.join("null").exists());
     let meta = |p: &str| dest.join(p).symlink_metadata().unwrap();
@@ -324,7 +324,7 @@ fn directory_is_copied() {
     std::fs::remove_file(from.join("sock")).unwrap();
     std::fs::remove_file(from.join("null")).unwrap();
     let again = scratch.join("again");
-    let second = run(&from, &again, &mut chunks).unwrap();
+    let second = import_image(&from, &again, &mut chunks).unwrap();
     let opts = CaptureOptions {
         kind: TreeKind::Image,
     };
@@ -334,7 +334,7 @@ fn directory_is_copied() {
 }
 
 /// Writes an OCI layout and returns its directory.
-fn layout(dir: &Path, layers: &[Vec<u8>], config: &str) -> PathBuf {
+fn write_layout(dir: &Path, layers: &[Vec<u8>], config: &str) -> PathBuf {
     let blobs = dir.join("blobs/sha256");
     std::fs::create_dir_all(&blobs).unwrap();
     let put = |bytes: &[u8]| {
@@ -406,7 +406,7 @@ fn oci_layers_are_applied_with_whiteouts() {
         .file(".wh.whole", b"")
         .file("etc/keep", b"changed")
         .bytes();
-    let dir = layout(
+    let dir = write_layout(
         &scratch.dir("layout"),
         &[gzip(&base), zstd::stream::encode_all(&top[..], 1).unwrap()],
         CONFIG,
@@ -429,7 +429,7 @@ fn oci_layers_are_applied_with_whiteouts() {
     {
         assert_eq!(detect(source).unwrap(), ImageKind::OciLayout);
         let dest = scratch.join(&format!("dest{n}"));
-        let done = run(source, &dest, &mut Chunks::default()).unwrap();
+        let done = import_image(source, &dest, &mut Chunks::default()).unwrap();
         assert_eq!(done.env, ["PATH=/bin", "A=b"]);
         assert_eq!((done.cwd.as_str(), done.user.as_str()), ("/srv/app", "app"));
         let mut found = Vec::new();
@@ -484,7 +484,7 @@ fn invalid_layout_is_refused() {
         assert!(!dest.exists());
     };
     // Each blob, damaged or missing.
-    let good = layout(&scratch.dir("good"), std::slice::from_ref(&layer), CONFIG);
+    let good = write_layout(&scratch.dir("good"), std::slice::from_ref(&layer), CONFIG);
     for e in std::fs::read_dir(good.join("blobs/sha256")).unwrap() {
         let path = e.unwrap().path();
         let bytes = std::fs::read(&path).unwrap();
@@ -496,7 +496,7 @@ fn invalid_layout_is_refused() {
         refuse(&good, "missing");
         std::fs::write(&path, bytes).unwrap();
     }
-    run(&good, &dest, &mut Chunks::default()).unwrap();
+    import_image(&good, &dest, &mut Chunks::default()).unwrap();
     std::fs::remove_dir_all(&dest).unwrap();
     std::fs::write(good.join("index.json"), "{").unwrap();
     refuse(&good, "index.json");
@@ -509,11 +509,11 @@ fn invalid_layout_is_refused() {
     std::fs::write(good.join("index.json"), r#"{"manifests":[]}"#).unwrap();
     refuse(&good, "no image");
     let bad = gzip(&Tar::new().file("x/../../y", b"").bytes());
-    let dir = layout(&scratch.dir("escape"), &[layer.clone(), bad], CONFIG);
+    let dir = write_layout(&scratch.dir("escape"), &[layer.clone(), bad], CONFIG);
     refuse(&dir, "..");
     for name in [".wh...", ".wh.", "d/.wh.."] {
         let bad = gzip(&Tar::new().file(name, b"").bytes());
-        let dir = layout(&scratch.dir("whiteout"), &[layer.clone(), bad], CONFIG);
+        let dir = write_layout(&scratch.dir("whiteout"), &[layer.clone(), bad], CONFIG);
         refuse(&dir, "whiteout");
     }
 }

@@ -21,7 +21,7 @@ use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 
 /// Returns the visible state of a directory: names, types, link counts, owners, modes, times and
 /// contents.
-fn seen(dir: &Path) -> BTreeMap<PathBuf, String> {
+fn read_state(dir: &Path) -> BTreeMap<PathBuf, String> {
     let mut out = BTreeMap::new();
     let mut todo = vec![dir.to_owned()];
     while let Some(path) = todo.pop() {
@@ -60,7 +60,7 @@ impl World {
         for name in ["secret", "a/b", "l"] {
             std::fs::write(outside.join(name), name).unwrap();
         }
-        let before = seen(&outside);
+        let before = read_state(&outside);
         Self { scratch, before }
     }
 
@@ -68,8 +68,8 @@ impl World {
         self.scratch.join("outside")
     }
 
-    fn unharmed(&self) -> Result<(), TestCaseError> {
-        prop_assert_eq!(&seen(&self.outside()), &self.before);
+    fn check_unharmed(&self) -> Result<(), TestCaseError> {
+        prop_assert_eq!(&read_state(&self.outside()), &self.before);
         Ok(())
     }
 }
@@ -120,25 +120,25 @@ fn nasty_name() -> impl Strategy<Value = Vec<u8>> {
 
 /// A generated tree entry, without its name.
 #[derive(Debug, Clone)]
-enum Made {
+enum Generated {
     /// A file, with its group of hard links if it has one.
     File(Option<u64>),
     /// A symlink: to `../outside` if true, else to the absolute path of `outside`.
     Link(bool),
-    Dir(Vec<(Vec<u8>, Made)>),
+    Dir(Vec<(Vec<u8>, Generated)>),
 }
 
-fn made() -> impl Strategy<Value = Made> {
+fn generated_entry() -> impl Strategy<Value = Generated> {
     let leaf = prop_oneof![
-        proptest::option::of(0..2u64).prop_map(Made::File),
-        any::<bool>().prop_map(Made::Link),
+        proptest::option::of(0..2u64).prop_map(Generated::File),
+        any::<bool>().prop_map(Generated::Link),
     ];
     leaf.prop_recursive(3, 12, 4, |inner| {
-        proptest::collection::vec((nasty_name(), inner), 0..4).prop_map(Made::Dir)
+        proptest::collection::vec((nasty_name(), inner), 0..4).prop_map(Generated::Dir)
     })
 }
 
-fn put(chunks: &mut Chunks, value: Linked) -> BlobRef {
+fn store_node(chunks: &mut Chunks, value: Linked) -> BlobRef {
     let name = key().name_linked(&value.bytes, &value.within(0..value.bytes.len()));
     let bytes = value.bytes;
     let len = bytes.len() as u64;
@@ -149,26 +149,26 @@ fn put(chunks: &mut Chunks, value: Linked) -> BlobRef {
     }
 }
 
-fn entry_of(chunks: &mut Chunks, name: Vec<u8>, made: Made, outside: &Path) -> Entry {
-    let kind = match made {
-        Made::File(link_group) => Kind::File {
+fn entry_of(chunks: &mut Chunks, name: Vec<u8>, generated: Generated, outside: &Path) -> Entry {
+    let kind = match generated {
+        Generated::File(link_group) => Kind::File {
             content: Content::Inline(b"written".to_vec()),
             link_group,
         },
-        Made::Link(up) => Kind::Symlink {
+        Generated::Link(up) => Kind::Symlink {
             target: match up {
                 true => b"../outside".to_vec(),
                 false => outside.as_os_str().as_bytes().to_vec(),
             },
         },
-        Made::Dir(all) => {
+        Generated::Dir(all) => {
             let mut entries: Vec<Entry> = all
                 .into_iter()
                 .map(|(n, m)| entry_of(chunks, n, m, outside))
                 .collect();
             // Sorted, as a decoder demands; names that come twice stay.
             entries.sort_by(|a, b| a.name.cmp(&b.name));
-            let children = put(chunks, TreeNode { entries }.encode_linked());
+            let children = store_node(chunks, TreeNode { entries }.encode_linked());
             Kind::Dir {
                 children: Some(children),
             }
@@ -211,7 +211,7 @@ proptest! {
         let mut chunks = Chunks::default();
         let kind = Some(tidepool_proto::api::ImageKind::Tar);
         let done = import(&source, kind, &dest, &key(), limits, &mut chunks, &mut |_, _, _| {});
-        world.unharmed()?;
+        world.check_unharmed()?;
         match done {
             Ok(done) => {
                 verify_tree(&dest, &key(), TreeKind::Image, done.tree).unwrap();
@@ -227,15 +227,15 @@ proptest! {
     }
 
     #[test]
-    fn tree_changes_nothing_outside_destination(all in proptest::collection::vec((nasty_name(), made()), 0..6)) {
+    fn tree_changes_nothing_outside_destination(all in proptest::collection::vec((nasty_name(), generated_entry()), 0..6)) {
         let world = World::new();
         let mut chunks = Chunks::default();
-        let root = entry_of(&mut chunks, Vec::new(), Made::Dir(all), &world.outside());
-        let root = put(&mut chunks, TreeNode { entries: vec![root] }.encode_linked());
+        let root = entry_of(&mut chunks, Vec::new(), Generated::Dir(all), &world.outside());
+        let root = store_node(&mut chunks, TreeNode { entries: vec![root] }.encode_linked());
         let tree = TreeId(root.chunks[0].0);
         let dest = world.scratch.join("dest");
         let done = restore_tree(tree, &dest, &mut chunks, RestoreOptions::default());
-        world.unharmed()?;
+        world.check_unharmed()?;
         if let Err(e) = done {
             prop_assert!(e.is_corruption(), "{}", e);
         } else {
@@ -244,6 +244,6 @@ proptest! {
             capture::capture_tree(&dest, &key(), opts, None, &mut chunks).unwrap();
         }
         remove_tree(&dest).unwrap();
-        world.unharmed()?;
+        world.check_unharmed()?;
     }
 }

@@ -21,16 +21,16 @@ use tidepool_proto::recipe::{BlobRef, Recipe, Segment};
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 use tidepool_proto::{ChunkName, TreeId};
 
-fn node(path: &Path, kind: FileType, dev: u64) {
+fn make_node(path: &Path, kind: FileType, dev: u64) {
     let name = CString::new(path.as_os_str().as_bytes()).unwrap();
     rustix::fs::mknodat(CWD, &name, kind, Mode::from_raw_mode(0o640), dev).unwrap();
 }
 
-fn xattr(path: &Path, name: &str, value: &[u8]) {
+fn set_xattr(path: &Path, name: &str, value: &[u8]) {
     rustix::fs::lsetxattr(path, name, value, XattrFlags::empty()).unwrap();
 }
 
-fn mtime(path: &Path, sec: i64, nsec: i64) {
+fn set_mtime(path: &Path, sec: i64, nsec: i64) {
     let time = rustix::fs::Timespec {
         tv_sec: sec,
         tv_nsec: nsec as _,
@@ -42,7 +42,7 @@ fn mtime(path: &Path, sec: i64, nsec: i64) {
     rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
 }
 
-fn inode_flags(path: &Path, flags: IFlags) {
+fn add_inode_flags(path: &Path, flags: IFlags) {
     let file = std::fs::File::open(path).unwrap();
     let now = rustix::fs::ioctl_getflags(&file).unwrap();
     rustix::fs::ioctl_setflags(&file, now | flags).unwrap();
@@ -108,23 +108,23 @@ fn make_everything(root: &Path) {
     std::os::unix::fs::symlink("/etc/passwd", root.join("absolute-link")).unwrap();
     std::os::unix::fs::symlink("../../../..", root.join("dir/up-link")).unwrap();
     std::os::unix::fs::symlink("nowhere", root.join("dangling")).unwrap();
-    xattr(&root.join("dangling"), "trusted.on-link", b"1");
-    mtime(&root.join("dangling"), 1_000_000_000, 987_654_321);
+    set_xattr(&root.join("dangling"), "trusted.on-link", b"1");
+    set_mtime(&root.join("dangling"), 1_000_000_000, 987_654_321);
 
-    node(&root.join("whiteout"), FileType::CharacterDevice, 0);
-    node(
+    make_node(&root.join("whiteout"), FileType::CharacterDevice, 0);
+    make_node(
         &root.join("null"),
         FileType::CharacterDevice,
         rustix::fs::makedev(1, 3),
     );
-    node(
+    make_node(
         &root.join("disk"),
         FileType::BlockDevice,
         rustix::fs::makedev(259, 70_000),
     );
-    node(&root.join("fifo"), FileType::Fifo, 0);
-    node(&root.join("socket"), FileType::Socket, 0);
-    xattr(&root.join("fifo"), "trusted.on-fifo", b"2");
+    make_node(&root.join("fifo"), FileType::Fifo, 0);
+    make_node(&root.join("socket"), FileType::Socket, 0);
+    set_xattr(&root.join("fifo"), "trusted.on-fifo", b"2");
 
     let tool = file("set-id", b"#!/bin/true\n");
     std::os::unix::fs::chown(&tool, Some(1000), Some(4_000_000_000)).unwrap();
@@ -134,24 +134,24 @@ fn make_everything(root: &Path) {
     // cap_net_raw+ep, as `setcap` writes it.
     let mut cap = 0x0200_0001u32.to_le_bytes().to_vec();
     cap.extend([0x00, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
-    xattr(&caps, "security.capability", &cap);
+    set_xattr(&caps, "security.capability", &cap);
     std::fs::set_permissions(root.join("other"), PermissionsExt::from_mode(0o3777)).unwrap();
 
     let acls = root.join("acls");
     std::fs::create_dir(&acls).unwrap();
     std::fs::write(acls.join("before"), b"made before the default").unwrap();
-    xattr(&acls, "system.posix_acl_access", &acl());
-    xattr(&acls, "system.posix_acl_default", &acl());
+    set_xattr(&acls, "system.posix_acl_access", &acl());
+    set_xattr(&acls, "system.posix_acl_default", &acl());
     std::fs::write(acls.join("after"), b"inherits").unwrap();
     std::fs::create_dir(acls.join("subdir")).unwrap();
     let attrs = file("attrs", b"y");
-    xattr(&attrs, "user.empty", b"");
-    xattr(&attrs, "user.binary", &[0, 255, 10, 61, 0]);
-    xattr(&attrs, "user.large", &noise(4, 2000));
-    xattr(&root.join("dir"), "trusted.overlay.opaque", b"y");
+    set_xattr(&attrs, "user.empty", b"");
+    set_xattr(&attrs, "user.binary", &[0, 255, 10, 61, 0]);
+    set_xattr(&attrs, "user.large", &noise(4, 2000));
+    set_xattr(&root.join("dir"), "trusted.overlay.opaque", b"y");
     // The overlay's own book-keeping does not belong to the tree.
-    xattr(&root.join("dir"), "trusted.overlay.origin", &noise(5, 29));
-    xattr(&root.join("dir"), "trusted.overlay.impure", b"y");
+    set_xattr(&root.join("dir"), "trusted.overlay.origin", &noise(5, 29));
+    set_xattr(&root.join("dir"), "trusted.overlay.impure", b"y");
 
     for name in [
         b"new\nline".as_slice(),
@@ -165,25 +165,25 @@ fn make_everything(root: &Path) {
     ] {
         std::fs::write(root.join(OsStr::from_bytes(name)), name).unwrap();
     }
-    mtime(&root.join("one"), -5, 1);
-    mtime(&root.join("inline"), 4_000_000_000, 999_999_999);
-    mtime(&root.join("dir/sub"), 12, 34);
-    mtime(&root.join("dir"), 56, 78);
-    mtime(root, 90, 12);
+    set_mtime(&root.join("one"), -5, 1);
+    set_mtime(&root.join("inline"), 4_000_000_000, 999_999_999);
+    set_mtime(&root.join("dir/sub"), 12, 34);
+    set_mtime(&root.join("dir"), 56, 78);
+    set_mtime(root, 90, 12);
 
-    inode_flags(&file("immutable", b"fixed"), IFlags::IMMUTABLE);
-    inode_flags(&file("append", &noise(6, 5000)), IFlags::APPEND);
-    inode_flags(&root.join("dir/small"), IFlags::NODUMP | IFlags::NOATIME);
+    add_inode_flags(&file("immutable", b"fixed"), IFlags::IMMUTABLE);
+    add_inode_flags(&file("append", &noise(6, 5000)), IFlags::APPEND);
+    add_inode_flags(&root.join("dir/small"), IFlags::NODUMP | IFlags::NOATIME);
     let fixed = root.join("fixed-dir");
     std::fs::create_dir(&fixed).unwrap();
     std::fs::write(fixed.join("inside"), b"z").unwrap();
     std::fs::hard_link(fixed.join("inside"), root.join("zz-outside")).unwrap();
-    inode_flags(&fixed, IFlags::IMMUTABLE);
+    add_inode_flags(&fixed, IFlags::IMMUTABLE);
     // A flag that new entries would inherit.
     let inherit = root.join("inherit");
     std::fs::create_dir(&inherit).unwrap();
     std::fs::write(inherit.join("without"), b"w").unwrap();
-    inode_flags(&inherit, IFlags::NODUMP);
+    add_inode_flags(&inherit, IFlags::NODUMP);
     std::fs::write(inherit.join("with"), b"w").unwrap();
 }
 
@@ -346,7 +346,7 @@ fn undone_change_keeps_the_tree() {
     );
 
     // A file's mtime is a change; so is any other metadata of a directory.
-    mtime(&root.join("a/b/file"), 1, 1);
+    set_mtime(&root.join("a/b/file"), 1, 1);
     let touched = capture_all(&root, Some(&before.index), &mut chunks);
     assert_ne!(touched.tree, before.tree);
     let changes = touched.index.changes_since(&before.index, 10).changes;
@@ -370,7 +370,7 @@ fn failed_capture_names_path_and_reason() {
         other => panic!("{other:?}"),
     }
     std::fs::write(root.join("copied-up"), b"").unwrap();
-    xattr(&root.join("copied-up"), "trusted.overlay.metacopy", b"");
+    set_xattr(&root.join("copied-up"), "trusted.overlay.metacopy", b"");
     match capture_tree(&root, &key(), opts, None, &mut chunks) {
         Err(CaptureError::Unsupported { path, why }) => {
             assert_eq!(path, "copied-up");
@@ -560,15 +560,15 @@ fn destination_flags_and_acls_are_not_inherited() {
     let mut chunks = Chunks::default();
     let captured = capture_all(&root, None, &mut chunks);
     let dest = scratch.dir("to");
-    xattr(&dest, "system.posix_acl_default", &acl());
-    inode_flags(&dest, IFlags::NODUMP);
+    set_xattr(&dest, "system.posix_acl_default", &acl());
+    add_inode_flags(&dest, IFlags::NODUMP);
     let file = std::fs::File::open(&dest).unwrap();
     rustix::fs::fchmod(file.as_fd(), Mode::from_raw_mode(0o2777)).unwrap();
     restore_tree(captured.tree, &dest, &mut chunks, RestoreOptions::default()).unwrap();
     verify_tree(&dest, &key(), TreeKind::Upper, captured.tree).unwrap();
 }
 
-/// Changes a file while it is read, when one of its chunks arrives.
+/// If its flag is set, changes a file while it is read: when the first chunk arrives.
 struct Meddles<'a>(&'a Path, bool);
 
 impl ChunkSink for Meddles<'_> {

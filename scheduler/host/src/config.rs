@@ -1,4 +1,5 @@
-//! The daemon's options.
+//! The daemon's options, which `main.rs` parses. The comments of their fields are the `--help`
+//! text.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

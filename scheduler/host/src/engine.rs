@@ -1,4 +1,5 @@
-//! The engine: limits how many checkpoints of this host are in each stage at once.
+//! The engine: limits how many checkpoints of this host are in each stage at once. `turn/` and
+//! uploads call [`Engine::enter_stage`].
 //!
 //! The queues of `scheduler/core` choose the next one. A Clean turn enters no stage.
 

@@ -28,6 +28,8 @@ use crate::sandbox::{Sandbox, TurnState};
 
 /// How often the free disk space is shared anew. A sandbox can meanwhile use up its share.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the shutdown waits for the turn of each sandbox.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
 
 /// The daemon of one host: its sandboxes and its cluster, on top of a [`HostContext`].
 pub struct Host {
@@ -42,7 +44,7 @@ pub struct Host {
     pub(crate) deaths: UnboundedSender<SandboxId>,
     sandboxes: RwLock<BTreeMap<SandboxId, Arc<Sandbox>>>,
     warnings: Vec<String>,
-    /// Connections of other hosts and users, until somebody serves them.
+    /// The listener for other hosts and users, until `main.rs` takes it.
     api: Mutex<Option<TlsListener>>,
     /// The embedded store, until the shutdown.
     node: tokio::sync::Mutex<Option<Node>>,
@@ -71,7 +73,7 @@ impl Host {
     pub async fn shutdown(&self) -> Result<()> {
         for sandbox in self.all() {
             // A command that still runs does not end with the daemon.
-            let _ = tokio::time::timeout(Duration::from_secs(30), sandbox.boundary_done()).await;
+            let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
         }
         let node = self.node.lock().await.take();
         if let Some(node) = node {
@@ -112,7 +114,7 @@ impl Host {
         self.api.lock().take()
     }
 
-    /// Lists a sandbox, unless one with its id is listed. Returns the listed one.
+    /// Adds a sandbox, unless its id is known already. Returns the sandbox that now has this id.
     pub(crate) fn insert_new(&self, sandbox: Arc<Sandbox>) -> Arc<Sandbox> {
         let mut all = self.sandboxes.write();
         all.entry(sandbox.id).or_insert(sandbox).clone()
@@ -141,7 +143,7 @@ impl Host {
         self.sandboxes.write().remove(&id);
     }
 
-    /// Finds a sandbox by its name, its id or a unique prefix of the id.
+    /// Finds a sandbox by its name, its id or a unique prefix of the id of at least 4 digits.
     pub fn find(&self, which: &str) -> Result<Arc<Sandbox>> {
         let all = self.sandboxes.read();
         if let Some(found) = all.values().find(|s| s.record.name == which) {
@@ -229,12 +231,12 @@ fn host_name(config: &Config) -> String {
 
 /// Shares the free disk space anew until the daemon ends.
 async fn keep_sharing_disk_space(host: Weak<Host>) {
-    let mut told = false;
+    let mut has_warned = false;
     loop {
         tokio::time::sleep(SHARE_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
         if let Err(e) = host.share_disk_space().await
-            && !std::mem::replace(&mut told, true)
+            && !std::mem::replace(&mut has_warned, true)
         {
             tracing::warn!(error = %e, "cannot share the disk space, sandboxes have only their own limits");
         }

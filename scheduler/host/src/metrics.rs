@@ -1,4 +1,5 @@
-//! Counts of turns: for Prometheus over all sandboxes, and for `tidepool top` by sandbox.
+//! Counts of turns: for Prometheus over all sandboxes, and for `tidepool top` by sandbox. `turn/`,
+//! `agent/`, execs and the engine update them.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use prometheus_client::registry::{Metric, Registry};
 use tidepool_proto::api::Activity;
 use tidepool_proto::turn::{TurnStats, Verdict};
 
-/// The number of exposed delays that a sandbox remembers.
+/// A sandbox remembers for this many results or answers how long they were held back.
 const KEPT_DELAYS: usize = 32;
 
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);

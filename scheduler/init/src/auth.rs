@@ -1,4 +1,5 @@
-//! The handshake by a shared key, and authenticated frames.
+//! The handshake by a shared key, and authenticated frames. Init's `connection.rs` is the server;
+//! `init_client` of `scheduler/runtime` is the client.
 //!
 //! The server sends a version and a nonce. The client answers with its own nonce and a keyed hash
 //! of both, and the server with another hash. Then each direction has its own key and frame
@@ -9,13 +10,16 @@ use crate::{MAX_FRAME, PROTOCOL_VERSION};
 /// The key that both ends hold.
 pub type Key = [u8; 32];
 /// The length of [`Handshake::server_hello`] in bytes.
-pub const SERVER_HELLO: usize = MAGIC.len() + 1 + 32;
-/// The length of the client's proof in bytes.
+pub const SERVER_HELLO: usize = NONCE_AT + 32;
+/// The length of the client's proof in bytes: its nonce and a keyed hash, 32 each.
 pub const CLIENT_PROOF: usize = 64;
 /// The length of the server's proof in bytes.
 pub const SERVER_PROOF: usize = 32;
 
 const MAGIC: &[u8; 7] = b"TPINIT\0";
+/// Offsets in the server's hello, which is `MAGIC`, one byte of version, and the nonce.
+const VERSION_AT: usize = MAGIC.len();
+const NONCE_AT: usize = VERSION_AT + 1;
 const MAC_BYTES: usize = 16;
 const HEADER_BYTES: usize = 4;
 
@@ -60,9 +64,9 @@ impl Handshake {
     /// Builds the server's first message.
     pub fn server_hello(nonce: &[u8; 32]) -> [u8; SERVER_HELLO] {
         let mut out = [0; SERVER_HELLO];
-        out[..7].copy_from_slice(MAGIC);
-        out[7] = PROTOCOL_VERSION;
-        out[8..].copy_from_slice(nonce);
+        out[..VERSION_AT].copy_from_slice(MAGIC);
+        out[VERSION_AT] = PROTOCOL_VERSION;
+        out[NONCE_AT..].copy_from_slice(nonce);
         out
     }
 
@@ -71,14 +75,16 @@ impl Handshake {
         key: &Key,
         hello: &[u8; SERVER_HELLO],
         nonce: [u8; 32],
-    ) -> Result<(Self, [u8; 64]), AuthError> {
-        if &hello[..7] != MAGIC {
+    ) -> Result<(Self, [u8; CLIENT_PROOF]), AuthError> {
+        if &hello[..VERSION_AT] != MAGIC {
             return Err(AuthError::NotInit);
         }
-        if hello[7] != PROTOCOL_VERSION {
-            return Err(AuthError::Version(hello[7]));
+        if hello[VERSION_AT] != PROTOCOL_VERSION {
+            return Err(AuthError::Version(hello[VERSION_AT]));
         }
-        let server = hello[8..].try_into().map_err(|_| AuthError::NotInit)?;
+        let server = hello[NONCE_AT..]
+            .try_into()
+            .map_err(|_| AuthError::NotInit)?;
         let this = Self {
             server,
             client: nonce,
@@ -211,6 +217,8 @@ impl Seal {
 mod tests {
     use super::*;
 
+    /// Shakes hands. Returns the seals: client sends, client receives, server receives, server
+    /// sends.
     fn pair(client_key: Key, server_key: Key) -> Result<(Seal, Seal, Seal, Seal), AuthError> {
         let hello = Handshake::server_hello(&[1; 32]);
         let (c, proof) = Handshake::answer_hello(&client_key, &hello, [2; 32])?;

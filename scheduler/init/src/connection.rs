@@ -1,4 +1,5 @@
-//! One connection, from the host or from any process inside the sandbox.
+//! One connection to init: its handshake, its buffers and the events of its job. `server` drives
+//! it. The peer is the host, or any process inside the sandbox.
 
 use crate::job::{Job, Phase};
 use crate::sys;
@@ -38,12 +39,14 @@ pub(crate) struct Connection {
     auth: Auth,
     input: Vec<u8>,
     output: Vec<u8>,
+    /// The number of bytes at the start of `output` that are already written.
     sent: usize,
     pub(crate) attachment: Option<Attachment>,
     /// The peer sends no more. Requests that it sent before are still answered.
     pub(crate) closed: bool,
     /// `input` may contain requests that could not be answered yet.
     pub(crate) held_back: bool,
+    /// The connection has failed or is over, and the server drops it.
     pub(crate) dead: bool,
 }
 

@@ -1,4 +1,4 @@
-//! One job: its process, its input and its output.
+//! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
 use crate::output_buffer::OutputBuffer;
 use crate::spawn::Spawned;

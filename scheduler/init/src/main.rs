@@ -23,6 +23,10 @@ use std::process::ExitCode;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
 
+const EXIT_BAD_SETUP: u8 = 64;
+const EXIT_CANNOT_DETACH_STDIO: u8 = 65;
+const EXIT_CANNOT_LISTEN: u8 = 66;
+
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
     if arguments.next().is_some_and(|first| first == "files") {
@@ -36,15 +40,16 @@ fn main() -> ExitCode {
         .read_to_end(&mut input);
     let setup = match (read, Setup::decode(&input)) {
         (Ok(n), Ok(setup)) if n <= Setup::MAX => setup,
-        _ => return ExitCode::from(64),
+        _ => return ExitCode::from(EXIT_BAD_SETUP),
     };
+    // The input contains the key.
     input.fill(0);
     if sys::detach_stdio().is_err() {
-        return ExitCode::from(65);
+        return ExitCode::from(EXIT_CANNOT_DETACH_STDIO);
     }
     sys::prepare_process();
     let Ok(mut server) = server::Server::bind(setup) else {
-        return ExitCode::from(66);
+        return ExitCode::from(EXIT_CANNOT_LISTEN);
     };
     loop {
         if server.run_once().is_err() {

@@ -1,4 +1,5 @@
-//! Requests of the host and events of init.
+//! Requests of the host and events of init. `init_client` of `scheduler/runtime` sends the
+//! requests, and init's `server` answers them.
 //!
 //! Job output is addressed by its offset in the whole stream, so that a client can attach again and
 //! continue where it left off. Arguments and environment are bytes, as in the kernel.

@@ -1,4 +1,5 @@
-//! The newest bytes of an output stream, addressed by their offset in the whole stream.
+//! The newest bytes of an output stream, addressed by their offset in the whole stream. Each job
+//! keeps one for stdout and one for stderr.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! The event loop: serves connections, moves job input and output, and reaps processes.
+//! The event loop: serves connections, moves job input and output, and reaps processes. `main` runs
+//! it.
 
 use crate::connection::{Attachment, Connection};
 use crate::job::{Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
@@ -68,6 +69,7 @@ impl Server {
         self.discard_abandoned_output();
         self.advance_jobs();
         self.serve_requests();
+        // Again, since requests may have started jobs or brought input.
         self.advance_jobs();
         self.send_job_events();
         let now = Instant::now();
@@ -347,7 +349,7 @@ impl Server {
         if !self.jobs[index].is_alive() {
             return refuse(ErrorKind::NotRunning, format!("job {id:?} has ended"));
         }
-        if !(1..=64).contains(&signal) {
+        if !(1..=sys::MAX_SIGNAL).contains(&signal) {
             return refuse(ErrorKind::Invalid, format!("{signal} is not a signal"));
         }
         let pid = self.jobs[index].pid;

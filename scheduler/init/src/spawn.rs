@@ -1,4 +1,4 @@
-//! The start of a job: its user, environment and streams, then fork and exec.
+//! The start of a job: its user, environment and streams, then fork and exec. `server` calls it.
 
 use crate::sys;
 use crate::users::{self, Identity};
@@ -61,8 +61,8 @@ enum Step {
     Exec = 4,
 }
 
-/// The tasks of these steps, in the same order.
-const TASKS: [&str; 5] = [
+/// The wording of each `Step` in error messages, indexed by its number.
+const STEP_TEXTS: [&str; 5] = [
     "create the session of",
     "set the user of",
     "enter the working directory of",
@@ -95,7 +95,10 @@ impl StartFailure {
     }
 
     pub(crate) fn describe(&self, program: &[u8]) -> String {
-        let task = TASKS.get(self.step as usize).copied().unwrap_or("start");
+        let task = STEP_TEXTS
+            .get(self.step as usize)
+            .copied()
+            .unwrap_or("start");
         let why = io::Error::from_raw_os_error(self.errno);
         format!("cannot {task} {}: {why}", String::from_utf8_lossy(program))
     }
@@ -105,6 +108,7 @@ fn variable_name(var: &[u8]) -> &[u8] {
     var.split(|b| *b == b'=').next().unwrap_or(var)
 }
 
+/// Adds `NAME=value`. An existing variable of that name is overwritten only if `replace` is set.
 fn set_variable(env: &mut Vec<Vec<u8>>, var: Vec<u8>, replace: bool) {
     match env
         .iter_mut()

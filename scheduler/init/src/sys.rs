@@ -1,4 +1,4 @@
-//! System calls that the standard library does not offer.
+//! The system calls for init's event loop and jobs that the standard library does not offer.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -8,6 +8,8 @@ use tidepool_init::message::ExitStatus;
 
 /// Makes the kernel kill jobs before init if memory runs out.
 const OOM_SCORE: &[u8] = b"100";
+/// The highest signal number of Linux.
+pub(crate) const MAX_SIGNAL: libc::c_int = 64;
 
 /// Turns a negative result into the error in errno.
 pub(crate) fn check(r: libc::c_int) -> io::Result<libc::c_int> {
@@ -31,6 +33,7 @@ pub(crate) fn detach_stdio() -> io::Result<()> {
     Ok(())
 }
 
+/// Does nothing: SIGCHLD interrupts `ppoll` only if it has a handler.
 extern "C" fn on_child(_: libc::c_int) {}
 
 /// Hides this process's memory, and lets exits of children interrupt only [`wait_ready`].
@@ -38,6 +41,7 @@ pub(crate) fn prepare_process() {
     // SAFETY: pointers are to initialised values on this stack; the handler does nothing.
     unsafe {
         // A process with fewer capabilities cannot read this one's memory, which holds the key.
+        // Without the shield capability, hide the memory by making the process non-dumpable.
         if libc::prctl(libc::PR_CAPBSET_READ, SHIELD_CAPABILITY, 0, 0, 0) != 1 {
             libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0);
         }
@@ -83,7 +87,7 @@ pub(crate) fn fork() -> io::Result<libc::pid_t> {
 pub(crate) fn reset_signals() {
     // SAFETY: as above; the kernel refuses signal numbers that do not exist.
     unsafe {
-        for signal in 1..=64 {
+        for signal in 1..=MAX_SIGNAL {
             libc::signal(signal, libc::SIG_DFL);
         }
         let mut set: libc::sigset_t = std::mem::zeroed();
@@ -177,6 +181,7 @@ pub(crate) fn open_pty(cols: u16, rows: u16, owner: u32) -> io::Result<(OwnedFd,
             libc::TIOCGPTPEER,
             open,
         ))?);
+        // A group of -1 leaves the group unchanged.
         check(libc::fchown(theirs.as_raw_fd(), owner, libc::gid_t::MAX))?;
         resize_pty(&ours, cols, rows)?;
         Ok((ours, theirs))

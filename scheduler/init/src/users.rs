@@ -1,4 +1,5 @@
-//! Users and groups from the sandbox's own `/etc/passwd` and `/etc/group`.
+//! Users and groups from the sandbox's own `/etc/passwd` and `/etc/group`. `spawn` looks up a job's
+//! user here, and `files` the names of owners.
 //!
 //! The sandbox controls both files: only regular files are read, and only their first part.
 
@@ -22,7 +23,7 @@ pub(crate) struct Identity {
 
 /// Finds a user by `name` or `uid`, with an optional `:group`.
 pub(crate) fn find_user(user: &str) -> Result<Identity, String> {
-    resolve(user, &read_file("/etc/passwd"), &read_file("/etc/group"))
+    resolve_user(user, &read_file("/etc/passwd"), &read_file("/etc/group"))
 }
 
 /// Replaces a first component `~` of a path by a home directory.
@@ -58,12 +59,14 @@ fn read_file(path: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn resolve(user: &str, passwd: &str, group: &str) -> Result<Identity, String> {
+fn resolve_user(user: &str, passwd: &str, group: &str) -> Result<Identity, String> {
     let (user, wanted_group) = match user.split_once(':') {
         Some((u, g)) => (u, Some(g)),
         None => (user, None),
     };
+    // To the kernel, the id `u32::MAX` (-1) means "leave unchanged".
     let number = user.parse::<u32>().ok().filter(|n| *n != u32::MAX);
+    // A line is `name:password:uid:gid:comment:home:shell`.
     let entry = passwd.lines().find_map(|line| {
         let f: Vec<&str> = line.split(':').collect();
         let uid = f.get(2)?.parse::<u32>().ok()?;
@@ -121,6 +124,7 @@ fn resolve(user: &str, passwd: &str, group: &str) -> Result<Identity, String> {
             ));
         }
     };
+    // A line is `name:password:gid:members`.
     let groups = group.lines().filter_map(|line| {
         let f: Vec<&str> = line.split(':').collect();
         Some((
@@ -162,7 +166,7 @@ mod tests {
     const GROUP: &str = "root:x:0:\nwheel:x:10:ann,bob\nusers:x:100:\n";
 
     fn at(user: &str) -> Result<(u32, u32, Vec<u32>, String), String> {
-        resolve(user, PASSWD, GROUP).map(|i| (i.uid, i.gid, i.groups, i.home))
+        resolve_user(user, PASSWD, GROUP).map(|i| (i.uid, i.gid, i.groups, i.home))
     }
 
     #[test]
@@ -175,6 +179,6 @@ mod tests {
         assert!(at("eve").is_err());
         assert!(at("ann:nobody").is_err());
         assert!(at("4294967295").is_err(), "-1 would mean: leave unchanged");
-        assert_eq!(resolve("root", "", "").map(|i| i.uid), Ok(0));
+        assert_eq!(resolve_user("root", "", "").map(|i| i.uid), Ok(0));
     }
 }

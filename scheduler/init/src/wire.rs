@@ -1,4 +1,4 @@
-//! The encoding of messages: `postcard`, and the limits that it does not check.
+//! The encoding of the types in `message`: `postcard`, and the limits that it does not check.
 
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};

@@ -1,4 +1,4 @@
-//! The answer of a model, as the journal keeps it.
+//! The answer of a model, as the host's journal keeps it. `delivery` records and replays it.
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, response};

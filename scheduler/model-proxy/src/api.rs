@@ -1,4 +1,5 @@
-//! The model APIs, and the requests that start a turn of an agent.
+//! Recognises the model APIs, and the requests for an agent's next step, each of which ends a turn.
+//! `proxy` classifies requests with it.
 
 use http::Method;
 use serde_json::Value;
@@ -6,7 +7,7 @@ use serde_json::Value;
 use crate::meaning::{Meaning, MeaningHasher};
 
 /// Limit of a model's displayed name, in characters.
-const MAX_MODEL: usize = 80;
+const MAX_MODEL_CHARS: usize = 80;
 
 /// A model API that agents speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +59,8 @@ impl ModelApi {
         }
     }
 
-    /// The fields that hold the instructions of the agent to its model.
-    fn instructions(self, body: &Value) -> String {
+    /// Returns the agent's instructions to its model (the system prompt), as JSON text.
+    fn read_instructions(self, body: &Value) -> String {
         let first_message = |list: &Value| match list[0]["role"].as_str() {
             Some("system" | "developer") => list[0].to_string(),
             _ => String::new(),
@@ -82,7 +83,7 @@ impl TurnRequest {
     /// the `side_tasks` is in its instructions, such as the choice of a title.
     pub fn read(api: ModelApi, path: &str, body: &[u8], side_tasks: &[String]) -> Option<Self> {
         let body: Value = serde_json::from_slice(body).ok()?;
-        let instructions = api.instructions(&body);
+        let instructions = api.read_instructions(&body);
         if side_tasks.iter().any(|task| instructions.contains(task)) {
             return None;
         }
@@ -100,7 +101,7 @@ impl TurnRequest {
         }
         Some(Self {
             api,
-            model: model.chars().take(MAX_MODEL).collect(),
+            model: model.chars().take(MAX_MODEL_CHARS).collect(),
             meaning: hasher.finish(),
         })
     }
@@ -108,13 +109,13 @@ impl TurnRequest {
 
 /// Counts the values of a JSON document without parsing it. The count may be too high.
 pub(crate) fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut is_text) = (1, false);
+    let (mut count, mut in_string) = (1, false);
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
-            b'"' => is_text = !is_text,
-            b'{' | b'[' | b',' if !is_text => count += 1,
+            b'"' => in_string = !in_string,
+            b'{' | b'[' | b',' if !in_string => count += 1,
             _ => {}
         }
     }

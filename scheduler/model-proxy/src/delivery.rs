@@ -1,4 +1,4 @@
-//! Passing the answer of a turn to the agent, as its [`AnswerGate`] allows.
+//! Passes the answer of a turn to the agent, as its [`AnswerGate`] allows. `proxy` calls it.
 
 use std::time::Instant;
 
@@ -100,6 +100,7 @@ pub(crate) async fn deliver_answer(
         }
         agent.finish(early.finish(), gate).await;
     });
+    // The agent gets no byte before the response is returned; early text is only queued so far.
     let passed = may_pass.await;
     passed.map_err(|_| ProxyError::Withheld("the proxy is shutting down".into()))?;
     Ok(Response::from_parts(head, body))

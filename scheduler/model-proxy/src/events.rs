@@ -1,4 +1,4 @@
-//! The answer of a model as a stream, and the part of it that may pass early.
+//! Finds the part of a model's streamed answer that `delivery` may pass on before the commit.
 //!
 //! An agent runs a tool as soon as its call is complete in the stream, long before the stream ends.
 //! So text passes at once, until the first event that is unknown or lets the agent act. That event
@@ -13,9 +13,9 @@ use crate::api::ModelApi;
 #[derive(Debug)]
 pub struct EarlyText {
     api: ModelApi,
-    /// The start of an event whose end has not come yet.
-    partial: BytesMut,
-    /// An event that lets the agent act has come.
+    /// The bytes held back: an incomplete event or, once `has_ended`, the whole rest.
+    held: BytesMut,
+    /// The early part is over: an event lets the agent act, or the body is no event stream.
     has_ended: bool,
 }
 
@@ -24,25 +24,25 @@ impl EarlyText {
     pub fn new(api: ModelApi, is_event_stream: bool) -> Self {
         Self {
             api,
-            partial: BytesMut::new(),
+            held: BytesMut::new(),
             has_ended: !is_event_stream,
         }
     }
 
     /// Takes more of the body. Returns the part that may pass now.
     pub fn push(&mut self, data: &[u8]) -> Bytes {
-        self.partial.extend_from_slice(data);
+        self.held.extend_from_slice(data);
         let mut end = 0;
         while !self.has_ended
-            && let Some(len) = find_event_end(&self.partial[end..])
+            && let Some(len) = find_event_end(&self.held[end..])
         {
-            if lets_agent_act(self.api, &self.partial[end..end + len]) {
+            if lets_agent_act(self.api, &self.held[end..end + len]) {
                 self.has_ended = true;
             } else {
                 end += len;
             }
         }
-        self.partial.split_to(end).freeze()
+        self.held.split_to(end).freeze()
     }
 
     /// Returns whether the rest has to wait.
@@ -50,9 +50,9 @@ impl EarlyText {
         self.has_ended
     }
 
-    /// Returns what was held back.
+    /// Returns the bytes that were held back.
     pub fn finish(self) -> Bytes {
-        self.partial.freeze()
+        self.held.freeze()
     }
 }
 

@@ -1,4 +1,5 @@
-//! The host's part of a turn, as the proxy needs it.
+//! The traits through which the proxy asks for checkpoints and journals answers. The host's
+//! `agent/keeper.rs` and `agent/gate.rs` implement them.
 
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use crate::{Answer, ProxyError, TurnRequest};
 pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
 
-    /// Begins to end a turn, and does not wait for its checkpoint.
+    /// Starts the checkpoint that ends a turn, and does not wait for it.
     fn begin_boundary(
         &self,
         request: &TurnRequest,

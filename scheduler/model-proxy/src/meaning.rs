@@ -1,4 +1,5 @@
-//! The meaning of a request: a hash that does not depend on how the request is written.
+//! The meaning of a request: a hash that does not depend on how the request is written. `api`
+//! computes it, and the host's journal finds the answer to a repeated request by it.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use serde_json::Value;
 /// Hints to the server in the middle of messages. They move from request to request.
 const HINTS: [&str; 1] = ["cache_control"];
 
-/// A hash of everything that decides what the model answers.
+/// A hash of the model, instructions, messages and tools of a request, and whether it streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Meaning(pub [u8; 32]);
 

@@ -1,4 +1,5 @@
-//! Serving the connections of agents, which may be hostile.
+//! Serves the connections of agents, which may be hostile. The host's `agent/` creates a
+//! `ModelProxy` for each sandbox with an agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ const MAX_CONNECTIONS: usize = 64;
 const MAX_REQUESTS: usize = 16;
 /// JSON values in one request.
 const MAX_VALUES: usize = 500_000;
+/// The pause after a failed `accept`.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Requests of all sandboxes that are parsed at once. JSON takes many times its size in memory.
 static PARSERS: Semaphore = Semaphore::const_new(2);

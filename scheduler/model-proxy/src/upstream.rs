@@ -1,4 +1,4 @@
-//! The services that requests go to, and the HTTP client that reaches them.
+//! The model services to which `proxy` forwards requests, and the HTTP client that reaches them.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,8 @@
 //!
 //! A file claims a number: its name is the number, its content the owner. All host daemons of a
 //! machine share the directories of such files.
+//!
+//! `id_range` claims id ranges here, and `network::nat` claims addresses.
 
 use crate::error::{Context, Result};
 use std::fs;
@@ -17,6 +19,7 @@ pub(crate) fn claim(dir: &Path, owner: &Path, count: u32) -> Result<Option<u32>>
     // The owner is in the file before the file has its name, so that no claim is without an owner.
     let new = dir.join(format!(".{}", hash.to_hex()));
     fs::write(&new, owner).context(cannot_claim)?;
+    // Owners start their search at different numbers, so that the first try usually succeeds.
     let start = u32::from_le_bytes([0, 1, 2, 3].map(|n| hash.as_bytes()[n]));
     let claimed = link_to_free_number(dir, &new, start, count);
     fs::remove_file(&new).context(cannot_claim)?;
@@ -45,7 +48,7 @@ pub(crate) fn release(dir: &Path, owner: &Path) {
     }
 }
 
-/// Returns whether a number has an owner.
+/// Returns whether any number has an owner.
 pub(crate) fn is_any_claimed(dir: &Path) -> Result<bool> {
     let cannot_read = || format!("cannot read {}", dir.display());
     for entry in fs::read_dir(dir).context(cannot_read)? {

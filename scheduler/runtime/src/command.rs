@@ -1,4 +1,6 @@
-//! Other programs: run with a time limit, and killed together with their children.
+//! Runs the helper programs of this crate, such as runc, `ip` and `nft`.
+//!
+//! A program that exceeds its time limit is killed together with its children.
 
 use crate::error::{Context, Result, SandboxError};
 use std::process::{ExitStatus, Stdio};
@@ -6,8 +8,10 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
-/// Kept bytes of each output stream.
+/// Bytes to keep from the end of each output stream. Up to twice as many may remain.
 const MAX_OUTPUT: usize = 64 * 1024;
+/// Bytes from the end of a program's error output or log that an error carries.
+pub(crate) const ERROR_TAIL_BYTES: usize = 2000;
 
 /// The exit status of a program and the end of its output.
 pub(crate) struct Output {
@@ -99,7 +103,7 @@ pub(crate) async fn run_ok(what: &str, command: &mut Command, limit: Duration) -
     Err(SandboxError::Command {
         what: what.to_owned(),
         status: output.status.to_string(),
-        stderr: tail(&output.stderr, 2000),
+        stderr: tail(&output.stderr, ERROR_TAIL_BYTES),
     })
 }
 

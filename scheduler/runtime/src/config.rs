@@ -1,4 +1,6 @@
 //! The specification of a sandbox and the configuration of its host, with all their limits.
+//!
+//! The host daemon fills them in and passes them to [`crate::Runtime`].
 
 use crate::error::{Result, SandboxError};
 use serde::{Deserialize, Serialize};
@@ -172,7 +174,7 @@ pub struct SandboxSpec {
     pub memory_bytes: Option<u64>,
     /// The limit of processes and threads.
     pub pids: Option<u32>,
-    /// The limit of its own files in bytes. It holds if the upper layer lies on a disk of that size.
+    /// The limit of its own files in bytes. To enforce it, put the upper on a disk of that size.
     pub disk_bytes: Option<u64>,
     /// Its network access.
     pub network: Network,

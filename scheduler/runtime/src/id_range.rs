@@ -1,6 +1,8 @@
 //! The host's user and group ids that belong to one sandbox.
 //!
 //! Root inside a sandbox is the first id of its range: see `docs/design/45-user-namespaces.md`.
+//!
+//! `Runtime` claims a range when it creates or restores a sandbox, and releases it in `destroy`.
 
 use crate::claims;
 use crate::error::{Result, SandboxError};
@@ -12,7 +14,7 @@ use std::path::Path;
 const CLAIMS_DIR: &str = "/run/tidepool-ids";
 /// The first id of all ranges. Neither distributions nor systemd give out ids from here on.
 const FIRST_ID: u32 = 0x7000_0000;
-/// The number of ranges up to the ids that systemd reserves for foreign trees.
+/// The number of ranges up to the ids that systemd reserves for files of foreign OS images.
 const RANGES: u32 = 4094;
 
 /// A range of ids that no other sandbox of this machine uses.

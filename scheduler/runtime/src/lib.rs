@@ -9,7 +9,7 @@
 //! - `checkpoint`: process images; `init_client`: jobs
 //! - `network`, `container`: the parts of a sandbox
 //! - `record`, `programs`, `processes`: records on disk, the host's programs, `/proc`
-//! - `id_range`, `claims`: what only one sandbox of a machine can have
+//! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
 //! - `command`, `files`, `mount_table`, `config`, `error`
 //!
 //! Invariants:

@@ -1,4 +1,6 @@
-//! The mount table of this mount namespace.
+//! Reads the mount table, unmounts, and removes directories without ever entering a mount.
+//!
+//! This crate cleans up stages, bundles and CRIU's directories with it.
 
 use crate::error::{Context, Result, SandboxError};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat2, unlinkat};
@@ -10,6 +12,9 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+
+/// Limit of unmounts at one path. Each removes one of the mounts that are stacked there.
+const MAX_UNMOUNTS: usize = 16;
 
 /// Lists all mount points, oldest first.
 fn read_mount_points() -> Result<Vec<PathBuf>> {
@@ -31,7 +36,7 @@ pub(crate) fn is_mounted(path: &Path) -> Result<bool> {
 
 /// Unmounts everything at a path, even if it is in use.
 pub(crate) fn unmount_all(path: &Path) -> Result<()> {
-    for _ in 0..16 {
+    for _ in 0..MAX_UNMOUNTS {
         if !is_mounted(path)? {
             return Ok(());
         }

@@ -1,6 +1,8 @@
 //! Processes, their threads and the files they hold, read from `/proc`.
 //!
 //! Paths are as the processes themselves see them. Processes that end meanwhile are left out.
+//!
+//! `Runtime` and `checkpoint` use this module, and the host daemon calls [`open_files`].
 
 use std::ffi::OsStr;
 use std::fs;
@@ -144,6 +146,7 @@ pub(crate) fn is_sleeping_in(tid: i32, functions: &[&str]) -> bool {
 }
 
 /// Removes the kernel's mark for a lost name from a path. `links` is the link count, if known.
+/// Returns the path and whether the name is lost.
 fn split_deleted(pid: i32, path: &[u8], links: Option<u64>) -> (PathBuf, bool) {
     let whole = || PathBuf::from(OsStr::from_bytes(path));
     let Some(name) = path.strip_suffix(b" (deleted)") else {
@@ -178,7 +181,7 @@ fn is_writable(pid: i32, fd: u32) -> bool {
     let flags = find_field(&info, "flags:");
     match flags.and_then(|f| i32::from_str_radix(f, 8).ok()) {
         Some(flags) => flags & libc::O_ACCMODE != libc::O_RDONLY,
-        // The descriptor may be writable, so say so.
+        // With unknown flags, assume that the descriptor is writable.
         None => true,
     }
 }
@@ -195,6 +198,7 @@ struct MappedFile {
 
 fn parse_mapping(line: &[u8]) -> Option<MappedFile> {
     let mut rest = line;
+    // Before the path come addresses, permissions (like `rw-s`), offset, device and inode.
     let mut fields: [&[u8]; 5] = [b""; 5];
     for field in &mut fields {
         rest = rest.trim_ascii_start();

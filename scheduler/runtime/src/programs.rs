@@ -1,4 +1,6 @@
 //! The programs that a host needs: `tidepool-init`, the OCI runtime and CRIU.
+//!
+//! `Runtime::new` installs init and the CRIU plugin, and checks the versions of the others.
 
 use crate::command::run_ok;
 use crate::error::{Context, Result, SandboxError};

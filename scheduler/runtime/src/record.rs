@@ -1,4 +1,4 @@
-//! Records of a host's sandboxes on disk.
+//! The records that `Runtime` keeps on disk, one for each sandbox of the host.
 //!
 //! A record is written before anything else of its sandbox is created, and removed last. So a
 //! restarted daemon knows its sandboxes, and a clean-up after a crash finds everything.
@@ -48,18 +48,19 @@ impl Record {
     ) -> Self {
         let mut hash = blake3::Hasher::new();
         hash.update(config.run_dir.as_os_str().as_encoded_bytes());
-        let host = hash.finalize().to_hex();
+        let host_hash = hash.finalize().to_hex();
         hash.update(&[0]);
         hash.update(name.as_str().as_bytes());
-        let both = hash.finalize().to_hex();
-        let id = format!("tp-{}", &both[..12]);
+        let sandbox_hash = hash.finalize().to_hex();
+        // `nat` names a link `tpo` plus these 12 digits, and link names have at most 15 bytes.
+        let id = format!("tp-{}", &sandbox_hash[..12]);
         Self {
             name: name.clone(),
             layers: layers.clone(),
             netns: Path::new(NETNS_DIR).join(&id),
             stage: Path::new(STAGES_DIR).join(&id),
             ids,
-            cgroup: format!("{}/{name}-{}", config.cgroup_parent, &host[..8]),
+            cgroup: format!("{}/{name}-{}", config.cgroup_parent, &host_hash[..8]),
             network: spec.network,
             criu_timeout: spec.criu_timeout(),
         }

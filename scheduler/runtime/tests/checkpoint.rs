@@ -25,6 +25,7 @@ END
 python3 /tmp/counter.py >/tmp/counter.log 2>&1 &
 "#;
 
+/// Prints the next count of [`COUNTER`].
 const ASK: &str = "python3 -c '
 import socket
 s = socket.create_connection((\"127.0.0.1\", 8000))
@@ -37,7 +38,7 @@ async fn restored_process_keeps_its_memory_under_another_name() {
     exec(&client, COUNTER).await;
     eventually(&client, "exec 3<>/dev/tcp/127.0.0.1/8000").await;
     let before: u32 = output(&client, ASK).await.parse().expect("a number");
-    // A job that still runs, with half of its output read.
+    // The job `waiting-2` blocks on a fifo across the checkpoint, with half of its output written.
     let waiting = client
         .spawn(script(
             "waiting",
@@ -332,6 +333,7 @@ s = socket.socket(socket.AF_UNIX); s.connect(\"/mnt/shared/socket\"); open(\"/tm
         }
         assert_eq!(output(&client, "echo alive").await, "alive");
     }
+    // Request 16 is `PTRACE_ATTACH`.
     let traced = "python3 -c '
 import ctypes, os, time
 child = os.fork()

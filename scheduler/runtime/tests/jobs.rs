@@ -316,10 +316,10 @@ async fn job_on_terminal_can_be_resized_interrupted_and_reattached() {
     control.stdin(b"\x03echo code $?\n").await.expect("typed");
     read_until(&mut shell, "code 130").await;
     // A terminal outlives its client, which can attach again.
-    let at = shell.pid;
+    let pid = shell.pid;
     drop(shell);
     let mut again = client.attach("shell", 0, 0).await.expect("attached");
-    assert_eq!((again.pid, again.new), (at, false));
+    assert_eq!((again.pid, again.new), (pid, false));
     read_until(&mut again, "code 130").await;
     again
         .control

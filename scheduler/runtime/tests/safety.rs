@@ -29,7 +29,8 @@ async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("calls").await;
     let (nosys, noaf, perm) = (libc::ENOSYS, libc::EAFNOSUPPORT, libc::EPERM);
-    // io_uring and clone3; message queues, secret memory, protection keys and bpf.
+    // Line 1: io_uring (three calls), clone3, `AF_ALG` and `AF_VSOCK`.
+    // Line 2: message queues, secret memory, protection keys and bpf. Line 3: unshare and mount.
     let expected = format!(
         "{nosys} {nosys} {nosys} {nosys} {noaf} {noaf}\n{nosys} {nosys} {nosys} {perm}\n\
          -1 {perm} -1 {perm}"
@@ -337,7 +338,7 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         "setsid sleep 1000 >/dev/null 2>&1 & setsid sleep 1001 > /tmp/x 2>&1 &",
     )
     .await;
-    let (State::Running(created), record) = (
+    let (State::Running(created), layers) = (
         host.runtime.state(&name).await.expect("a state"),
         host.runtime.layers(&name).expect("layers"),
     ) else {
@@ -364,7 +365,7 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         .expect("destroying nothing is fine");
     let after = namespaces().expect("namespaces");
     assert!(after.len() < before.len());
-    assert!(!record.merged.exists() && record.upper.exists());
+    assert!(!layers.merged.exists() && layers.upper.exists());
     assert_eq!(host.leftovers(), Vec::<String>::new());
     // Its name and its layers can be used again.
     let layers = host.layers(&name);

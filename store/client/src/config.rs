@@ -19,7 +19,7 @@ pub struct ClientConfig {
     pub deadline: Duration,
     /// The lifetime of an upload session after its last call.
     pub session_ttl: Duration,
-    /// The failure domain of this client. It reads from nodes of the same domain first.
+    /// The failure domain of this client. It reads from nodes of the same zone first.
     pub zone: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Helpers that run several futures at once.
+//! Helpers that run several futures at once, for calls that become several requests.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;

@@ -1,4 +1,6 @@
 //! TLS between hosts, and between operators and hosts: certificates of the cluster on both sides.
+//!
+//! `tidepool-host` and the command line use it; the store itself does not.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -10,6 +12,9 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use crate::identity::{ClientIdentity, Parsed};
+
+/// A connection fails if sent data stays unacknowledged for this long.
+const ACK_TIMEOUT_MS: u32 = 8000;
 
 /// Configures the side that calls a host.
 pub fn client_config(identity: &ClientIdentity) -> Result<Arc<ClientConfig>, String> {
@@ -43,5 +48,5 @@ pub fn notice_lost_machine(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(2))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(1))?;
     sockopt::set_tcp_keepcnt(stream, 5)?;
-    Ok(sockopt::set_tcp_user_timeout(stream, 8000)?)
+    Ok(sockopt::set_tcp_user_timeout(stream, ACK_TIMEOUT_MS)?)
 }

@@ -1,4 +1,4 @@
-//! The certificates of a client.
+//! The certificates of a client, and the files in which `tidepool-store issue-client` saves them.
 
 use std::fs;
 use std::io::{self, Write};
@@ -110,6 +110,7 @@ impl ClientIdentity {
     }
 }
 
+/// A [`ClientIdentity`] decoded from PEM, as rustls needs it.
 pub(crate) struct Parsed {
     pub(crate) ca: Vec<CertificateDer<'static>>,
     pub(crate) cert: Vec<CertificateDer<'static>>,

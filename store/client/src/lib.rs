@@ -1,5 +1,7 @@
 //! The client of a store cluster, over QUIC with mutual TLS.
 //!
+//! Hosts and the command line use it, and so do store nodes, to reach groups that others lead.
+//!
 //! A client needs the address of one node and learns the others from it. It reads chunks from the
 //! nearest replica and sends everything else about a group to its leader. Every request is
 //! idempotent, so the client repeats it until a node answers or the deadline passes.

@@ -10,7 +10,8 @@
 //!   its messages may arrive again at any time.
 //!
 //! In every state, the chunks of each existing checkpoint must exist.
-//! `docs/design/10-chunk-collection.md` describes the protocol.
+//! `docs/design/10-chunk-collection.md` describes the protocol. `tests/exhaustive.rs` runs the
+//! model.
 
 mod clients;
 mod shard;
@@ -25,6 +26,9 @@ use tidepool_store_state_machine::keys;
 use tidepool_store_state_machine::op::Op;
 
 use shard::{S, Shard, T, X, Y, Z, add_op, commit_op, shard_of};
+
+/// A mask of [`Collector`] with the bits of both shards.
+const BOTH_SHARDS: u8 = 0b11;
 
 /// A rule of the protocol that the model can leave out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -106,7 +110,7 @@ pub enum Message {
     Sweep(GcRound, Vec<ChunkName>),
 }
 
-/// A step of the model.
+/// A step of the model. The number selects the shard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Step {
     Upload,
@@ -133,6 +137,7 @@ fn newest_round(s: &State) -> GcRound {
 /// The model. `without` leaves out one rule.
 #[derive(Debug, Clone)]
 pub struct GcModel {
+    /// The most rounds that collectors start.
     pub rounds: u64,
     pub without: Option<Rule>,
 }
@@ -196,17 +201,18 @@ impl Model for GcModel {
                     steps.push(Step::Begin(at));
                 }
                 let may_fence =
-                    c.begun == 3 || (self.lacks(Rule::BeginFirst) && c.begun & bit != 0);
+                    c.begun == BOTH_SHARDS || (self.lacks(Rule::BeginFirst) && c.begun & bit != 0);
                 if may_fence && c.fenced & bit == 0 {
                     steps.push(Step::AdvanceFence(at));
                 }
-                let may_list_roots =
-                    c.fenced == 3 || (self.lacks(Rule::FenceFirst) && c.begun == 3);
+                let may_list_roots = c.fenced == BOTH_SHARDS
+                    || (self.lacks(Rule::FenceFirst) && c.begun == BOTH_SHARDS);
                 if may_list_roots && c.listed & bit == 0 {
                     steps.push(Step::ListRoots(at));
                 }
-                let is_marked = c.listed == 3 || (self.lacks(Rule::CompleteMark) && c.listed != 0);
-                if is_marked && c.fenced == 3 {
+                let is_marked =
+                    c.listed == BOTH_SHARDS || (self.lacks(Rule::CompleteMark) && c.listed != 0);
+                if is_marked && c.fenced == BOTH_SHARDS {
                     if c.garbage[usize::from(at)].is_none() {
                         steps.push(Step::FindGarbage(at));
                     }

@@ -54,7 +54,7 @@ fn proc(file: &str, field: &str) -> anyhow::Result<u64> {
     Ok(number.unwrap_or("0").parse()?)
 }
 
-fn names(dir: &Path, count: u64) -> anyhow::Result<()> {
+fn measure_names(dir: &Path, count: u64) -> anyhow::Result<()> {
     let key = DomainKey::new([7; 32]);
     let body = Bytes::from(key.encode(&key.name(b"x"), b"x", &[], None));
     let segments = open(dir)?;
@@ -73,7 +73,7 @@ fn names(dir: &Path, count: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start(dir: &Path, count: u64) -> anyhow::Result<()> {
+fn measure_start(dir: &Path, count: u64) -> anyhow::Result<()> {
     let begun = Instant::now();
     let segments = open(dir)?;
     anyhow::ensure!(segments.get(&name(count / 2))?.is_some());
@@ -86,6 +86,7 @@ fn start(dir: &Path, count: u64) -> anyhow::Result<()> {
     let begun = Instant::now();
     let looks = count.min(10_000);
     for i in 0..looks {
+        // A prime stride spreads the look-ups over all names.
         let seed = i.wrapping_mul(7919) % count;
         anyhow::ensure!(segments.has(&[name(seed)])?[0]);
     }
@@ -96,7 +97,7 @@ fn start(dir: &Path, count: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn disk(dir: &Path) -> anyhow::Result<()> {
+fn measure_disk(dir: &Path) -> anyhow::Result<()> {
     let key = DomainKey::new([7; 32]);
     let segments = open(dir)?;
     let plain = dir.join("plain");
@@ -145,7 +146,7 @@ fn disk(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn deletes(dir: &Path, len: usize, count: u64) -> anyhow::Result<()> {
+fn measure_deletes(dir: &Path, len: usize, count: u64) -> anyhow::Result<()> {
     let key = DomainKey::new([7; 32]);
     let segments = open(dir)?;
     let body = Bytes::from(key.encode(&name(0), &noise(0, len), &[], None));
@@ -176,10 +177,12 @@ fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     match args[..] {
-        ["names", dir, count] => names(Path::new(dir), count.parse()?),
-        ["start", dir, count] => start(Path::new(dir), count.parse()?),
-        ["disk", dir] => disk(Path::new(dir)),
-        ["deletes", dir, len, count] => deletes(Path::new(dir), len.parse()?, count.parse()?),
+        ["names", dir, count] => measure_names(Path::new(dir), count.parse()?),
+        ["start", dir, count] => measure_start(Path::new(dir), count.parse()?),
+        ["disk", dir] => measure_disk(Path::new(dir)),
+        ["deletes", dir, len, count] => {
+            measure_deletes(Path::new(dir), len.parse()?, count.parse()?)
+        }
         _ => anyhow::bail!(
             "usage: bodies_scale names|start DIR COUNT, disk DIR, deletes DIR LEN COUNT"
         ),

@@ -41,7 +41,7 @@ fn commit(sandbox: SandboxId, turn: u64) -> Commit {
     }
 }
 
-fn rate(what: &str, bytes: usize, took: Duration) {
+fn print_rate(what: &str, bytes: usize, took: Duration) {
     let mb = bytes as f64 / 1e6 / took.as_secs_f64();
     println!("{what}: {mb:.0} MB/s");
 }
@@ -68,7 +68,7 @@ async fn main() -> anyhow::Result<()> {
         client.put(session, bodies).await?;
         took += start.elapsed();
     }
-    rate("put, 32 MiB a call", CHUNK * CHUNKS, took);
+    print_rate("put, 32 MiB a call", CHUNK * CHUNKS, took);
     let start = Instant::now();
     let missing = client.pin(session, &names).await?.missing;
     println!(
@@ -81,7 +81,7 @@ async fn main() -> anyhow::Result<()> {
     for part in names.chunks(2048) {
         client.get(part).await?;
     }
-    rate("get, 64 MiB a call, warm", CHUNK * CHUNKS, start.elapsed());
+    print_rate("get, 64 MiB a call, warm", CHUNK * CHUNKS, start.elapsed());
     let start = Instant::now();
     client.end_session(session).await?;
     println!("end of session: {:?}", start.elapsed());

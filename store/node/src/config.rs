@@ -1,4 +1,4 @@
-//! The configuration of a node.
+//! The configuration of a node, filled in by `tidepool-store` or by a host that embeds a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

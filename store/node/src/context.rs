@@ -35,6 +35,7 @@ pub(crate) struct NodeContext {
     pub(crate) pki: Pki,
     pub(crate) db: Db,
     pub(crate) bodies: LocalBodies,
+    /// Chunk names whose bodies must not be deleted now.
     pub(crate) holds: Holds,
     pub(crate) space: Arc<FreeSpace>,
     pub(crate) driver: DriverHandle,
@@ -213,6 +214,7 @@ impl NodeContext {
         Ok(await_reply(self.driver.propose(group, command)).await?)
     }
 
+    /// For a node with a full disk: succeeds only if the command can go to another node.
     fn require_other_leader(&self, group: GroupId) -> Result<(), RequestError> {
         let error = self.full_disk_error([group]);
         if error.is_not_leader() {

@@ -4,6 +4,9 @@
 //! Clients reach both through [`tidepool_store_client`]. A new data directory becomes a cluster of
 //! one node.
 //!
+//! A *group* is a raft group: one of the shards, or the *meta group*, which keeps nodes, hosts,
+//! images and the names of sandboxes. A *row* is a key with its value in the state of a group.
+//!
 //! # Layers
 //! Imports go down this list.
 //!
@@ -18,7 +21,8 @@
 //! | `storage` | database, chunk bodies in segment files |
 //!
 //! `membership::pki` and `maintenance::free_space` use `storage` at most, so `context` and
-//! `replication` may import them.
+//! `replication` may import them. One import goes up: `membership::supervisor` reads hosts and
+//! assignments with `api::hosts`.
 //!
 //! # A write
 //! The API stores the bodies of new chunks and proposes a command that names them. The driver makes

@@ -1,4 +1,6 @@
-//! Starts and stops a node.
+//! Starts and stops a node: opens its data directory, and wires up its threads and tasks.
+//!
+//! The program `tidepool-store` uses [`Node`], and so does a host with an embedded store.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -45,7 +47,7 @@ use crate::storage::segments::{SegmentOptions, Segments};
 
 /// Time that a single node waits at start until its groups have leaders.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-const LEADER_CHECK: Duration = Duration::from_millis(20);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -178,7 +180,7 @@ impl Node {
             if let Some(why) = self.failure.borrow().clone() {
                 return Err(StoreError::Stopped(why));
             }
-            tokio::time::sleep(LEADER_CHECK).await;
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 
@@ -310,6 +312,7 @@ impl DataDir {
 /// Checks that the database belongs to the directory's cluster. Creates the groups of a new
 /// cluster.
 fn prepare_groups(db: &Db, identity: &Identity, shard_map: ShardMap) -> Result<(), StoreError> {
+    // Keys of raft logs begin with a group number. No group has this one.
     const CLUSTER_KEY: &[u8] = b"\xff\xff\xff\xffcluster";
     let damaged = |e: DbError| StoreError::Damaged(e.to_string());
     if let Some(cluster) = db.get_raft(CLUSTER_KEY).map_err(damaged)? {

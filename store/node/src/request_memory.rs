@@ -1,4 +1,4 @@
-//! The memory of requests that are read or handled at a time.
+//! Limits the memory of the requests that the server reads or handles at a time.
 //!
 //! A request reserves memory for its whole length only after its first bytes arrive, so announcing
 //! a length costs the node nothing. No certificate can reserve more than its share.

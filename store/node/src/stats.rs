@@ -1,4 +1,4 @@
-//! Counters and statistics of a node.
+//! Counters and statistics of a node, read by `Node::stats` and by status requests.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 

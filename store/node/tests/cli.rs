@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use common::{Process, chunk, connect, session};
 use tidepool_store_client::ClientIdentity;
 
-fn store(args: &[&str], data: &Path) -> Output {
+fn run_store(args: &[&str], data: &Path) -> Output {
     Command::new(env!("CARGO_BIN_EXE_tidepool-store"))
         .args(args)
         .arg("--data")
@@ -23,13 +23,13 @@ async fn node_is_created_and_issues_client_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let (data, out) = (dir.path().join("data"), dir.path().join("client"));
     for _ in 0..2 {
-        let made = store(&["init"], &data);
+        let made = run_store(&["init"], &data);
         assert!(made.status.success(), "{made:?}");
     }
     let issue = ["issue-client", "--out", out.to_str().unwrap()];
     // Replaces existing files.
     for _ in 0..2 {
-        assert!(store(&issue, &data).status.success());
+        assert!(run_store(&issue, &data).status.success());
     }
     let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&out.join("client.key")), 0o600);
@@ -39,7 +39,7 @@ async fn node_is_created_and_issues_client_certificates() {
     let client = connect(node.addr, ClientIdentity::load(&out).unwrap()).await;
     client.put(session(1), vec![chunk(1, 1)]).await.unwrap();
     // A second node on the same directory fails and names the lock.
-    let second = store(&["run", "--listen", "127.0.0.1:0"], &data);
+    let second = run_store(&["run", "--listen", "127.0.0.1:0"], &data);
     assert!(!second.status.success());
     assert!(
         String::from_utf8_lossy(&second.stderr).contains("lock"),

@@ -20,7 +20,7 @@ use tidepool_store_node::{Node, NodeConfig, Role};
 const SHARDS: u32 = 4;
 const HOUR: Duration = Duration::from_secs(3600);
 /// Longer than any step takes, even on a slow machine.
-const LONG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn free_port() -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -63,7 +63,7 @@ async fn join(dir: &Path, n: u64, through: &Node) -> Node {
 
 /// Waits until every group has its preferred leader and exactly its target members, and all of them
 /// know it.
-async fn settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
+async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
     let began = Instant::now();
     let client = operator(nodes.values().next().unwrap()).await;
     loop {
@@ -95,7 +95,7 @@ async fn settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
         if (0..=SHARDS).all(done) {
             return;
         }
-        assert!(began.elapsed() < LONG, "not settled: {all:#?}");
+        assert!(began.elapsed() < TIMEOUT, "not settled: {all:#?}");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -174,7 +174,7 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     nodes.insert(3, third);
     let mut two = Worker::new(&client, 2).await;
     two.work(&client, 10).await;
-    settled(&nodes, 3).await;
+    wait_until_settled(&nodes, 3).await;
     let client = host(&nodes).await;
     one.check(&client).await;
     two.check(&client).await;
@@ -193,23 +193,23 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     // Replace it.
     let fourth = join(dir.path(), 4, &nodes[&2]).await;
     nodes.insert(4, fourth);
-    let chief = operator(&nodes[&2]).await;
-    let e = chief
+    let admin = operator(&nodes[&2]).await;
+    let e = admin
         .change_node(NodeId(1), NodeState::Removed, false)
         .await;
     assert_eq!(e.unwrap_err().kind(), ErrorKind::Conflict);
-    chief
+    admin
         .change_node(NodeId(1), NodeState::Removed, true)
         .await
         .unwrap();
     two.work(&client, 5).await;
-    settled(&nodes, 3).await;
+    wait_until_settled(&nodes, 3).await;
     nodes.remove(&2).unwrap().shutdown().await;
     let client = host(&nodes).await;
     one.check(&client).await;
     two.check(&client).await;
 
-    // Add a fifth node, so that one can be drained. Its bodies are deleted.
+    // Restart node 2 at a new address and add a fifth node, so that one can be drained.
     let second = NodeConfig {
         listen: free_port(),
         ..config(dir.path(), 2, free_port())
@@ -217,22 +217,22 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     nodes.insert(2, Node::start(second).await.unwrap());
     let fifth = join(dir.path(), 5, &nodes[&3]).await;
     nodes.insert(5, fifth);
-    let chief = operator(&nodes[&3]).await;
-    chief
+    let admin = operator(&nodes[&3]).await;
+    admin
         .change_node(NodeId(4), NodeState::Draining, false)
         .await
         .unwrap();
     one.work(&client, 5).await;
-    settled(&nodes, 3).await;
+    wait_until_settled(&nodes, 3).await;
     let began = Instant::now();
     loop {
-        match chief
+        match admin
             .change_node(NodeId(4), NodeState::Removed, false)
             .await
         {
             Ok(()) => break,
             Err(e) => assert!(
-                e.kind() == ErrorKind::Conflict && began.elapsed() < LONG,
+                e.kind() == ErrorKind::Conflict && began.elapsed() < TIMEOUT,
                 "{e}"
             ),
         }
@@ -240,7 +240,7 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     }
     nodes.remove(&4).unwrap().shutdown().await;
     one.work(&client, 5).await;
-    settled(&nodes, 3).await;
+    wait_until_settled(&nodes, 3).await;
     let client = host(&nodes).await;
     one.check(&client).await;
     two.check(&client).await;

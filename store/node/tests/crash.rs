@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 const ROUNDS: u64 = 40;
 const SANDBOXES: u8 = 3;
 
+/// The writes that the store has acknowledged.
 #[derive(Default)]
 struct Acked {
     chunks: BTreeMap<ChunkName, Bytes>,

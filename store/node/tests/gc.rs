@@ -1,5 +1,5 @@
 //! Garbage collection on a real node: sweeps unneeded chunks, keeps needed ones, and refuses
-//! commits that it has overtaken.
+//! commits that rest on a round before the GC fence.
 
 mod common;
 

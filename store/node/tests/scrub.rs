@@ -47,13 +47,14 @@ async fn scrub(client: &Client) -> ScrubReport {
     }
 }
 
+/// Opens the segments of a stopped node.
 fn offline(dir: &Path) -> Segments {
     let db = Db::open(&dir.join("db")).unwrap();
     Segments::open(db, &dir.join("bodies"), SegmentOptions::default()).unwrap()
 }
 
 /// Flips a bit in the middle of a body.
-fn flip(dir: &Path, body: &[u8]) {
+fn flip_bit(dir: &Path, body: &[u8]) {
     let path = dir.join("bodies/00000001.seg");
     let mut bytes = fs::read(&path).unwrap();
     let at = bytes.windows(body.len()).position(|w| w == body).unwrap();
@@ -78,7 +79,7 @@ async fn damaged_body_is_repaired_from_peer_or_quarantined() {
     // Some bodies are damaged, some missing. The peer has a good copy of one of each, and a damaged
     // copy.
     for at in [3, 4, 5] {
-        flip(dir.path(), &bodies[at].1);
+        flip_bit(dir.path(), &bodies[at].1);
     }
     offline(dir.path()).delete(&[names[6], names[7]]).unwrap();
     let mut copies: HashMap<_, _> = [3, 6].map(|at| bodies[at].clone()).into();

@@ -19,7 +19,7 @@ use tidepool_store_client::{
 };
 use tidepool_store_node::{Node, Role};
 
-async fn refused(cfg: ClientConfig) -> ClientError {
+async fn expect_refusal(cfg: ClientConfig) -> ClientError {
     match Client::connect(cfg).await {
         Ok(_) => panic!("the store let a stranger in"),
         Err(e) => e,
@@ -64,7 +64,7 @@ async fn raw(
     Ok((endpoint, connection))
 }
 
-async fn answer(mut recv: RecvStream) -> response::Error {
+async fn read_error(mut recv: RecvStream) -> response::Error {
     let bytes = frame::read(&mut recv).await.unwrap();
     match wire::decode::<Response>(bytes).unwrap().op {
         Some(response::Op::Error(e)) => e,
@@ -80,17 +80,17 @@ async fn connection_without_valid_certificate_is_refused() {
     let addr = node.local_addr();
 
     // Client and server belong to different clusters.
-    let e = refused(fast(addr, stranger.client_identity())).await;
+    let e = expect_refusal(fast(addr, stranger.client_identity())).await;
     assert_eq!(e.kind(), ErrorKind::Denied, "{e}");
     // The client trusts the right authority, but has a certificate of another one.
     let mixed = ClientIdentity {
         ca: node.client_identity().ca,
         ..stranger.client_identity()
     };
-    let e = refused(fast(addr, mixed)).await;
+    let e = expect_refusal(fast(addr, mixed)).await;
     assert_eq!(e.kind(), ErrorKind::Denied, "{e}");
     // The client expects another server name.
-    let e = refused(ClientConfig {
+    let e = expect_refusal(ClientConfig {
         server_name: "elsewhere".into(),
         ..fast(addr, node.client_identity())
     })
@@ -137,7 +137,7 @@ async fn invalid_frame_does_not_disturb_other_clients() {
             let (mut send, recv): (SendStream, RecvStream) = connection.open_bi().await.unwrap();
             let _ = send.write_all(&bytes).await;
             let _ = send.finish();
-            answer(recv).await
+            read_error(recv).await
         }
     };
     let before = node.stats().refused;
@@ -252,7 +252,7 @@ async fn invalid_request_is_refused_alone() {
             .await
             .unwrap();
         send.finish().unwrap();
-        let e = answer(recv).await;
+        let e = read_error(recv).await;
         assert_eq!(
             wire::kind_from_code(e.kind),
             ErrorKind::Invalid,
@@ -313,7 +313,7 @@ fn first_packets(identity: &ClientIdentity, count: usize) -> (UdpSocket, Vec<Vec
             clients.push(connecting.unwrap());
         }
         let len = socket.recv(&mut buffer).unwrap();
-        // The id of the connection, which repeated packets share.
+        // Repeated packets share the connection id. In QUIC's long header, byte 5 is its length.
         let id = buffer[6..][..usize::from(buffer[5])].to_vec();
         packets.entry(id).or_insert_with(|| buffer[..len].to_vec());
     }

@@ -173,6 +173,7 @@ pub enum MultiRaftError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberLag {
     pub node: NodeId,
+    /// `u64::MAX` if the member is silent or has an empty log.
     pub entries: u64,
 }
 

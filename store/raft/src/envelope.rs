@@ -1,5 +1,7 @@
 //! Messages between the members of raft groups. Encoded as a version byte and the envelope of
 //! `raft.proto`.
+//!
+//! [`crate::MultiRaft`] creates and handles them; its caller encodes and carries them.
 
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -10,6 +12,12 @@ use crate::messages::{self, envelope::Body as WireBody};
 const VERSION: u8 = 1;
 /// The largest encoded envelope that a node accepts.
 pub const MAX_ENVELOPE: usize = 32 << 20;
+/// Estimated bytes of a raft message, without its context and entries.
+const MESSAGE_WEIGHT: usize = 64;
+/// Estimated bytes of an entry, without its data and context.
+const ENTRY_WEIGHT: usize = 32;
+/// Estimated bytes of an envelope without a raft message.
+const NOTICE_WEIGHT: usize = 16;
 
 /// A message to another member of a group.
 #[derive(Debug, Clone, PartialEq)]
@@ -18,7 +26,7 @@ pub struct Envelope {
     pub body: Body,
 }
 
-/// The content of an [`Envelope`].
+/// The content of an [`Envelope`]. It is unrelated to the body of a chunk.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Body {
     /// A message of raft itself.
@@ -92,13 +100,14 @@ impl Envelope {
     pub fn weight(&self) -> usize {
         match &self.body {
             Body::Raft(m) => {
-                64 + m.context.len()
+                MESSAGE_WEIGHT
+                    + m.context.len()
                     + m.entries
                         .iter()
-                        .map(|e| e.data.len() + e.context.len() + 32)
+                        .map(|e| e.data.len() + e.context.len() + ENTRY_WEIGHT)
                         .sum::<usize>()
             }
-            Body::Member { .. } | Body::NotMember { .. } | Body::NoRoom => 16,
+            Body::Member { .. } | Body::NotMember { .. } | Body::NoRoom => NOTICE_WEIGHT,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Decides the next step from the present members of a group to its target.
 //!
+//! `MultiRaft::change_members` calls [`next_step`] and executes the step.
+//!
 //! Pure. The leader asks every few ticks, proposes the answer, and asks again once it is applied. A
 //! new leader continues from whatever it finds. See `docs/design/13-group-membership.md`.
 
@@ -104,6 +106,7 @@ fn is_change_safe(
     target: &Target,
     status: &MemberStatus<'_>,
 ) -> bool {
+    // A voter is away if it is silent or far behind.
     let is_away = |id: &&NodeId| **id != me && !(status.has_caught_up)(**id);
     // Voters that may be lost; negative if there is no majority.
     let count_spare = |voters: &[NodeId]| {
@@ -298,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn group_without_a_voter_moves_only_if_it_gets_safer() {
+    fn group_with_a_voter_away_changes_voters_only_if_that_is_safe() {
         let step = |voters: &[u64], learner: u64, goal: &[u64], away: u64| {
             let status = MemberStatus {
                 has_caught_up: &|id| id != NodeId(away),

@@ -1,4 +1,6 @@
 //! Pages of a raft snapshot. `raft.proto` defines them.
+//!
+//! A replica that installs a snapshot fetches them from the leader: see `snapshot_install`.
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;

@@ -1,5 +1,7 @@
 //! The state of a group while a series of commands is applied: the stored rows, overlaid with the
 //! writes of earlier commands in the series. All writes go to disk in one batch.
+//!
+//! `MultiRaft::apply_committed` hands it to the state machine.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

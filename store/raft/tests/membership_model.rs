@@ -16,6 +16,7 @@
 use std::collections::{HashSet, VecDeque};
 
 const NODES: usize = 4;
+/// The voters before the change. Bit `n` of a mask stands for node `n`.
 const OLD: u8 = 0b0111;
 const NEW: u8 = 0b1011;
 
@@ -77,7 +78,9 @@ enum Step {
 
 #[derive(Clone, Copy)]
 struct Model {
+    /// The highest term.
     terms: u8,
+    /// The most entries of a log.
     log: usize,
     without: Option<Rule>,
 }
@@ -94,10 +97,11 @@ struct Found {
 }
 
 fn has_quorum(conf: Conf, have: u8) -> bool {
-    let met = |c: u8| c == 0 || (c & have).count_ones() * 2 > c.count_ones();
-    conf.iter().all(|c| met(*c))
+    let has_majority = |c: u8| c == 0 || (c & have).count_ones() * 2 > c.count_ones();
+    conf.iter().all(|c| has_majority(*c))
 }
 
+/// Returns the number of the last configuration in a log: an index into [`Model::confs`].
 fn last_change(log: &[Entry]) -> u8 {
     let change = log.iter().rev().find_map(|(_, kind)| match kind {
         Kind::Members(n) => Some(*n),
@@ -118,12 +122,12 @@ impl Model {
         }
     }
 
-    fn known<'a>(&self, node: &'a Node) -> &'a [Entry] {
+    fn committed_log<'a>(&self, node: &'a Node) -> &'a [Entry] {
         &node.log[..node.log.len().min(usize::from(node.commit))]
     }
 
     fn conf(&self, node: &Node) -> Conf {
-        self.confs()[usize::from(last_change(self.known(node)))]
+        self.confs()[usize::from(last_change(self.committed_log(node)))]
     }
 
     fn start(&self) -> State {
@@ -162,7 +166,7 @@ impl Model {
             Step::Change(node_id) => {
                 let node = &s.nodes[node_id];
                 let last = last_change(&node.log);
-                let applied = last_change(self.known(node)) == last;
+                let applied = last_change(self.committed_log(node)) == last;
                 let more = usize::from(last) + 1 < self.confs().len();
                 if !more || !(applied || self.lacks(Rule::OneAtATime)) {
                     return None;
@@ -211,6 +215,8 @@ impl Model {
         Some(())
     }
 
+    /// Commits the next entries. Returns whether they contradict an earlier commit, or `None` if
+    /// the leader cannot commit any.
     fn commit(&self, s: &mut State, node_id: usize) -> Option<bool> {
         let node = &s.nodes[node_id];
         let conf = self.conf(node);
@@ -236,7 +242,7 @@ impl Model {
     fn search(&self) -> Found {
         let mut found = Found::default();
         let start = self.start();
-        let mut met = HashSet::from([start.clone()]);
+        let mut visited = HashSet::from([start.clone()]);
         let mut waiting = VecDeque::from([start]);
         while let Some(s) = waiting.pop_front() {
             let change = last_change(&s.chosen);
@@ -249,15 +255,15 @@ impl Model {
                 };
                 found.contradiction |= contradiction;
                 if contradiction && self.without.is_some() {
-                    found.states = met.len();
+                    found.states = visited.len();
                     return found;
                 }
-                if met.insert(next.clone()) {
+                if visited.insert(next.clone()) {
                     waiting.push_back(next);
                 }
             }
         }
-        found.states = met.len();
+        found.states = visited.len();
         found
     }
 }

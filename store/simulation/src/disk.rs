@@ -14,7 +14,10 @@ use tidepool_store_testing::replica::{Replicas, apply_op, group_of, list_groups}
 
 use crate::rng::Rng;
 
-/// Checks what a node writes.
+/// The duration of a write without a sync.
+const UNSYNCED_WRITE_US: u64 = 20;
+
+/// Checks the writes of a node. In a world, the observer is the checker.
 pub(crate) trait WriteObserver {
     /// A replica has a new applied index. It applied the entries after `from`, or installed a raft
     /// snapshot if `from` is `None`.
@@ -69,6 +72,7 @@ pub(crate) struct SimDisk {
     pub(crate) is_full: bool,
     /// The disk fails after this many writes.
     pub(crate) writes_until_failure: Option<u32>,
+    /// The duration of a write with a sync.
     pub(crate) sync_us: u64,
     /// The duration of all writes since the node last reset this.
     pub(crate) spent_us: u64,
@@ -260,7 +264,11 @@ impl Disk for SimDisk {
             }
             *left -= 1;
         }
-        self.spent_us += if sync { self.sync_us } else { 20 };
+        self.spent_us += if sync {
+            self.sync_us
+        } else {
+            UNSYNCED_WRITE_US
+        };
         let mut applied_before = BTreeMap::new();
         let mut installed = BTreeSet::new();
         for op in batch {

@@ -1,5 +1,7 @@
 //! The faults of a seed: their kinds and how often they occur.
 //!
+//! `world::fault_injection` applies them.
+//!
 //! Each seed has its own selection, so that some seeds are full of crashes and others of
 //! partitions. The fault model, with its limits: `docs/design/31-simulated-faults.md`.
 

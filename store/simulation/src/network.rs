@@ -1,4 +1,6 @@
 //! [`Network`]: loses, delays, reorders, duplicates and blocks messages.
+//!
+//! `world::delivery` asks it when each message arrives; `world::fault_injection` disturbs it.
 
 use std::collections::BTreeMap;
 

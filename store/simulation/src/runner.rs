@@ -1,4 +1,6 @@
 //! Runs many seeds on several threads. The summary does not depend on how the threads share them.
+//!
+//! The program and `tests/seeds.rs` call [`run`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -139,6 +141,7 @@ fn summarize(outcomes: impl Iterator<Item = Outcome>) -> Summary {
             }
         }
     }
+    // Milliseconds to hours, rounded to two decimals.
     summary.hours = (time_ms as f64 / 36_000.0).round() / 100.0;
     summary.trace_hash = format!("{trace:016x}");
     summary

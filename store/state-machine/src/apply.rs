@@ -1,4 +1,6 @@
 //! Applies one command to the state of a group.
+//!
+//! `store/raft` calls [`apply`] on every replica for each committed command.
 
 use tidepool_proto::{ErrorKind, GroupId};
 

@@ -1,4 +1,6 @@
 //! The cluster's record in the meta group: its nodes and its join tokens.
+//!
+//! `handlers::nodes` changes it; [`crate::placement`] derives the members of all groups from it.
 
 use tidepool_proto::NodeId;
 use tidepool_proto::cluster::{MAX_ADDR, MAX_NODES, MAX_ZONE, NodeState};
@@ -17,7 +19,7 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// The address at which other nodes reach it.
     pub addr: String,
-    /// Its failure domain. Empty: the node is a domain of its own.
+    /// Nodes of one zone may fail together. Empty: the node is a zone of its own.
     pub zone: String,
     pub state: NodeState,
     /// The hash of the public key it joined with. A repeated join request gets the same id.

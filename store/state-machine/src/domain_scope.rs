@@ -1,5 +1,8 @@
 //! The dedup domains that a request may touch, and the domains of rows.
 //!
+//! A command carries its scope ([`crate::Command::within`]), and the handlers check rows against
+//! it.
+//!
 //! A row of the default domain stores no domain. It has the same bytes as before rows had domains,
 //! so replicas of both versions agree on it.
 

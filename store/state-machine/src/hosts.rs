@@ -1,4 +1,6 @@
 //! Records of hosts and assignments in the meta group.
+//!
+//! The handlers write them. A store node also reads them, for its host API and its supervisor.
 
 use prost::Message;
 use tidepool_proto::hosts::{Assignment, Host, HostState};
@@ -94,7 +96,7 @@ fn hosts_of(assignment: Option<&Assignment>) -> Vec<HostId> {
         .collect()
 }
 
-/// Reads an id that may be absent.
+/// Reads a host id. Returns `None` for any length but 16; an empty field means no host.
 pub fn read_id(bytes: &[u8]) -> Option<HostId> {
     bytes.try_into().ok().map(HostId)
 }

@@ -1,5 +1,7 @@
 //! The keys of a group's state: one tag byte for the table, then the key within the table.
 //!
+//! The handlers write rows under these keys, and a store node reads them to answer requests.
+//!
 //! Keys sort in the order in which the command line lists their rows.
 
 use tidepool_proto::manifest::Manifest;

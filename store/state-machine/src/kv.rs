@@ -1,4 +1,6 @@
 //! The interface to storage: reads by key, and writes as data.
+//!
+//! The caller of `apply` implements [`KvRead`] and stores the returned [`Write`]s.
 
 /// A stored value is damaged or could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

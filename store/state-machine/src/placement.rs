@@ -1,5 +1,7 @@
 //! Chooses the members and the preferred leader of each raft group.
 //!
+//! The `membership` module of a store node computes the targets for its raft core.
+//!
 //! Placement is a pure function of the node list, so all nodes with the same list agree. It uses
 //! rendezvous hashing: each node has a score for each group, and the nodes with the highest scores
 //! keep the group. A node that joins or leaves moves only its own shard replicas. Replicas spread
@@ -47,6 +49,7 @@ pub fn targets(state: &ClusterState) -> impl Iterator<Item = Target> {
         let first = target.voters.iter().enumerate().min_by_key(|(_, n)| led(n));
         if let Some((at, leader)) = first {
             *leads.entry(*leader).or_default() += 1;
+            // Move the leader to the front; the others keep their order.
             target.voters[..=at].rotate_right(1);
         }
         target

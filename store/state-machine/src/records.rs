@@ -1,5 +1,7 @@
 //! The values of a group's state. Each starts with a version byte.
 //!
+//! The handlers write them. [`crate::keys::Table`] lists which table holds which record.
+//!
 //! Sandboxes and images of the default domain have version 2. In other domains they have version 3:
 //! the domain follows the version byte.
 
@@ -24,7 +26,7 @@ impl From<FormatError> for ReadError {
 }
 
 /// Starts a row: writes the version, then the domain unless it is the default.
-fn write_row_of(domain: &DomainId) -> Writer {
+fn start_row_with_domain(domain: &DomainId) -> Writer {
     if *domain == DomainId::default() {
         return Writer::versioned(VERSION);
     }
@@ -73,7 +75,7 @@ pub struct SandboxState {
 
 impl SandboxState {
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = write_row_of(&self.domain);
+        let mut w = start_row_with_domain(&self.domain);
         w.bytes(self.name.as_bytes());
         w.varint(self.epoch.0);
         w.raw(&self.token);
@@ -252,7 +254,7 @@ pub struct ImageState {
 
 impl ImageState {
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = write_row_of(&self.domain);
+        let mut w = start_row_with_domain(&self.domain);
         w.varint(self.roots.len() as u64);
         for root in &self.roots {
             w.raw(&root.0);

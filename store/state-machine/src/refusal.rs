@@ -1,4 +1,6 @@
 //! Refusals of commands.
+//!
+//! A handler returns a [`Refusal`] instead of writes, and the raft core hands it to the proposer.
 
 use tidepool_proto::ErrorKind;
 use tidepool_proto::wire::WireError;

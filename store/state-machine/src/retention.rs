@@ -26,6 +26,12 @@ pub const MAX_LABELS: usize = 64;
 /// The longest key or value of a label, in bytes.
 pub const MAX_LABEL: usize = 128;
 const HOUR_MS: u64 = 3_600_000;
+/// The longest name of a domain, in bytes.
+const MAX_DOMAIN: usize = 64;
+/// The shortest encoded rule: the tag of its scope and five numbers.
+const MIN_RULE_BYTES: usize = 6;
+/// An encoded label has at least the lengths of its key and its value.
+const MIN_LABEL_BYTES: usize = 2;
 
 /// The sandboxes to which a rule applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -108,11 +114,11 @@ impl RetentionRules {
         let mut r = Reader::versioned("retention rules", bytes, VERSION)?;
         let version = r.varint()?;
         let mut rules: Vec<Rule> = Vec::new();
-        for _ in 0..r.count(MAX_RULES, 6)? {
+        for _ in 0..r.count(MAX_RULES, MIN_RULE_BYTES)? {
             let scope = match r.u8()? {
                 0 => Scope::All,
                 1 => {
-                    let text = r.text(64)?;
+                    let text = r.text(MAX_DOMAIN)?;
                     let domain = text.parse();
                     Scope::Domain(
                         domain.map_err(|_| r.invalid(format!("invalid domain {text:?}")))?,
@@ -190,7 +196,7 @@ pub fn decode_labels(bytes: &[u8]) -> Result<BTreeMap<String, String>, ReadError
         return Ok(labels);
     }
     let mut r = Reader::versioned("labels", bytes, VERSION)?;
-    for _ in 0..r.count(MAX_LABELS, 2)? {
+    for _ in 0..r.count(MAX_LABELS, MIN_LABEL_BYTES)? {
         let (key, value) = (r.text(MAX_LABEL)?, r.text(MAX_LABEL)?);
         if key.is_empty() {
             return Err(r.invalid("a label has an empty key").into());

@@ -1,4 +1,6 @@
 //! Maps chunks and sandboxes to raft groups.
+//!
+//! Store clients and nodes use the same map to route requests.
 
 use tidepool_proto::{ChunkName, GroupId, SandboxId};
 

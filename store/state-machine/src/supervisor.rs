@@ -1,5 +1,8 @@
 //! Leases of hosts, and the choice of a new host for sandboxes that need one.
 //!
+//! The supervisor task of a store node calls [`plan`] and proposes its commands. A *run* is one
+//! life of a host's daemon; a lease belongs to one run.
+//!
 //! The leader of the meta group remembers when each host renewed its lease. Only changes go to the
 //! log. A new leader knows no renewals, so it gives every host one full lease: see
 //! `docs/design/70-hosts-and-leases.md`.
@@ -23,7 +26,7 @@ const CLOCK_DRIFT: Duration = Duration::from_millis(100);
 /// How long a sandbox that every host refused waits until the first of them tries again.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
-/// The leases that a leader of the meta group gave, and the sandboxes that nobody takes. Time is
+/// The leases that a leader of the meta group gave, and the sandboxes that no host takes. Time is
 /// any clock that never goes back.
 #[derive(Debug, Default)]
 pub struct Leases {
@@ -93,7 +96,7 @@ impl Leases {
     }
 
     /// Forgets lost runs that the fleet no longer has, and sandboxes that are no longer displaced.
-    fn retain(&mut self, fleet: &Fleet) {
+    fn forget_obsolete(&mut self, fleet: &Fleet) {
         let exists = |run: &HostRun| fleet.hosts.iter().any(|host| host.run == run.0[..]);
         self.lost.retain(exists);
         let displaced: BTreeSet<&Bytes> = fleet.displaced.iter().map(|a| &a.sandbox).collect();
@@ -114,7 +117,7 @@ pub struct Fleet {
 
 /// Returns the commands that the meta group needs now.
 pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
-    leases.retain(fleet);
+    leases.forget_obsolete(fleet);
     let mut commands = Vec::new();
     for host in &fleet.hosts {
         if host_state(Some(host)).has_lease() && leases.end_if_expired(host, now) {
@@ -128,7 +131,7 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
     let mut load = fleet.load.clone();
     for assignment in &fleet.displaced {
         commands.extend(release_from_lost(fleet, assignment));
-        if let Some((command, host)) = assign(fleet, &load, assignment, leases, now) {
+        if let Some((command, host)) = reassign_sandbox(fleet, &load, assignment, leases, now) {
             *load.entry(host).or_default() += 1;
             commands.push(command);
         }
@@ -165,7 +168,7 @@ fn release_from_lost(fleet: &Fleet, assignment: &Assignment) -> Option<Op> {
 }
 
 /// Gives a wanted sandbox to another host, unless its holder is active.
-fn assign(
+fn reassign_sandbox(
     fleet: &Fleet,
     load: &BTreeMap<HostId, usize>,
     assignment: &Assignment,

@@ -28,11 +28,11 @@ impl Memory {
         self.run_in(GroupKind::Shard, op)
     }
 
-    fn meta(&mut self, op: Op) -> Result<Reply, Refusal> {
+    fn run_meta(&mut self, op: Op) -> Result<Reply, Refusal> {
         self.run_in(GroupKind::Meta, op)
     }
 
-    fn round(&mut self, round: u64) {
+    fn begin_round(&mut self, round: u64) {
         self.run(Op::BeginRound(op::Round { round })).unwrap();
     }
 
@@ -54,7 +54,7 @@ fn checkpoint(turn: u64) -> CheckpointId {
     Manifest::id_of(&[turn as u8])
 }
 
-fn listed(turns: &[u64]) -> Bytes {
+fn join_checkpoints(turns: &[u64]) -> Bytes {
     turns
         .iter()
         .flat_map(|t| checkpoint(*t).0)
@@ -62,6 +62,7 @@ fn listed(turns: &[u64]) -> Bytes {
         .into()
 }
 
+/// Builds a commit. Round 0 means none; `base` is the turn of its base checkpoint.
 fn commit(turn: u64, round: u64, base: Option<u64>) -> Op {
     let record = TurnRecord {
         turn: TurnNo(turn),
@@ -84,7 +85,7 @@ fn commit(turn: u64, round: u64, base: Option<u64>) -> Op {
         checkpoint: Bytes::copy_from_slice(&checkpoint(turn).0),
         manifest: vec![turn as u8].into(),
         round,
-        base: base.map(|t| listed(&[t])).unwrap_or_default(),
+        base: base.map(|t| join_checkpoints(&[t])).unwrap_or_default(),
         ..request::Commit::default()
     })
 }
@@ -93,7 +94,7 @@ fn remove(changes: u64, turns: &[u64]) -> Op {
     Op::RemoveCheckpoints(request::RemoveCheckpoints {
         sandbox: id(),
         changes,
-        checkpoints: listed(turns),
+        checkpoints: join_checkpoints(turns),
     })
 }
 
@@ -119,7 +120,7 @@ fn commit_based_on_round_before_fence_is_refused() {
         m.run(commit(2, 0, None)).unwrap_err().kind,
         ErrorKind::Invalid
     );
-    m.round(2);
+    m.begin_round(2);
     // The round has begun, but the fence has not advanced.
     m.run(commit(2, 1, None)).unwrap();
     m.advance_fence(2);
@@ -132,7 +133,7 @@ fn commit_based_on_round_before_fence_is_refused() {
     // The round may be ahead of this group.
     m.run(commit(4, 9, None)).unwrap();
     // An existing base is enough. If the commit also has a round, both are checked.
-    m.round(5);
+    m.begin_round(5);
     m.advance_fence(5);
     m.run(commit(5, 0, Some(4))).unwrap();
     assert!(m.run(commit(6, 2, Some(5))).unwrap_err().upload_again);
@@ -146,8 +147,8 @@ fn sweep_of_any_but_the_fenced_round_is_refused() {
     let mut m = Memory::default();
     let advance = |round| Op::AdvanceFence(op::Round { round });
     assert_eq!(m.run(advance(2)).unwrap_err().kind, ErrorKind::Invalid);
-    m.round(3);
-    m.round(2);
+    m.begin_round(3);
+    m.begin_round(2);
     m.advance_fence(3);
     let now = Reply::Gc {
         round: GcRound(3),
@@ -166,7 +167,7 @@ fn sweep_of_any_but_the_fenced_round_is_refused() {
     }
     m.run(sweep(3)).unwrap();
     // No sweep is valid between the begin of a round and its fence.
-    m.round(4);
+    m.begin_round(4);
     for round in [3, 4] {
         assert_eq!(m.run(sweep(round)).unwrap_err().kind, ErrorKind::Conflict);
     }
@@ -187,10 +188,10 @@ fn repeated_start_with_the_same_token_gets_the_same_round() {
         })
     };
     let two = at_round(2);
-    assert_eq!(m.meta(start(1)), two);
-    assert_eq!(m.meta(start(1)), two);
-    assert_eq!(m.meta(start(2)), at_round(3));
-    assert!(m.meta(start(0)).is_err());
+    assert_eq!(m.run_meta(start(1)), two);
+    assert_eq!(m.run_meta(start(1)), two);
+    assert_eq!(m.run_meta(start(2)), at_round(3));
+    assert!(m.run_meta(start(0)).is_err());
     assert!(m.run(start(1)).is_err());
     let report = |round| {
         Op::ReportGc(op::ReportGc {
@@ -198,8 +199,8 @@ fn repeated_start_with_the_same_token_gets_the_same_round() {
             report: Bytes::from_static(b"{}"),
         })
     };
-    assert!(m.meta(report(2)).is_err());
-    m.meta(report(3)).unwrap();
+    assert!(m.run_meta(report(2)).is_err());
+    m.run_meta(report(3)).unwrap();
 }
 
 #[test]
@@ -208,7 +209,7 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
     let kept = |keep| {
         Op::KeepCheckpoint(request::KeepCheckpoint {
             sandbox: id(),
-            checkpoint: listed(&[2]),
+            checkpoint: join_checkpoints(&[2]),
             keep,
         })
     };
@@ -246,7 +247,7 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
             ..op::Purge::default()
         })
     };
-    m.round(2);
+    m.begin_round(2);
     m.run(purge()).unwrap();
     assert!(row(&m, 1).is_some());
     m.advance_fence(2);
@@ -270,13 +271,14 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
             round,
         })
     };
-    m.meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
-    m.meta(Op::AdvanceFence(op::Round { round: 2 })).unwrap();
-    assert!(m.meta(put(1)).unwrap_err().upload_again);
-    m.meta(put(2)).unwrap();
-    m.meta(put(1)).unwrap();
+    m.run_meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
+    m.run_meta(Op::AdvanceFence(op::Round { round: 2 }))
+        .unwrap();
+    assert!(m.run_meta(put(1)).unwrap_err().upload_again);
+    m.run_meta(put(2)).unwrap();
+    m.run_meta(put(1)).unwrap();
     let image = m.0[&keys::image("i")].clone();
-    m.meta(Op::RemoveImage(request::Image { name: "i".into() }))
+    m.run_meta(Op::RemoveImage(request::Image { name: "i".into() }))
         .unwrap();
     let tail = keys::image_grave_tail(GcRound(2), &image);
     let grave = keys::image_grave(&tail);
@@ -284,11 +286,12 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
         images: vec![tail.into()],
         ..op::Purge::default()
     });
-    m.meta(purge.clone()).unwrap();
+    m.run_meta(purge.clone()).unwrap();
     assert!(m.0.contains_key(&grave));
-    m.meta(Op::BeginRound(op::Round { round: 3 })).unwrap();
-    m.meta(Op::AdvanceFence(op::Round { round: 3 })).unwrap();
-    m.meta(purge).unwrap();
+    m.run_meta(Op::BeginRound(op::Round { round: 3 })).unwrap();
+    m.run_meta(Op::AdvanceFence(op::Round { round: 3 }))
+        .unwrap();
+    m.run_meta(purge).unwrap();
     assert!(!m.0.contains_key(&grave));
 }
 
@@ -296,8 +299,9 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
 #[test]
 fn both_images_of_one_name_that_were_removed_in_a_round_stay_roots() {
     let mut m = Memory::default();
-    m.meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
-    m.meta(Op::AdvanceFence(op::Round { round: 2 })).unwrap();
+    m.run_meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
+    m.run_meta(Op::AdvanceFence(op::Round { round: 2 }))
+        .unwrap();
     for root in [1, 2] {
         let put = request::PutImage {
             name: "i".into(),
@@ -305,9 +309,9 @@ fn both_images_of_one_name_that_were_removed_in_a_round_stay_roots() {
             roots: join_names(&[ChunkName([root; 32])]),
             round: 2,
         };
-        m.meta(Op::PutImage(put)).unwrap();
+        m.run_meta(Op::PutImage(put)).unwrap();
         let image = m.0[&keys::image("i")].clone();
-        m.meta(Op::RemoveImage(request::Image { name: "i".into() }))
+        m.run_meta(Op::RemoveImage(request::Image { name: "i".into() }))
             .unwrap();
         let grave = keys::image_grave(&keys::image_grave_tail(GcRound(2), &image));
         assert_eq!(m.0.get(&grave), Some(&image));
@@ -334,12 +338,15 @@ fn repeated_retention_rules_and_labels_change_nothing() {
             ..Keep::default()
         }),
     );
-    m.meta(set(&rules)).unwrap();
-    m.meta(set(&rules)).unwrap();
+    m.run_meta(set(&rules)).unwrap();
+    m.run_meta(set(&rules)).unwrap();
     let stored = RetentionRules::decode(&m.0[&keys::retention_rules()]).unwrap();
     assert_eq!((stored.version, &stored.rules), (1, &rules.rules));
     rules.set_rule(Scope::All, None);
-    assert_eq!(m.meta(set(&rules)).unwrap_err().kind, ErrorKind::Conflict);
+    assert_eq!(
+        m.run_meta(set(&rules)).unwrap_err().kind,
+        ErrorKind::Conflict
+    );
     let before = m.changes();
     let labels = BTreeMap::from([("team".to_owned(), "x".to_owned())]);
     let label = || {

@@ -43,7 +43,7 @@ impl Memory {
         self.run_at(GroupKind::Shard, 0, op)
     }
 
-    fn meta(&mut self, op: Op) -> Result<Reply, Refusal> {
+    fn run_meta(&mut self, op: Op) -> Result<Reply, Refusal> {
         self.run_at(GroupKind::Meta, 0, op)
     }
 
@@ -133,6 +133,7 @@ fn kind(result: Result<Reply, Refusal>) -> ErrorKind {
     result.unwrap_err().kind
 }
 
+/// Builds an `AddChunks` with these kind bits. The number of a chunk is also its length.
 fn add_kind(session: u8, names: &[u8], expires_ms: u64, kind: u8) -> Op {
     let lens: Vec<u8> = names
         .iter()
@@ -330,28 +331,31 @@ fn name_of_a_sandbox_that_was_never_created_can_be_replaced() {
             replacing: replacing.map(bytes16).unwrap_or_default(),
         })
     };
-    let fence = |n| Op::TombstoneSandbox(op::TombstoneSandbox { id: bytes16(n) });
-    assert_eq!(meta.meta(reserve(1, None)), Ok(Reply::Done));
+    let tombstone = |n| Op::TombstoneSandbox(op::TombstoneSandbox { id: bytes16(n) });
+    assert_eq!(meta.run_meta(reserve(1, None)), Ok(Reply::Done));
     // The creator died here. Another client blocks the id and takes the name.
-    assert_eq!(meta.meta(reserve(2, None)), Ok(Reply::TakenBy(id(1))));
-    assert_eq!(shard.run(fence(1)), Ok(Reply::Exists(false)));
-    assert_eq!(meta.meta(reserve(2, Some(1))), Ok(Reply::Done));
+    assert_eq!(meta.run_meta(reserve(2, None)), Ok(Reply::TakenBy(id(1))));
+    assert_eq!(shard.run(tombstone(1)), Ok(Reply::Exists(false)));
+    assert_eq!(meta.run_meta(reserve(2, Some(1))), Ok(Reply::Done));
     // The late command of the dead creator is refused.
     assert_eq!(kind(shard.run(create(1, "x"))), ErrorKind::Conflict);
     shard.run(create(2, "x")).unwrap();
-    assert_eq!(meta.meta(reserve(3, None)), Ok(Reply::TakenBy(id(2))));
-    assert_eq!(shard.run(fence(2)), Ok(Reply::Exists(true)));
-    assert_eq!(meta.meta(reserve(3, Some(1))), Ok(Reply::TakenBy(id(2))));
+    assert_eq!(meta.run_meta(reserve(3, None)), Ok(Reply::TakenBy(id(2))));
+    assert_eq!(shard.run(tombstone(2)), Ok(Reply::Exists(true)));
+    assert_eq!(
+        meta.run_meta(reserve(3, Some(1))),
+        Ok(Reply::TakenBy(id(2)))
+    );
     let release = |n| {
         Op::ReleaseName(op::ReleaseName {
             name: "x".into(),
             id: bytes16(n),
         })
     };
-    meta.meta(release(1)).unwrap();
-    assert_eq!(meta.meta(reserve(3, None)), Ok(Reply::TakenBy(id(2))));
-    meta.meta(release(2)).unwrap();
-    assert_eq!(meta.meta(reserve(3, None)), Ok(Reply::Done));
+    meta.run_meta(release(1)).unwrap();
+    assert_eq!(meta.run_meta(reserve(3, None)), Ok(Reply::TakenBy(id(2))));
+    meta.run_meta(release(2)).unwrap();
+    assert_eq!(meta.run_meta(reserve(3, None)), Ok(Reply::Done));
 }
 
 #[test]
@@ -373,14 +377,14 @@ fn session_expires_at_its_latest_renewal() {
 #[test]
 fn command_for_the_other_kind_of_group_is_refused() {
     let mut m = Memory::default();
-    assert_eq!(kind(m.meta(create(1, "a"))), ErrorKind::Invalid);
+    assert_eq!(kind(m.run_meta(create(1, "a"))), ErrorKind::Invalid);
     let image = Op::PutImage(request::PutImage {
         name: "i".into(),
         record: Bytes::new(),
         ..request::PutImage::default()
     });
     assert_eq!(kind(m.run(image.clone())), ErrorKind::Invalid);
-    m.meta(image).unwrap();
+    m.run_meta(image).unwrap();
     let empty = Command::default();
     assert!(apply(GroupKind::Meta, &m, &empty).result.is_err());
 }
@@ -391,9 +395,12 @@ enum Step {
         token: u8,
     },
     Commit {
+        /// The commit names the present epoch minus this.
         behind: u64,
-        ahead: u64,
+        /// 0 skips a turn, 1 is the next turn, 2 repeats the last one.
+        turns_back: u64,
         variant: u8,
+        /// The turn names the head, if there is one, instead of a new checkpoint.
         clean: bool,
     },
     Repeat {
@@ -404,8 +411,8 @@ enum Step {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         1 => (1u8..5).prop_map(|token| Step::Acquire { token }),
-        6 => (0u64..3, 0u64..3, 0u8..2, any::<bool>()).prop_map(|(behind, ahead, variant, clean)| {
-            Step::Commit { behind, ahead, variant, clean }
+        6 => (0u64..3, 0u64..3, 0u8..2, any::<bool>()).prop_map(|(behind, turns_back, variant, clean)| {
+            Step::Commit { behind, turns_back, variant, clean }
         }),
         2 => (0usize..20).prop_map(|back| Step::Repeat { back }),
     ];
@@ -433,9 +440,9 @@ proptest! {
                     prop_assert_eq!(&result, &Ok(Reply::Epoch(after.epoch)));
                     sent.push((op, result));
                 }
-                Step::Commit { behind, ahead, variant, clean } => {
+                Step::Commit { behind, turns_back, variant, clean } => {
                     let next = before.last_turn.0 + 1;
-                    let turn = (next + 1).saturating_sub(ahead).max(1);
+                    let turn = (next + 1).saturating_sub(turns_back).max(1);
                     let epoch = before.epoch.0.saturating_sub(behind);
                     let previous = before.head.filter(|_| clean);
                     let c = commit(1, epoch, turn, variant, previous);
@@ -494,8 +501,8 @@ proptest! {
         let mut m = Memory::default();
         let mut chunks: BTreeMap<u8, GcRound> = BTreeMap::new();
         let (mut round, mut fence) = (GcRound::FIRST, GcRound::FIRST);
-        for (what, session, names) in steps {
-            match what {
+        for (action, session, names) in steps {
+            match action {
                 0 => {
                     m.run(end(session)).unwrap();
                 }

@@ -142,6 +142,7 @@ pub fn list_groups(replicas: &Replicas) -> Vec<GroupId> {
     here.map(|(group, _)| *group).collect()
 }
 
+/// Applies one operation of a batch, as [`DiskOp`] specifies it.
 pub fn apply_op(replicas: &mut Replicas, op: &DiskOp) {
     if let DiskOp::Destroy { group } = op {
         // The vote outlives the replica that gave it.

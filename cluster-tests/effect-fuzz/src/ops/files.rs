@@ -1,4 +1,4 @@
-//! Building blocks for operations on files.
+//! Building blocks for the file operations in `ops/mod.rs` and `ops/memory.rs`.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
 
-pub(super) fn rw(path: &str) -> Result<File> {
+pub(super) fn open_rw(path: &str) -> Result<File> {
     // Non-blocking, because the name may be a fifo.
     Ok(OpenOptions::new()
         .read(true)
@@ -19,7 +19,7 @@ pub(super) fn rw(path: &str) -> Result<File> {
         .open(path)?)
 }
 
-pub(super) fn ro(path: &str) -> Result<File> {
+pub(super) fn open_ro(path: &str) -> Result<File> {
     let mut options = OpenOptions::new();
     Ok(options
         .read(true)
@@ -35,6 +35,7 @@ pub(super) fn write_all(path: &str, bytes: &[u8]) -> Result<()> {
     Ok(file.write_all(bytes)?)
 }
 
+/// Returns pseudo-random bytes that depend only on the seed (xorshift).
 pub(crate) fn noise(len: u64, seed: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut word = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -48,11 +49,11 @@ pub(crate) fn noise(len: u64, seed: u64) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn shm(name: &str) -> String {
+pub(super) fn shm_path(name: &str) -> String {
     format!("/dev/shm/{name}")
 }
 
-pub(super) fn direct(path: &str, byte: u8) -> Result<()> {
+pub(super) fn write_direct(path: &str, byte: u8) -> Result<()> {
     #[repr(align(4096))]
     struct Block([u8; 4096]);
     let block = Block([byte; 4096]);
@@ -70,7 +71,7 @@ pub(super) fn direct(path: &str, byte: u8) -> Result<()> {
 pub(super) fn splice(path: &str) -> Result<()> {
     let (reader, mut writer) = std::io::pipe()?;
     writer.write_all(b"through a pipe")?;
-    let to = rw(path)?;
+    let to = open_rw(path)?;
     let none = std::ptr::null_mut();
     // SAFETY: both descriptors are open; no offsets are given.
     let moved = unsafe { libc::splice(reader.as_raw_fd(), none, to.as_raw_fd(), none, 14, 0) };
@@ -123,7 +124,7 @@ pub(super) fn set_xattr(path: &str, name: &str, value: &[u8]) -> Result<()> {
     Ok(rustix::fs::lsetxattr(path, name, value, flags)?)
 }
 
-pub(super) fn acl(path: &str, user: u32) -> Result<()> {
+pub(super) fn set_acl(path: &str, user: u32) -> Result<()> {
     // posix_acl_xattr: version 2, then tag, permissions, id of owner, user, group, mask and others.
     let mut acl = 2u32.to_le_bytes().to_vec();
     for (tag, permissions, id) in [
@@ -157,8 +158,8 @@ pub(super) fn read_all(dir: &Path) -> Result<()> {
 }
 
 /// Rewrites a file with the same bytes and restores its times, so that nothing changed.
-pub(super) fn same_bytes(path: &str) -> Result<()> {
-    let file = rw(path)?;
+pub(super) fn rewrite_same_bytes(path: &str) -> Result<()> {
+    let file = open_rw(path)?;
     let meta = file.metadata()?;
     let mut bytes = vec![0; meta.len().min(1 << 20) as usize];
     file.read_exact_at(&mut bytes, 0)?;
@@ -167,8 +168,8 @@ pub(super) fn same_bytes(path: &str) -> Result<()> {
 }
 
 /// Changes a file and restores its modification time, as some tools do.
-pub(super) fn behind_times(path: &str, byte: u8) -> Result<()> {
-    let file = rw(path)?;
+pub(super) fn write_keeping_mtime(path: &str, byte: u8) -> Result<()> {
+    let file = open_rw(path)?;
     let meta = file.metadata()?;
     ensure!(meta.len() > 0, "empty");
     file.write_all_at(&[byte], u64::from(byte) % meta.len())?;
@@ -176,7 +177,7 @@ pub(super) fn behind_times(path: &str, byte: u8) -> Result<()> {
 }
 
 /// Makes a change and undoes it.
-pub(super) fn there_and_back(what: &str, path: &str, dir: &str) -> Result<()> {
+pub(super) fn change_and_undo(what: &str, path: &str, dir: &str) -> Result<()> {
     let other = format!("{dir}/there-and-back");
     match what {
         "rename" => {
@@ -200,7 +201,7 @@ pub(super) fn there_and_back(what: &str, path: &str, dir: &str) -> Result<()> {
             fs::remove_file(&other)?;
         }
         "fifo" => {
-            fifo(&other)?;
+            make_fifo(&other)?;
             fs::remove_file(&other)?;
         }
         "chmod" => {
@@ -214,7 +215,7 @@ pub(super) fn there_and_back(what: &str, path: &str, dir: &str) -> Result<()> {
             set_times(path, meta.mtime(), meta.mtime_nsec())?;
         }
         "truncate" => {
-            let file = rw(path)?;
+            let file = open_rw(path)?;
             let meta = file.metadata()?;
             file.set_len(meta.len() + 10_000)?;
             file.set_len(meta.len())?;
@@ -229,7 +230,7 @@ pub(super) fn there_and_back(what: &str, path: &str, dir: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn fifo(path: &str) -> Result<()> {
+pub(super) fn make_fifo(path: &str) -> Result<()> {
     let path = CString::new(path)?;
     // SAFETY: a terminated string that outlives the call.
     let answer = unsafe { libc::mkfifo(path.as_ptr(), 0o644) };

@@ -1,4 +1,5 @@
-//! The objects that a process of the sandbox keeps between operations.
+//! The objects that a process of the sandbox keeps between operations. The other files of `ops`
+//! create and change them.
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter};
@@ -35,6 +36,7 @@ pub(super) struct Own {
     pub(super) pipe: Option<(PipeReader, PipeWriter)>,
     pub(super) pair: Option<(UnixStream, UnixStream)>,
     pub(super) memory: Option<File>,
+    /// The address of a shared anonymous page.
     pub(super) shared: Option<usize>,
     pub(super) descriptor: Option<OwnedFd>,
     pub(super) datagrams: Option<UnixDatagram>,

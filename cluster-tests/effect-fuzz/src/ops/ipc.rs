@@ -1,4 +1,6 @@
 //! System V objects and POSIX message queues, which outlive the processes that create them.
+//! `Held::operate` passes the `ipc` lines of a script here. Operations with the prefix `un` remove
+//! an object.
 
 use std::ffi::CString;
 
@@ -77,7 +79,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             }
         }
         "queue" => {
-            let name = queue(word(1)?)?;
+            let name = queue_name(word(1)?)?;
             let flags = libc::O_CREAT | libc::O_RDWR | libc::O_NONBLOCK;
             let attributes = std::ptr::null_mut::<libc::mq_attr>();
             // SAFETY: a terminated name; null attributes select the kernel's defaults.
@@ -90,7 +92,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
             check(sent)?;
         }
         "unqueue" => {
-            let name = queue(word(1)?)?;
+            let name = queue_name(word(1)?)?;
             // SAFETY: a terminated name.
             check(unsafe { libc::mq_unlink(name.as_ptr()) })?;
         }
@@ -109,6 +111,6 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn queue(name: &str) -> Result<CString> {
+fn queue_name(name: &str) -> Result<CString> {
     Ok(CString::new(format!("/{name}"))?)
 }

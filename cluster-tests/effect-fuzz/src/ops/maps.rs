@@ -1,4 +1,5 @@
-//! Shared mappings of files, and all ways to change them.
+//! Shared mappings of files, and all ways to change them. `Held::operate` calls these methods; `at`
+//! is the index of the mapping.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -10,12 +11,12 @@ use anyhow::{Context, Result, bail, ensure};
 use super::held::{Held, Mapped};
 
 /// The size of each mapping.
-const MAPPED: usize = 8192;
+const MAP_LEN: usize = 8192;
 
 impl Held {
     pub(super) fn map(&mut self, at: usize, file: File) -> Result<()> {
-        if file.metadata()?.len() < MAPPED as u64 {
-            file.set_len(MAPPED as u64)?;
+        if file.metadata()?.len() < MAP_LEN as u64 {
+            file.set_len(MAP_LEN as u64)?;
         }
         self.unmap(at);
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
@@ -23,7 +24,7 @@ impl Held {
         let address = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
-                MAPPED,
+                MAP_LEN,
                 protection,
                 flags,
                 file.as_raw_fd(),
@@ -46,7 +47,7 @@ impl Held {
     pub(super) fn unmap(&mut self, at: usize) {
         if let Some(Mapped { address, .. }) = self.maps[at].take() {
             // SAFETY: the mapping was made with this length, and nothing refers to it any more.
-            unsafe { libc::munmap(address.cast(), MAPPED) };
+            unsafe { libc::munmap(address.cast(), MAP_LEN) };
         }
     }
 
@@ -54,7 +55,7 @@ impl Held {
     pub(super) fn protect(&mut self, at: usize, protection: i32) -> Result<()> {
         let mapped = self.maps[at].as_mut().context("nothing mapped")?;
         // SAFETY: the mapping has this length, and nothing stores to it while it is not writable.
-        let answer = unsafe { libc::mprotect(mapped.address.cast(), MAPPED, protection) };
+        let answer = unsafe { libc::mprotect(mapped.address.cast(), MAP_LEN, protection) };
         ensure!(answer == 0, "{}", std::io::Error::last_os_error());
         mapped.writable = protection & libc::PROT_WRITE != 0;
         Ok(())
@@ -63,7 +64,7 @@ impl Held {
     pub(super) fn store(&self, at: usize, offset: usize, byte: u8) -> Result<()> {
         let mapped = self.maps[at].as_ref().context("nothing mapped")?;
         let (address, file) = (mapped.address, &mapped.file);
-        let offset = offset % MAPPED;
+        let offset = offset % MAP_LEN;
         ensure!(mapped.writable, "not writable");
         ensure!(file.metadata()?.len() > offset as u64, "past the end");
         // SAFETY: within the mapping, and within the file, which nobody else shortens: operations
@@ -77,8 +78,8 @@ impl Held {
         let mapped = self.maps[at].as_mut().context("nothing mapped")?;
         ensure!(mapped.writable, "not writable");
         let len = mapped.file.metadata()?.len();
-        ensure!(len >= MAPPED as u64, "past the end");
-        let offset = usize::from(byte) * 31 % MAPPED;
+        ensure!(len >= MAP_LEN as u64, "past the end");
+        let offset = usize::from(byte) * 31 % MAP_LEN;
         // SAFETY: within the mapping.
         let place = unsafe { mapped.address.add(offset) };
         match how {
@@ -88,7 +89,7 @@ impl Held {
                 let none = std::ptr::null_mut::<libc::c_void>();
                 let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
                 // SAFETY: a place of the kernel's choice, which the move then replaces.
-                let to = unsafe { libc::mmap(none, MAPPED, libc::PROT_NONE, flags, -1, 0) };
+                let to = unsafe { libc::mmap(none, MAP_LEN, libc::PROT_NONE, flags, -1, 0) };
                 ensure!(
                     to != libc::MAP_FAILED,
                     "{}",
@@ -97,7 +98,7 @@ impl Held {
                 let from = mapped.address.cast();
                 // SAFETY: both are this process's own, of this length, and nothing else refers to
                 // them.
-                let moved = unsafe { libc::mremap(from, MAPPED, MAPPED, fresh, to) };
+                let moved = unsafe { libc::mremap(from, MAP_LEN, MAP_LEN, fresh, to) };
                 ensure!(
                     moved != libc::MAP_FAILED,
                     "{}",

@@ -1,4 +1,5 @@
-//! Operations on `/dev/shm`, and mounts inside the sandbox.
+//! Operations on `/dev/shm`, and mounts inside the sandbox. `Held::operate` passes the `shm` and
+//! `mount` lines of a script here.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
@@ -6,16 +7,18 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use anyhow::{Context, Result, bail};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
-use super::files::{noise, rw, same_bytes, set_times, set_xattr, shm, there_and_back, utimes};
+use super::files::{
+    change_and_undo, noise, open_rw, rewrite_same_bytes, set_times, set_xattr, shm_path, utimes,
+};
 
 pub(super) fn operate(words: &[&str]) -> Result<()> {
     let word = |i: usize| words.get(i).copied().context("too few words");
     let number = |i: usize| -> Result<u64> { Ok(word(i)?.parse()?) };
-    let path = |i: usize| -> Result<String> { Ok(shm(word(i)?)) };
+    let path = |i: usize| -> Result<String> { Ok(shm_path(word(i)?)) };
     match word(0)? {
         "write" => fs::write(path(1)?, noise(number(2)?, number(3)?))?,
-        "patch" => rw(&path(1)?)?.write_all_at(&noise(3, number(3)?), number(2)?)?,
-        "truncate" => rw(&path(1)?)?.set_len(number(2)?)?,
+        "patch" => open_rw(&path(1)?)?.write_all_at(&noise(3, number(3)?), number(2)?)?,
+        "truncate" => open_rw(&path(1)?)?.set_len(number(2)?)?,
         "remove" => {
             let path = path(1)?;
             match fs::symlink_metadata(&path)?.is_dir() {
@@ -31,14 +34,14 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
         "chown" => std::os::unix::fs::lchown(path(1)?, Some(number(2)? as u32), None)?,
         "utimes" => utimes(&path(1)?, word(2)?)?,
         "xattr" => set_xattr(&path(1)?, "user.k0", word(2)?.as_bytes())?,
-        "samebytes" => same_bytes(&path(1)?)?,
+        "samebytes" => rewrite_same_bytes(&path(1)?)?,
         "behind" => {
             let path = path(1)?;
             let meta = fs::metadata(&path)?;
-            rw(&path)?.write_all_at(&[number(2)? as u8], 0)?;
+            open_rw(&path)?.write_all_at(&[number(2)? as u8], 0)?;
             set_times(&path, meta.mtime(), meta.mtime_nsec())?;
         }
-        "back" => there_and_back(word(1)?, &path(2)?, "/dev/shm")?,
+        "back" => change_and_undo(word(1)?, &path(2)?, "/dev/shm")?,
         // Like a named semaphore of the C library: a file whose first word is the value.
         "post" => {
             let file = File::options()
@@ -46,7 +49,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
                 .write(true)
                 .create(true)
                 .truncate(false)
-                .open(shm(&format!("sem.{}", word(1)?)))?;
+                .open(shm_path(&format!("sem.{}", word(1)?)))?;
             let mut value = [0; 8];
             let _ = file.read_exact_at(&mut value, 0);
             file.write_all_at(&(u64::from_le_bytes(value) + 1).to_le_bytes(), 0)?;
@@ -57,7 +60,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
 }
 
 /// Mounts and unmounts inside the sandbox.
-pub(super) fn mounts(words: &[&str]) -> Result<()> {
+pub(super) fn change_mounts(words: &[&str]) -> Result<()> {
     match words {
         ["tmpfs", dir] => {
             fs::create_dir_all(dir)?;

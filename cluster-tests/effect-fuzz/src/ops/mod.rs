@@ -1,4 +1,5 @@
 //! Runs operations in a process of the sandbox. Many fail, usually because a name does not exist.
+//! `child.rs` and `recover/inside.rs` pass the words of each script line to `Held::operate`.
 
 mod files;
 mod held;
@@ -20,8 +21,8 @@ use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, RenameFlags};
 
 pub(crate) use self::files::noise;
 use self::files::{
-    acl, behind_times, direct, fifo, read_all, renameat, ro, rw, same_bytes, set_xattr, shm,
-    splice, there_and_back, utimes, write_all,
+    change_and_undo, make_fifo, open_ro, open_rw, read_all, renameat, rewrite_same_bytes, set_acl,
+    set_xattr, shm_path, splice, utimes, write_all, write_direct, write_keeping_mtime,
 };
 pub(crate) use self::held::Held;
 pub(crate) use crate::script::HELD;
@@ -36,11 +37,11 @@ impl Held {
         let slot = |i: usize| -> Result<usize> { Ok((number(i)? % HELD) as usize) };
         match words {
             ["shm", rest @ ..] => return memory::operate(rest),
-            ["mount", rest @ ..] => return memory::mounts(rest),
+            ["mount", rest @ ..] => return memory::change_mounts(rest),
             ["ipc", rest @ ..] => return ipc::operate(rest),
-            ["own", rest @ ..] => return self.own(rest),
+            ["own", rest @ ..] => return self.change_own_state(rest),
             ["other", rest @ ..] => return others::operate(&self.pids, rest),
-            ["back", what, path, dir] => return there_and_back(what, path, dir),
+            ["back", what, path, dir] => return change_and_undo(what, path, dir),
             _ => {}
         }
         match word(0)? {
@@ -53,35 +54,36 @@ impl Held {
                 .custom_flags(libc::O_NONBLOCK)
                 .open(word(1)?)?
                 .write_all(&noise(number(2)?, number(3)?))?,
-            "patch" => rw(word(1)?)?.write_all_at(&noise(number(3)?, number(4)?), number(2)?)?,
+            "patch" => {
+                open_rw(word(1)?)?.write_all_at(&noise(number(3)?, number(4)?), number(2)?)?;
+            }
             "twice" => {
-                let file = rw(word(1)?)?;
+                let file = open_rw(word(1)?)?;
                 file.write_all_at(b"once", 0)?;
                 file.write_all_at(&noise(5, number(2)?), 0)?;
             }
-            "truncate" => rw(word(1)?)?.set_len(number(2)?)?,
+            "truncate" => open_rw(word(1)?)?.set_len(number(2)?)?,
             "fallocate" => {
                 let mode = number(2)? as i32;
-                // Punching a hole requires the flag to keep the size.
-                let file = rw(word(1)?)?;
+                let file = open_rw(word(1)?)?;
                 // SAFETY: no pointers.
                 let answer = unsafe {
                     libc::fallocate(file.as_raw_fd(), mode, number(3)? as i64, number(4)? as i64)
                 };
                 ensure!(answer == 0, "{}", std::io::Error::last_os_error());
             }
-            "direct" => direct(word(1)?, number(2)? as u8)?,
+            "direct" => write_direct(word(1)?, number(2)? as u8)?,
             "splice" => splice(word(1)?)?,
             "sendfile" => {
-                let (from, to) = (ro(word(1)?)?, rw(word(2)?)?);
+                let (from, to) = (open_ro(word(1)?)?, open_rw(word(2)?)?);
                 rustix::fs::sendfile(&to, &from, None, 3000)?;
             }
             "copyrange" => {
-                let (from, to) = (ro(word(1)?)?, rw(word(2)?)?);
+                let (from, to) = (open_ro(word(1)?)?, open_rw(word(2)?)?);
                 rustix::fs::copy_file_range(&from, None, &to, None, 5000)?;
             }
             "symlink" => symlink(word(1)?, word(2)?)?,
-            "fifo" => fifo(word(1)?)?,
+            "fifo" => make_fifo(word(1)?)?,
             "mkdir" => fs::create_dir_all(word(1)?)?,
             "rmdir" => fs::remove_dir(word(1)?)?,
             "removetree" => {
@@ -102,9 +104,9 @@ impl Held {
             "utimes" => utimes(word(1)?, word(2)?)?,
             "setxattr" => set_xattr(word(1)?, word(2)?, word(3)?.as_bytes())?,
             "rmxattr" => rustix::fs::lremovexattr(word(1)?, word(2)?)?,
-            "acl" => acl(word(1)?, number(2)? as u32)?,
+            "acl" => set_acl(word(1)?, number(2)? as u32)?,
             "flags" => {
-                let file = ro(word(1)?)?;
+                let file = open_ro(word(1)?)?;
                 let settable = IFlags::NODUMP | IFlags::NOATIME;
                 let wanted = IFlags::from_bits_retain(number(2)? as _) & settable;
                 let now = rustix::fs::ioctl_getflags(&file)?;
@@ -121,7 +123,7 @@ impl Held {
                 let file = self.file(slot(1)?)?;
                 rustix::fs::linkat(file, "", CWD, word(2)?, AtFlags::EMPTY_PATH)?;
             }
-            "open" => self.files[slot(1)?] = Some(rw(word(2)?)?),
+            "open" => self.files[slot(1)?] = Some(open_rw(word(2)?)?),
             "heldwrite" => self
                 .file(slot(1)?)?
                 .write_all_at(&noise(9, number(3)?), number(2)?)?,
@@ -130,9 +132,9 @@ impl Held {
                 .file(slot(1)?)?
                 .set_permissions(PermissionsExt::from_mode(number(2)? as u32))?,
             "close" => self.files[slot(1)?] = None,
-            "fsync" => rw(word(1)?)?.sync_all()?,
-            "map" => self.map(slot(1)?, rw(word(2)?)?)?,
-            "mapelsewhere" => self.map(slot(1)?, rw(&format!("{ELSEWHERE}/{}", word(2)?))?)?,
+            "fsync" => open_rw(word(1)?)?.sync_all()?,
+            "map" => self.map(slot(1)?, open_rw(word(2)?)?)?,
+            "mapelsewhere" => self.map(slot(1)?, open_rw(&format!("{ELSEWHERE}/{}", word(2)?))?)?,
             "device" => {
                 let path = CString::new(word(1)?)?;
                 // Only null, zero and full, which are harmless even without nodev.
@@ -162,9 +164,9 @@ impl Held {
                 self.protect(at, libc::PROT_READ | libc::PROT_WRITE)?;
                 self.store(at, number(2)? as usize, number(3)? as u8)?;
             }
-            "shmmap" => self.map(slot(1)?, rw(&shm(word(2)?))?)?,
-            "samebytes" => same_bytes(word(1)?)?,
-            "behind" => behind_times(word(1)?, number(2)? as u8)?,
+            "shmmap" => self.map(slot(1)?, open_rw(&shm_path(word(2)?))?)?,
+            "samebytes" => rewrite_same_bytes(word(1)?)?,
+            "behind" => write_keeping_mtime(word(1)?, number(2)? as u8)?,
             "mapped" => self.change_mapped(word(1)?, slot(2)?, number(3)? as u8)?,
             "heldxattr" => {
                 let value = [number(2)? as u8];
@@ -192,8 +194,8 @@ impl Held {
     /// rarely.
     fn chain(&mut self, path: &str, byte: u64) -> Result<()> {
         write_all(path, &noise(9000, byte))?;
-        self.map(3, rw(path)?)?;
-        self.files[3] = Some(rw(path)?);
+        self.map(3, open_rw(path)?)?;
+        self.files[3] = Some(open_rw(path)?);
         let other = format!("{path}{}", byte % 3);
         match byte % 4 {
             0 => fs::rename(path, &other)?,
@@ -216,9 +218,9 @@ impl Held {
         match round % 64 {
             1 => {
                 write_all(&path, &noise(9000, round))?;
-                self.map(1, rw(&path)?)?;
+                self.map(1, open_rw(&path)?)?;
             }
-            n if n % 9 == 0 => rw(&path)?.write_all_at(&[byte; 3], round % 8000)?,
+            n if n % 9 == 0 => open_rw(&path)?.write_all_at(&[byte; 3], round % 8000)?,
             10 | 40 => fs::rename(&path, &other)?,
             11 | 50 => fs::rename(&other, &path)?,
             20 => set_xattr(&path, "user.k0", &[byte])?,

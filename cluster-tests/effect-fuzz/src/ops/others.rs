@@ -1,4 +1,5 @@
-//! Changes to the state of another process, which may be sleeping.
+//! Changes to the state of another process, which may be sleeping. `Held::operate` passes the
+//! `other` lines of a script here.
 
 use std::fs;
 use std::io::Write;
@@ -9,7 +10,7 @@ use std::sync::atomic::AtomicU8;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::own::limit;
+use super::own::{FIRST_PORT, limit_core_size};
 use crate::script::SLOTS;
 
 /// The target of writes from other processes. All are forks, so its address is the same in each.
@@ -25,7 +26,7 @@ pub(super) fn operate(pids: &[i32; SLOTS], words: &[&str]) -> Result<()> {
     };
     match word(0)? {
         // The signal is blocked in all processes, so it stays pending.
-        "signal" => call(|pid| unsafe_kill(pid, libc::SIGUSR1), pid()?),
+        "signal" => call_checked(|pid| send_signal(pid, libc::SIGUSR1), pid()?),
         "nice" => {
             let (who, nice) = (pid()? as u32, number(2)? as i32 % 19);
             // SAFETY: no pointers.
@@ -33,7 +34,7 @@ pub(super) fn operate(pids: &[i32; SLOTS], words: &[&str]) -> Result<()> {
             ensure!(answer == 0, "{}", std::io::Error::last_os_error());
             Ok(())
         }
-        "limit" => limit(pid()?, number(2)?),
+        "limit" => limit_core_size(pid()?, number(2)?),
         "score" => Ok(fs::write(
             format!("/proc/{}/oom_score_adj", pid()?),
             format!("{}", number(2)? % 1000),
@@ -49,19 +50,19 @@ pub(super) fn operate(pids: &[i32; SLOTS], words: &[&str]) -> Result<()> {
             Ok(())
         }
         "connect" => {
-            let mut stream = TcpStream::connect(("127.0.0.1", 20_000 + number(1)? as u16))?;
+            let mut stream = TcpStream::connect(("127.0.0.1", FIRST_PORT + number(1)? as u16))?;
             Ok(stream.write_all(b"hello")?)
         }
         other => bail!("no such operation on others: {other}"),
     }
 }
 
-fn call(what: impl Fn(i32) -> i32, pid: i32) -> Result<()> {
+fn call_checked(what: impl Fn(i32) -> i32, pid: i32) -> Result<()> {
     ensure!(what(pid) == 0, "{}", std::io::Error::last_os_error());
     Ok(())
 }
 
-fn unsafe_kill(pid: i32, signal: i32) -> i32 {
+fn send_signal(pid: i32, signal: i32) -> i32 {
     // SAFETY: no pointers.
     unsafe { libc::kill(pid, signal) }
 }

@@ -1,4 +1,5 @@
-//! Changes to a process's own kernel state, other than files and memory.
+//! Changes to a process's own kernel state, other than files and memory. `Held::operate` passes the
+//! `own` lines of a script here.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -18,6 +19,9 @@ use rustix::time::{
 use super::files::noise;
 use super::held::{Held, Own};
 
+/// The operations `own listen N` and `other connect N` meet at this port plus N.
+pub(super) const FIRST_PORT: u16 = 20_000;
+
 /// Converts the result of a system call.
 fn check(answer: i32) -> Result<i32> {
     ensure!(answer >= 0, "{}", std::io::Error::last_os_error());
@@ -25,7 +29,7 @@ fn check(answer: i32) -> Result<i32> {
 }
 
 impl Held {
-    pub(super) fn own(&mut self, words: &[&str]) -> Result<()> {
+    pub(super) fn change_own_state(&mut self, words: &[&str]) -> Result<()> {
         let word = |i: usize| words.get(i).copied().context("too few words");
         let number = |i: usize| -> Result<u64> { Ok(word(i)?.parse()?) };
         let own = &mut self.own;
@@ -46,7 +50,7 @@ impl Held {
                 // SAFETY: no pointers.
                 check(unsafe { libc::setpriority(which, 0, nice) })?;
             }
-            "limit" => limit(0, number(1)?)?,
+            "limit" => limit_core_size(0, number(1)?)?,
             "timer" => {
                 let far = libc::timeval {
                     tv_sec: 100_000 + number(1)? as i64,
@@ -115,7 +119,7 @@ impl Held {
                 epoll::add(&poll, reader, data, epoll::EventFlags::IN)?;
                 own.poll = Some(poll);
             }
-            "alarm" => own.alarm = Some(far_alarm(number(1)?)?),
+            "alarm" => own.alarm = Some(create_far_alarm(number(1)?)?),
             "terminal" => {
                 let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
                 let ours = rustix::pty::openpt(flags)?;
@@ -132,7 +136,7 @@ impl Held {
             }
             "datagrams" => own.datagrams = Some(UnixDatagram::bind(word(1)?)?),
             "listen" => {
-                let port = 20_000 + number(1)? as u16;
+                let port = FIRST_PORT + number(1)? as u16;
                 own.listener = Some(TcpListener::bind(("127.0.0.1", port))?);
             }
             "thread" => own.start_thread()?,
@@ -147,7 +151,7 @@ impl Held {
     }
 
     /// Forgets threads after a fork: they exist only in the parent.
-    pub(crate) fn without_threads(&mut self) {
+    pub(crate) fn forget_threads(&mut self) {
         if let Some((end, thread)) = self.own.thread.take() {
             // Joining the thread would block for ever.
             std::mem::forget(thread);
@@ -199,7 +203,7 @@ impl Own {
 }
 
 /// A timer with a descriptor, due in some days.
-fn far_alarm(seconds: u64) -> Result<OwnedFd> {
+fn create_far_alarm(seconds: u64) -> Result<OwnedFd> {
     let alarm = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
     let time = |tv_sec| Timespec { tv_sec, tv_nsec: 0 };
     let value = Itimerspec {
@@ -211,7 +215,7 @@ fn far_alarm(seconds: u64) -> Result<OwnedFd> {
 }
 
 /// Limits the size of a process's core dumps. Pid 0 means this process.
-pub(super) fn limit(pid: i32, bytes: u64) -> Result<()> {
+pub(super) fn limit_core_size(pid: i32, bytes: u64) -> Result<()> {
     let new = libc::rlimit {
         rlim_cur: bytes,
         rlim_max: 1 << 40,

@@ -1,4 +1,4 @@
-//! A daemon of the fuzzer's own, and one sandbox on it.
+//! The recovery fuzzer's daemon, and the requests that `recover/mod.rs` sends to it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -26,7 +26,7 @@ use crate::truth::parse_range;
 /// nothing to the upper.
 const PROGRAM_DIR: &str = "/mnt";
 /// A limit for hangs, far longer than a sandbox takes to start or end.
-const PATIENCE: Duration = Duration::from_secs(60);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A daemon, and a directory with this program for its sandboxes.
 pub(crate) struct Host {
@@ -75,10 +75,10 @@ impl Host {
             ..CreateSandbox::default()
         };
         let created: SandboxInfo = self.api.follow("/v1/sandboxes", &request)?;
-        self.running(&created)
+        self.locate_sandbox(&created)
     }
 
-    fn running(&self, info: &SandboxInfo) -> Result<Running> {
+    fn locate_sandbox(&self, info: &SandboxInfo) -> Result<Running> {
         let id = info.id.to_string();
         let images = self.daemon.state().join("fs/images");
         let image = fs::read_dir(images)?.flatten().next();
@@ -116,7 +116,7 @@ impl Host {
         let init = pid(sandbox.init)?;
         let process = pidfd_open(init, PidfdFlags::empty()).context("the sandbox is gone")?;
         pidfd_send_signal(&process, Signal::KILL)?;
-        let limit = Timespec::try_from(PATIENCE)?;
+        let limit = Timespec::try_from(HANG_TIMEOUT)?;
         let ended = poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&limit))?;
         ensure!(ended == 1, "the sandbox does not end");
         if daemon {
@@ -129,7 +129,7 @@ impl Host {
     pub(crate) fn restore(&self, sandbox: &str) -> Result<Running> {
         let path = format!("/v1/sandboxes/{sandbox}/restore");
         let done: RestoreInfo = self.api.follow(&path, &RestoreRequest::default())?;
-        self.running(&done.sandbox)
+        self.locate_sandbox(&done.sandbox)
     }
 
     /// Takes a running sandbox back to the end of a turn. Tells at which stages its processes still
@@ -149,7 +149,7 @@ impl Host {
             .follow_probing::<RestoreInfo>(&path, &request, || {
                 is_init(sandbox.init, &sandbox.id)
             })?;
-        Ok((self.running(&done.sandbox)?, stages))
+        Ok((self.locate_sandbox(&done.sandbox)?, stages))
     }
 
     /// Restores the end of a turn into a new sandbox.
@@ -161,7 +161,7 @@ impl Host {
             ..ForkRequest::default()
         };
         let done: RestoreInfo = self.api.follow(&path, &request)?;
-        self.running(&done.sandbox)
+        self.locate_sandbox(&done.sandbox)
     }
 
     /// Removes a sandbox and its checkpoints.
@@ -227,7 +227,7 @@ fn is_actor_of(pid: u32, init: u32) -> bool {
 fn find_init(id: &str) -> Option<u32> {
     let start = Instant::now();
     // A restored init has another command line until it runs.
-    while start.elapsed() < PATIENCE {
+    while start.elapsed() < HANG_TIMEOUT {
         let init = find_process(|pid| is_init(pid, id));
         if init.is_some() {
             return init;

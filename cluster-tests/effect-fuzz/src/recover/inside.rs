@@ -1,4 +1,5 @@
 //! The program that a turn runs inside the sandbox, and the processes that it leaves there.
+//! `recover/host.rs` starts it with [`FLAG`].
 //!
 //! Each argument is a line `SLOT OPERATION ARGUMENTS`. Slot 0 is this program. The others are
 //! *actors*: processes that live on and wait for lines on an abstract unix socket. Every line is
@@ -29,12 +30,12 @@ pub(crate) const BROKEN: &str = "BROKEN: ";
 pub(crate) const LAUNCHER: &str = "launcher-";
 
 /// How long one operation may take; only to end a hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// A pause between two rounds of a launcher, so that it leaves time for others.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(3);
 /// The number of missing directories in a launcher's `PATH`. The child of a `vfork` searches them
 /// while its parent waits.
-const VAIN_DIRECTORIES: usize = 50;
+const MISSING_DIRECTORIES: usize = 50;
 
 /// Runs a turn's lines and prints the outcome of each.
 pub fn run(lines: impl Iterator<Item = String>) -> ExitCode {
@@ -60,25 +61,25 @@ fn dispatch(held: &mut Held, line: &str) -> Result<()> {
     let slot: usize = slot.parse()?;
     let words: Vec<&str> = operation.split(' ').collect();
     if slot != 0 {
-        order(slot, operation)?;
+        send_operation(slot, operation)?;
         return match words[..] {
-            ["fork", child] => order(child.parse()?, "nothing"),
+            ["fork", child] => send_operation(child.parse()?, "nothing"),
             _ => Ok(()),
         };
     }
     match words[..] {
         ["start", actor] => start_actor(actor.parse()?),
         ["launch", how] => start_launcher(how),
-        ["kill", name] => kill(name, libc::SIGKILL, "ZX"),
-        ["stop", name] => kill(name, libc::SIGSTOP, "T"),
-        ["continue", name] => kill(name, libc::SIGCONT, "SR"),
+        ["kill", name] => signal_and_wait(name, libc::SIGKILL, "ZX"),
+        ["stop", name] => signal_and_wait(name, libc::SIGSTOP, "T"),
+        ["continue", name] => signal_and_wait(name, libc::SIGCONT, "SR"),
         ["print", length, seed] => {
             let text = noise(length.parse()?, seed.parse()?);
             Ok(std::io::stdout().write_all(&text)?)
         }
         _ => {
             for actor in 1..SLOTS {
-                held.pids[actor] = find(&actor_name(actor)).unwrap_or(0);
+                held.pids[actor] = find_pid(&actor_name(actor)).unwrap_or(0);
             }
             held.operate(&words)
         }
@@ -94,12 +95,12 @@ fn address(slot: usize) -> Result<SocketAddr> {
 }
 
 /// Has an actor carry out an operation and waits for its answer.
-fn order(slot: usize, operation: &str) -> Result<()> {
+fn send_operation(slot: usize, operation: &str) -> Result<()> {
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!(
         "tp-orders-{}",
         std::process::id()
     ))?)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(HANG_TIMEOUT))?;
     socket
         .send_to_addr(operation.as_bytes(), &address(slot)?)
         .context(format!("{BROKEN}actor {slot} cannot be reached"))?;
@@ -113,7 +114,7 @@ fn order(slot: usize, operation: &str) -> Result<()> {
 }
 
 /// Forks twice, so that init adopts the new process. Returns true in the new process.
-fn fork_away() -> Result<bool> {
+fn fork_detached() -> Result<bool> {
     // SAFETY: this process has one thread, so the child is a whole one.
     match unsafe { libc::fork() } {
         -1 => bail!("fork: {}", std::io::Error::last_os_error()),
@@ -151,11 +152,11 @@ fn fork_away() -> Result<bool> {
 fn start_actor(slot: usize) -> Result<()> {
     // Bound here, so that lines can be sent at once.
     let socket = UnixDatagram::bind_addr(&address(slot)?)?;
-    if fork_away()? {
+    if fork_detached()? {
         serve(slot, socket, Held::default());
     }
     drop(socket);
-    order(slot, "nothing")
+    send_operation(slot, "nothing")
 }
 
 /// Runs an actor: carries out and answers each line that arrives on its socket.
@@ -171,7 +172,7 @@ fn serve(slot: usize, mut socket: UnixDatagram, mut held: Held) -> ! {
             ["fork", other] => match fork_actor(other) {
                 Ok(None) => Ok(()),
                 Ok(Some((other, its))) => {
-                    held.without_threads();
+                    held.forget_threads();
                     (slot, socket) = (other, its);
                     set_name(&actor_name(slot));
                     continue;
@@ -206,19 +207,19 @@ fn fork_actor(slot: &str) -> Result<Option<(usize, UnixDatagram)>> {
 /// uses `vfork`.
 fn start_launcher(how: &str) -> Result<()> {
     let name = format!("{LAUNCHER}{how}");
-    if !fork_away()? {
-        return wait_until(&name, || find(&name).is_some());
+    if !fork_detached()? {
+        return wait_until(&name, || find_pid(&name).is_some());
     }
-    // The launcher leads a process group, so that `find` can tell it from its children.
+    // The launcher leads a process group, so that `find_pid` can tell it from its children.
     // SAFETY: no pointers.
     let answer = unsafe { libc::setsid() };
     ensure!(answer >= 0, "{}", std::io::Error::last_os_error());
     set_name(&name);
-    let vain: Vec<String> = (0..VAIN_DIRECTORIES)
+    let missing: Vec<String> = (0..MISSING_DIRECTORIES)
         .map(|n| format!("/none/{n}"))
         .collect();
     // SAFETY: this process has one thread.
-    unsafe { std::env::set_var("PATH", vain.join(":") + ":/usr/bin") };
+    unsafe { std::env::set_var("PATH", missing.join(":") + ":/usr/bin") };
     let mut command = match how {
         "spawn" => Command::new("true"),
         _ => {
@@ -239,7 +240,7 @@ fn set_name(name: &str) {
 }
 
 /// Returns the pid, inside the sandbox, of the living process with this name.
-fn find(name: &str) -> Option<i32> {
+fn find_pid(name: &str) -> Option<i32> {
     let entries = fs::read_dir("/proc").ok()?;
     let mut pids = entries
         .flatten()
@@ -264,8 +265,8 @@ fn read_state(stat: &Path) -> Option<char> {
 
 /// Sends a signal and waits until the process is in one of `states`. A process that is gone counts
 /// as `Z`.
-fn kill(name: &str, signal: i32, states: &str) -> Result<()> {
-    let pid = find(name).context(format!("{BROKEN}{name} does not live"))?;
+fn signal_and_wait(name: &str, signal: i32, states: &str) -> Result<()> {
+    let pid = find_pid(name).context(format!("{BROKEN}{name} does not live"))?;
     // Signal a launcher's whole process group, so that its programs end too.
     let target = if name.starts_with(LAUNCHER) {
         -pid
@@ -306,7 +307,7 @@ fn thread_states(pid: i32) -> Vec<char> {
 /// Waits until an actor, if there is one, waits for its next line.
 fn wait_for_sleep(slot: usize) -> Result<()> {
     let name = actor_name(slot);
-    let Some(pid) = find(&name) else {
+    let Some(pid) = find_pid(&name) else {
         return Ok(());
     };
     let threads = || {
@@ -325,7 +326,7 @@ fn wait_until(name: &str, done: impl Fn() -> bool) -> Result<()> {
     let start = Instant::now();
     while !done() {
         ensure!(
-            start.elapsed() < PATIENCE,
+            start.elapsed() < HANG_TIMEOUT,
             "{BROKEN}{name} does not come to rest"
         );
         std::thread::sleep(Duration::from_micros(200));

@@ -1,10 +1,10 @@
 //! The recovery fuzzer: real sandboxes on a real daemon, killed and restored at random, and
-//! compared with what they were.
+//! compared with their earlier state. `tidepool-effect-fuzz recover` runs it.
 //!
-//! - [`script`] chooses what happens, from a seed; [`inside`] does it in the sandbox, in one exec
+//! - [`script`] chooses the steps from a seed; [`inside`] runs turns in the sandbox, in one exec
 //!   for each turn;
 //! - [`host`] starts the daemon and speaks to it;
-//! - [`snapshot`] is what is compared: files, processes, their memory and what they hold.
+//! - [`snapshot`] reads the compared state: files, processes, their memory and descriptors.
 //!
 //! A finding is a turn that fails, a restore that fails or gives another state, a repeated request
 //! with another answer, or a rollback that ends the sandbox before it has the older state.
@@ -31,7 +31,7 @@ use script::{Script, Step};
 use snapshot::Snapshot;
 
 /// Differences that a finding names; the others are counted.
-const NAMED: usize = 12;
+const MAX_NAMED_DIFFERENCES: usize = 12;
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ pub struct Counts {
 /// Set to end all runs early, with everything cleaned up.
 pub static STOP: AtomicBool = AtomicBool::new(false);
 
-/// Runs all seeds. Gives each finding to `report`.
+/// Runs all seeds. Gives each finding to `report`. Returns the counts and the number of findings.
 pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64)> {
     let next = AtomicU64::new(plan.seeds.start);
     let total = Mutex::new((Counts::default(), 0));
@@ -169,6 +169,7 @@ fn run_seed(host: &mut Host, seed: u64, plan: &Plan) -> (Counts, Option<Finding>
 struct DoneTurn {
     lines: Vec<String>,
     info: TurnInfo,
+    /// The hashes of stdout and stderr.
     output: [blake3::Hash; 2],
     status: ExitStatus,
 }
@@ -180,6 +181,7 @@ struct SeedRun<'a> {
     seed: u64,
     damage: Option<Damage>,
     turns: Vec<DoneTurn>,
+    /// The states at the end of the turns that forks and rollbacks may use.
     remembered: HashMap<usize, Snapshot>,
     lines: Vec<String>,
     counts: Counts,
@@ -189,18 +191,18 @@ impl SeedRun<'_> {
     fn run(&mut self, script: &mut Script, turns: usize) -> Result<()> {
         while self.turns.len() < turns && !STOP.load(Ordering::Relaxed) {
             for step in script.next_steps() {
-                self.step(step)?;
+                self.run_step(step)?;
             }
         }
-        self.step(Step::Crash { daemon: false })
+        self.run_step(Step::Crash { daemon: false })
     }
 
-    fn step(&mut self, step: Step) -> Result<()> {
+    fn run_step(&mut self, step: Step) -> Result<()> {
         if !matches!(step, Step::Turn(_)) {
             self.lines.push(format!("{step:?}"));
         }
         match step {
-            Step::Turn(lines) => self.turn(lines),
+            Step::Turn(lines) => self.run_turn(lines),
             Step::Crash { daemon } => self.crash(daemon),
             Step::Remember => {
                 let snapshot = self.sandbox.snapshot()?;
@@ -214,7 +216,7 @@ impl SeedRun<'_> {
         }
     }
 
-    fn turn(&mut self, lines: Vec<String>) -> Result<()> {
+    fn run_turn(&mut self, lines: Vec<String>) -> Result<()> {
         let number = self.turns.len();
         let key = format!("turn-{number}");
         let answer = self.host.exec(&self.sandbox.name, &key, &lines);
@@ -232,8 +234,8 @@ impl SeedRun<'_> {
             Verdict::Files => self.counts.files += 1,
             _ => self.counts.dumps += 1,
         }
-        let loud = lines.iter().any(|l| l.contains(" print "));
-        let outcomes = if loud {
+        let prints_noise = lines.iter().any(|l| l.contains(" print "));
+        let outcomes = if prints_noise {
             Vec::new()
         } else {
             answer.stdout.clone()
@@ -289,7 +291,7 @@ impl SeedRun<'_> {
             return Ok(());
         }
         let count = differences.len();
-        let named = &differences[..count.min(NAMED)];
+        let named = &differences[..count.min(MAX_NAMED_DIFFERENCES)];
         bail!(
             "the {what} sandbox is another, {count} differences: {}",
             named.join("; ")

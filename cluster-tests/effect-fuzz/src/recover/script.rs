@@ -1,5 +1,6 @@
 //! Chooses the steps of a seed: the lines of each turn, and when the sandbox is killed, restored,
-//! forked and rolled back.
+//! forked and rolled back. `recover/mod.rs` runs them; `recover/inside.rs` explains the lines,
+//! *actors* and *launchers*.
 //!
 //! Dumps of processes cost most of the time, so a sandbox changes its [`Mood`]: for many turns it
 //! has no actors, or they only wait. Every write has unique contents, because a checkpoint ignores
@@ -123,7 +124,7 @@ pub(crate) struct Script {
     remembered: BTreeMap<usize, World>,
     turns: usize,
     /// Turns with more output than a journal entry holds.
-    loud: Vec<usize>,
+    large_output_turns: Vec<usize>,
     /// Operations so far; makes contents unique.
     made: u64,
     /// The directories in the order in which this seed comes to them: work begins in one and
@@ -159,7 +160,7 @@ impl Script {
             },
             remembered: BTreeMap::new(),
             turns: 0,
-            loud: Vec::new(),
+            large_output_turns: Vec::new(),
             made: 0,
             recent: VecDeque::new(),
         }
@@ -171,11 +172,11 @@ impl Script {
 
     /// Returns the next turn and the steps that follow it.
     pub(crate) fn next_steps(&mut self) -> Vec<Step> {
-        let mut steps = vec![Step::Turn(self.turn())];
+        let mut steps = vec![Step::Turn(self.choose_lines())];
         let turn = self.turns;
         self.turns += 1;
         if self.allows(Kind::Keys) {
-            steps.extend(self.keys(turn));
+            steps.extend(self.choose_key_step(turn));
         }
         if self.rng.one_in(if turn < EARLY { 10 } else { 35 }) {
             let daemon = self.rng.one_in(8);
@@ -201,12 +202,14 @@ impl Script {
         steps
     }
 
-    fn keys(&mut self, turn: usize) -> Option<Step> {
+    fn choose_key_step(&mut self, turn: usize) -> Option<Step> {
         let number = self.rng.below(60);
         let any = self.rng.below(turn as u64 + 1) as usize;
         match number {
             0 => Some(Step::Repeat(any)),
-            1 if !self.loud.is_empty() => Some(Step::Repeat(*self.rng.pick(&self.loud))),
+            1 if !self.large_output_turns.is_empty() => {
+                Some(Step::Repeat(*self.rng.pick(&self.large_output_turns)))
+            }
             2 => Some(Step::ReuseKey(any)),
             _ => None,
         }
@@ -218,33 +221,33 @@ impl Script {
     }
 
     /// The lines of one turn.
-    fn turn(&mut self) -> Vec<String> {
+    fn choose_lines(&mut self) -> Vec<String> {
         let mut lines = Vec::new();
         let first = self.turns == 0;
         // While programs start without end, a turn takes long.
-        let patience = if self.world.mood == Mood::Launching {
+        let mean_mood_turns = if self.world.mood == Mood::Launching {
             4
         } else {
             20
         };
-        if first || self.rng.one_in(patience) {
+        if first || self.rng.one_in(mean_mood_turns) {
             self.change_mood(&mut lines);
         }
         // The first dump before the first write is a case of its own.
         let quiet = self.rng.one_in(if first { 2 } else { 6 });
         if !quiet {
-            for _ in 0..self.few() {
+            for _ in 0..self.choose_count() {
                 let operation = self.file_operation();
                 lines.push(format!("0 {operation}"));
             }
         }
         if self.allows(Kind::Keys) && self.rng.one_in(150) {
-            self.loud.push(self.turns);
+            self.large_output_turns.push(self.turns);
             let length = 8_000_000 + self.rng.below(2_000_000);
-            lines.push(format!("0 print {length} {}", self.unique()));
+            lines.push(format!("0 print {length} {}", self.next_unique()));
         }
         if self.world.mood == Mood::Busy && self.rng.one_in(2) {
-            for _ in 0..self.few() {
+            for _ in 0..self.choose_count() {
                 self.actor_lines(&mut lines);
             }
         }
@@ -252,7 +255,7 @@ impl Script {
     }
 
     /// Chooses a number of operations, often 1: then no other change hides a miss.
-    fn few(&mut self) -> u64 {
+    fn choose_count(&mut self) -> u64 {
         match self.rng.below(4) {
             0 | 1 => 1,
             2 => 1 + self.rng.below(4),
@@ -352,18 +355,18 @@ impl Script {
     fn hold_by_lost_link(&mut self, slot: usize, lines: &mut Vec<String>) {
         let (held, dir) = (self.rng.below(HELD), self.dir());
         let (one, two) = (format!("{dir}/one"), format!("{}/two{held}", self.dir()));
-        lines.push(format!("{slot} write {one} 100 {}", self.unique()));
+        lines.push(format!("{slot} write {one} 100 {}", self.next_unique()));
         lines.push(format!("{slot} link {one} {two}"));
         lines.push(format!("{slot} open {held} {one}"));
         lines.push(format!("{slot} unlink {one}"));
         if self.rng.one_in(2) {
             // A name that CRIU may need for the file.
-            let (number, unique) = (1 + self.rng.below(60), self.unique());
+            let (number, unique) = (1 + self.rng.below(60), self.next_unique());
             lines.push(format!("0 write {dir}/link_remap.{number} 9 {unique}"));
         }
     }
 
-    fn unique(&mut self) -> u64 {
+    fn next_unique(&mut self) -> u64 {
         self.made += 1;
         self.made
     }
@@ -397,7 +400,7 @@ impl Script {
     }
 
     /// Chooses the index of an actor's descriptor or mapping, usually an index in use.
-    fn held(&mut self, used: [bool; HELD as usize]) -> u64 {
+    fn choose_held(&mut self, used: [bool; HELD as usize]) -> u64 {
         let any = self.rng.below(HELD);
         let used: Vec<u64> = (0..HELD).filter(|h| used[*h as usize]).collect();
         match used.is_empty() || self.rng.one_in(10) {
@@ -408,7 +411,7 @@ impl Script {
 
     /// An operation on files by their names.
     fn file_operation(&mut self) -> String {
-        let (file, new, unique) = (self.file(), self.new_file(), self.unique());
+        let (file, new, unique) = (self.file(), self.new_file(), self.next_unique());
         let size = *self
             .rng
             .pick(&[0, 9, 40, 4095, 4096, 8192, 20_000, 100_000]);
@@ -451,11 +454,11 @@ impl Script {
     /// An operation of a process that lives on.
     fn actor_operation(&mut self, slot: usize) -> String {
         let (held, map) = (
-            self.held(self.world.opened[slot]),
-            self.held(self.world.mapped[slot]),
+            self.choose_held(self.world.opened[slot]),
+            self.choose_held(self.world.mapped[slot]),
         );
         let free = self.rng.below(HELD);
-        let (file, dir, unique) = (self.file(), self.dir(), self.unique());
+        let (file, dir, unique) = (self.file(), self.dir(), self.next_unique());
         let at = *self.rng.pick(&[0, 1, 100, 4000, 4096, 8000]);
         let number = self.rng.below(50);
         match number {

@@ -1,9 +1,9 @@
 //! The state of a sandbox in terms that outlive a restore: paths, contents, and process ids as the
-//! processes see them.
+//! processes see them. `recover/mod.rs` compares two of them after each restore, fork and rollback.
 //!
 //! Everything is read from outside: the upper by a walk, processes from `/proc`, their descriptors
-//! by duplicating them for a moment. Left out is what a restore may change: inode numbers, host
-//! process ids, times of directories, names of deleted files.
+//! by duplicating them for a moment. Values that a restore may change are left out: inode numbers,
+//! host process ids, times of directories, names of deleted files.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use tidepool_inspector::pid_ns_inode;
 
 use crate::recover::inside::LAUNCHER;
-use crate::truth::{Digest, Times, differing, entry_digest, files, parse_range, used_pages};
+use crate::truth::{Digest, Times, differing, entry_digest, hash_files, parse_range, used_pages};
 
 /// Facts of one process by name, such as `descriptor 4`.
 type Facts = BTreeMap<String, String>;
@@ -36,7 +36,7 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Reads the state of the sandbox with these layers, whose first process has this host id.
     pub(crate) fn read(lower: &Path, upper: &Path, init: u32) -> Result<Self> {
-        let mut files_now = files(upper, Times::Compared, 0).context("walking the upper")?;
+        let mut files_now = hash_files(upper, Times::Compared, 0).context("walking the upper")?;
         for (path, digest) in &mut files_now {
             // A socket that a process listens on is bound anew by a restore.
             let meta = fs::symlink_metadata(upper.join(path))?;
@@ -66,7 +66,7 @@ impl Snapshot {
         }
         Ok(Self {
             // CRIU keeps their times in seconds.
-            memory_files: files(&root.join("dev/shm"), Times::Ignored, first_id(init))
+            memory_files: hash_files(&root.join("dev/shm"), Times::Ignored, first_id(init))
                 .context("walking /dev/shm")?,
             processes: Reader::new(names).read(init).context("reading processes")?,
             files: files_now,
@@ -94,14 +94,14 @@ impl Snapshot {
         ];
         for (prefix, before, after) in pairs {
             for path in differing(before, after) {
-                let change = change(before.contains_key(&path), after.contains_key(&path));
+                let change = describe_change(before.contains_key(&path), after.contains_key(&path));
                 found.push(format!("{prefix}{} {change}", path.display()));
             }
         }
         for pid in differing(&self.processes, &later.processes) {
             let (before, after) = (self.processes.get(&pid), later.processes.get(&pid));
             let (Some(before), Some(after)) = (before, after) else {
-                let change = change(before.is_some(), after.is_some());
+                let change = describe_change(before.is_some(), after.is_some());
                 let name = before.or(after).and_then(|facts| facts.get("Name"));
                 found.push(format!("process {pid} {name:?} {change}"));
                 continue;
@@ -116,7 +116,7 @@ impl Snapshot {
     }
 }
 
-fn change(before: bool, after: bool) -> &'static str {
+fn describe_change(before: bool, after: bool) -> &'static str {
     match (before, after) {
         (true, false) => "is missing",
         (false, true) => "is new",
@@ -165,14 +165,14 @@ impl Reader {
                 Some(launcher) if launcher.inside != *inside => continue,
                 Some(launcher) => Facts::from([("Name".into(), launcher.get("Name").into())]),
                 None if status.get("State").starts_with('Z') => continue,
-                None => self.process(status, &statuses)?,
+                None => self.read_process(status, &statuses)?,
             };
             found.insert(*inside, facts);
         }
         Ok(found)
     }
 
-    fn process(
+    fn read_process(
         &mut self,
         status: &Status,
         all: &BTreeMap<u32, Status>,
@@ -231,12 +231,12 @@ impl Reader {
             "limits".into(),
             fs::read_to_string(format!("/proc/{pid}/limits"))?,
         );
-        self.descriptors(pid, status.inside, &mut facts)?;
-        self.memory(pid, status.inside, &mut facts)?;
+        self.read_descriptors(pid, status.inside, &mut facts)?;
+        self.read_memory(pid, status.inside, &mut facts)?;
         Ok(facts)
     }
 
-    fn descriptors(&mut self, pid: u32, inside: u32, facts: &mut Facts) -> io::Result<()> {
+    fn read_descriptors(&mut self, pid: u32, inside: u32, facts: &mut Facts) -> io::Result<()> {
         let process = Pid::from_raw(pid as i32).ok_or(io::ErrorKind::NotFound)?;
         let process = pidfd_open(process, PidfdFlags::empty())?;
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
@@ -250,7 +250,7 @@ impl Reader {
             let key = format!("descriptor {number}");
             let place = format!("{key} of process {inside}");
             let target = self.label(&target, (meta.dev(), meta.ino()), &place);
-            let content = content(&copy)?;
+            let content = describe_content(&copy)?;
             let [user, group] = [meta.uid(), meta.gid()].map(|id| id.wrapping_sub(first_id(pid)));
             let mode = match meta.is_file() {
                 true => format!("mode {:o} owner {user}:{group}", meta.mode()),
@@ -286,7 +286,7 @@ impl Reader {
         }
     }
 
-    fn memory(&mut self, pid: u32, inside: u32, facts: &mut Facts) -> io::Result<()> {
+    fn read_memory(&mut self, pid: u32, inside: u32, facts: &mut Facts) -> io::Result<()> {
         let memory = File::open(format!("/proc/{pid}/mem"))?;
         let pages = File::open(format!("/proc/{pid}/pagemap"))?;
         let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
@@ -306,7 +306,7 @@ impl Reader {
                 Err(_) => mapping.name.clone(),
             };
             let content = match mapping.permissions.ends_with('s') {
-                true => content(&File::open(&file)?)?,
+                true => describe_content(&File::open(&file)?)?,
                 false => {
                     let file = File::open(format!("/proc/{pid}/root{}", mapping.name));
                     mapping.private_content(&memory, &pages, file.ok().as_ref())?
@@ -451,7 +451,7 @@ impl Status {
 
 /// Returns the length and hash of a file's bytes, or of those waiting in a pipe or socket.
 /// Consumes nothing.
-fn content(descriptor: &File) -> io::Result<String> {
+fn describe_content(descriptor: &File) -> io::Result<String> {
     let meta = descriptor.metadata()?;
     let kind = meta.file_type();
     let mut bytes = vec![0; 1 << 16];

@@ -1,4 +1,5 @@
-//! All operations that a script can choose.
+//! All operations that a script can choose. `script/mod.rs` builds turns from them, and `ops` runs
+//! them. The prefix `bear` runs an operation in a short-lived child process.
 
 use super::{HELD, SLOTS, Script};
 
@@ -17,18 +18,18 @@ const STORES: [&str; 6] = [
 ];
 
 impl Script {
-    pub(super) fn quiet(&mut self, lines: &mut Vec<String>) {
+    pub(super) fn add_quiet_lines(&mut self, lines: &mut Vec<String>) {
         match self.rng.below(6) {
             0 => {}
             1 => lines.push("0 readall".into()),
             2 => lines.push("0 bear program /usr/bin/true".into()),
-            3 => lines.push(format!("0 bear {}", self.passing())),
-            _ => lines.push(format!("0 {}", self.passing())),
+            3 => lines.push(format!("0 bear {}", self.transient_operation())),
+            _ => lines.push(format!("0 {}", self.transient_operation())),
         }
     }
 
     /// Chooses an operation without a net effect.
-    fn passing(&mut self) -> String {
+    fn transient_operation(&mut self) -> String {
         let (path, dir) = (self.path(), self.dir());
         match self.rng.below(14) {
             0 => format!("samebytes {path}"),
@@ -64,6 +65,7 @@ impl Script {
             6..=8 => format!("patch {f} {at} 7 {byte}"),
             9 => format!("twice {f} {byte}"),
             10 => format!("truncate {f} {size}"),
+            // The modes: 0 allocates, 1 keeps the size, 3 punches a hole, 16 zeroes a range.
             11 => format!("fallocate {f} 0 {at} 5000"),
             12 => format!("fallocate {f} 1 {at} 5000"),
             13 => format!("fallocate {f} 3 0 4096"),
@@ -92,6 +94,7 @@ impl Script {
             45 => format!("rmxattr {p} user.k{}", self.rng.below(3)),
             46 => format!("setxattr {p} user.big {}", "x".repeat(byte as usize * 4)),
             47 => format!("acl {p} {byte}"),
+            // 0x40 is `FS_NODUMP_FL`, 0x80 is `FS_NOATIME_FL`.
             48 => format!("flags {p} {}", *self.rng.pick(&[0, 0x40, 0x80, 0xc0])),
             49 => format!("tmpfile {held} {dir} {byte}"),
             50..=51 => format!("linkheld {held} {f}"),
@@ -110,23 +113,24 @@ impl Script {
             69..=70 => format!("shmmap {held} {}", *self.rng.pick(&["s0", "s1", "s2"])),
             71..=72 => format!("behind {f} {byte}"),
             73..=74 => format!("mapelsewhere {held} {f}"),
+            // The minor numbers of null, zero and full.
             75 => format!("device {f} {}", *self.rng.pick(&[3, 5, 7])),
             76 => format!("socket {f}"),
             77 => "lock 3".into(),
             78 => "hide 3".into(),
             79..=80 => format!("unlockstore 3 {at} {byte}"),
             81..=83 => format!("chain {f} {byte}"),
-            84..=85 => self.passing(),
+            84..=85 => self.transient_operation(),
             86..=88 => format!("mapped {} {held} {byte}", *self.rng.pick(&STORES)),
             89..=90 => format!("mapped {} 3 {byte}", *self.rng.pick(&STORES)),
             91 => format!("heldxattr {held} {byte}"),
             92 => "program /usr/bin/true".into(),
-            _ => self.in_memory(),
+            _ => self.shm_operation(),
         }
     }
 
     /// Chooses an operation on processes or kernel objects.
-    pub(super) fn beside_files(&mut self) -> String {
+    pub(super) fn kernel_operation(&mut self) -> String {
         let (slot, byte, dir) = (self.slot(), self.rng.below(256), self.dir());
         let bear = if self.rng.one_in(2) { "bear " } else { "" };
         if self.objects && self.rng.one_in(2) {
@@ -192,7 +196,7 @@ impl Script {
     }
 
     /// Chooses an operation on memory-backed files.
-    fn in_memory(&mut self) -> String {
+    fn shm_operation(&mut self) -> String {
         let (name, other) = (self.memory_file(), self.memory_file());
         let byte = 1 + self.rng.below(255);
         let size = *self.rng.pick(&[0, 40, 8192, 20_000]);

@@ -1,4 +1,5 @@
-//! Chooses the operations of each turn from a seed, as lines `SLOT OPERATION ARGUMENTS`.
+//! Chooses the operations of each turn from a seed, as lines `SLOT OPERATION ARGUMENTS`. `run.rs`
+//! sends them to the sandbox.
 //!
 //! Slot 0 is the first process of the sandbox; the processes in the other slots start and end.
 //! There are only few file names, so that most operations hit files of earlier ones. Some
@@ -49,6 +50,7 @@ pub struct Script {
     stopped: [bool; SLOTS],
     /// Processes that work all the time, through all turns.
     looping: [bool; SLOTS],
+    /// The number of calls of `operation` so far.
     made: u64,
     next: Option<Kind>,
     /// The last used file. Several changes of the same file are the most error-prone.
@@ -99,12 +101,12 @@ impl Script {
             false => Kind::Busy,
         };
         self.next = Some(next);
-        let mut lines = self.all_looping("continue");
+        let mut lines = self.signal_looping("continue");
         match kind {
-            Kind::Quiet => self.quiet(&mut lines),
+            Kind::Quiet => self.add_quiet_lines(&mut lines),
             Kind::Busy => {
                 if self.made == 0 {
-                    self.beginning(&mut lines);
+                    self.add_first_files(&mut lines);
                 }
                 // A single operation is the hardest test: no other change hides a miss.
                 let count = match self.rng.below(4) {
@@ -119,14 +121,14 @@ impl Script {
             }
         }
         // Stop the looping processes before the boundary, as the freezer does.
-        lines.extend(self.all_looping("stop"));
+        lines.extend(self.signal_looping("stop"));
         let quiet = kind == Kind::Quiet || next == Kind::Quiet;
         let check = match self.sparse {
             true => self.rng.one_in(12),
             false => quiet || self.rng.one_in(5),
         };
         let check = check || last;
-        let outside = self.outside();
+        let outside = self.choose_host_changes();
         Turn {
             kind,
             lines,
@@ -135,7 +137,7 @@ impl Script {
         }
     }
 
-    fn outside(&mut self) -> Vec<String> {
+    fn choose_host_changes(&mut self) -> Vec<String> {
         let recent = self.recent.clone();
         let Some(rng) = &mut self.host else {
             return Vec::new();
@@ -161,13 +163,13 @@ impl Script {
         (0..3).map(line).collect()
     }
 
-    fn all_looping(&self, what: &str) -> Vec<String> {
+    fn signal_looping(&self, what: &str) -> Vec<String> {
         let them = (1..SLOTS).filter(|k| self.looping[*k] && !self.stopped[*k]);
         them.map(|k| format!("0 {what} {k}")).collect()
     }
 
     /// Creates the first directories and files, so that most operations find one.
-    fn beginning(&mut self, lines: &mut Vec<String>) {
+    fn add_first_files(&mut self, lines: &mut Vec<String>) {
         for dir in DIRS {
             lines.push(format!("0 mkdir {dir}"));
             for name in NAMES {
@@ -226,19 +228,19 @@ impl Script {
 
     fn line(&mut self) -> String {
         if self.rng.one_in(10)
-            && let Some(line) = self.processes()
+            && let Some(line) = self.process_operation()
         {
             return line;
         }
         if self.rng.one_in(12) {
-            return self.beside_files();
+            return self.kernel_operation();
         }
         let slot = self.slot();
         let bear = if self.rng.one_in(25) { "bear " } else { "" };
         format!("{slot} {bear}{}", self.operation())
     }
 
-    fn processes(&mut self) -> Option<String> {
+    fn process_operation(&mut self) -> Option<String> {
         let others: Vec<usize> = (1..SLOTS).filter(|k| self.alive[*k]).collect();
         let free = (1..SLOTS).find(|k| !self.alive[*k]);
         if let Some(free) = free

@@ -1,4 +1,5 @@
 //! Kernel objects that exist without a process: System V IPC, message queues and mounts.
+//! `Truth::read` includes them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,7 +17,7 @@ const TABLES: [(&str, &[usize]); 3] = [
 ];
 
 /// Reads System V objects and message queues, by name.
-pub(super) fn objects(init: u32) -> io::Result<BTreeMap<String, String>> {
+pub(super) fn read_objects(init: u32) -> io::Result<BTreeMap<String, String>> {
     let namespace = File::open(format!("/proc/{init}/ns/ipc"))?;
     // A separate thread, because this one must stay in its namespace.
     let read = move || -> io::Result<BTreeMap<String, String>> {
@@ -53,7 +54,7 @@ pub(super) fn objects(init: u32) -> io::Result<BTreeMap<String, String>> {
 }
 
 /// Reads the mounts of the sandbox, by number.
-pub(super) fn mounts(init: u32) -> io::Result<BTreeMap<String, String>> {
+pub(super) fn read_mounts(init: u32) -> io::Result<BTreeMap<String, String>> {
     let text = fs::read_to_string(format!("/proc/{init}/mountinfo"))?;
     let mut found = BTreeMap::new();
     for line in text.lines() {

@@ -1,6 +1,6 @@
 //! The complete state of a sandbox, read without any code under test: files with content hashes,
 //! processes with their memory and kernel state ([`processes`]), IPC objects and mounts
-//! ([`kernel`]).
+//! ([`kernel`]). `run.rs` judges the inspector by it.
 //!
 //! Reading it has a side effect: after a `stat` the kernel uses finer time stamps for the next
 //! write. It is therefore read only at some boundaries.
@@ -40,11 +40,11 @@ impl Truth {
     /// Reads everything.
     pub fn read(upper: &Path, init: u32) -> Result<Self> {
         Ok(Self {
-            files: files(upper, Times::Compared, 0).context("walking the upper")?,
-            memory_files: memory_files(init)?,
+            files: hash_files(upper, Times::Compared, 0).context("walking the upper")?,
+            memory_files: hash_memory_files(init)?,
             processes: processes::read(init).context("reading processes")?,
-            objects: kernel::objects(init).context("reading IPC objects")?,
-            mounts: kernel::mounts(init).context("reading mounts")?,
+            objects: kernel::read_objects(init).context("reading IPC objects")?,
+            mounts: kernel::read_mounts(init).context("reading mounts")?,
         })
     }
 }
@@ -58,9 +58,9 @@ pub fn differing<K: Ord + Clone, V: PartialEq>(a: &BTreeMap<K, V>, b: &BTreeMap<
     keys
 }
 
-fn memory_files(init: u32) -> Result<BTreeMap<PathBuf, Digest>> {
+fn hash_memory_files(init: u32) -> Result<BTreeMap<PathBuf, Digest>> {
     let root = format!("/proc/{init}/root/dev/shm");
-    files(Path::new(&root), Times::Compared, 0).context("walking /dev/shm")
+    hash_files(Path::new(&root), Times::Compared, 0).context("walking /dev/shm")
 }
 
 /// Whether a digest covers an entry's modification time. It never does for a directory.
@@ -71,7 +71,7 @@ pub(crate) enum Times {
 }
 
 /// Hashes each entry below a directory, by path. Owners are relative to `first_id`.
-pub(crate) fn files(
+pub(crate) fn hash_files(
     root: &Path,
     times: Times,
     first_id: u32,
@@ -130,7 +130,7 @@ pub(crate) fn entry_digest(
             hash.update(&meta.mtime().to_le_bytes());
             hash.update(&meta.mtime_nsec().to_le_bytes());
         }
-        attributes(at, &mut hash)?;
+        hash_attributes(at, &mut hash)?;
     }
     if meta.is_file() {
         hash.update(&fs::read(at)?);
@@ -146,7 +146,7 @@ pub(crate) fn entry_digest(
     Ok(*hash.finalize().as_bytes())
 }
 
-fn attributes(path: &Path, hash: &mut blake3::Hasher) -> io::Result<()> {
+fn hash_attributes(path: &Path, hash: &mut blake3::Hasher) -> io::Result<()> {
     let mut room = vec![0u8; 65536];
     let len = match rustix::fs::llistxattr(path, &mut room[..]) {
         Ok(len) => len,

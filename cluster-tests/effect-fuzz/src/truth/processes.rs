@@ -1,4 +1,4 @@
-//! Processes: their memory, page by page, and their kernel state.
+//! Reads processes for `Truth::read`: their memory, page by page, and their kernel state.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -56,7 +56,7 @@ pub(super) fn read(init: u32) -> io::Result<BTreeMap<ProcessId, Process>> {
 fn read_process(pid: u32) -> io::Result<Option<(u64, Process)>> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or("").split(' ').collect();
-    // `fields` starts with field 3 of the file, the state.
+    // `fields` starts with field 3 of the file, the state. Field 4 is the parent.
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or("?");
     if matches!(field(3), "?" | "Z" | "X") {
         return Ok(None);
@@ -64,8 +64,8 @@ fn read_process(pid: u32) -> io::Result<Option<(u64, Process)>> {
     let start = field(22).parse().unwrap_or(0);
     let mut hash = blake3::Hasher::new();
     hash.update(field(3).as_bytes()).update(field(4).as_bytes());
-    memory(pid, &mut hash)?;
-    let mut kernel = kernel(pid)?;
+    hash_memory(pid, &mut hash)?;
+    let mut kernel = read_kernel_state(pid)?;
     kernel.insert("nice".into(), field(19).into());
     let process = Process {
         memory: *hash.finalize().as_bytes(),
@@ -74,7 +74,7 @@ fn read_process(pid: u32) -> io::Result<Option<(u64, Process)>> {
     Ok(Some((start, process)))
 }
 
-fn memory(pid: u32, hash: &mut blake3::Hasher) -> io::Result<()> {
+fn hash_memory(pid: u32, hash: &mut blake3::Hasher) -> io::Result<()> {
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let pages = File::open(format!("/proc/{pid}/pagemap"))?;
     for line in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines() {
@@ -91,7 +91,7 @@ fn memory(pid: u32, hash: &mut blake3::Hasher) -> io::Result<()> {
         // Shared anonymous memory is listed as a mapping of /dev/zero.
         let without_file = inode == "0" || named.starts_with("/dev/zero");
         // The kernel's own pages change by themselves. Shared pages of files are compared by the
-        // file walk in `truth::files`.
+        // file walk in `truth::hash_files`.
         if named.starts_with("[v") || !private && !without_file {
             continue;
         }
@@ -119,6 +119,7 @@ pub(crate) fn used_pages(
     mut each: impl FnMut(u64, &[u8]),
 ) -> io::Result<()> {
     let count = ((to - from) as usize) / PAGE;
+    // `pages` is `/proc/PID/pagemap`, which has 8 bytes for each page.
     let mut entries = vec![0u8; count * 8];
     let got = pages.read_at(&mut entries, from / PAGE as u64 * 8)?;
     let mut page = vec![0u8; PAGE];
@@ -142,7 +143,7 @@ pub(crate) fn used_pages(
     Ok(())
 }
 
-fn kernel(pid: u32) -> io::Result<BTreeMap<String, String>> {
+fn read_kernel_state(pid: u32) -> io::Result<BTreeMap<String, String>> {
     let text = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
     let mut found = BTreeMap::new();
     for line in text("status")?.lines() {

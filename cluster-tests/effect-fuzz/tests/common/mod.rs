@@ -1,4 +1,4 @@
-//! Runs the fuzzer and reads its result.
+//! Runs the fuzzer and reads its result, for `finds.rs` and `recover.rs`.
 
 use std::process::{Command, Stdio};
 

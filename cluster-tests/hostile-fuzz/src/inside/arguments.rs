@@ -1,4 +1,4 @@
-//! Arguments of random system calls: valid values, random values and edge cases.
+//! Arguments of the random system calls in `calls.rs`: valid values, random values and edge cases.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -42,7 +42,7 @@ const KINDS: [Argument; 9] = [
 
 const PAGE: usize = 4096;
 /// Writable pages, before a read-only and an inaccessible one.
-const WRITABLE: usize = 16;
+const WRITABLE_PAGES: usize = 16;
 
 /// Addresses that no process may use: near null, in the kernel, and just above user space.
 const FOREIGN_ADDRESSES: [u64; 7] = [
@@ -157,7 +157,7 @@ impl Arguments {
     pub(super) fn new() -> Result<Self> {
         let (flags, length) = (
             libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
-            (WRITABLE + 2) * PAGE,
+            (WRITABLE_PAGES + 2) * PAGE,
         );
         let access = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: the kernel chooses the address.
@@ -165,9 +165,13 @@ impl Arguments {
         ensure!(memory != libc::MAP_FAILED, "{}", last_error());
         // SAFETY: both pages belong to the new mapping, and nothing uses them yet.
         unsafe {
-            libc::mprotect(memory.byte_add(WRITABLE * PAGE), PAGE, libc::PROT_READ);
             libc::mprotect(
-                memory.byte_add((WRITABLE + 1) * PAGE),
+                memory.byte_add(WRITABLE_PAGES * PAGE),
+                PAGE,
+                libc::PROT_READ,
+            );
+            libc::mprotect(
+                memory.byte_add((WRITABLE_PAGES + 1) * PAGE),
                 PAGE,
                 libc::PROT_NONE,
             );
@@ -182,7 +186,7 @@ impl Arguments {
     pub(super) fn fill_memory(&self, random: &mut Random) {
         let start = self.memory as *mut u64;
         for _ in 0..64 {
-            let at = random.below((WRITABLE * PAGE / 8) as u64) as usize;
+            let at = random.below((WRITABLE_PAGES * PAGE / 8) as u64) as usize;
             let value = self.choose_any(random);
             // SAFETY: writable memory of this process, unless a random call took it away.
             unsafe { start.add(at).write_volatile(value) };
@@ -206,9 +210,9 @@ impl Arguments {
             Argument::Pointer => match random.below(6) {
                 0 => *random.pick(&FOREIGN_ADDRESSES),
                 // The end of the writable pages, and of the readable one.
-                1 => self.memory + (WRITABLE * PAGE) as u64 - random.below(64),
-                2 => self.memory + ((WRITABLE + 1) * PAGE) as u64 - random.below(64),
-                _ => self.memory + 8 * random.below((WRITABLE * PAGE / 8) as u64),
+                1 => self.memory + (WRITABLE_PAGES * PAGE) as u64 - random.below(64),
+                2 => self.memory + ((WRITABLE_PAGES + 1) * PAGE) as u64 - random.below(64),
+                _ => self.memory + 8 * random.below((WRITABLE_PAGES * PAGE / 8) as u64),
             },
             Argument::Length => match random.below(3) {
                 0 => *random.pick(&LENGTHS),

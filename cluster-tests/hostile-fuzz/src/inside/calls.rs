@@ -1,4 +1,4 @@
-//! Random system calls, and noise for the files of the kernel.
+//! Attacks by random system calls, and by random writes to `/proc` and `/sys`. `raid.rs` runs them.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

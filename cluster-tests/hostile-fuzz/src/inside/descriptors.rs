@@ -1,4 +1,4 @@
-//! Attacks on descriptors, sockets and the host's connection to init.
+//! Attacks on descriptors, sockets and the host's connection to init. `raid.rs` runs them.
 
 use std::fs::File;
 use std::io::{IoSlice, Write};

@@ -1,4 +1,5 @@
-//! Attacks on the disk, on names, and on programs that walk the files of a sandbox.
+//! Attacks on the disk, on names, and on programs that walk the files of a sandbox. `raid.rs` runs
+//! them.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Attacks on memory.
+//! Attacks on memory. `raid.rs` runs them.
 
 use std::fs::File;
 use std::io::Write;

@@ -1,4 +1,5 @@
-//! Attacks on processes and on what the host reads from them.
+//! Attacks on processes, on processor time and on the output streams of a command. `raid.rs` runs
+//! them.
 
 use std::ffi::c_void;
 use std::io::Write;
@@ -73,7 +74,6 @@ pub(super) fn start_programs(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
         let program = raider.random.pick(&["/bin/true", "/bin/sh", "/bin/none"]);
         let mut command = Command::new(program);
-        // A directory without a program makes the child search while its parent waits.
         command.stdin(Stdio::null()).env("PATH", "/none:/bin");
         let _ = command.status();
     }

@@ -1,4 +1,5 @@
 //! A raid: several attacks at a time, each from many processes that crash and are started again.
+//! `hostile.rs` runs it as a command in a sandbox.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;

@@ -1,4 +1,5 @@
-//! The neighbour's resident process. Its memory changes in some turns and must never be wrong.
+//! A long-lived process in the well-behaved sandbox. `neighbour.rs` changes its memory in some
+//! turns, and compares it with a copy on the host.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -16,7 +17,7 @@ const BYTES: usize = 4 << 20;
 /// Bytes that one change touches.
 const CHANGED: usize = 64 << 10;
 /// Only to end a hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The memory of a resident process, or the copy with which it is compared.
 pub(crate) struct Memory(Vec<u8>);
@@ -87,7 +88,7 @@ fn request_change(seed: &str) -> Result<String> {
     let seed: u64 = seed.parse()?;
     let name = format!("tp-request-{}", std::process::id());
     let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(HANG_TIMEOUT))?;
     socket
         .send_to_addr(&seed.to_le_bytes(), &address()?)
         .context("the resident process is gone")?;

@@ -1,4 +1,4 @@
-//! Files of the host that no sandbox may change.
+//! Files of the host that no sandbox may change. `HostWatch` checks them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

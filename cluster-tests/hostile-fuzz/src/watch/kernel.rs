@@ -1,4 +1,4 @@
-//! The settings and the log of the host's kernel.
+//! The settings and the log of the host's kernel. `HostWatch` checks them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Kernel objects of sandboxes, which their removal must remove too.
+//! Kernel objects of sandboxes, which their removal must remove too. `HostWatch` checks them.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,5 @@
-//! A watch on the host: what sandboxes must neither change nor use up.
+//! Checks that sandboxes neither change the host nor use up its resources. `run.rs` calls it about
+//! once a second, and at the end.
 //!
 //! - [`files`]: files of the host, and setuid programs that its users can reach
 //! - [`kernel`]: the kernel's settings and its log

@@ -1,4 +1,4 @@
-//! `tidepool checkpoint`.
+//! `tidepool checkpoint`: creates, lists, shows and compares checkpoints. `merge.rs` merges them.
 
 use clap::Subcommand;
 use tidepool_proto::api::{CheckpointDiff, CheckpointInfo, TurnInfo};

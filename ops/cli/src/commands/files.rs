@@ -71,7 +71,7 @@ impl RemotePath {
         })
     }
 
-    fn build_request(&self, view: &str) -> String {
+    fn build_url(&self, view: &str) -> String {
         let query = serde_urlencoded::to_string(&self.query).expect("a query is flat");
         format!(
             "{}?{query}",
@@ -80,7 +80,7 @@ impl RemotePath {
     }
 
     async fn read_info(&self, client: &Client) -> Result<FileInfo, Failure> {
-        client.get(&self.build_request("stat")).await
+        client.get(&self.build_url("stat")).await
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn list(args: ListArgs, client: &Client, ui: Ui) -> Result<(), 
     let mut remote = remote.ok_or_else(|| Failure::usage("name a path as SANDBOX:PATH"))?;
     remote.query.depth = Some(args.depth);
     let files = match remote.read_info(client).await? {
-        dir if dir.kind == FileKind::Directory => client.get(&remote.build_request("list")).await?,
+        dir if dir.kind == FileKind::Directory => client.get(&remote.build_url("list")).await?,
         file => vec![file],
     };
     ui.print_result(&files, || file_table(&files))
@@ -168,9 +168,7 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
     // A local failure breaks the body, so that half a file does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
     let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
-    client
-        .put_stream(&to.build_request("content"), content)
-        .await
+    client.put_stream(&to.build_url("content"), content).await
 }
 
 fn read_local(path: &Path, is_archive: bool, mut output: File) -> io::Result<()> {
@@ -198,7 +196,7 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
         return Err(Failure::usage(text).hint("remove it, or name its target"));
     }
     let mut content = client
-        .get_stream(&from.build_request("content"))
+        .get_stream(&from.build_url("content"))
         .await?
         .into_data_stream();
     let (reader, writer) = open_pipe().map_err(failed)?;
@@ -209,6 +207,7 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
     let broken = |e| Failure::unavailable(format!("the copy broke off, {to} is incomplete: {e}"));
     while let Some(piece) = content.try_next().await.map_err(broken)? {
         if writer.write_all(&piece).await.is_err() {
+            // The unpacking thread has stopped reading. Its result below tells why.
             break;
         }
     }
@@ -231,6 +230,7 @@ fn write_local(path: &Path, source: &FileInfo, mut input: impl Read) -> io::Resu
         archive.set_mask(0o022);
         return archive.unpack(path);
     }
+    // For a symbolic link, `source.mode` is that of the link, not of the file that was read.
     let mode = if source.link.is_some() {
         0o666
     } else {
@@ -248,7 +248,7 @@ fn write_local(path: &Path, source: &FileInfo, mut input: impl Read) -> io::Resu
 /// Opens a pipe between the connection and the thread that works on local files.
 fn open_pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let (reader, writer) = rustix::pipe::pipe()?;
-    // A narrow pipe is only slower.
+    // If the pipe cannot be enlarged, the copy is only slower.
     let _ = rustix::pipe::fcntl_setpipe_size(&writer, BUFFER_BYTES);
     Ok((reader, writer))
 }

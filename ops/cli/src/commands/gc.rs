@@ -67,6 +67,7 @@ async fn fetch_report(client: &Client) -> Result<Value, Failure> {
 async fn wait_for_end(client: &Client) -> Result<Value, Failure> {
     loop {
         let report = fetch_report(client).await?;
+        // `ended_ms` is 0 while the collection runs.
         if report["ended_ms"].as_u64() != Some(0) {
             return Ok(report);
         }

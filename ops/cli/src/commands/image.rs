@@ -1,4 +1,4 @@
-//! `tidepool image`.
+//! `tidepool image`: imports and lists the file systems that sandboxes start from.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `tidepool checkpoint merge`.
+//! `tidepool checkpoint merge`: brings the file changes of a fork into another sandbox.
 
 use clap::Args;
 use tidepool_proto::api::{MergeConflict, MergeInfo, MergeRequest, MergeSide};

@@ -1,4 +1,4 @@
-//! One module for each command group: its arguments and its execution.
+//! One module for each command group: its arguments and its execution. `main` calls them.
 
 mod changes;
 pub(crate) mod checkpoint;

@@ -83,6 +83,7 @@ struct NodeInfo {
     /// The number of raft groups with a replica on this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas: Option<usize>,
+    /// The number of those groups that this node leads.
     #[serde(skip_serializing_if = "Option::is_none")]
     leads: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -146,7 +147,7 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
             right("FREE"),
             left("ANSWER"),
         ];
-        let or = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let row = |n: &NodeInfo| {
             vec![
                 n.id.to_string(),
@@ -157,11 +158,11 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
                     human::escape(&n.zone)
                 },
                 n.state.to_owned(),
-                or(n.replicas.map(|r| r.to_string())),
-                or(n.leads.map(|l| l.to_string())),
-                or(n.chunks.map(|c| c.to_string())),
-                or(n.chunk_bytes.map(human::size)),
-                or(n.free_bytes.map(human::size)),
+                or_dash(n.replicas.map(|r| r.to_string())),
+                or_dash(n.leads.map(|l| l.to_string())),
+                or_dash(n.chunks.map(|c| c.to_string())),
+                or_dash(n.chunk_bytes.map(human::size)),
+                or_dash(n.free_bytes.map(human::size)),
                 match (&n.error, n.full, n.corruptions) {
                     (Some(e), ..) => human::escape(e),
                     (None, Some(true), _) => "full".to_owned(),

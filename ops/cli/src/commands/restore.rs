@@ -162,6 +162,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
     Err(Failure::partial(text))
 }
 
+/// Sends the request and prints its outcome. `action` is the endpoint: `restore` or `rollback`.
 async fn send_restore(
     action: &str,
     sandbox: &str,
@@ -199,7 +200,8 @@ fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> 
     })
 }
 
-/// Prints the effect of a request; fails like the daemon where the client can tell.
+/// Prints the dry run of a request. Like the daemon, it refuses a missing checkpoint, and a live
+/// sandbox without `force`.
 async fn print_plan(
     action: &'static str,
     name: &str,

@@ -35,6 +35,7 @@ pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Fa
     let agent = request.agent.get_or_insert("other".into());
     let profile = AgentProfile::find(agent).map_err(Failure::usage)?;
     profile.complete_command(&mut options.command);
+    // Six hex digits of the random key tell the default names apart.
     let digits = &random[random.len() - 6..];
     request.name = args.name.unwrap_or_else(|| format!("{agent}-{digits}"));
     request.key = options.key.get_or_insert(random).clone();

@@ -1,4 +1,4 @@
-//! `tidepool sandbox`.
+//! `tidepool sandbox`: creates, lists, shows, pauses, resumes, moves and removes sandboxes.
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -331,6 +331,7 @@ fn describe_state(s: &SandboxInfo) -> String {
     }
 }
 
+/// Describes the failover or move that brought a sandbox to its host, with the time of each step.
 fn describe_arrival(a: &Arrival) -> String {
     let step = |from: u64, to: u64| human::micros(to.saturating_sub(from) * 1000);
     let lost = a.went_back.as_ref().map(|why| {
@@ -423,7 +424,7 @@ async fn remove_sandboxes(args: RmArgs, client: &Client, ui: Ui) -> Result<(), F
         removed: Vec::new(),
         failed: Vec::new(),
     };
-    let mut first: Option<Failure> = None;
+    let mut first_failure: Option<Failure> = None;
     for sandbox in args.sandboxes {
         match remove_sandbox(&sandbox, args.forget, args.dry_run, client).await {
             Ok(removed) => done.removed.push(removed),
@@ -433,11 +434,11 @@ async fn remove_sandboxes(args: RmArgs, client: &Client, ui: Ui) -> Result<(), F
                     kind: e.kind().map_or("failed".to_owned(), kind_name),
                     message: e.message.clone(),
                 });
-                first.get_or_insert(e);
+                first_failure.get_or_insert(e);
             }
         }
     }
-    match first {
+    match first_failure {
         None => ui.print_result(&done, || describe_removal(&done)),
         Some(e) if done.removed.is_empty() => Err(e),
         Some(_) => {

@@ -78,8 +78,10 @@ struct Report {
     bytes: u64,
     damaged: u64,
     repaired: u64,
+    /// Chunks without a good copy.
     quarantined: u64,
     quarantined_names: Vec<String>,
+    /// Stored bodies that the node has no record of.
     orphans: u64,
     orphan_bytes: u64,
     orphans_removed: u64,

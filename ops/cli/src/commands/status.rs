@@ -1,4 +1,4 @@
-//! `tidepool status` and `tidepool host show`.
+//! `tidepool status` and `tidepool host show`: the state of one host daemon and its store.
 
 use tidepool_proto::api::HostStatus;
 

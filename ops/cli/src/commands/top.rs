@@ -27,10 +27,12 @@ pub(crate) async fn run(args: TopArgs, client: &Client, ui: Ui) -> Result<(), Fa
     loop {
         let mut sandboxes: Vec<SandboxInfo> = client.get(&path(&["sandboxes"])).await?;
         sandboxes.retain(|s| s.state != SandboxState::Dead);
+        // The sandbox with the longest recent wait for a checkpoint comes first.
         sandboxes.sort_by_key(|s| Reverse(s.activity.exposed_us.iter().max().copied()));
         if args.once || ui.json || !std::io::stdout().is_terminal() {
             return ui.print_result(&sandboxes, || build_table(&sandboxes));
         }
+        // Leave room for the header and one spare line.
         sandboxes.truncate(usize::from(terminal::size().rows).saturating_sub(2));
         ui.print_data(format!("{CLEAR_SCREEN}{}", build_table(&sandboxes)).as_bytes())?;
         tokio::time::sleep(REFRESH).await;

@@ -1,4 +1,4 @@
-//! `tidepool turn`.
+//! `tidepool turn`: lists and shows the turns of a sandbox, with their changes and costs.
 
 use clap::{Args, Subcommand};
 use tidepool_proto::ErrorKind;
@@ -13,7 +13,7 @@ use crate::human;
 use crate::ui::{Ui, fields, flexible, left, right, table};
 
 /// The number of turns in one request.
-const PAGE: u64 = 500;
+const TURNS_PER_PAGE: u64 = 500;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TurnCommand {
@@ -126,7 +126,7 @@ async fn fetch_turns(
 ) -> Result<Vec<TurnInfo>, Failure> {
     let mut turns = Vec::new();
     loop {
-        let wanted = PAGE.min(limit - turns.len() as u64);
+        let wanted = TURNS_PER_PAGE.min(limit - turns.len() as u64);
         if wanted == 0 {
             return Ok(turns);
         }
@@ -134,8 +134,8 @@ async fn fetch_turns(
         let page: Vec<TurnInfo> = client
             .get(&query(path(&["sandboxes", sandbox, "turns"]), &pairs))
             .await?;
-        let asked = from;
-        for turn in page.into_iter().take(PAGE as usize) {
+        let page_start = from;
+        for turn in page.into_iter().take(TURNS_PER_PAGE as usize) {
             if turn.turn.0 < from {
                 return Err(Failure::failed(format!(
                     "unexpected answer from the host daemon: turn {} although turns from {from} were requested",
@@ -145,7 +145,7 @@ async fn fetch_turns(
             from = turn.turn.0 + 1;
             turns.push(turn);
         }
-        if from == asked {
+        if from == page_start {
             return Ok(turns);
         }
     }

@@ -218,10 +218,10 @@ impl Exec {
                 tokio::select! {
                     // Events come last, so that much output cannot delay Ctrl-C.
                     biased;
-                    Ok(now) = &mut started_rx, if !started => {
+                    Ok(start) = &mut started_rx, if !started => {
                         started = true;
                         wait_notes = None;
-                        if now.replayed {
+                        if start.replayed {
                             continue;
                         }
                         if self.request.stdin {
@@ -240,7 +240,7 @@ impl Exec {
                             break Err(self.cancelled());
                         }
                         last_interrupt = Some(Instant::now());
-                        self.send_signal(SIGINT);
+                        self.signal_in_background(SIGINT);
                         self.ui.note("sent SIGINT to the command; press Ctrl-C again to stop waiting for it");
                     }
                     Ok(()) = &mut escape_rx, if raw.is_some() => break Err(self.cancelled()),
@@ -253,8 +253,7 @@ impl Exec {
             }
         };
         drop((raw, wait_notes));
-        // Print all output before the result, unless the user stopped waiting or the reader is
-        // gone.
+        // Print all output before the result, unless the user gave up or the reader is gone.
         let given_up = matches!(&ended, Err(f) if !matches!(f.cause, Cause::Kind(_)));
         let written = if given_up {
             Ok(None)
@@ -275,6 +274,7 @@ impl Exec {
         sink: &mut OutputSink,
         started: oneshot::Sender<Started>,
     ) -> Result<FinishedCommand, Failure> {
+        // Input that was sent is not kept, so an interactive command is not repeated.
         let may_repeat =
             self.client.has_others() && !self.request.stdin && self.request.tty.is_none();
         let (mut started, mut progress) = (Some(started), ExecProgress::default());
@@ -306,6 +306,7 @@ impl Exec {
         };
         let mut replayed = false;
         loop {
+            // After a repeated request, skip the output that was already received.
             let Some(event) = progress.take_new(self.next_event(&mut lines).await?) else {
                 continue;
             };
@@ -487,7 +488,7 @@ impl Exec {
         });
     }
 
-    fn send_signal(&self, signal: u8) {
+    fn signal_in_background(&self, signal: u8) {
         let (client, ui, endpoint) = (self.client.clone(), self.ui, self.endpoint("signal"));
         tokio::spawn(async move {
             let body = SendSignal { signal };

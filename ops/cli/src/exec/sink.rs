@@ -1,4 +1,4 @@
-//! Destination of a command's output: this process's stdout and stderr, or memory for `--json`.
+//! Where `exec` puts a command's output: this process's stdout and stderr, or memory for `--json`.
 //!
 //! A separate thread writes, so that a slow reader blocks the command but not Ctrl-C.
 

@@ -1,4 +1,4 @@
-//! Streams this process's stdin.
+//! Streams this process's stdin for `exec -i`.
 //!
 //! A separate thread reads the descriptor, because a blocked read cannot be cancelled when the
 //! command ends first.

@@ -1,4 +1,5 @@
-//! Notes about what keeps a command from starting.
+//! Tells the user of `exec` why the command has not started: an earlier request with the same key
+//! still runs, or a checkpoint is being committed.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,7 +15,7 @@ use crate::ui::Ui;
 /// A command that starts within this time needs no note.
 const FIRST_NOTE: Duration = Duration::from_secs(1);
 /// The time between two checks for a command that blocks this one.
-const NEXT_LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints what a command waits for. Dropping this ends the notes.
 pub(super) struct WaitNotes(AbortHandle);
@@ -36,7 +37,7 @@ impl WaitNotes {
                     ui.note(&describe(blocking, now_ms()));
                     noted = Some(blocking.key.clone());
                 }
-                tokio::time::sleep(NEXT_LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         Self(task.abort_handle())

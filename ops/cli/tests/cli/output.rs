@@ -414,7 +414,7 @@ fn removal_without_forget_keeps_the_checkpoints() {
     let run = server.run("sandbox rm web --dry-run --forget");
     assert!(run.stdout.contains("nothing could be restored"), "{run:?}");
     assert!(
-        server.requests().iter().all(|a| a.what.starts_with("GET ")),
+        server.requests().iter().all(|a| a.line.starts_with("GET ")),
         "{:?}",
         server.requests()
     );
@@ -482,7 +482,7 @@ fn dry_run_prints_the_request_and_changes_nothing() {
     let run = server.run("rollback web --to @3 --dry-run --json");
     assert_eq!(run.json()["undone"], diff());
     assert!(
-        server.requests().iter().all(|a| a.what.starts_with("GET ")),
+        server.requests().iter().all(|a| a.line.starts_with("GET ")),
         "{:?}",
         server.requests()
     );

@@ -33,6 +33,7 @@ pub(crate) enum Step {
     /// Bytes as they are.
     Raw(Bytes),
     /// Waits for a request whose path ends with the text and whose body contains the bytes.
+    /// Without bytes, waits for the end of its body.
     Until(&'static str, Vec<u8>),
     /// Breaks the connection.
     Cut,
@@ -83,7 +84,7 @@ impl Reply {
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivedRequest {
     /// Method, path and query.
-    pub(crate) what: String,
+    pub(crate) line: String,
     pub(crate) body: Vec<u8>,
     /// The whole body was received.
     pub(crate) complete: bool,
@@ -180,7 +181,7 @@ impl Server {
     /// Returns the only request whose path ends with `end`.
     pub(crate) fn request_to(&self, end: &str) -> ReceivedRequest {
         let mut found = self.requests();
-        found.retain(|a| a.what.ends_with(end));
+        found.retain(|a| a.line.ends_with(end));
         assert_eq!(found.len(), 1, "{end}: {:?}", self.requests());
         found.remove(0)
     }
@@ -207,11 +208,11 @@ async fn answer(
     request: Request<Incoming>,
 ) -> Result<Response<UnsyncBoxBody<Bytes, io::Error>>, io::Error> {
     let path = request.uri().to_string();
-    let what = format!("{} {path}", request.method());
+    let line = format!("{} {path}", request.method());
     let index = {
         let mut log = state.log.lock().unwrap();
         log.push(ReceivedRequest {
-            what: what.clone(),
+            line: line.clone(),
             body: Vec::new(),
             complete: false,
         });
@@ -232,7 +233,7 @@ async fn answer(
 
     let reply = state
         .replies
-        .get(&what)
+        .get(&line)
         .or_else(|| state.replies.get(&path))
         .cloned();
     let reply = reply.unwrap_or_else(|| match path.contains("/execs/") {
@@ -276,16 +277,16 @@ async fn answer(
 /// Waits for a request whose path ends with `end` and whose body contains `bytes`. If `bytes` is
 /// empty, waits for the end of the body.
 async fn wait_for_request(log: Log, mut changed: watch::Receiver<()>, end: &str, bytes: &[u8]) {
-    let there = || {
+    let has_arrived = || {
         log.lock().unwrap().iter().any(|a| {
             let holds = match bytes.is_empty() {
                 true => a.complete,
                 false => a.body.windows(bytes.len()).any(|w| w == bytes),
             };
-            a.what.ends_with(end) && holds
+            a.line.ends_with(end) && holds
         })
     };
-    while !there() {
+    while !has_arrived() {
         let mut next = pin!(changed.changed());
         if next.as_mut().await.is_err() {
             return;

@@ -70,7 +70,7 @@ impl Pty {
         );
     }
 
-    fn end(&self) -> Stdio {
+    fn stdio(&self) -> Stdio {
         self.device.try_clone().unwrap().into()
     }
 
@@ -102,9 +102,9 @@ impl Pty {
         let mut command = server.command("exec -it --key k web -- bash");
         RunningProgram::start(
             command
-                .stdin(self.end())
-                .stdout(self.end())
-                .stderr(self.end()),
+                .stdin(self.stdio())
+                .stdout(self.stdio())
+                .stderr(self.stdio()),
         )
     }
 }
@@ -143,7 +143,7 @@ fn terminal_is_raw_while_the_command_runs_and_restored_after_it() {
         server
             .requests()
             .iter()
-            .all(|a| !a.what.ends_with("/signal")),
+            .all(|a| !a.line.ends_with("/signal")),
         "{:?}",
         server.requests()
     );
@@ -193,7 +193,7 @@ fn progress_is_drawn_only_on_a_terminal() {
     let server = Server::new([("/v1/sandboxes", Reply::done(sandbox("web", "running")))]);
     let pty = Pty::new(100, 24);
     let mut command = server.command("sandbox create web debian");
-    let run = RunningProgram::start(command.stdout(Stdio::piped()).stderr(pty.end())).finish();
+    let run = RunningProgram::start(command.stdout(Stdio::piped()).stderr(pty.stdio())).finish();
     assert_eq!(
         (run.code, run.stdout.as_str()),
         (0, "created web (00112233) from debian: running\n")
@@ -203,7 +203,7 @@ fn progress_is_drawn_only_on_a_terminal() {
 
     let pty = Pty::new(100, 24);
     let mut command = server.command("-q sandbox create web debian");
-    let run = RunningProgram::start(command.stdout(Stdio::piped()).stderr(pty.end())).finish();
+    let run = RunningProgram::start(command.stdout(Stdio::piped()).stderr(pty.stdio())).finish();
     assert_eq!(run.code, 0);
     assert_eq!(*pty.seen.lock().unwrap(), b"");
 
@@ -225,7 +225,7 @@ fn table_on_a_narrow_terminal_is_shortened() {
     let server = Server::new([("/v1/sandboxes", Reply::json(json!([long])))]);
     let pty = Pty::new(120, 24);
     let mut command = server.command("sandbox list");
-    let run = RunningProgram::start(command.stdout(pty.end()).stderr(Stdio::piped())).finish();
+    let run = RunningProgram::start(command.stdout(pty.stdio()).stderr(Stdio::piped())).finish();
     assert_eq!(run.code, 0);
     let seen = pty.wait_for("last ");
     let row = seen.lines().nth(1).unwrap();

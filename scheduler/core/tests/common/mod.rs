@@ -1,4 +1,4 @@
-//! Small trees for the tests of comparisons.
+//! Small trees for the tests in `diff.rs` and `three_way_merge.rs`.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,13 @@ use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 /// A directory with this bit in its mode is opaque.
 pub(crate) const OPAQUE: u32 = 2;
 
+/// A simplified tree whose names are single bytes.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Model {
     /// The length of its content, and its mode.
     File(u8, u32),
     Whiteout,
+    /// Its mode, and its entries by name.
     Dir(u32, BTreeMap<u8, Model>),
 }
 

@@ -1,4 +1,5 @@
-//! New sandboxes: from an image, from a snapshot, or as forks of a running one.
+//! New sandboxes: from an image, from a snapshot, or as forks of a running one. `control::router`
+//! leads here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,6 +58,7 @@ impl NewSandbox {
             env: self.env_vars.clone().unwrap_or_default(),
             has_internet: self.has_internet.unwrap_or(true),
             started_ms: now_ms(),
+            // At least the default while it starts. `create_sandbox` sets the real time-out later.
             end_ms: compute_end_ms(self.timeout).max(compute_end_ms(None)),
             auto_pause: self.auto_pause.unwrap_or(false),
             auto_resume: self.auto_resume.as_ref().is_some_and(|a| a.enabled),

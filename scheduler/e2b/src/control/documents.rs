@@ -65,6 +65,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Options<T> {
     }
 }
 
+/// Returns whether an unsupported option asks only for behaviour that Tidepool has anyway.
 fn is_met_anyway(option: &str, value: &Value) -> bool {
     match (option, value) {
         // Sandboxes always need their token, may use all processors, and pause only if healthy.

@@ -1,4 +1,4 @@
-//! Connecting to a sandbox, pausing and killing it, and its time-out.
+//! The control API's handlers that connect to, pause and kill a sandbox, and set its time-out.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -38,6 +38,7 @@ pub(super) async fn pause_sandbox(sandbox: Sandbox, _: Options<NoOptions>) -> Re
 }
 
 pub(super) async fn kill_sandbox(sandbox: Sandbox) -> Result<StatusCode> {
+    // Fails for a snapshot, and for a sandbox that is killed already.
     sandbox.read_record().await?;
     sandbox.change_phase(|_| Some(Phase::Killed)).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -1,4 +1,4 @@
-//! Showing and listing sandboxes.
+//! The control API's handlers that show and list sandboxes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Metrics and logs. The metrics are one fresh sample; the log has a line for each turn.
+//! The control API's handlers for metrics and logs. The metrics are one fresh sample; the log has a
+//! line for each turn.
 
 use std::time::{Duration, Instant};
 

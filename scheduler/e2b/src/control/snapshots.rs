@@ -1,4 +1,5 @@
-//! Snapshots. Each is a fork that never runs, so it outlives its sandbox and shares its bytes.
+//! The control API's handlers for snapshots. A snapshot is a fork that never runs, so it outlives
+//! its sandbox and shares its bytes.
 
 use std::sync::Arc;
 

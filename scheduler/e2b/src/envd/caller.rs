@@ -1,4 +1,5 @@
-//! The sender of a request: its sandbox, its user, and its proof of access.
+//! The sender of a request: its sandbox, its user, and its proof of access. Every handler of `envd`
+//! takes a [`Caller`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The server's side of the Connect protocol, with messages in binary or JSON.
+//! The server's side of Connect, the RPC protocol of E2B's SDKs, with messages in binary or JSON.
+//! `envd::router` wraps its RPC handlers with these functions.
 //!
 //! A single message is a whole body. In a stream, each has a byte of flags and four of length
 //! before it, and the server ends with a JSON message that may hold an error.

@@ -93,7 +93,7 @@ pub(super) fn convert_info(info: FileInfo) -> Entry {
         FileKind::Other if info.link.is_some() => FileType::Symlink,
         FileKind::Other => FileType::Unspecified,
     };
-    let age = Duration::from_millis(info.modified_ms.clamp(0, MAX_TIME_MS) as u64);
+    let since_1970 = Duration::from_millis(info.modified_ms.clamp(0, MAX_TIME_MS) as u64);
     Entry {
         name: Path::new(&info.path)
             .file_name()
@@ -104,7 +104,7 @@ pub(super) fn convert_info(info: FileInfo) -> Entry {
         size: info.bytes as i64,
         mode: info.mode,
         permissions: info.format_mode(),
-        modified_time: Some((UNIX_EPOCH + age).into()),
+        modified_time: Some((UNIX_EPOCH + since_1970).into()),
         is_symlink: info.link.is_some(),
         symlink_target: info.link,
         path: info.path,

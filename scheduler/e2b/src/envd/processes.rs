@@ -1,4 +1,5 @@
-//! The service `process.Process`. Each process is a background command; its key ends with its tag.
+//! E2B's service `process.Process`, behind `envd::router`. Each process is a background command. If
+//! the client names it with a tag, the command's key ends with that tag.
 
 use futures::TryStreamExt;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
@@ -114,6 +115,7 @@ pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessLi
                 .collect(),
             cwd: job.request.cwd.clone().filter(|cwd| cwd != "~"),
         };
+        // Hide runs of the file tool, such as watchers.
         (cmd != FILE_TOOL[0]).then(|| Process {
             config: Some(config),
             pid: job.pid,
@@ -144,7 +146,7 @@ pub(super) async fn resize_terminal(caller: Caller, request: UpdateRequest) -> R
 
 pub(super) async fn append_input(caller: Caller, request: InputRequest) -> Result<Empty> {
     let (data, checkpoint) = match request.input.and_then(|input| input.stream) {
-        // A checkpoint for each keystroke would make typing slow. The end of the line takes one.
+        // A checkpoint per keystroke would make typing slow. Enter, Ctrl-C and Ctrl-D take one.
         Some(input::Stream::Pty(keys)) if !keys.iter().any(|key| b"\r\n\x03\x04".contains(key)) => {
             (keys, false)
         }

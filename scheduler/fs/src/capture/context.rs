@@ -90,9 +90,10 @@ impl<'a> CaptureContext<'a> {
         }
     }
 
+    /// Notes an entry that the capture leaves out. Only the first [`MAX_NOTES`] are kept.
     pub(crate) fn add_note(&mut self, path: &[u8], note: &str) {
         if self.notes.len() < MAX_NOTES {
-            self.notes.push(format!("{}: {note}", shown(path)));
+            self.notes.push(format!("{}: {note}", display_path(path)));
         }
     }
 }
@@ -105,7 +106,8 @@ pub(crate) fn open_root(root: &Path) -> Result<OwnedFd, CaptureError> {
     })
 }
 
-pub(crate) fn shown(path: &[u8]) -> String {
+/// Formats a path below the root for messages. The root itself is `.`.
+pub(crate) fn display_path(path: &[u8]) -> String {
     match path.is_empty() {
         true => ".".into(),
         false => printable(path),
@@ -114,7 +116,7 @@ pub(crate) fn shown(path: &[u8]) -> String {
 
 /// Returns the capture error for a failed system call on a path.
 pub(crate) fn io_error(op: &'static str, path: &[u8], e: Errno) -> CaptureError {
-    let path = shown(path);
+    let path = display_path(path);
     match e {
         // The entry was there a moment ago: it was removed or replaced.
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::STALE => CaptureError::Changed { path },
@@ -134,7 +136,7 @@ pub(crate) fn chunking_error(path: &[u8], e: ChunkingError<SinkError>) -> Captur
     match e {
         ChunkingError::Sink(e) => CaptureError::Sink(e),
         e => CaptureError::Unsupported {
-            path: shown(path),
+            path: display_path(path),
             why: e.to_string(),
         },
     }

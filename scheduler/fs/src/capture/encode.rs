@@ -8,10 +8,10 @@ use tidepool_proto::tree::{Kind, MAX_NODE_LEN, Meta, TreeNode};
 use tidepool_proto::{ChunkName, MAX_CHUNK_LEN, TreeId};
 use tidepool_scheduler_core::chunking::store_blob;
 
-use super::context::{CaptureContext, CaptureError, chunking_error, shown};
+use super::context::{CaptureContext, CaptureError, chunking_error, display_path};
 use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex, join};
 
-/// Encodes all stale directories of the index and sets its tree id.
+/// Encodes all stale (changed) directories of the index and sets its tree id.
 pub(super) fn encode_index(
     ctx: &mut CaptureContext<'_>,
     index: &mut TreeIndex,
@@ -19,13 +19,13 @@ pub(super) fn encode_index(
 ) -> Result<(), CaptureError> {
     assign_link_groups(index);
     encode_stale_dirs(ctx, index, previous)?;
-    index.count();
+    index.update_totals();
     encode_root(ctx, index, previous)
 }
 
 /// Gives all names of one inode the same link group, and removes it from files with one name left.
 fn assign_link_groups(index: &mut TreeIndex) {
-    let candidates = std::mem::take(&mut index.grouped);
+    let candidates = std::mem::take(&mut index.hard_linked);
     for ino in candidates {
         let Some(places) = index.places.get(ino).cloned() else {
             continue;
@@ -38,7 +38,7 @@ fn assign_link_groups(index: &mut TreeIndex) {
             _ => None,
         };
         if group.is_some() {
-            index.grouped.insert(ino);
+            index.hard_linked.insert(ino);
         }
         for (dir, name) in places {
             set_link_group(index, dir, name, group);
@@ -65,7 +65,7 @@ fn set_link_group(index: &mut TreeIndex, dir: DirId, name: Name, group: Option<u
     if let Kind::File { link_group, .. } = &mut new.kind {
         *link_group = group;
     }
-    if let Some(dir) = index.change(dir) {
+    if let Some(dir) = index.edit_dir(dir) {
         dir.children.insert(name, Child::Leaf(Arc::new(new)));
     }
 }
@@ -95,7 +95,7 @@ fn encode_stale_dirs(
         if let Some(dir) = index.dirs.get_mut(&id).map(Arc::make_mut) {
             dir.node = node;
             dir.stale = false;
-            dir.count();
+            dir.update_totals();
             dir.meta = meta;
         }
     }
@@ -123,7 +123,7 @@ fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)
 ///
 /// Not by path: the index moves everything known about a directory along with it.
 fn find_same_dir<'p>(previous: &'p TreeIndex, dir: &Dir) -> Option<&'p Dir> {
-    let old = previous.dirs.get(previous.by_ino.get(dir.ino)?)?;
+    let old = previous.dirs.get(previous.dirs_by_ino.get(dir.ino)?)?;
     (dir.generation.is_some() && dir.generation == old.generation).then_some(old)
 }
 
@@ -158,7 +158,7 @@ fn encode_node(
     let path = || index.path(id).unwrap_or_default();
     if value.bytes.len() > MAX_NODE_LEN {
         return Err(CaptureError::Unsupported {
-            path: shown(&path()),
+            path: display_path(&path()),
             why: format!("its entries take {} bytes", value.bytes.len()),
         });
     }

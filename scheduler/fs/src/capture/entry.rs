@@ -1,4 +1,6 @@
 //! Captures one entry of a directory: its metadata and, for a file, its content.
+//!
+//! `walk` and `refresh` call it for each entry that they read.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use tidepool_proto::tree::{Content, Kind, MAX_TARGET, Meta};
 use tidepool_scheduler_core::chunking::Chunker;
 
 use super::context::{
-    CaptureContext, CaptureError, TreeKind, chunking_error, emitter, io_error, shown,
+    CaptureContext, CaptureError, TreeKind, chunking_error, display_path, emitter, io_error,
 };
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::Leaf;
@@ -75,7 +77,7 @@ impl CaptureContext<'_> {
     ) -> Result<Meta, CaptureError> {
         Ok(Meta {
             xattrs: self.read_xattrs(XattrOf::Open(fd), path)?,
-            flags: sys::flags(fd).map_err(|e| io_error("read flags of", path, e))?,
+            flags: sys::read_flags(fd).map_err(|e| io_error("read flags of", path, e))?,
             ..stat.meta()
         })
     }
@@ -106,11 +108,11 @@ impl CaptureContext<'_> {
 
     fn read_xattrs(&mut self, of: XattrOf<'_>, path: &[u8]) -> Result<sys::Xattrs, CaptureError> {
         let kind = self.options.kind;
-        let xattrs = sys::xattrs(of, |name| keeps_xattr(kind, name))
+        let xattrs = sys::read_xattrs(of, |name| keeps_xattr(kind, name))
             .map_err(|e| io_error("read extended attributes of", path, e))?;
         if xattrs.iter().any(|(k, _)| k == b"trusted.overlay.metacopy") {
             return Err(CaptureError::Unsupported {
-                path: shown(path),
+                path: display_path(path),
                 why: "its data is in the lower layer (overlay mounted with metacopy=on)".into(),
             });
         }
@@ -137,7 +139,9 @@ impl CaptureContext<'_> {
             };
             match now == *stat {
                 true => Ok(()),
-                false => Err(CaptureError::Changed { path: shown(path) }),
+                false => Err(CaptureError::Changed {
+                    path: display_path(path),
+                }),
             }
         };
         // Before reading: another kind of file may have taken the name since.
@@ -176,7 +180,9 @@ impl CaptureContext<'_> {
         .map_err(|e| match e {
             ReadError::Io(e) => io_error("read", path, e),
             ReadError::Consumer(e) => chunking_error(path, e),
-            ReadError::Truncated => CaptureError::Changed { path: shown(path) },
+            ReadError::Truncated => CaptureError::Changed {
+                path: display_path(path),
+            },
         })?;
         self.read_files += 1;
         chunker
@@ -193,7 +199,7 @@ fn read_special_kind(
     path: &[u8],
 ) -> Result<Kind, CaptureError> {
     let unsupported = |why: String| CaptureError::Unsupported {
-        path: shown(path),
+        path: display_path(path),
         why,
     };
     let (major, minor) = stat.rdev;

@@ -1,4 +1,4 @@
-//! Captures a directory as a tree of chunks.
+//! Captures a directory as a tree of chunks. The host daemon does so with a sandbox's upper.
 //!
 //! [`capture_tree`] reads everything. [`capture_dirty`] reads only the directories and files that
 //! changed since an earlier capture, and gives the same tree. Both end with the same encoding step.
@@ -25,7 +25,9 @@ use tidepool_proto::{DomainKey, TreeId};
 use crate::chunks::ChunkSink;
 use crate::index::TreeIndex;
 
-pub(crate) use context::{CaptureContext, chunking_error, emitter, io_error, open_root, shown};
+pub(crate) use context::{
+    CaptureContext, chunking_error, display_path, emitter, io_error, open_root,
+};
 pub use context::{CaptureError, CaptureOptions, TreeKind};
 pub(crate) use entry::keeps_xattr;
 pub use refresh::DirtyInode;

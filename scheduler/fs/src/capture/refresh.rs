@@ -1,4 +1,4 @@
-//! Brings an index up to date from a list of dirty inodes.
+//! Brings an index up to date from a list of dirty inodes, for `capture_dirty`.
 //!
 //! 1. Lists every dirty directory again, parents first. A directory that is not at its path waits
 //!    until the directories that moved above it are done, or was deleted.
@@ -15,7 +15,7 @@ use rustix::fs::FileType;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::context::{CaptureContext, CaptureError, io_error, shown};
+use super::context::{CaptureContext, CaptureError, display_path, io_error};
 use super::walk::{DirPlace, open_indexed, walk_dir};
 use crate::index::{Child, DirId, Leaf, Name, TreeIndex, join};
 use crate::sys::{self, Stat};
@@ -87,7 +87,9 @@ fn find_missed_directory(
     dirty: &[DirtyInode],
 ) -> Option<u64> {
     let mut unknown = dirty.iter().filter(|d| {
-        d.dev == index.dev && index.by_ino.get(d.ino).is_none() && index.places.get(d.ino).is_none()
+        d.dev == index.dev
+            && index.dirs_by_ino.get(d.ino).is_none()
+            && index.places.get(d.ino).is_none()
     });
     unknown
         .find(|d| sys::has_directory_below(root, d.ino, d.generation))
@@ -130,7 +132,7 @@ impl IndexRefresh<'_, '_> {
                 // This pass made no progress. If a displaced directory still has a path in the
                 // index, the index is wrong; the other directories were deleted.
                 if let Some(path) = displaced.iter().find_map(|id| self.index.path(*id)) {
-                    return Err(not_in_place(&path));
+                    return Err(doubt_displaced_dir(&path));
                 }
                 break;
             }
@@ -141,7 +143,10 @@ impl IndexRefresh<'_, '_> {
     }
 
     fn dirty_dirs_by_depth(&self) -> Vec<DirId> {
-        let known = self.dirty.iter().filter_map(|i| self.index.by_ino.get(*i));
+        let known = self
+            .dirty
+            .iter()
+            .filter_map(|i| self.index.dirs_by_ino.get(*i));
         let mut dirs: Vec<(usize, DirId)> = known
             .filter_map(|id| Some((self.index.depth(*id)?, *id)))
             .collect();
@@ -157,8 +162,9 @@ impl IndexRefresh<'_, '_> {
     ) -> Result<(), RefreshError> {
         let stat = sys::stat_fd(fd).map_err(|e| io_error("stat", path, e))?;
         let meta = self.ctx.read_meta(fd, &stat, path)?;
-        let names = sys::names(fd, &mut self.ctx.dir_buf).map_err(|e| io_error("list", path, e))?;
-        let Some(dir) = self.index.change(id) else {
+        let names =
+            sys::list_names(fd, &mut self.ctx.dir_buf).map_err(|e| io_error("list", path, e))?;
+        let Some(dir) = self.index.edit_dir(id) else {
             return Err(doubt("a directory is not in the index"));
         };
         dir.meta = meta;
@@ -244,12 +250,13 @@ impl IndexRefresh<'_, '_> {
             name, path, stat, ..
         } = *entry;
         let same_ino = |d: DirId| self.index.dirs.get(&d).is_some_and(|d| d.ino == stat.ino);
-        let in_place = known.filter(|d| same_ino(*d) && self.index.by_ino.get(stat.ino) == Some(d));
+        let in_place =
+            known.filter(|d| same_ino(*d) && self.index.dirs_by_ino.get(stat.ino) == Some(d));
         if in_place.is_some() && !self.dirty.contains(&stat.ino) {
             return Ok(());
         }
         let fd = sys::open_dir(entry.dir_fd, name).map_err(|e| io_error("open", path, e))?;
-        let generation = sys::generation(fd.as_fd());
+        let generation = sys::read_generation(fd.as_fd());
         let same_generation = |d: DirId| {
             let dir = self.index.dirs.get(&d);
             generation.is_some() && dir.is_some_and(|d| d.generation == generation)
@@ -258,7 +265,7 @@ impl IndexRefresh<'_, '_> {
             // A dirty directory at its old place is listed on its own.
             return Ok(());
         }
-        let moved = self.index.by_ino.get(stat.ino).copied();
+        let moved = self.index.dirs_by_ino.get(stat.ino).copied();
         let moved = moved.filter(|d| same_generation(*d) && stat.dev == self.index.dev);
         self.index.take_child(entry.dir, name);
         match moved {
@@ -281,13 +288,13 @@ impl IndexRefresh<'_, '_> {
         if old_ino.is_some_and(|ino| !self.dirty.contains(&ino)) {
             return Err(doubt(format!(
                 "{} was moved, but the directory it left is not dirty",
-                shown(to.path)
+                display_path(to.path)
             )));
         }
         if self.is_above(dir, to.dir) {
             return Err(doubt(format!(
                 "{} was moved into itself, by the index",
-                shown(to.path)
+                display_path(to.path)
             )));
         }
         self.index.move_dir(dir, to.dir, Name::from(to.name));
@@ -310,17 +317,17 @@ impl IndexRefresh<'_, '_> {
         for (dir, names) in self.dirty_files_by_dir() {
             let Some((fd, path)) = open_indexed(self.root, &self.index, dir)? else {
                 let path = self.index.path(dir).unwrap_or_default();
-                return Err(not_in_place(&path));
+                return Err(doubt_displaced_dir(&path));
             };
             for (name, ino) in names {
                 let at = join(&path, &name);
                 let stat = match sys::stat_at(fd.as_fd(), &name) {
                     Ok(stat) => stat,
-                    Err(Errno::NOENT) => return Err(replaced(&at)),
+                    Err(Errno::NOENT) => return Err(doubt_replaced_file(&at)),
                     Err(e) => return Err(io_error("stat", &at, e).into()),
                 };
                 if stat.ino != ino || stat.kind == FileType::Directory {
-                    return Err(replaced(&at));
+                    return Err(doubt_replaced_file(&at));
                 }
                 let leaf = self.ctx.capture_leaf(fd.as_fd(), &name, &stat, &at)?;
                 self.put_leaf(dir, name, leaf);
@@ -346,13 +353,16 @@ impl IndexRefresh<'_, '_> {
     }
 }
 
-fn not_in_place(path: &[u8]) -> RefreshError {
-    doubt(format!("{} is not where the index has it", shown(path)))
+fn doubt_displaced_dir(path: &[u8]) -> RefreshError {
+    doubt(format!(
+        "{} is not where the index has it",
+        display_path(path)
+    ))
 }
 
-fn replaced(path: &[u8]) -> RefreshError {
+fn doubt_replaced_file(path: &[u8]) -> RefreshError {
     doubt(format!(
         "{} is another file now, but its directory is not dirty",
-        shown(path)
+        display_path(path)
     ))
 }

@@ -1,4 +1,6 @@
 //! Walks a directory into an index, without recursion.
+//!
+//! Full captures and dumps walk the root; `refresh` walks each new directory.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -31,7 +33,8 @@ pub(crate) fn walk_root(
     ctx: &mut CaptureContext<'_>,
     root: BorrowedFd<'_>,
 ) -> Result<TreeIndex, CaptureError> {
-    let dup = rustix::io::fcntl_dupfd_cloexec(root, 3).map_err(|e| io_error("dup", b"", e))?;
+    let dup =
+        rustix::io::fcntl_dupfd_cloexec(root, sys::MIN_FD).map_err(|e| io_error("dup", b"", e))?;
     let stat = sys::stat_fd(root).map_err(|e| io_error("stat", b"", e))?;
     let mut index = TreeIndex::new(stat.dev);
     let place = DirPlace {
@@ -89,7 +92,7 @@ fn read_dir(
         parent,
         name,
         ino: stat.ino,
-        generation: sys::generation(fd),
+        generation: sys::read_generation(fd),
         meta: ctx.read_meta(fd, &stat, &path)?,
         mtime: stat.mtime,
         children: Default::default(),
@@ -103,7 +106,7 @@ fn read_dir(
         ctx.add_note(&path, "a mount point, captured as an empty directory");
         return Ok(Level { id, path, subdirs });
     }
-    let names = sys::names(fd, &mut ctx.dir_buf).map_err(|e| io_error("list", &path, e))?;
+    let names = sys::list_names(fd, &mut ctx.dir_buf).map_err(|e| io_error("list", &path, e))?;
     for name in names {
         let at = join(&path, &name);
         let stat = sys::stat_at(fd, &name).map_err(|e| io_error("stat", &at, e))?;
@@ -148,6 +151,6 @@ pub(super) fn open_indexed(
     let stat = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", &path, e))?;
     let same = stat.ino == dir.ino
         && stat.dev == index.dev
-        && sys::generation(fd.as_fd()) == dir.generation;
+        && sys::read_generation(fd.as_fd()) == dir.generation;
     Ok(same.then_some((fd, path)))
 }

@@ -1,4 +1,4 @@
-//! Imports a directory by copying it.
+//! Copies a directory into an [`Unpacker`], for `images::import`.
 
 use std::collections::HashMap;
 use std::mem::MaybeUninit;
@@ -79,7 +79,9 @@ impl DirectoryCopy<'_, '_, '_> {
                 .add_note(&path, "a mount point, imported as an empty directory");
             return Ok(Level { path, subdirs });
         }
-        for name in sys::names(fd, &mut self.dir_buf).map_err(|e| entry_error("list", &path, e))? {
+        for name in
+            sys::list_names(fd, &mut self.dir_buf).map_err(|e| entry_error("list", &path, e))?
+        {
             let at = join(&path, &name);
             let stat = sys::stat_at(fd, &name).map_err(|e| entry_error("stat", &at, e))?;
             if stat.kind == FileType::Directory {
@@ -177,7 +179,7 @@ impl DirectoryCopy<'_, '_, '_> {
 }
 
 fn read_meta(of: XattrOf<'_>, stat: &Stat, path: &[u8]) -> Result<Meta, ImageError> {
-    let xattrs = sys::xattrs(of, |name| keeps_xattr(TreeKind::Image, name))
+    let xattrs = sys::read_xattrs(of, |name| keeps_xattr(TreeKind::Image, name))
         .map_err(|e| entry_error("read extended attributes of", path, e))?;
     Ok(Meta {
         xattrs,

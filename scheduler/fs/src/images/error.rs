@@ -2,7 +2,7 @@
 
 use rustix::io::Errno;
 
-use crate::capture::{CaptureError, shown};
+use crate::capture::{CaptureError, display_path};
 use crate::restore::RestoreError;
 
 /// An error of an import.
@@ -59,7 +59,7 @@ pub(super) fn io_error(what: impl Into<String>) -> impl FnOnce(std::io::Error) -
 /// Returns the error of a failed system call on an entry.
 pub(super) fn entry_error(op: &str, path: &[u8], e: Errno) -> ImageError {
     ImageError::Io {
-        what: format!("cannot {op} {}", shown(path)),
+        what: format!("cannot {op} {}", display_path(path)),
         source: e.into(),
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn entry_error(op: &str, path: &[u8], e: Errno) -> ImageError {
 /// Returns the error for an entry that must not be unpacked.
 pub(super) fn refused(path: &[u8], why: impl Into<String>) -> ImageError {
     ImageError::Unsafe {
-        entry: shown(path),
+        entry: display_path(path),
         why: why.into(),
     }
 }

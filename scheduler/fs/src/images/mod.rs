@@ -1,7 +1,7 @@
 //! Imports images: unpacks a directory, tar or OCI layout and captures it as a tree.
 //!
-//! The unpacked directory is the lower layer of sandboxes. OCI layers are applied with their
-//! whiteouts, so the result has none.
+//! The host daemon calls [`import`]. The unpacked directory is the lower layer of sandboxes. OCI
+//! layers are applied with their whiteouts (marks of removed names), so the result has none.
 //!
 //! The source is not trusted. An absolute path, `..`, a path through a symbolic link, a hard link
 //! out of the archive, a device in an archive, or too many entries or bytes end the import with an
@@ -51,6 +51,7 @@ pub struct Imported {
     pub notes: Vec<String>,
 }
 
+/// Tells which kind of image `source` is, by its content.
 pub fn detect(source: &Path) -> Result<ImageKind, ImageError> {
     let meta =
         std::fs::metadata(source).map_err(io_error(format!("cannot read {}", source.display())))?;

@@ -1,5 +1,6 @@
-//! Unpacks OCI layouts, from a directory or a tar. Every blob is checked against its digest before
-//! use.
+//! Unpacks OCI layouts, from a directory or a tar, for `images::import`.
+//!
+//! Every blob is checked against its digest before use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,8 +12,8 @@ use serde::Deserialize;
 
 use super::error::{ImageError, damaged, io_error};
 use super::tar::{self, Compression};
-use super::tar_reader::TarReader;
-use super::unpacker::{Unpacker, clean_path};
+use super::tar_reader::{TarReader, type_flag};
+use super::unpacker::{BUFFER_BYTES, Unpacker, clean_path};
 
 /// The longest JSON document, in bytes.
 const MAX_JSON: u64 = 4 << 20;
@@ -82,7 +83,7 @@ pub(super) fn unpack_layout(
     dest: &Path,
 ) -> Result<RunDefaults, ImageError> {
     let layout = Layout::open(source, dest, out.limits().bytes)?;
-    let index: Index = json(&layout.small("index.json")?, "index.json")?;
+    let index: Index = parse_json(&layout.read_small_file("index.json")?, "index.json")?;
     let manifest = find_manifest(&layout, index)?;
     if manifest.layers.len() > MAX_LAYERS {
         return Err(damaged(format!("{} layers", manifest.layers.len())));
@@ -94,14 +95,17 @@ pub(super) fn unpack_layout(
             return Err(damaged("a layer is encrypted"));
         }
         if checked.insert(layer.digest.as_str()) {
-            layout.check(&layer.digest)?;
+            layout.verify_blob(&layer.digest)?;
         }
     }
     for layer in &manifest.layers {
-        tar::apply_whiteouts(layout.blob(&layer.digest)?, out)?;
-        tar::unpack_layer(layout.blob(&layer.digest)?, out)?;
+        tar::apply_whiteouts(layout.open_blob(&layer.digest)?, out)?;
+        tar::unpack_layer(layout.open_blob(&layer.digest)?, out)?;
     }
-    let config: ImageConfig = json(&layout.verified(&manifest.config.digest)?, "configuration")?;
+    let config: ImageConfig = parse_json(
+        &layout.read_verified_blob(&manifest.config.digest)?,
+        "configuration",
+    )?;
     let run = config.config.unwrap_or_default();
     let env = run.env.unwrap_or_default();
     Ok(RunDefaults {
@@ -129,18 +133,18 @@ fn find_manifest(layout: &Layout, mut index: Index) -> Result<ImageManifest, Ima
                 why: format!("it has no image for linux/{arch}"),
             });
         };
-        let bytes = layout.verified(&found.digest)?;
-        let value: serde_json::Value = json(&bytes, "manifest")?;
+        let bytes = layout.read_verified_blob(&found.digest)?;
+        let value: serde_json::Value = parse_json(&bytes, "manifest")?;
         if value.get("manifests").is_some() {
-            index = json(&bytes, "index")?;
+            index = parse_json(&bytes, "index")?;
         } else {
-            return json(&bytes, "manifest");
+            return parse_json(&bytes, "manifest");
         }
     }
     Err(damaged("indexes nest too deep"))
 }
 
-fn json<T: serde::de::DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, ImageError> {
+fn parse_json<T: serde::de::DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, ImageError> {
     serde_json::from_slice(bytes).map_err(|e| damaged(format!("{what}: {e}")))
 }
 
@@ -155,7 +159,7 @@ enum Files {
     /// Offset and length of each file in the uncompressed tar.
     Tar {
         file: File,
-        at: BTreeMap<Vec<u8>, (u64, u64)>,
+        ranges: BTreeMap<Vec<u8>, (u64, u64)>,
     },
 }
 
@@ -173,25 +177,25 @@ impl Layout {
             .map_err(io_error("cannot read the archive"))?;
         rewind(&mut file)?;
         if tar::detect_compression(&head[..n]) != Compression::None {
-            file = inflate(file, dest, max)?;
+            file = decompress_to_file(file, dest, max)?;
         }
-        let mut at = BTreeMap::new();
-        let mut tar = TarReader::new(std::io::BufReader::with_capacity(1 << 18, &file));
+        let mut ranges = BTreeMap::new();
+        let mut tar = TarReader::new(std::io::BufReader::with_capacity(BUFFER_BYTES, &file));
         while let Some(entry) = tar.next()? {
-            if entry.kind == b'0' {
-                at.insert(clean_path(&entry.path)?, (tar.position(), entry.size));
+            if entry.kind == type_flag::FILE {
+                ranges.insert(clean_path(&entry.path)?, (tar.position(), entry.size));
             }
-            if at.len() > 100_000 {
+            if ranges.len() > 100_000 {
                 return Err(ImageError::TooLarge {
                     why: "more than 100000 files in a layout".into(),
                 });
             }
         }
-        let files = Files::Tar { file, at };
+        let files = Files::Tar { file, ranges };
         Ok(Self { source, files })
     }
 
-    fn file(&self, path: &str) -> Result<Box<dyn Read + '_>, ImageError> {
+    fn open_file(&self, path: &str) -> Result<Box<dyn Read + '_>, ImageError> {
         match &self.files {
             Files::Dir => {
                 let at = self.source.join(path);
@@ -205,18 +209,18 @@ impl Layout {
                 })?;
                 Ok(Box::new(file))
             }
-            Files::Tar { file, at } => {
-                let Some(&(at, len)) = at.get(path.as_bytes()) else {
+            Files::Tar { file, ranges } => {
+                let Some(&(at, len)) = ranges.get(path.as_bytes()) else {
                     return Err(damaged(format!("{path} is missing")));
                 };
-                Ok(Box::new(At { file, at }.take(len)))
+                Ok(Box::new(OffsetReader { file, at }.take(len)))
             }
         }
     }
 
-    fn small(&self, path: &str) -> Result<Vec<u8>, ImageError> {
+    fn read_small_file(&self, path: &str) -> Result<Vec<u8>, ImageError> {
         let mut bytes = Vec::new();
-        self.file(path)?
+        self.open_file(path)?
             .take(MAX_JSON + 1)
             .read_to_end(&mut bytes)
             .map_err(io_error(format!("cannot read {path}")))?;
@@ -228,25 +232,25 @@ impl Layout {
         }
     }
 
-    fn blob(&self, digest: &str) -> Result<Box<dyn Read + '_>, ImageError> {
-        self.file(&blob_path(digest)?)
+    fn open_blob(&self, digest: &str) -> Result<Box<dyn Read + '_>, ImageError> {
+        self.open_file(&blob_path(digest)?)
     }
 
     /// Reads a small blob and checks its digest.
-    fn verified(&self, digest: &str) -> Result<Vec<u8>, ImageError> {
-        let bytes = self.small(&blob_path(digest)?)?;
+    fn read_verified_blob(&self, digest: &str) -> Result<Vec<u8>, ImageError> {
+        let bytes = self.read_small_file(&blob_path(digest)?)?;
         let found = ring::digest::digest(&SHA256, &bytes);
-        matches(digest, found.as_ref())?;
+        check_digest(digest, found.as_ref())?;
         Ok(bytes)
     }
 
-    fn check(&self, digest: &str) -> Result<(), ImageError> {
-        let mut blob = self.blob(digest)?;
+    fn verify_blob(&self, digest: &str) -> Result<(), ImageError> {
+        let mut blob = self.open_blob(digest)?;
         let mut context = Context::new(&SHA256);
-        let mut buf = vec![0; 1 << 18];
+        let mut buf = vec![0; BUFFER_BYTES];
         loop {
             match blob.read(&mut buf) {
-                Ok(0) => return matches(digest, context.finish().as_ref()),
+                Ok(0) => return check_digest(digest, context.finish().as_ref()),
                 Ok(n) => context.update(&buf[..n]),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(io_error(format!("cannot read blob {digest}"))(e)),
@@ -276,7 +280,7 @@ fn blob_path(digest: &str) -> Result<String, ImageError> {
     }
 }
 
-fn matches(digest: &str, found: &[u8]) -> Result<(), ImageError> {
+fn check_digest(digest: &str, found: &[u8]) -> Result<(), ImageError> {
     match format!("sha256:{}", hex_of(found)) == digest {
         true => Ok(()),
         false => Err(damaged(format!("blob {digest} does not match its digest"))),
@@ -288,7 +292,7 @@ fn hex_of(bytes: &[u8]) -> String {
 }
 
 /// Decompresses into an unnamed temporary file beside `dest`.
-fn inflate(file: File, dest: &Path, max: u64) -> Result<File, ImageError> {
+fn decompress_to_file(file: File, dest: &Path, max: u64) -> Result<File, ImageError> {
     let dir = dest.parent().unwrap_or(Path::new("."));
     let flags =
         rustix::fs::OFlags::TMPFILE | rustix::fs::OFlags::RDWR | rustix::fs::OFlags::CLOEXEC;
@@ -297,7 +301,7 @@ fn inflate(file: File, dest: &Path, max: u64) -> Result<File, ImageError> {
     let fd = rustix::fs::open(dir, flags, mode).map_err(|e| io_error(what())(e.into()))?;
     let mut out = File::from(fd);
     let mut plain = tar::decompress(file)?;
-    let mut buf = vec![0; 1 << 18];
+    let mut buf = vec![0; BUFFER_BYTES];
     let mut total = 0;
     loop {
         match plain.read(&mut buf) {
@@ -320,12 +324,12 @@ fn inflate(file: File, dest: &Path, max: u64) -> Result<File, ImageError> {
 }
 
 /// Reads a file from a position without moving its cursor, so that several readers can share it.
-struct At<'f> {
+struct OffsetReader<'f> {
     file: &'f File,
     at: u64,
 }
 
-impl Read for At<'_> {
+impl Read for OffsetReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
         let n = std::os::unix::fs::FileExt::read_at(self.file, buf, self.at)?;
         self.at += n as u64;

@@ -1,4 +1,4 @@
-//! Unpacks tars (plain, gzip or zstd) and the layers of OCI images.
+//! Unpacks tars (plain, gzip or zstd) for `images::import`, and image layers for `oci`.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Seek};
@@ -8,11 +8,11 @@ use tidepool_proto::api::ImageKind;
 use tidepool_proto::tree::{MAX_NAME, MAX_TARGET, Meta};
 
 use super::error::{ImageError, io_error, refused};
-use super::tar_reader::{Entry, TarReader};
-use super::unpacker::{Unpacker, clean_path};
+use super::tar_reader::{Entry, TarReader, type_flag};
+use super::unpacker::{BUFFER_BYTES, Unpacker, clean_path};
 use crate::capture::{TreeKind, keeps_xattr};
 use crate::index::join;
-use crate::sys::split_path;
+use crate::sys::{MAX_XATTR_VALUE, split_path};
 
 /// A layer's entry with this prefix removes the name that follows it.
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
@@ -45,11 +45,11 @@ pub(super) fn decompress<'r>(mut raw: impl Read + 'r) -> Result<Box<dyn Read + '
         .read_to_end(&mut head)
         .map_err(io_error("cannot read the archive"))?;
     let kind = detect_compression(&head);
-    let all = BufReader::with_capacity(1 << 18, std::io::Cursor::new(head).chain(raw));
+    let all = BufReader::with_capacity(BUFFER_BYTES, std::io::Cursor::new(head).chain(raw));
     Ok(match kind {
         Compression::None => Box::new(all),
         Compression::Gzip => Box::new(BufReader::with_capacity(
-            1 << 18,
+            BUFFER_BYTES,
             flate2::bufread::MultiGzDecoder::new(all),
         )),
         Compression::Zstd => {
@@ -59,7 +59,7 @@ pub(super) fn decompress<'r>(mut raw: impl Read + 'r) -> Result<Box<dyn Read + '
             decoder
                 .window_log_max(27)
                 .map_err(io_error("cannot read the archive"))?;
-            Box::new(BufReader::with_capacity(1 << 18, decoder))
+            Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))
         }
     })
 }
@@ -140,7 +140,7 @@ fn unpack_entries(
         if is_layer && split_path(&path).1.starts_with(WHITEOUT_PREFIX) {
             continue;
         }
-        if path.is_empty() && entry.kind != b'5' {
+        if path.is_empty() && entry.kind != type_flag::DIRECTORY {
             return Err(refused(&entry.path, "an entry without a name"));
         }
         unpack_entry(&mut tar, &entry, &path, out)?;
@@ -157,14 +157,14 @@ fn unpack_entry<R: Read>(
 ) -> Result<(), ImageError> {
     let meta = read_meta(entry, path, out)?;
     match entry.kind {
-        b'0' => {
+        type_flag::FILE => {
             // An oversized file fails before it is written.
             if entry.size > out.limits().bytes {
                 out.count_bytes(entry.size)?;
             }
             out.add_file(path, &meta, entry.size, &mut tar.content())
         }
-        b'1' => {
+        type_flag::HARD_LINK => {
             let target = clean_path(&entry.link).map_err(|e| match e {
                 ImageError::Unsafe { why, .. } => {
                     refused(path, format!("a hard link out of the archive: {why}"))
@@ -176,19 +176,19 @@ fn unpack_entry<R: Read>(
             }
             out.add_hard_link(path, &target)
         }
-        b'2' => {
+        type_flag::SYMLINK => {
             let target = &entry.link;
             if target.is_empty() || target.len() >= MAX_TARGET || target.contains(&0) {
                 return Err(refused(path, "a symbolic link with no valid target"));
             }
             out.add_symlink(path, target, &meta)
         }
-        b'3' | b'4' => {
+        type_flag::CHAR_DEVICE | type_flag::BLOCK_DEVICE => {
             let why = "a device: sandboxes get theirs from the runtime";
             Err(refused(path, why))
         }
-        b'5' => out.add_dir(path, meta),
-        b'6' => out.add_fifo(path, &meta),
+        type_flag::DIRECTORY => out.add_dir(path, meta),
+        type_flag::FIFO => out.add_fifo(path, &meta),
         kind => {
             let why = format!("an entry of unknown type {:?}", kind as char);
             Err(refused(path, why))
@@ -213,7 +213,7 @@ fn read_meta(entry: &Entry, path: &[u8], out: &mut Unpacker<'_, '_>) -> Result<M
         let known = name == b"security.capability"
             || name.starts_with(b"user.")
             || name.starts_with(b"system.posix_acl_");
-        let fits = name.len() <= MAX_NAME && value.len() <= 1 << 16 && !name.contains(&0);
+        let fits = name.len() <= MAX_NAME && value.len() <= MAX_XATTR_VALUE && !name.contains(&0);
         if known && fits && keeps_xattr(TreeKind::Image, name) {
             meta.xattrs.push((name.clone(), value.clone()));
         } else {

@@ -1,4 +1,5 @@
-//! Reads a tar entry by entry: ustar, GNU long names and PAX records.
+//! Reads a tar entry by entry, for its sibling modules `tar` and `oci`.
+//! It knows ustar, GNU long names and PAX records.
 //!
 //! The `tar` crate is not used, for two reasons: PAX values are binary (a file capability may hold
 //! a newline), and the headers of an untrusted archive must not decide how much memory is taken.
@@ -15,6 +16,26 @@ const MAX_LONG_NAME: u64 = 1 << 16;
 /// The longest path that the kernel takes, in bytes.
 const MAX_PATH: usize = 4096;
 
+/// The values of the header byte that tells the type of an entry.
+pub(super) mod type_flag {
+    pub(crate) const FILE: u8 = b'0';
+    pub(crate) const HARD_LINK: u8 = b'1';
+    pub(crate) const SYMLINK: u8 = b'2';
+    pub(crate) const CHAR_DEVICE: u8 = b'3';
+    pub(crate) const BLOCK_DEVICE: u8 = b'4';
+    pub(crate) const DIRECTORY: u8 = b'5';
+    pub(crate) const FIFO: u8 = b'6';
+
+    // The reader handles these itself and never returns them.
+    pub(super) const OLD_FILE: u8 = 0;
+    pub(super) const CONTIGUOUS_FILE: u8 = b'7';
+    pub(super) const GNU_LONG_PATH: u8 = b'L';
+    pub(super) const GNU_LONG_LINK: u8 = b'K';
+    pub(super) const GNU_SPARSE: u8 = b'S';
+    pub(super) const PAX: u8 = b'x';
+    pub(super) const PAX_GLOBAL: u8 = b'g';
+}
+
 /// Keys and values of an extended header.
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -23,8 +44,7 @@ type Records = Vec<(Vec<u8>, Vec<u8>)>;
 pub(super) struct Entry {
     pub(super) path: Vec<u8>,
     pub(super) link: Vec<u8>,
-    /// The type flag: `0` file, `1` hard link, `2` symbolic link, `3` and `4` devices, `5`
-    /// directory, `6` fifo.
+    /// A [`type_flag`], or an unknown byte.
     pub(super) kind: u8,
     pub(super) mode: u64,
     pub(super) uid: u64,
@@ -84,14 +104,14 @@ impl<R: Read> TarReader<R> {
             let entry = parse_header(&header)?;
             self.expect_content(entry.size)?;
             match entry.kind {
-                b'L' => {
+                type_flag::GNU_LONG_PATH => {
                     long_path = until_nul(&self.read_extension(entry.size, MAX_LONG_NAME)?).to_vec()
                 }
-                b'K' => {
+                type_flag::GNU_LONG_LINK => {
                     long_link = until_nul(&self.read_extension(entry.size, MAX_LONG_NAME)?).to_vec()
                 }
-                b'x' => pax = parse_records(&self.read_extension(entry.size, MAX_PAX)?)?,
-                b'g' => drop(self.read_extension(entry.size, MAX_PAX)?),
+                type_flag::PAX => pax = parse_records(&self.read_extension(entry.size, MAX_PAX)?)?,
+                type_flag::PAX_GLOBAL => drop(self.read_extension(entry.size, MAX_PAX)?),
                 _ => {
                     let names = [long_path, long_link];
                     return self.apply_extensions(entry, names, pax).map(Some);
@@ -154,15 +174,19 @@ impl<R: Read> TarReader<R> {
             return Err(damaged(format!("a path is longer than {MAX_PATH} bytes")));
         }
         match entry.kind {
-            b'S' => return Err(sparse_error()),
+            type_flag::GNU_SPARSE => return Err(sparse_error()),
             // Links, devices, directories and fifos have no content, whatever their size says.
-            b'1'..=b'6' => {
+            type_flag::HARD_LINK..=type_flag::FIFO => {
                 entry.size = 0;
                 self.expect_content(0)?;
             }
             // Before ustar, a directory was a file with a slash at the end of its name.
-            0 | b'0' | b'7' if entry.path.ends_with(b"/") => entry.kind = b'5',
-            0 | b'7' => entry.kind = b'0',
+            type_flag::OLD_FILE | type_flag::FILE | type_flag::CONTIGUOUS_FILE
+                if entry.path.ends_with(b"/") =>
+            {
+                entry.kind = type_flag::DIRECTORY
+            }
+            type_flag::OLD_FILE | type_flag::CONTIGUOUS_FILE => entry.kind = type_flag::FILE,
             _ => {}
         }
         Ok(entry)
@@ -233,9 +257,11 @@ fn until_nul(field: &[u8]) -> &[u8] {
     field.split(|b| *b == 0).next().unwrap_or_default()
 }
 
+/// Parses a header block. The offsets are those of the POSIX ustar format.
 fn parse_header(h: &[u8; BLOCK]) -> Result<Entry, ImageError> {
     let sum = |signed: bool| -> i64 {
         let each = h.iter().enumerate().map(|(i, b)| match i {
+            // The checksum's own field counts as spaces.
             148..156 => 32,
             _ if signed => i64::from(*b as i8),
             _ => i64::from(*b),
@@ -332,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_times() {
+    fn numbers_and_times_are_parsed() {
         assert_eq!(parse_number(b"0000644\0").unwrap(), 0o644);
         assert_eq!(parse_number(b"  12345 ").unwrap(), 0o12345);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Makes the entries of an image below a root directory.
+//! Makes the entries of an image below a root directory, for `directory`, `tar` and `oci`.
 //!
 //! The unpacker opens every path by descriptor and through real directories only, so that no entry
 //! reaches outside the root.
@@ -13,12 +13,14 @@ use tidepool_proto::tree::{MAX_NAME, Meta};
 use tidepool_scheduler_core::chunking::is_zero;
 
 use super::error::{ImageError, damaged, entry_error, refused};
-use crate::capture::{TreeKind, shown};
+use crate::capture::{TreeKind, display_path};
 use crate::index::join;
 use crate::restore::metadata::{self, UnopenedEntry};
 use crate::restore::remove_contents;
 use crate::sys;
 
+/// The size of the buffers through which archives are read.
+pub(super) const BUFFER_BYTES: usize = 1 << 18;
 const MAX_NOTES: usize = 32;
 /// Unpacked bytes between two reports of progress.
 const PROGRESS_BYTES: u64 = 16 << 20;
@@ -82,7 +84,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
 
     pub(super) fn add_note(&mut self, path: &[u8], note: &str) {
         if self.notes.len() < MAX_NOTES {
-            self.notes.push(format!("{}: {note}", shown(path)));
+            self.notes.push(format!("{}: {note}", display_path(path)));
         }
     }
 
@@ -139,14 +141,15 @@ impl<'a, 'p> Unpacker<'a, 'p> {
     ) -> Result<(), ImageError> {
         let fd = self.create_file(path)?;
         rustix::fs::ftruncate(&fd, len).map_err(|e| entry_error("size", path, e))?;
-        let mut buf = vec![0; (len as usize).clamp(1, 1 << 18)];
+        let mut buf = vec![0; (len as usize).clamp(1, BUFFER_BYTES)];
         let mut at = 0;
         while at < len {
             let n = ((len - at) as usize).min(buf.len());
             content
                 .read_exact(&mut buf[..n])
-                .map_err(|e| damaged(format!("{}: {e}", shown(path))))?;
+                .map_err(|e| damaged(format!("{}: {e}", display_path(path))))?;
             self.count_bytes(n as u64)?;
+            // Zeros stay holes: the file already has its size.
             if !is_zero(&buf[..n]) {
                 sys::write_all_at(fd.as_fd(), &buf[..n], at)
                     .map_err(|e| entry_error("write", path, e))?;
@@ -195,7 +198,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
             Err(Errno::NOENT) => {
                 let why = format!(
                     "a hard link to {}, which is not in the archive",
-                    shown(target)
+                    display_path(target)
                 );
                 return Err(refused(path, why));
             }

@@ -13,7 +13,7 @@ use tidepool_proto::{ChunkName, MAX_CHUNK_LEN};
 
 use super::error::{RestoreError, io_error};
 use super::metadata;
-use crate::capture::{TreeKind, shown};
+use crate::capture::{TreeKind, display_path};
 use crate::chunks::{ChunkSource, SourceError, wrong_count};
 use crate::sys;
 
@@ -123,7 +123,7 @@ impl<'a> ContentWriter<'a> {
         let end = write.chunk_offset + write.len;
         let Some(slice) = plain.get(write.chunk_offset..end) else {
             return Err(RestoreError::Source {
-                path: shown(&file.path),
+                path: display_path(&file.path),
                 source: SourceError::Damaged {
                     name: *name,
                     reason: format!("the recipe needs {end} bytes, it has {}", plain.len()),
@@ -142,7 +142,7 @@ impl<'a> ContentWriter<'a> {
     ) -> RestoreError {
         let writes = queued.get(&source.chunk());
         let path = match writes.and_then(|w| w.first()) {
-            Some(write) => shown(&self.files[write.file].path),
+            Some(write) => display_path(&self.files[write.file].path),
             None => "a batch of files".into(),
         };
         RestoreError::Source { path, source }

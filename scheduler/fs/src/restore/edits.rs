@@ -1,4 +1,4 @@
-//! Applies the edits of a merge to the mounted root of a sandbox.
+//! Applies the edits of a merge to the mounted root of a sandbox, for the host daemon.
 //!
 //! The sandbox may have put symbolic links anywhere. So every directory is opened beneath the root
 //! through real directories only, and nothing may run in the sandbox meanwhile.
@@ -27,7 +27,7 @@ use crate::dir_stack::DirStack;
 use crate::sys::{self, XattrOf};
 
 /// Chunks to ask for at once.
-const BATCH: usize = 128;
+const BATCH_CHUNKS: usize = 128;
 
 /// Fetches the contents of all new files, to fill a caching `source`. Returns their size in bytes,
 /// without holes.
@@ -56,8 +56,8 @@ pub fn fetch_contents(edits: &[Edit], source: &mut dyn ChunkSource) -> Result<u6
                 add(&recipe, &mut chunks);
             }
         }
-        while chunks.len() >= BATCH {
-            let batch = chunks.split_off(chunks.len() - BATCH);
+        while chunks.len() >= BATCH_CHUNKS {
+            let batch = chunks.split_off(chunks.len() - BATCH_CHUNKS);
             source.get(&batch).map_err(source_error(&edit.path))?;
         }
     }
@@ -124,10 +124,10 @@ fn find_own_meta<'a>(edit: &'a Edit, merge: &Merge) -> Option<&'a Meta> {
 }
 
 /// Sets the flags of a file or directory, and removes attributes that it should not have: old ones,
-/// and those that a new entry inherited from its directory.
+/// and ones that a new entry inherited from its directory.
 fn set_attributes(root: BorrowedFd<'_>, path: &[u8], meta: &Meta) -> Result<(), Errno> {
     let fd = open_entry(root, path)?;
-    let present = sys::xattrs(XattrOf::Open(fd.as_fd()), |name| {
+    let present = sys::read_xattrs(XattrOf::Open(fd.as_fd()), |name| {
         keeps_xattr(TreeKind::Image, name)
     })?;
     for (name, _) in present {

@@ -5,7 +5,7 @@ use std::path::Path;
 use rustix::io::Errno;
 use tidepool_proto::TreeId;
 
-use crate::capture::{CaptureError, shown};
+use crate::capture::{CaptureError, display_path};
 use crate::chunks::SourceError;
 
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +40,8 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
+    /// Tells whether stored data is damaged or the result differs from its tree. A missing chunk
+    /// does not count.
     pub fn is_corruption(&self) -> bool {
         matches!(
             self,
@@ -56,7 +58,7 @@ impl RestoreError {
 pub(super) fn io_error(op: impl Into<String>, path: &[u8], e: Errno) -> RestoreError {
     RestoreError::Io {
         op: op.into(),
-        path: shown(path),
+        path: display_path(path),
         source: e.into(),
     }
 }
@@ -73,7 +75,7 @@ pub(super) fn dest_error(op: &str, dest: &Path, e: Errno) -> RestoreError {
 /// Adds the path that needed a chunk to the error of its source.
 pub(super) fn source_error(path: &[u8]) -> impl FnOnce(SourceError) -> RestoreError + '_ {
     move |source| RestoreError::Source {
-        path: shown(path),
+        path: display_path(path),
         source,
     }
 }

@@ -1,4 +1,4 @@
-//! Translates metadata between a tree and the root of a running sandbox.
+//! Translates the user and group ids of a tree to the host's ids, for `apply_edits`.
 //!
 //! A tree has the ids that the sandbox sees, from 0 on. Seen from the host, the files of its
 //! mounted root belong to the host's ids of that sandbox.
@@ -15,7 +15,7 @@ const ACLS: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default
 const ACL_HEADER: usize = 4;
 const ACL_ENTRY: usize = 8;
 /// The tags of entries for one user or group. The ids of the others mean nothing.
-const NAMED: [u16; 2] = [0x02, 0x08];
+const NAMED_TAGS: [u16; 2] = [0x02, 0x08];
 
 /// Returns the metadata as the host has to set it, given the host's ids of the sandbox.
 pub(super) fn to_host(meta: &Meta, ids: &Range<u32>) -> Meta {
@@ -41,7 +41,7 @@ fn acl_to_host(acl: &mut [u8], ids: &Range<u32>) {
     let entries = acl.get_mut(ACL_HEADER..).unwrap_or_default();
     for entry in entries.chunks_exact_mut(ACL_ENTRY) {
         let (tag, id) = entry.split_at_mut(4);
-        if NAMED.contains(&u16::from_le_bytes([tag[0], tag[1]])) {
+        if NAMED_TAGS.contains(&u16::from_le_bytes([tag[0], tag[1]])) {
             let inside = u32::from_le_bytes([id[0], id[1], id[2], id[3]]);
             id.copy_from_slice(&id_to_host(inside, ids).to_le_bytes());
         }

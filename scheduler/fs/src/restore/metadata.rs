@@ -1,4 +1,4 @@
-//! Sets the metadata of a restored inode.
+//! Sets the metadata of an inode, for restores, merges and imports of images.
 //!
 //! The order is owner, mode, extended attributes, times. The owner comes first because changing it
 //! clears set-id bits and capabilities.
@@ -9,7 +9,7 @@ use rustix::fs::{AtFlags, Gid, Mode, Timespec, Timestamps, Uid};
 use tidepool_proto::tree::Meta;
 
 use super::error::{RestoreError, io_error};
-use crate::capture::{TreeKind, keeps_xattr, shown};
+use crate::capture::{TreeKind, display_path, keeps_xattr};
 use crate::sys::{self, XattrOf};
 
 /// An entry that must not be opened: a symbolic link, device, fifo or socket.
@@ -68,7 +68,7 @@ fn set_xattrs(
         let shown_name = String::from_utf8_lossy(name);
         if !keeps_xattr(kind, name) || name.as_slice() == b"trusted.overlay.metacopy" {
             return Err(RestoreError::Unsupported {
-                path: shown(path),
+                path: display_path(path),
                 why: format!("the extended attribute {shown_name}"),
             });
         }

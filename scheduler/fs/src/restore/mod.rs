@@ -28,7 +28,7 @@ use tidepool_proto::recipe::{BlobRef, Recipe};
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 use tidepool_proto::{DomainKey, TreeId};
 
-use crate::capture::{self, CaptureOptions, CapturedTree, TreeKind, shown};
+use crate::capture::{self, CaptureOptions, CapturedTree, TreeKind, display_path};
 use crate::chunks::{ChunkSource, NullSink, load_node, load_recipe, load_root};
 use crate::dir_stack::DirStack;
 use crate::index::join;
@@ -83,7 +83,8 @@ pub fn restore_tree(
     let root = open_empty_dir(dest, Mode::RWXU)?;
     clear_inherited(root.as_fd()).map_err(|e| dest_error("clear flags and ACLs of", dest, e))?;
     let node = load_root(source, tree).map_err(source_error(b""))?;
-    let dup = rustix::io::fcntl_dupfd_cloexec(&root, 3).map_err(|e| dest_error("open", dest, e))?;
+    let dup = rustix::io::fcntl_dupfd_cloexec(&root, sys::MIN_FD)
+        .map_err(|e| dest_error("open", dest, e))?;
     let mut restore = TreeRestore {
         root: root.as_fd(),
         stack: DirStack::new(dup).map_err(|e| dest_error("stat", dest, e))?,
@@ -134,7 +135,7 @@ pub(crate) fn open_empty_dir(dest: &Path, mode: Mode) -> Result<OwnedFd, Restore
         Err(e) => return Err(dest_error("make", dest, e)),
     }
     let root = sys::open_root(dest).map_err(|e| dest_error("open", dest, e))?;
-    match sys::names(root.as_fd(), &mut Vec::new()) {
+    match sys::list_names(root.as_fd(), &mut Vec::new()) {
         Ok(names) if names.is_empty() => Ok(root),
         Ok(_) => Err(RestoreError::NotEmpty {
             path: dest.display().to_string(),
@@ -282,7 +283,7 @@ impl TreeRestore<'_> {
             Kind::CharDevice { major: 0, minor: 0 } => make_node(FileType::CharacterDevice, 0, 0)?,
             Kind::CharDevice { .. } | Kind::BlockDevice { .. } if !self.options.devices => {
                 return Err(RestoreError::Unsupported {
-                    path: shown(path),
+                    path: display_path(path),
                     why: "a device".into(),
                 });
             }

@@ -1,4 +1,6 @@
 //! Removes a directory with everything in it, whatever its depth and flags.
+//!
+//! The host daemon empties its trash with it. Merges and imports remove replaced entries.
 
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -110,7 +112,7 @@ fn remove_files(
     let fd = stack.top().map_err(|e| io_error("open", path, e))?;
     sys::set_flags(fd, 0).map_err(|e| io_error("clear flags of", path, e))?;
     let mut subdirs = Vec::new();
-    for name in sys::names(fd, buf).map_err(|e| io_error("list", path, e))? {
+    for name in sys::list_names(fd, buf).map_err(|e| io_error("list", path, e))? {
         match sys::stat_at(fd, &name) {
             Ok(s) if s.kind == FileType::Directory => subdirs.push(name),
             Ok(_) => {

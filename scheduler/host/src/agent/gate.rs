@@ -1,4 +1,5 @@
-//! Holding the answer of a model back until the turn machine lets it pass.
+//! Holding the answer of a model back until the turn machine lets it pass. `keeper.rs` makes a
+//! [`Gate`] for each request, and the model proxy drives it.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,5 @@
-//! The request of an agent: replayed from the journal, or the start of a checkpoint.
+//! The model proxy calls the [`Keeper`] for each request that ends a turn. The keeper replays a
+//! journaled answer, or begins a checkpoint.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Waiting until an agent has taken its answer out of the kernel.
+//! Waiting until an agent has taken its answer out of the kernel. `gate.rs` waits here.
 //!
 //! A checkpoint keeps no bytes that lie in a TCP socket. Taken too early, it would hold an agent
 //! with half an answer.
@@ -32,6 +32,7 @@ fn has_unread_answer(line: &str) -> bool {
     let [_, local, remote, _, queues] = fields[..] else {
         return false;
     };
+    // `queues` is `unsent:unread`, in hexadecimal bytes.
     let port = format!(":{PROXY_PORT:04X}");
     local.ends_with(&port) && !queues.starts_with("00000000:")
         || remote.ends_with(&port) && !queues.ends_with(":00000000")

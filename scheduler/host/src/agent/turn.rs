@@ -1,4 +1,5 @@
 //! The two commits of an agent's turn: the checkpoint at its request, and then the answer.
+//! `gate.rs` starts both.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -114,6 +115,8 @@ impl AgentTurn {
         let description = format!("(request to {})", self.request.model);
         let mut request = FinishedCommand::new(generate_key("request"), description);
         request.priority = self.priority.clone();
+        // A resumable agent needs only its files. Its first turn is committed under the resume key,
+        // which tells a repeated exec that the agent has begun.
         if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
             request.is_files_only = true;
             if host.store.find_turn(sandbox.id, &key).await?.is_none() {

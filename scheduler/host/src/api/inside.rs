@@ -1,4 +1,5 @@
 //! Requests that reach into a running sandbox: its files, ports and background commands.
+//! `api::router` includes these routes.
 
 use std::sync::Arc;
 

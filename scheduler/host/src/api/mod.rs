@@ -1,4 +1,5 @@
-//! The HTTP API over a unix socket. [`tidepool_proto::api`] describes its types.
+//! The HTTP API. `main.rs` serves it on a unix socket, and in a cluster also over TLS.
+//! [`tidepool_proto::api`] describes its types.
 //!
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
@@ -42,6 +43,9 @@ use crate::progress::{QUEUED_EVENTS, Reporter};
 
 /// The most bytes of a JSON request.
 const MAX_REQUEST: usize = 4 << 20;
+/// The default and the largest `limit` of a list of turns.
+const DEFAULT_TURNS: u32 = 1000;
+const MAX_TURNS: u32 = 10_000;
 
 type Shared = State<Arc<Host>>;
 
@@ -142,13 +146,13 @@ pub async fn listen(path: &FsPath) -> Result<UnixListener> {
     Ok(listener)
 }
 
-fn line(event: &impl Serialize) -> Bytes {
+fn encode_line(event: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_vec(event).expect("API types have only text keys");
     json.push(b'\n');
     json.into()
 }
 
-fn lines(rx: mpsc::Receiver<Bytes>) -> Response {
+fn stream_lines(rx: mpsc::Receiver<Bytes>) -> Response {
     let stream = futures::stream::unfold(rx, |mut rx| async {
         let next = rx.recv().await?;
         Some((Ok::<_, Infallible>(next), rx))
@@ -161,7 +165,7 @@ fn lines(rx: mpsc::Receiver<Bytes>) -> Response {
 }
 
 /// Runs `work` in a task of its own and answers with its events.
-fn long<T, F>(work: impl FnOnce(Reporter) -> F) -> Response
+fn stream_work<T, F>(work: impl FnOnce(Reporter) -> F) -> Response
 where
     T: Serialize + Send + 'static,
     F: Future<Output = Result<T>> + Send + 'static,
@@ -170,7 +174,7 @@ where
     let events = tx.clone();
     // A slow client misses some progress: nothing waits for it.
     let work = work(Reporter::new(move |progress| {
-        let _ = events.try_send(line(&Event::<()>::Progress(progress)));
+        let _ = events.try_send(encode_line(&Event::<()>::Progress(progress)));
     }));
     tokio::spawn(async move {
         let last = match tokio::spawn(work)
@@ -178,12 +182,12 @@ where
             .map_err(HostError::from)
             .and_then(|done| done)
         {
-            Ok(result) => line(&Event::Done { result }),
-            Err(e) => line(&Event::<()>::Error { error: e.to_api() }),
+            Ok(result) => encode_line(&Event::Done { result }),
+            Err(e) => encode_line(&Event::<()>::Error { error: e.to_api() }),
         };
         let _ = tx.send(last).await;
     });
-    lines(rx)
+    stream_lines(rx)
 }
 
 async fn status(State(host): Shared) -> Result<Json<HostStatus>> {
@@ -220,8 +224,9 @@ async fn evacuate_host(
     headers: HeaderMap,
     Json(request): Json<EvacuateHost>,
 ) -> Response {
+    // `Host::evacuate` forwards the request to the host that has to leave.
     let is_leaving = headers.contains_key(FORWARDED);
-    long(|_| async move {
+    stream_work(|_| async move {
         match is_leaving {
             true => host.leave_machine(&request).await,
             false => host.evacuate(&which, &request).await,
@@ -242,7 +247,7 @@ async fn prefetch_sandbox(
     Path(name): Path<String>,
     Json(request): Json<PrefetchSandbox>,
 ) -> Response {
-    long(|_| async move { host.prefetch_sandbox(&name, &request).await })
+    stream_work(|_| async move { host.prefetch_sandbox(&name, &request).await })
 }
 
 async fn images(State(host): Shared) -> Result<Json<Vec<ImageInfo>>> {
@@ -250,7 +255,7 @@ async fn images(State(host): Shared) -> Result<Json<Vec<ImageInfo>>> {
 }
 
 async fn import_image(State(host): Shared, Json(request): Json<ImportImage>) -> Response {
-    long(|report| async move { host.images.import_image(request, report).await })
+    stream_work(|report| async move { host.images.import_image(request, report).await })
 }
 
 async fn sandboxes(State(host): Shared, headers: HeaderMap) -> Result<Json<Vec<SandboxInfo>>> {
@@ -261,7 +266,7 @@ async fn sandboxes(State(host): Shared, headers: HeaderMap) -> Result<Json<Vec<S
 }
 
 async fn create(State(host): Shared, Json(request): Json<CreateSandbox>) -> Response {
-    long(|report| async move { host.create(request, report).await })
+    stream_work(|report| async move { host.create(request, report).await })
 }
 
 async fn sandbox(State(host): Shared, Path(name): Path<String>) -> Result<Json<SandboxInfo>> {
@@ -335,7 +340,7 @@ async fn exec(
     }
     let stream = futures::stream::unfold(rx, |mut rx| async {
         let next = rx.recv().await?;
-        Some((Ok::<_, Infallible>(line(&next)), rx))
+        Some((Ok::<_, Infallible>(encode_line(&next)), rx))
     });
     Ok((
         [(header::CONTENT_TYPE, "application/x-ndjson")],
@@ -394,7 +399,7 @@ async fn turns(
     Path(name): Path<String>,
     Query(q): Query<TurnRange>,
 ) -> Result<Json<Vec<TurnInfo>>> {
-    let limit = q.limit.unwrap_or(1000).min(10_000);
+    let limit = q.limit.unwrap_or(DEFAULT_TURNS).min(MAX_TURNS);
     host.turns(&name, TurnNo(q.from.unwrap_or(1)), limit)
         .await
         .map(Json)
@@ -408,7 +413,7 @@ async fn checkpoints(
 }
 
 async fn checkpoint_now(State(host): Shared, Path(name): Path<String>) -> Response {
-    long(|_| async move { host.checkpoint_now(&name).await })
+    stream_work(|_| async move { host.checkpoint_now(&name).await })
 }
 
 async fn checkpoint(
@@ -437,7 +442,7 @@ async fn restore(
     Path(name): Path<String>,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
-    long(|report| async move { host.restore(&name, request, report).await })
+    stream_work(|report| async move { host.restore(&name, request, report).await })
 }
 
 async fn rollback(
@@ -445,7 +450,7 @@ async fn rollback(
     Path(name): Path<String>,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
-    long(|report| async move { host.rollback(&name, request, report).await })
+    stream_work(|report| async move { host.rollback(&name, request, report).await })
 }
 
 async fn fork(
@@ -453,7 +458,7 @@ async fn fork(
     Path(name): Path<String>,
     Json(request): Json<ForkRequest>,
 ) -> Response {
-    long(|report| async move { host.fork(&name, request, report).await })
+    stream_work(|report| async move { host.fork(&name, request, report).await })
 }
 
 async fn fork_many(
@@ -461,7 +466,7 @@ async fn fork_many(
     Path(name): Path<String>,
     Json(request): Json<ForkMany>,
 ) -> Response {
-    long(|report| async move { host.fork_many(&name, request, report).await })
+    stream_work(|report| async move { host.fork_many(&name, request, report).await })
 }
 
 async fn merge(
@@ -469,5 +474,5 @@ async fn merge(
     Path(name): Path<String>,
     Json(request): Json<MergeRequest>,
 ) -> Response {
-    long(|report| async move { host.merge(&name, request, report).await })
+    stream_work(|report| async move { host.merge(&name, request, report).await })
 }

@@ -29,7 +29,8 @@ async fn ask_model(
     mut request: Request,
 ) -> Result<Response> {
     let proxy = host.find(&name)?.find_proxy()?;
-    // From the URI itself, since the extracted path is decoded and has no query.
+    // Strip `/v1/sandboxes/NAME/model` from the URI itself: the extracted path is decoded and has
+    // no query.
     let asked = request.uri().path_and_query().map_or("", |p| p.as_str());
     let rest = format!("/{}", asked.splitn(6, '/').last().unwrap_or_default());
     *request.uri_mut() = rest.parse().expect("the end of a path is a path");

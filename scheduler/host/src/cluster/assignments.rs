@@ -1,4 +1,5 @@
-//! Doing what the store's assignments ask of this host: starting sandboxes, and leaving them.
+//! Starts sandboxes here, or hands them to other hosts, as the store's assignments ask.
+//! `membership.rs` calls [`Host::follow_assignments`] after each renewal of the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,10 +47,10 @@ impl Cluster {
     /// Returns whether the copy of a sandbox that runs here is the one that may run.
     pub(crate) fn keeps(&self, sandbox: &Sandbox) -> bool {
         self.assignment(sandbox.id).is_some_and(|assignment| {
-            let runs = sandbox.assignment.load(Ordering::Relaxed);
+            let own = sandbox.assignment.load(Ordering::Relaxed);
             // The new holder waits for a leaving host.
             assignment.leaving == self.id.0[..]
-                || assignment.holder == self.id.0[..] && assignment.version == runs
+                || assignment.holder == self.id.0[..] && assignment.version == own
         })
     }
 }
@@ -71,6 +72,7 @@ impl Host {
             }
         }
         let callers = cluster.callers.lock().clone();
+        // Start sandboxes with waiting requests first.
         steps.sort_by_key(|(id, ..)| !callers.contains(id));
         for (id, assignment, step) in steps {
             let permit = match step {
@@ -208,8 +210,8 @@ impl Host {
         self.leave(cluster, id, assignment, reason).await;
     }
 
-    /// Checkpoints a sandbox and ends it here. Its commands go on elsewhere. Those with input are
-    /// waited for, unless this machine will be taken away before they end.
+    /// Checkpoints a sandbox and ends it here. Its commands go on elsewhere. Interactive commands
+    /// are waited for, unless this machine will be taken away before they end.
     async fn end_to_move(
         self: &Arc<Self>,
         cluster: &Cluster,
@@ -228,7 +230,7 @@ impl Host {
         let mut state = sandbox.turn_state.lock().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
-            Ok(()) if self.holds(cluster, id).await => Some("moved back".to_owned()),
+            Ok(()) if self.is_ours_again(cluster, id).await => Some("moved back".to_owned()),
             Ok(()) => None,
         };
         if let Some(reason) = reason_to_stay
@@ -267,7 +269,7 @@ impl Host {
     }
 
     /// Returns whether the store has meanwhile assigned a moving sandbox back to this host.
-    async fn holds(&self, cluster: &Cluster, id: SandboxId) -> bool {
+    async fn is_ours_again(&self, cluster: &Cluster, id: SandboxId) -> bool {
         let now = self.store.client.assignment(id).await;
         let now = now.ok().and_then(|info| info.assignment);
         now.is_some_and(|now| now.holder == cluster.id.0[..] && now.leaving.is_empty())

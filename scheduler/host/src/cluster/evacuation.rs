@@ -1,4 +1,5 @@
-//! Leaving a machine that will be taken away: its sandboxes move to other hosts in time.
+//! Leaving a machine that will be taken away: its sandboxes move to other hosts in time. The API
+//! calls this.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Commands for a sandbox on any host.
+//! Relays a command to the host that runs its sandbox. In a cluster, the API starts an
+//! [`ExecRelay`] for each exec of a client.
 //!
 //! If the sandbox's host dies while a command runs, the command is sent again under its key to the
 //! host that restores the sandbox. If the command was in the last checkpoint, it goes on after a

@@ -1,4 +1,5 @@
-//! The hosts of the cluster, for operators: list, invite, drain, remove, and move sandboxes.
+//! The hosts of the cluster, for operators: list, invite, drain, remove, and move sandboxes. The
+//! API calls this.
 
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use crate::host::Host;
 
 /// The time between two looks at a sandbox that moves.
 const MOVE_POLL: Duration = Duration::from_millis(50);
+/// The longest lifetime of an invitation.
 const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
 impl Host {
@@ -98,7 +100,7 @@ impl Host {
         Ok(self.operator().change_host(id, state).await?)
     }
 
-    /// Finds a host by its name or the start of its id.
+    /// Finds a host by its name, or by at least 4 leading digits of its id.
     pub(crate) async fn find_host(&self, which: &str) -> Result<HostId> {
         let hosts = self.store.client.hosts().await?;
         let is_asked = |host: &&HostRecord| {

@@ -1,4 +1,4 @@
-//! Many forks of one checkpoint, spread over the hosts of the cluster.
+//! Many forks of one checkpoint, spread over the hosts of the cluster. The API calls this.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -75,6 +75,7 @@ impl Host {
         // A failing host may have put a fork back after the other hosts finished.
         self.make_forks(None, &work, &report).await;
         let mut made = std::mem::take(&mut *work.made.lock());
+        // Shorter names first, so that `name-2` comes before `name-10`.
         made.sort_by_key(|fork| (fork.sandbox.name.len(), fork.sandbox.name.clone()));
         let refusal = work.refusals.lock().pop();
         let why = refusal.map_or(String::new(), |e| e.message);

@@ -1,4 +1,5 @@
-//! Requests that another host answers.
+//! Middleware of the API that forwards a request to its sandbox's host, and the list of the
+//! sandboxes of all hosts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ pub(crate) async fn forward(
     request: Request,
     next: Next,
 ) -> Response {
-    let is_final = request.headers().contains_key(FORWARDED);
-    let (Some(cluster), false) = (&host.cluster, is_final) else {
+    let was_forwarded = request.headers().contains_key(FORWARDED);
+    let (Some(cluster), false) = (&host.cluster, was_forwarded) else {
         return next.run(request).await;
     };
     let which = parameters.get("sandbox").map_or("", String::as_str);
@@ -64,14 +65,14 @@ pub(crate) async fn forward_to_running(
     let Some(cluster) = &host.cluster else {
         return Ok(next.run(request).await);
     };
-    let is_final = request.headers().contains_key(FORWARDED);
+    let was_forwarded = request.headers().contains_key(FORWARDED);
     let which = parameters.get("sandbox").map_or("", String::as_str);
     let unavailable = |why| HostError::new(ErrorKind::Unavailable, format!("{which}: {why}"));
     let until = Instant::now() + FAILOVER_WAIT;
     loop {
         let obstacle = match host.locate(which).await {
             Ok(Location::Here(_)) => return Ok(next.run(request).await),
-            Ok(Location::At(_)) if is_final => return Err(unavailable("it has moved".into())),
+            Ok(Location::At(_)) if was_forwarded => return Err(unavailable("it has moved".into())),
             Ok(Location::At(remote)) => match cluster.peers.connect(remote.addr).await {
                 Ok(connection) => return connection.send(request).await,
                 Err(e) => e,
@@ -113,9 +114,9 @@ impl Host {
         let lists = futures::future::join_all(lists).await;
         // Skip hosts that do not answer. Their sandboxes stay listed as dead.
         for running in lists.into_iter().flatten().flatten().flatten() {
-            let is_here = running.state != SandboxState::Dead;
+            let runs_there = running.state != SandboxState::Dead;
             let known = sandboxes.iter_mut().find(|s| s.id == running.id);
-            if let Some(known) = known.filter(|_| is_here) {
+            if let Some(known) = known.filter(|_| runs_there) {
                 *known = running;
             }
         }

@@ -1,4 +1,5 @@
-//! Inviting a host: a token with which it joins the store and gets the domain key.
+//! Inviting a host: a token with which it joins the store and gets the domain key. `fleet.rs`
+//! issues tokens, and `host/startup.rs` uses the one from `--join`.
 //!
 //! The store never sees the key. The new host fetches it from the one that invited it, with a
 //! secret that only the token holds.
@@ -21,7 +22,7 @@ use crate::error::{HostError, Result};
 const PREFIX: &str = "tph1.";
 const VERSION: u8 = 2;
 const MAX_STORE_TOKEN: usize = 64 << 10;
-/// Invitations that are open at a time.
+/// The most invitations that are open at a time.
 const MAX_OPEN: usize = 1024;
 
 /// The content of a host's token.

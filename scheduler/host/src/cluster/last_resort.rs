@@ -1,4 +1,4 @@
-//! Sandboxes whose newest checkpoint cannot be restored.
+//! The fallback of `assignments.rs` for sandboxes whose newest checkpoint cannot be restored.
 //!
 //! A host that fails hands the sandbox to the next one. When all have failed, the sandbox is
 //! stranded: `sandbox show` says why, and the hosts try again now and then. A host that fails again

@@ -1,4 +1,5 @@
 //! The lease guard: a process that freezes the host's sandboxes when its lease ends.
+//! `membership.rs` starts it as a second `tidepool-host`, whose `main` calls [`run`].
 //!
 //! It is separate from the daemon, because a daemon that is dead or stopped cannot freeze anything,
 //! while its sandboxes run on. It survives the daemon, and ends once no sandbox is left to guard.
@@ -22,7 +23,7 @@ pub const ARGUMENT: &str = "lease-guard";
 /// Held by the guard as long as it lives.
 const LOCK: &str = "lease-guard.lock";
 /// The longest time between two looks at a valid lease.
-const LOOK: Duration = Duration::from_millis(200);
+const LEASE_POLL: Duration = Duration::from_millis(200);
 /// The time between two requests to freeze, since processes can escape one.
 const FREEZE_AGAIN: Duration = Duration::from_millis(20);
 /// A guard without sandboxes and without a lease ends after this.
@@ -76,49 +77,49 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
     };
     let lease = LeaseFile::open(dir)?;
     let mut freezer = SandboxFreezer::new(cgroup_parent)?;
-    let mut holds = lease.is_held();
-    if holds {
+    let mut is_frozen = lease.is_held();
+    if is_frozen {
         freezer.take_over()?;
     }
-    let mut told = false;
-    let mut needed = Instant::now();
-    while needed.elapsed() < IDLE {
+    let mut has_warned = false;
+    let mut last_needed = Instant::now();
+    while last_needed.elapsed() < IDLE {
         let left = lease.end().saturating_sub(now());
         if left.is_zero() {
             // The sandboxes must stand still, even if something here fails.
-            if !holds {
-                tell(lease.set_held(true));
-                holds = true;
+            if !is_frozen {
+                print_failure(lease.set_held(true));
+                is_frozen = true;
             }
             match freezer.freeze_all() {
                 Ok(0) => {}
-                Ok(_) => needed = Instant::now(),
-                Err(e) if !told => {
-                    told = true;
-                    tell(Err(e.into()));
+                Ok(_) => last_needed = Instant::now(),
+                Err(e) if !has_warned => {
+                    has_warned = true;
+                    print_failure(Err(e.into()));
                 }
                 Err(_) => {}
             }
             std::thread::sleep(FREEZE_AGAIN);
             continue;
         }
-        needed = Instant::now();
-        if holds {
-            // A capture may be under way. The lease has to be watched meanwhile.
+        last_needed = Instant::now();
+        if is_frozen {
+            // Do not thaw during a capture. Do not block either: the lease may end again.
             let Some(_alone) = lease.try_lock_alone() else {
                 std::thread::sleep(FREEZE_AGAIN);
                 continue;
             };
             freezer.thaw_all();
-            tell(lease.set_held(false));
-            holds = false;
+            print_failure(lease.set_held(false));
+            is_frozen = false;
         }
-        std::thread::sleep(left.min(LOOK));
+        std::thread::sleep(left.min(LEASE_POLL));
     }
     Ok(())
 }
 
-fn tell(done: Result<()>) {
+fn print_failure(done: Result<()>) {
     if let Err(e) = done {
         eprintln!("tidepool-host: error: guarding the lease: {e}");
     }

@@ -1,4 +1,5 @@
-//! Finding the host that answers for a sandbox.
+//! Finding the host that answers for a sandbox. The API and its forwarding call [`Host::locate`].
+//! This file also keeps the host's list of sandboxes in step with the store.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ impl Host {
             let hosts = self.store.client.hosts().await?;
             host = hosts.into_iter().find(|host| host.id == *at);
         } else if at.is_empty() {
-            return self.describe_homeless(&assignment).await.map(Some);
+            return self.describe_unassigned(&assignment).await.map(Some);
         }
         if *at == cluster.id.0[..] {
             cluster.callers.lock().insert(id);
@@ -93,7 +94,7 @@ impl Host {
     }
 
     /// Tells a sandbox that gets a host soon from one that no host can restore.
-    async fn describe_homeless(&self, assignment: &Assignment) -> Result<Location> {
+    async fn describe_unassigned(&self, assignment: &Assignment) -> Result<Location> {
         let reason = &assignment.reason;
         let was_tried = !assignment.refused_by.is_empty();
         if was_tried && !self.has_untried_host(assignment).await? {

@@ -1,4 +1,5 @@
-//! Keeping this host's lease.
+//! Keeping this host's lease. `operations/recovery.rs` registers the host and starts
+//! [`keep_lease`].
 //!
 //! The lease counts from the moment in which its renewal was sent, and ends a little early here, so
 //! that sandboxes stand still before anybody may start them elsewhere. A host whose lease was lost
@@ -136,19 +137,19 @@ impl Host {
 
 /// Keeps the lease as long as the daemon lives.
 pub(crate) async fn keep_lease(host: Weak<Host>) {
-    let mut told = false;
+    let mut has_warned = false;
     loop {
         let Some(host) = host.upgrade() else { return };
         let Some(cluster) = &host.cluster else { return };
         let pause = match host.keep_lease_once(cluster).await {
             Ok(()) => {
-                if std::mem::take(&mut told) {
+                if std::mem::take(&mut has_warned) {
                     tracing::info!("the lease is renewed again");
                 }
                 RENEWAL_INTERVAL
             }
             Err(e) => {
-                if !std::mem::replace(&mut told, true) {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(error = %e, "cannot renew the lease; sandboxes will stand still when it ends");
                 }
                 RETRY_INTERVAL

@@ -62,7 +62,7 @@ pub(crate) struct Cluster {
     starts: Arc<Semaphore>,
     /// The same for sandboxes whose files are fetched before they move here.
     prefetches: Semaphore,
-    /// Sandboxes that callers wait for, until they run here.
+    /// Sandboxes for whose start here a request waits. They are started first.
     callers: Mutex<BTreeSet<SandboxId>>,
     /// Asks for a renewal now, since there may be new assignments.
     renew_now: Notify,
@@ -122,7 +122,7 @@ impl Cluster {
         })
     }
 
-    /// Begins a new run of this host. Returns the record with its id.
+    /// Chooses a new run id, which names one registration of this host. Returns the host's record.
     fn begin_run(&self) -> HostRecord {
         let run = HostRun(rand::random());
         let mut record = self.record.lock();

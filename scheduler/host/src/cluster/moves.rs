@@ -1,7 +1,8 @@
-//! Moves with a short pause.
+//! The steps that keep the pause of a move short. `assignments.rs` drives the old host's side, and
+//! the API calls [`Host::prefetch_sandbox`] on the new host.
 //!
 //! While a sandbox still works on its old host, the new one fetches the files of its newest
-//! checkpoint. What the last turn changed, and the processes, follow while the old copy ends.
+//! checkpoint. The latest changes and the processes follow while the old copy ends.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Connections to the API of other hosts.
+//! The HTTP client with which this host calls the API of other hosts. `Cluster` owns it.
 
 use std::net::SocketAddr;
 use std::time::Duration;

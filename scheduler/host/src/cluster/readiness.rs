@@ -1,4 +1,4 @@
-//! Staying ready to take over sandboxes of other hosts.
+//! Staying ready to take over sandboxes of other hosts. `operations/recovery.rs` starts both loops.
 //!
 //! A failover must not wait for what could be done before: finding out which store nodes live, and
 //! fetching images.
@@ -21,7 +21,7 @@ pub(crate) async fn probe_store(host: Weak<Host>) {
     loop {
         let Some(host) = host.upgrade() else { return };
         let Some(cluster) = &host.cluster else { return };
-        // The client remembers who did not answer, and who leads now.
+        // The client remembers the silent nodes and the current leaders.
         let copies = host.store.client.count_copies().await;
         *cluster.copies.lock() = copies.ok().map(|copies| copies as u64);
         drop(host);

@@ -1,4 +1,5 @@
 //! The start of the daemon: the store, the container runtime, the inspector and the cluster.
+//! `main.rs` calls [`Host::start`], or [`check`] for `--check`.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

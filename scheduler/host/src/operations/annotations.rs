@@ -1,4 +1,5 @@
-//! Annotations: texts that clients keep with sandboxes. Every host reads them from the store.
+//! Annotations: texts that clients keep with sandboxes. Every host reads them from the store. The
+//! E2B gateway keeps its records in them, through the API.
 
 use tidepool_proto::api::Annotation;
 use tidepool_proto::{ErrorKind, TurnNo};

@@ -1,4 +1,5 @@
-//! Background commands: commands that outlive their caller and their host.
+//! Background commands: commands that outlive their caller and their host. `exec.rs` passes their
+//! events through a [`StartGate`]; the API sends their input and lists them.
 //!
 //! A caller acts on the start of such a command, and on its input, as on the result of a turn. So
 //! it learns of either only once a checkpoint holds it.

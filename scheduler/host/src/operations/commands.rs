@@ -1,4 +1,5 @@
-//! Listing and signalling the commands under way in a sandbox.
+//! Listing and signalling the commands under way in a sandbox. The API calls this, and a move waits
+//! here for interactive commands.
 
 use tidepool_proto::api::*;
 use tidepool_runtime::{

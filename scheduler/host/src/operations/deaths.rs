@@ -1,4 +1,5 @@
 //! Handling the death of a sandbox: finding its reason, and restoring it after lack of memory.
+//! `host/startup.rs` starts [`handle_deaths`]; execs and merges also check before they begin.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -15,7 +16,7 @@ use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState, alive};
 use crate::turn::observe::count_oom_kills;
 
-/// Handles the deaths that all death watches tell, as long as the daemon lives.
+/// Handles the deaths that the death watches report, as long as the daemon lives.
 pub(crate) async fn handle_deaths(host: Weak<Host>, mut deaths: UnboundedReceiver<SandboxId>) {
     while let Some(id) = deaths.recv().await {
         let Some(host) = host.upgrade() else { return };

@@ -1,4 +1,5 @@
-//! Execs: one command as one turn, exactly once.
+//! Execs: one command as one turn, exactly once. The API, `cluster/exec.rs` and `files.rs` call
+//! [`Sandbox::exec`].
 //!
 //! The idempotency key is the id of the job inside. A journaled key is answered from the journal. A
 //! key that is not journaled, but whose job still exists inside (the daemon died before the commit,
@@ -8,7 +9,7 @@
 //!
 //! Several commands run side by side. The end of each is a boundary.
 //!
-//! Elsewhere on purpose: the boundary ([`crate::turn`]), output ([`crate::store::output`]).
+//! [`crate::turn`] ends the turn, and [`crate::store::output`] keeps the output.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -44,8 +45,11 @@ const LEASE_TIME: Duration = Duration::from_secs(10);
 const ATTACH_PAUSE: Duration = Duration::from_millis(50);
 /// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
 const MAX_ARGUMENTS: usize = 2 << 20;
+/// The exit codes of a shell for a program that it cannot run.
+const EXIT_NOT_FOUND: u8 = 127;
+const EXIT_NO_EXEC: u8 = 126;
 
-/// An exec request with its bounds checked and its key made up where it had none.
+/// Validates an exec request, and generates a key if it has none.
 pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
     if request.argv.is_empty() || request.argv[0].is_empty() {
         return Err(HostError::invalid("there is no command to run"));
@@ -244,8 +248,8 @@ impl Exec {
                 InitErrorKind::Conflict => {
                     return Err(used_key(key, "its turn is not committed yet"));
                 }
-                InitErrorKind::ProgramNotFound => StartedJob::Failed(127, text),
-                InitErrorKind::ProgramNotExecutable => StartedJob::Failed(126, text),
+                InitErrorKind::ProgramNotFound => StartedJob::Failed(EXIT_NOT_FOUND, text),
+                InitErrorKind::ProgramNotExecutable => StartedJob::Failed(EXIT_NO_EXEC, text),
                 InitErrorKind::Invalid => return Err(HostError::invalid(text)),
                 _ => return Err(HostError::failed(text).context("starting the command")),
             },
@@ -290,7 +294,8 @@ impl Exec {
             let by = format!("turn {turn} ran {:?}", info.command);
             return Err(used_key(key, &by));
         }
-        // Output of a background command is never void: its start was committed.
+        // A background command counts as resumed: its start was committed, so the output that the
+        // client already has stays valid.
         self.send_started(true, self.request.background, None).await;
         for (stream, output) in [
             (Stream::Stdout, &result.stdout),

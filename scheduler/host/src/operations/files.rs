@@ -1,4 +1,5 @@
-//! File requests. A tool inside the sandbox carries them out: see `docs/design/64-files.md`.
+//! File requests, from `api/inside.rs`. A tool inside the sandbox carries them out: see
+//! `docs/design/64-files.md`.
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ use crate::turn::command::FinishedCommand;
 
 /// The most bytes of a list of files.
 const MAX_DOCUMENT: usize = 48 << 20;
+/// Uploads up to this size are buffered in memory and written one at a time.
 const SMALL_FILE: usize = 1 << 20;
 
 /// The files of one sandbox, as one user sees them.
@@ -80,7 +82,7 @@ impl Files {
         {
             content = axum::body::to_bytes(content, SMALL_FILE)
                 .await
-                .map_err(describe_cut)?
+                .map_err(describe_broken_upload)?
                 .into();
             _alone = Some(self.sandbox.small_writes.lock().await);
         }
@@ -180,11 +182,11 @@ impl Files {
     }
 }
 
-/// Reads a body to its end, and passes it to the tool for as long as that takes it.
+/// Reads a body to its end, and passes it to the tool until the tool stops accepting input.
 async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()> {
     let mut pieces = content.into_data_stream();
     while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(describe_cut)?;
+        let piece = piece.map_err(describe_broken_upload)?;
         if let Some(input) = &tool
             && input.stdin(&piece).await.is_err()
         {
@@ -198,7 +200,7 @@ async fn send_content(content: Body, mut tool: Option<JobControl>) -> Result<()>
     Ok(())
 }
 
-fn describe_cut(e: axum::Error) -> HostError {
+fn describe_broken_upload(e: axum::Error) -> HostError {
     HostError::invalid(format!("the upload was cut off: {e}"))
 }
 

@@ -1,4 +1,4 @@
-//! Forks: new sandboxes from checkpoints of others.
+//! Forks: new sandboxes from checkpoints of others. The API and `cluster/forks.rs` call this.
 
 use std::sync::Arc;
 use std::time::Instant;

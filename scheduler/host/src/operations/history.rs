@@ -1,4 +1,4 @@
-//! Listing and comparing the turns and checkpoints of a sandbox.
+//! Listing and comparing the turns and checkpoints of a sandbox. The API calls this.
 
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
@@ -40,6 +40,7 @@ impl Host {
 
     /// Compares two checkpoints of a sandbox.
     pub async fn diff(&self, which: &str, from: &str, to: Option<&str>) -> Result<CheckpointDiff> {
+        // The most changed paths in an answer.
         const LIMIT: usize = 10_000;
         let sandbox = self.find(which)?;
         let (from_id, before) = self.store.resolve_checkpoint(sandbox.id, from).await?;

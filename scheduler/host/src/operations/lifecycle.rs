@@ -1,4 +1,5 @@
-//! Creation, start, pause and removal of sandboxes.
+//! Creation, start, pause and removal of sandboxes. The API calls them; restores, forks and
+//! recovery share their steps.
 //!
 //! A creation may be cut short at any point. The store learns the name before anything is made
 //! here, and a creation is reported only after its first checkpoint. So the daemon removes every
@@ -238,6 +239,7 @@ impl Host {
         })
     }
 
+    /// Connects to a started sandbox's init, and starts its model proxy and its death watch.
     pub(crate) async fn connect_sandbox(
         &self,
         name: SandboxName,
@@ -264,7 +266,7 @@ impl Host {
         })
     }
 
-    /// Sorts the jobs of a restored or adopted init. Those without a committed turn stay open,
+    /// Takes over the jobs of a restored or adopted init. Jobs without a committed turn stay open,
     /// unless they ended in the parent of a fork. Init drops the others, and file jobs.
     pub(crate) async fn take_over_jobs(
         &self,

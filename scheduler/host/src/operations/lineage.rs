@@ -1,4 +1,5 @@
-//! The ancestors of forks, to find the state that two sandboxes have in common.
+//! The ancestors of forks, to find the state that two sandboxes have in common. `fork.rs` records
+//! them, and `merge.rs` finds its base with them.
 
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, TurnNo};

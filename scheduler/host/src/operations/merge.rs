@@ -1,4 +1,4 @@
-//! Merges: a sandbox takes over the files that a fork of it has changed.
+//! Merges: a sandbox takes over the files that a fork of it has changed. The API calls this.
 //!
 //! `scheduler/core` compares the files of both with those that they had in common, and
 //! `scheduler/fs` writes the difference into the mounted root. The sandbox is frozen from the

@@ -1,4 +1,4 @@
-//! Recovery of sandboxes when the daemon starts.
+//! Recovery of sandboxes when the daemon starts. `host/startup.rs` calls [`Host::adopt_all`].
 //!
 //! A sandbox that still runs here under the store's epoch is taken over. Its next turn reads all
 //! files, since nobody watched it meanwhile. Everything else that lies here is ended and removed:
@@ -30,7 +30,7 @@ impl Host {
         check_domain(self.state.root(), &self.store.domain)?;
         check_store(self.state.root(), &topology.cluster)?;
         self.learn_sandboxes().await?;
-        self.clear_strangers().await?;
+        self.remove_unknown_sandboxes().await?;
         let mut sandboxes = self.all();
         if let Some(cluster) = &self.cluster {
             for sandbox in &sandboxes {
@@ -137,7 +137,7 @@ impl Host {
     }
 
     /// Ends and removes sandboxes that the store does not know.
-    async fn clear_strangers(&self) -> Result<()> {
+    async fn remove_unknown_sandboxes(&self) -> Result<()> {
         let known: Vec<String> = self.all().iter().map(|s| s.id.to_string()).collect();
         for name in self.runtime.names()? {
             if !known.iter().any(|k| k == name.as_str()) {

@@ -1,4 +1,5 @@
 //! Answering a creation or a fork that comes again, because its first answer was lost.
+//! `lifecycle.rs` and `fork.rs` call this when they cannot register a sandbox.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Restores and rollbacks: from a checkpoint to a running sandbox.
+//! Restores and rollbacks: from a checkpoint to a running sandbox. The API calls them; failovers,
+//! moves and deaths from lack of memory use [`Host::restore_dead`].
 //!
 //! A checkpoint is fetched and verified beside the sandbox that runs; only then does the old one
 //! end. The restore takes a new epoch before it starts anything, so that the old one can no longer

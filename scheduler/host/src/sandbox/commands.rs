@@ -1,4 +1,5 @@
-//! A command under way, as other requests see it.
+//! A command under way, as other requests see it. `operations/exec.rs` keeps one entry for each in
+//! `Sandbox::running_commands`.
 
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;

@@ -1,4 +1,5 @@
-//! Work that belongs to one life of a sandbox, and must not go on in a restored one.
+//! A handle on one copy of a sandbox. Execs, file jobs and input hold it, so that their work does
+//! not go on in a restored copy.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use tidepool_runtime::{InitClient, SandboxError};
 use crate::error::{HostError, Result};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
-/// How long init may take to end after its connections.
+/// How long the daemon may need to notice the end of init, once its connections have broken.
 const DEATH_TIME: Duration = Duration::from_secs(5);
 
 /// One life of a sandbox, from its start or restore to its end.

@@ -1,4 +1,5 @@
 //! A run of the file tool that lives only as long as its request. Its output is not journaled.
+//! `operations/files.rs` starts it.
 //!
 //! Root inside the sandbox can tamper with the tool, so nothing that it prints is trusted.
 

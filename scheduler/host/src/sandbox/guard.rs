@@ -1,4 +1,5 @@
-//! The right to capture a sandbox.
+//! The right to capture a sandbox. Operations and interval checkpoints get it from
+//! [`Sandbox::begin_turn`] before they end a turn.
 
 use std::ops::{Deref, DerefMut};
 

@@ -1,4 +1,5 @@
-//! Hooks: programs of a sandbox that run at moments which only the host knows.
+//! Hooks: programs of a sandbox that run at moments which only the host knows. Turns, moves,
+//! restores and forks call [`Sandbox::run_hook`].
 //!
 //! A sandbox has a hook if it has the program. The host only logs a hook's failure, since
 //! everything inside may be hostile.

@@ -1,4 +1,5 @@
-//! Ignore rules: paths, in gitignore syntax, whose changes alone ask for no checkpoint.
+//! Ignore rules: paths, in gitignore syntax, whose changes alone ask for no checkpoint. A creation
+//! checks them, and `Sandbox::new` parses them.
 
 use tidepool_scheduler_core::agents::AgentProfile;
 

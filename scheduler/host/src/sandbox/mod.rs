@@ -1,7 +1,8 @@
-//! One sandbox as this host knows it.
+//! One sandbox as this host knows it. `Host` holds a [`Sandbox`] for each sandbox in the store;
+//! `operations/` and `turn/` work on it.
 //!
 //! `turn_state` is locked from a capture to the commit of its turn, and while a command starts: no
-//! command begins within a capture. `public` answers questions meanwhile.
+//! command begins within a capture. Readers use the snapshot in `public` meanwhile.
 
 pub(crate) mod commands;
 pub(crate) mod copy;
@@ -57,6 +58,7 @@ pub struct Sandbox {
     pub(crate) order: Arc<TurnOrder>,
     pub(crate) metrics: SandboxMetrics,
     pub(crate) deaths: Mutex<Deaths>,
+    /// Why and how fast the cluster last restored it on this host.
     pub(crate) arrival: Mutex<Option<Arrival>>,
     /// A checkpoint that was fetched before the sandbox moves here. Locked while more is fetched.
     pub(crate) staged_ahead: tokio::sync::Mutex<Option<StagedCheckpoint>>,

@@ -1,4 +1,5 @@
-//! The commands of a sandbox that have started, and whose turn has not ended.
+//! The commands of a sandbox that have started, and whose turn has not ended. `operations/exec.rs`
+//! opens and closes them, and `turn/observe.rs` counts them as processes.
 //!
 //! The checkpoint of another turn holds their effects. It must then hold init too, which knows
 //! their keys and results: otherwise a restore would let them run a second time.
@@ -9,6 +10,7 @@ use tidepool_scheduler_core::capture_policy::ProcessChanges;
 
 #[derive(Debug, Default)]
 struct OpenJob {
+    /// The last process images hold the job and its input.
     is_dumped: bool,
     /// For a resumable command: the key of its first turn, whose commit marks it as begun.
     resume_key: Option<String>,
@@ -19,7 +21,7 @@ struct OpenJob {
 pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
 
 impl OpenJobs {
-    /// Opens a job. One that is open already stays as dumped as it is.
+    /// Opens a job. A job that is open already keeps its `is_dumped` flag.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
         self.0.entry(key).or_default().resume_key = resume_key;
     }

@@ -1,4 +1,5 @@
-//! The order of captures and answers in one sandbox, by the turn machine of `scheduler/core`.
+//! The order of captures and answers in one sandbox, by the turn machine of `scheduler/core`. Turns
+//! wait on a [`Boundary`], and `agent/gate.rs` waits on a [`PendingAnswer`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -102,6 +103,7 @@ impl TurnOrder {
     }
 }
 
+/// Converts to microseconds. A time too long for `u64` becomes one that leaves room for sums.
 fn to_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 4)
 }

@@ -1,4 +1,5 @@
 //! Recognises the request that made a sandbox when it comes again, because its answer was lost.
+//! Creations and forks keep an [`Origin`] in the sandbox's record.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
 //! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
+//! Restores, forks and moves call [`HostContext::stage`].
 
 use std::path::Path;
 use std::sync::Arc;
@@ -57,15 +58,15 @@ impl StagedFiles {
 
 impl HostContext {
     /// Fetches a checkpoint's files and process images, and verifies the files. Reuses the files or
-    /// images in `there`, an earlier staging, if they are unchanged.
+    /// images of an `earlier` staging if they are unchanged.
     pub(crate) async fn stage(
         &self,
         id: SandboxId,
         manifest: &Manifest,
-        there: Option<StagedCheckpoint>,
+        earlier: Option<StagedCheckpoint>,
         report: &Reporter,
     ) -> Result<StagedCheckpoint> {
-        let (files, images) = there.map(|there| (there.files, there.images)).unzip();
+        let (files, images) = earlier.map(|old| (old.files, old.images)).unzip();
         // Drop outdated parts first: old and new may not fit at once.
         let files = files.filter(|files| files.tree == manifest.upper);
         let tree = manifest.processes.as_ref().map(|processes| processes.tree);

@@ -1,4 +1,5 @@
-//! Which store, which domain and which domain key a state directory belongs to.
+//! Checks that a state directory fits the store, the domain and the domain key.
+//! `operations/recovery.rs` checks the first two, and `store/records.rs` the key.
 //!
 //! A daemon removes what the store does not know. With another store or domain, or with a damaged
 //! key, that would be everything. So all are compared at the start, and a daemon that does not fit

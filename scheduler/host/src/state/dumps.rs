@@ -1,4 +1,5 @@
-//! Directories for process images.
+//! Directories for process images. `turn/frozen.rs` dumps into them, and `sandbox/staging.rs`
+//! fetches into them.
 //!
 //! Images lie in memory, outside the limits of their sandbox. So each directory has a size, and
 //! together they stay within a budget. A dump that waits for it does not delay small ones, which

@@ -1,7 +1,9 @@
 //! The free space of the state directory's file system, which sandboxes share with the store.
+//! `host.rs` calls [`DiskSpace::share`] periodically; restores, merges and dumps to disk reserve
+//! space with a [`Promise`].
 //!
-//! Sandboxes may be promised more than there is. So every sandbox gets room for a fair share of
-//! what is free, again and again, and a part stays for the store. See
+//! The limits of all disks may exceed the free space. So each disk's *room*, the bytes that its
+//! programs may still write, is a fair share of it. The *kept* space stays for the store. See
 //! `docs/design/46-sandbox-disks.md`.
 
 use std::path::{Path, PathBuf};
@@ -149,7 +151,7 @@ impl DiskSpace {
         // Disks that lose room come first, so that never more than there is can be filled.
         changes.sort_by_key(|((_, usage), room)| *room > usage.room);
         for ((disk, usage), room) in changes {
-            if let Err(e) = adjust(disk, usage, room, trim_above) {
+            if let Err(e) = adjust_disk(disk, usage, room, trim_above) {
                 tracing::debug!(disk = %disk.root().display(), error = %e, "cannot adjust a disk");
             }
         }
@@ -172,7 +174,7 @@ fn read_usage(disk: &Disk) -> Option<DiskUsage> {
     })
 }
 
-fn adjust(disk: &Disk, usage: &DiskUsage, room: u64, trim_above: u64) -> std::io::Result<()> {
+fn adjust_disk(disk: &Disk, usage: &DiskUsage, room: u64, trim_above: u64) -> std::io::Result<()> {
     // Whole blocks, as the kernel counts them.
     let room = room / BLOCK * BLOCK;
     if room != usage.room {
@@ -212,8 +214,8 @@ fn divide_room(free: u64, small: u64, disks: &[(u64, u64)]) -> Vec<u64> {
     }
 }
 
-/// Divides `available` among those who want it. Nobody gets more than it wants, and who gets less
-/// gets as much as any other.
+/// Divides `available` with max-min fairness: small demands are met in full, and the larger ones
+/// share the rest equally.
 fn share_fairly(available: u64, wants: &[u64]) -> Vec<u64> {
     let mut order: Vec<usize> = (0..wants.len()).collect();
     order.sort_unstable_by_key(|at| wants[*at]);

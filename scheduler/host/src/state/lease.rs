@@ -16,9 +16,9 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::error::{Context, Result};
 
 const FILE: &str = "lease";
-const END: u64 = 0;
-const HOLDS: u64 = 8;
-/// How often a held lease is looked at.
+const END_OFFSET: u64 = 0;
+const HELD_OFFSET: u64 = 8;
+/// The time between two reads of the file while a task waits for the lease.
 const POLL: Duration = Duration::from_millis(10);
 
 /// The time since the machine started, sleep included.
@@ -65,11 +65,11 @@ impl LeaseFile {
 
     /// Returns when the lease ends, on the clock of [`now`].
     pub(crate) fn end(&self) -> Duration {
-        Duration::from_nanos(self.read(END))
+        Duration::from_nanos(self.read(END_OFFSET))
     }
 
     pub(crate) fn set_end(&self, end: Duration) -> Result<()> {
-        self.write(END, end.as_nanos() as u64)
+        self.write(END_OFFSET, end.as_nanos() as u64)
     }
 
     pub(crate) fn is_valid(&self) -> bool {
@@ -78,11 +78,12 @@ impl LeaseFile {
 
     /// Notes whether the guard keeps sandboxes frozen.
     pub(crate) fn set_held(&self, held: bool) -> Result<()> {
-        self.write(HOLDS, u64::from(held))
+        self.write(HELD_OFFSET, u64::from(held))
     }
 
+    /// Returns whether the guard keeps sandboxes frozen. This says nothing about the lease's end.
     pub(crate) fn is_held(&self) -> bool {
-        self.read(HOLDS) != 0
+        self.read(HELD_OFFSET) != 0
     }
 
     /// Waits until the lease is valid and the guard has thawed everything.

@@ -1,4 +1,5 @@
 //! How sandboxes, process images and the rest of the host share memory, processes and disk.
+//! `host/startup.rs` chooses the [`Limits`] once.
 //!
 //! Everything is a part of what the machine has, unless an option says otherwise.
 

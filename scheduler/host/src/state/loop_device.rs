@@ -1,4 +1,5 @@
-//! Loop devices, which make a block device of a file.
+//! Loop devices, which make a block device of a file. `sandbox_disk.rs` mounts its disks through
+//! them.
 
 use std::fs::File;
 use std::io;

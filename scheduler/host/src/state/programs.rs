@@ -1,4 +1,4 @@
-//! Programs of the host that prepare file systems.
+//! Runs `mkfs.ext4` and `mount` for `sandbox_disk.rs` and `state_dir.rs`.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! The disk of one sandbox: an ext4 of limited size in a sparse file.
+//! The disk of one sandbox: an ext4 of limited size in a sparse file. `SandboxDir` and large dumps
+//! have one; `free_space.rs` sets the room of sandboxes.
 //!
 //! It holds the sandbox's upper layer, so a sandbox can fill only its own disk. It needs no journal
 //! and no syncs: after a crash of the host, sandboxes are restored from the store. See
@@ -123,6 +124,7 @@ impl Disk {
         let stat = statvfs(&self.root)?;
         let image = fs::metadata(&self.image)?;
         Ok(Some(DiskUsage {
+            // The inverse of the size that `create` chooses.
             limit: image.len().saturating_sub(SPARE_BYTES) / 17 * 16,
             used: (stat.f_blocks - stat.f_bfree) * stat.f_frsize,
             allocated: image.blocks() * 512,

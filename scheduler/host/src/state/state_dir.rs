@@ -1,4 +1,4 @@
-//! The state directory, which one daemon locks.
+//! The state directory, which one daemon locks. `host/startup.rs` opens it.
 //!
 //! Images are mounted with mapped ids, which not every file system can do. If the directory is not
 //! on ext4, they lie in a sparse ext4 image that is mounted at `fs`. Running sandboxes need that
@@ -54,7 +54,7 @@ impl StateDir {
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             HostError::conflict(format!("another tidepool-host holds {}", root.display()))
         })?;
-        let full = ballast(&root)?;
+        let full = adjust_ballast(&root)?;
         let (fs_dir, mut note) = if is_ext4(&root)? {
             (root.join("fs"), None)
         } else {
@@ -124,7 +124,7 @@ impl StateDir {
 }
 
 /// Sets space aside, or frees it if the disk is full. Returns whether the disk is full.
-fn ballast(root: &Path) -> Result<bool> {
+fn adjust_ballast(root: &Path) -> Result<bool> {
     let path = root.join("ballast");
     let free = statvfs(root).context(format!("looking at the room of {}", root.display()))?;
     let free = free.f_bavail.saturating_mul(free.f_frsize);

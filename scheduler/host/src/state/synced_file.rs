@@ -1,4 +1,4 @@
-//! Files that survive a crash of the machine.
+//! Atomic, durable writes of the daemon's small files: ids, the domain key and `local.json`.
 
 use std::fs;
 use std::io::Write;

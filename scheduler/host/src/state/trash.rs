@@ -1,4 +1,5 @@
-//! Deleting directories in the background.
+//! Deleting directories in the background. The directories of ended sandboxes and unfinished images
+//! go here.
 //!
 //! A directory is moved into the trash at once and deleted later, one at a time. So a removal
 //! answers soon, and its space comes back only later. A new daemon continues what an earlier one

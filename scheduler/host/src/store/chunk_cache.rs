@@ -1,5 +1,5 @@
 //! Chunk bodies that this host fetched, on its disk, so that the next sandbox with the same chunks
-//! needs no network.
+//! needs no network. The `Fetcher` of `transfer.rs` reads and fills it.
 //!
 //! The oldest bodies go first when the cache is full. Nothing rests on it: a damaged or lost body
 //! is fetched again, and a damaged cache begins anew.

@@ -1,4 +1,5 @@
-//! Reading turns, checkpoints and file trees from the store, and comparing them.
+//! Reading turns, checkpoints and file trees from the store, and comparing them. `operations/` is
+//! the main caller.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;

@@ -1,5 +1,6 @@
 //! Images: imported into the store once, and unpacked on each host once, as the lower layer of its
-//! sandboxes.
+//! sandboxes. The API imports and lists them; each start of a sandbox calls
+//! [`Images::ensure_image_unpacked`].
 //!
 //! An unpacked image is a directory named after its tree. It gets that name when it is complete,
 //! and never changes afterwards.

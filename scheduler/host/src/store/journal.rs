@@ -1,4 +1,5 @@
 //! The answers of a sandbox's model in the store. `scheduler/core` decides which to replay.
+//! `agent/` adds and replays answers. An answer is *unseen* in a state whose agent has not read it.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! Output of commands: kept while a command runs, journaled in its turn, replayed for a repeated
-//! key.
+//! key. `operations/exec.rs` spools and replays it; `journal.rs` stores long model answers the same
+//! way.
 //!
 //! Memory holds at most one chunk of a stream. The chunks before it wait for the turn's end in an
 //! unlinked file of the state directory. Output beyond [`MAX_OUTPUT_CHUNKS`], or beyond what the
@@ -86,7 +87,7 @@ pub(crate) struct OutputSpool {
     file: Option<File>,
     stored: usize,
     max_chunks: usize,
-    /// What follows the stored chunks: at most one chunk.
+    /// The output after the stored chunks: at most one chunk.
     last: Vec<u8>,
     /// The spool drops all further output.
     full: bool,

@@ -1,4 +1,5 @@
-//! Records that this host keeps in the store, sealed with the key of its domain.
+//! Seals and opens the records of turns, sandboxes and images with the domain key, for all code
+//! that reads or writes them in the store.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

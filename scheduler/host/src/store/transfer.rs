@@ -1,4 +1,5 @@
-//! Moving chunks to the store and back.
+//! Moving chunks to the store and back. Turns and image imports upload; restores, diffs and merges
+//! fetch.
 //!
 //! Blocking code hands chunks to an [`Upload`] through a bounded channel. A task pins their names
 //! in batches, then encodes and sends the bodies that the store lacks. A [`Fetcher`] gets bodies

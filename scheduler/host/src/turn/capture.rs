@@ -1,4 +1,4 @@
-//! Capturing a turn's files and processes.
+//! Capturing a turn's files and processes. `Sandbox::end_turn` calls this after observing.
 //!
 //! Files are first read while the sandbox runs. The result is discarded if anything ran or changed
 //! meanwhile, or if a living process may hold a changed file: its image in the last dump would not

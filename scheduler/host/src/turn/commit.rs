@@ -1,4 +1,5 @@
-//! Committing a captured turn, also while a collection of unused chunks begins.
+//! Committing a captured turn, also while a collection of unused chunks begins. `Sandbox::end_turn`
+//! commits captures here, and `agent/turn.rs` answers.
 
 use std::collections::HashSet;
 

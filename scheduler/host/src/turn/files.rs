@@ -1,4 +1,5 @@
 //! Reading the files of a turn, and finding out whether a living process holds one that changed.
+//! `capture.rs` and `frozen.rs` call this; merges use [`read_upper`].
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -93,7 +94,7 @@ impl CaptureContext<'_> {
             key: self.host.store.key.clone(),
             last_index: self.last_index.cloned(),
             committed_index: self.running.committed_index.clone(),
-            // The bookkeeping of a resumable agent is its state.
+            // Ignore nothing: a resumable agent resumes from files that the rules may ignore.
             rules: if self.command.is_files_only {
                 IgnoreRules::default()
             } else {

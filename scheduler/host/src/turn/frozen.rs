@@ -1,6 +1,6 @@
-//! Capturing files and processes in one frozen instant.
+//! Capturing files and processes in one frozen instant. `capture.rs` calls this.
 //!
-//! Whatever fails in between, a sandbox that was frozen here is resumed here. Cutting and sending
+//! Whatever fails in between, a sandbox that was frozen here is resumed here. Chunking and sending
 //! the process images waits until it runs again.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::turn::observe::{merge_file_effects, observe_turn, take_file_effects};
 
 /// How long threads may take to stand still after a thaw. One that takes longer has work to do.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// How often process images are cut again because the store lost packs that they share.
+/// The most tries to chunk process images. A try fails if the store lacks packs that they share.
 const CUT_AGAIN: usize = 3;
 
 /// The result of one frozen instant.
@@ -151,7 +151,7 @@ impl CaptureContext<'_> {
             .ok()
     }
 
-    /// Cuts process images and offers them to the upload.
+    /// Chunks process images and offers them to the upload.
     #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
@@ -184,8 +184,8 @@ impl CaptureContext<'_> {
         )))
     }
 
-    /// Pins packs that were not offered now, since an earlier image has them too. Answers those
-    /// that the store lacks.
+    /// Pins packs that were not offered now, since an earlier image has them too. Returns the
+    /// packs that the store lacks.
     async fn pin_shared_packs(&self, packs: &BTreeSet<ChunkName>) -> Result<Vec<ChunkName>> {
         let offered = self.upload.offered();
         let shared = packs.iter().filter(|pack| !offered.contains(pack));

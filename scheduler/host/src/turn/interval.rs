@@ -1,4 +1,5 @@
 //! Checkpoints while a long command runs, so that it need not begin anew on another host.
+//! `operations/exec.rs` begins them for each command.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! The end of a turn: observe, decide, capture, commit, remember.
 //!
-//! [`Sandbox::end_turn`] tells the story. Each step has its own file: [`observe`], the rules in
+//! [`Sandbox::end_turn`] runs the steps. Each step has its own file: [`observe`], the rules in
 //! `scheduler/core`, [`capture`] with [`files`] and [`frozen`], [`record`], [`commit`] and
-//! [`remember`]. [`interval`] ends turns while a long command runs.
+//! [`remember`]. [`interval`] ends turns while a long command runs. The other callers are
+//! `operations/` and `agent/`.
 
 pub(crate) mod capture;
 pub(crate) mod command;

@@ -1,4 +1,5 @@
-//! Observing a sandbox at the end of a turn, and summing it up for the rules.
+//! Asks the inspector about a sandbox at the end of a turn, and sums the observation up for the
+//! capture policy. The other steps of `turn/` are the main callers.
 
 use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::{Changed, Observation, observe};
@@ -114,6 +115,7 @@ pub(crate) fn summarize_effects(
         Changed::Yes => Tristate::Yes,
         Changed::Unknown => Tristate::Unknown,
     };
+    // Whether kernel state changed that processes hold: pipes, sockets, terminals, limits.
     let held = match (&observation.differs, observation.around.unsure.is_some()) {
         (_, true) | (None, _) => Tristate::Unknown,
         (Some(differs), _) if differs.is_empty() => Tristate::No,

@@ -1,5 +1,5 @@
 //! Building a turn's record and manifest from what was captured. Only the list of changed paths may
-//! need a request to the store.
+//! need a request to the store. `commit.rs` is the main caller.
 
 use std::time::Instant;
 
@@ -190,7 +190,7 @@ impl NewTurn<'_> {
             (None, None) => return Err(HostError::failed("a first turn without a checkpoint")),
         };
         let manifest_bytes = checkpoint.as_ref().map_or(0, |c| c.encoded.len() as u64);
-        let covers = not_covered(&self.sandbox.record);
+        let uncovered = not_covered(&self.sandbox.record);
         Ok(TurnRecord {
             turn: self.number,
             key: command.key.clone(),
@@ -199,7 +199,7 @@ impl NewTurn<'_> {
             ended_ms: self.end.ms,
             verdict: change.verdict,
             checkpoint: id,
-            evidence: build_evidence(self.capture, paths, change, covers),
+            evidence: build_evidence(self.capture, paths, change, uncovered),
             stats: self.measure(change, sent, manifest_bytes),
             result,
             conversation: Conversation {

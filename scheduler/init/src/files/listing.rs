@@ -1,4 +1,4 @@
-//! Descriptions of files, and lists of directories.
+//! Descriptions of files and lists of directories, which `init files` prints.
 
 use crate::users::read_names;
 use serde::Serialize;

@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let Err(e) = resolve_path(path).and_then(|path| carry_out(operation, &path, options)) else {
         return ExitCode::SUCCESS;
     };
-    // In one piece, for readers of a stream.
+    // One write, unlike `eprintln!`, so that the host gets the message in one piece.
     let _ = io::stderr().write_all(format!("cannot {operation} {path}: {e}\n").as_bytes());
     ExitCode::from(e.raw_os_error().unwrap_or(libc::EINVAL) as u8)
 }
@@ -73,9 +73,9 @@ fn print_json(value: &impl serde::Serialize) -> io::Result<()> {
     writeln!(io::stdout(), "{}", serde_json::to_string(value)?)
 }
 
-/// Returns stdin or stdout without its small buffer.
+/// Enlarges the pipe of stdin or stdout, and returns it as an unbuffered file.
 fn widen_stream(stream: impl AsFd) -> io::Result<File> {
-    // A narrow pipe is only slower.
+    // If the pipe cannot be enlarged, the copy is only slower.
     let _ = rustix::pipe::fcntl_setpipe_size(&stream, BUFFER_BYTES);
     Ok(stream.as_fd().try_clone_to_owned()?.into())
 }
@@ -150,6 +150,7 @@ fn unpack_dir(path: &Path) -> io::Result<()> {
 }
 
 fn move_path(from: &Path, to: &Path) -> io::Result<()> {
+    // Fails before any directory is created if the source is missing.
     fs::symlink_metadata(from)?;
     create_parents(to)?;
     match fs::rename(from, to) {

@@ -1,4 +1,4 @@
-//! Watching a directory with inotify. Each line of output is a list of events.
+//! `init files watch`: watches a directory with inotify. Each line of output is a list of events.
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 /// The most events that wait to be printed.
 const MAX_EVENTS: usize = 4096;
-/// Every dump makes a directory with such a name in `/tmp`, and removes it.
+/// Every CRIU dump makes a directory with such a name in `/tmp`, and removes it.
 const DUMP_DIR_PREFIX: &[u8] = b"cr-tmpfs.";
 const NEW_NAME: ReadFlags = ReadFlags::CREATE.union(ReadFlags::MOVED_TO);
 const KINDS: [(ReadFlags, &str); 5] = [
@@ -51,11 +51,13 @@ impl Watcher {
             events: Vec::new(),
         };
         watcher.add_dir(Path::new(""))?;
+        // `add_dir` reports existing entries as created, which is wrong at the start.
         watcher.events.clear();
         Ok(watcher)
     }
 
-    /// Prints an empty list, and then events as they come, or a list for each byte of input.
+    /// Prints an empty list to show that the watch has begun. Then prints events as they come or,
+    /// with `on_request`, one list for each byte on stdin.
     pub(super) fn report(mut self, on_request: bool) -> io::Result<()> {
         let stdin = io::stdin();
         self.print_events()?;

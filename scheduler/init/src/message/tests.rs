@@ -1,4 +1,4 @@
-//! Round trips of every message, and rejected encodings.
+//! Round trips of messages, and rejected encodings.
 
 use super::*;
 
@@ -163,6 +163,7 @@ fn list_above_its_limit_is_refused() {
 fn malformed_message_is_refused_without_a_large_allocation() {
     // The largest length that a message can state: allocating it would end the process.
     let endless = [&[0xff; 9][..], &[1]].concat();
+    // Encodings up to a length field: of `Spawn`, `Stdin`, `Forget`; then `Pong`, `Stdout`, `Jobs`.
     let tags_of_lists: [&[u8]; 3] = [&[1, 1, b'j'], &[3, 0], &[8]];
     for start in tags_of_lists {
         assert!(Request::decode(&[start, &endless].concat()).is_err());

@@ -39,7 +39,7 @@ pub(crate) struct CriuTarget {
     pub(crate) images: PathBuf,
 }
 
-/// Writes CRIU's configuration file with some more lines and returns its path.
+/// Writes CRIU's configuration file as [`CRIU_OPTIONS`] plus `more`, and returns its path.
 pub(crate) fn write_criu_config(bundle: &Path, more: &str) -> Result<PathBuf> {
     let path = bundle.join("criu.conf");
     write_atomically(&path, format!("{CRIU_OPTIONS}{more}").as_bytes())?;

@@ -3,6 +3,8 @@
 //! CRIU hangs when it seizes such a thread while it is frozen. So it reads the thread list from a
 //! fifo, which holds the stopped threads back until the cgroup is thawed: see
 //! `docs/design/40-stopped-threads.md`. Cgroup version 2 does not need this.
+//!
+//! `dump` starts a [`CriuFreezer`] before it runs CRIU.
 
 use crate::error::{Context, Result};
 use crate::mount_table::recreate_dir;
@@ -196,12 +198,14 @@ fn collect_threads(cgroup: &Path, threads: &mut Vec<i32>) -> io::Result<()> {
     Ok(())
 }
 
-/// Splits frozen threads into those of stopped processes and all others.
+/// Splits frozen threads into the threads of stopped processes and all others.
 ///
 /// A stop holds all threads of a process, but it may have reached only some of them, or none yet.
 fn split_stopped(threads: Vec<i32>) -> (Vec<i32>, Vec<i32>) {
     let process_of = |tid: &i32| read_status(*tid, "Tgid:");
-    let stopped = threads.iter().filter(|t| is_stopped(**t) || must_stop(**t));
+    let stopped = threads
+        .iter()
+        .filter(|t| is_stopped(**t) || has_pending_stop(**t));
     let stopped: BTreeSet<String> = stopped.filter_map(process_of).collect();
     let is_in_stopped = |tid: &i32| process_of(tid).is_some_and(|p| stopped.contains(&p));
     threads.into_iter().partition(is_in_stopped)
@@ -215,12 +219,12 @@ fn is_stopped(tid: i32) -> bool {
 }
 
 /// Returns whether a thread has a pending SIGSTOP. CRIU leaves one for each stopped process.
-fn must_stop(tid: i32) -> bool {
-    let waits = |field| {
+fn has_pending_stop(tid: i32) -> bool {
+    let read_mask = |field| {
         let signals = read_status(tid, field)?;
         u64::from_str_radix(&signals, 16).ok()
     };
-    let pending = waits("SigPnd:").unwrap_or(0) | waits("ShdPnd:").unwrap_or(0);
+    let pending = read_mask("SigPnd:").unwrap_or(0) | read_mask("ShdPnd:").unwrap_or(0);
     pending & (1 << (libc::SIGSTOP - 1)) != 0
 }
 

@@ -1,4 +1,4 @@
-//! Explanations of CRIU's log.
+//! Finds the reason for a failed dump or restore in CRIU's log, for `criu::explain_command`.
 //!
 //! CRIU reports errors in lines like `(00.012345) Error (criu/files.c:123): ...`. The first is the
 //! cause, the others are its consequences. Frequent errors get a sentence that users understand.
@@ -168,7 +168,7 @@ pub(super) fn explain(log: &[u8], runc_error: &str) -> CriuFailure {
             errors.push((error, current));
         }
     }
-    let tail = crate::command::tail(log, 2000);
+    let tail = crate::command::tail(log, crate::command::ERROR_TAIL_BYTES);
     let Some(&(first, process)) = errors.first() else {
         let reason = if runc_error.is_empty() {
             "CRIU failed without an error in its log"

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Dumps all processes into `target.images`. A user's file that has a name which CRIU needs gets
 /// another name meanwhile.
 pub(crate) async fn dump_processes(target: &CriuTarget) -> Result<()> {
-    let dumped = dump_around_names(target).await;
+    let dumped = dump_with_retries(target).await;
     names_aside::move_names_back(&target.bundle).await?;
     dumped
 }
@@ -27,7 +27,7 @@ const MAX_INTERRUPTIONS: usize = 3;
 const DEATH_POLL: Duration = Duration::from_millis(100);
 
 /// Retries a dump that fails because of a signal, or a user's file with a name that CRIU needs.
-async fn dump_around_names(target: &CriuTarget) -> Result<()> {
+async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
     let mut interruptions = 0;
     loop {
         let dumped = run_dump(target).await;
@@ -68,7 +68,7 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
     recreate_dir(&work)?;
     let owned_target = target.clone();
     // Serves CRIU the list of threads until it is dropped.
-    let _freezer = blocking(move || prepare(&owned_target)).await?;
+    let _freezer = blocking(move || prepare_dump(&owned_target)).await?;
     let record = &target.record;
     let criu = CriuRun {
         images: &target.images,
@@ -99,8 +99,8 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
     .await
 }
 
-/// Waits until a sandbox has no process left. CRIU would wait for the killed ones for ever, and
-/// they for CRIU.
+/// Waits until a sandbox has no process left. If its processes are killed during a dump, they
+/// and CRIU would wait for each other for ever.
 async fn wait_for_death(target: &CriuTarget) {
     let is_dead = || target.cgroups.is_empty(&target.record.cgroup);
     while !is_dead() {
@@ -119,7 +119,7 @@ fn give_to_root(images: &Path) -> Result<()> {
 }
 
 /// Refuses processes that cannot be dumped, saves what CRIU loses, and configures CRIU.
-fn prepare(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
+fn prepare_dump(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;
     list_threads(&pids)

@@ -1,4 +1,4 @@
-//! The size that process images will have.
+//! Estimates the size of process images before a dump, for [`crate::Runtime::estimate_images`].
 //!
 //! CRIU writes the pages of each process, even those that processes share after a fork. So the
 //! images of a sandbox can be much larger than its memory.

@@ -1,7 +1,7 @@
 //! Paths of the files that processes watch by inotify.
 //!
 //! The kernel knows a watched file by its inode, and overlayfs cannot turn that back into a name.
-//! CRIU searches for the name if it knows where to look, so the paths are found here.
+//! CRIU searches for the name if it knows where to look, so `dump` gives it these paths.
 
 use crate::error::{Context, Result};
 use std::collections::BTreeSet;
@@ -63,7 +63,7 @@ fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> Result<Vec<PathBuf>>
     let cannot_search = || format!("cannot search {} for watched files", root.display());
     let device = kernel_device(fs::metadata(root).context(cannot_search)?.dev());
     let mut paths = Vec::new();
-    let elsewhere = watched.iter().any(|(dev, _)| *dev != device);
+    let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
     watched.retain(|(dev, _)| *dev == device);
     let mut dirs = vec![root.to_owned()];
     let mut seen = 0;
@@ -85,7 +85,8 @@ fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> Result<Vec<PathBuf>>
             }
         }
     }
-    if elsewhere {
+    if watches_other_device {
+        // `/dev` and `/dev/shm` are file systems of their own: let CRIU search them.
         paths.push("/dev".into());
     }
     // CRIU searches the last path first, and everything below it: so put deep paths last.

@@ -3,6 +3,8 @@
 //! CRIU dumps such a file under a temporary name, `link_remap.N`, which it then removes, though a
 //! restore needs it. A script run by CRIU keeps these files, and a list beside the images lets a
 //! restore create the names again: see `docs/design/42-link-remaps.md`.
+//!
+//! `dump` writes the script and the list; `restore` creates the names.
 
 use crate::config::Layers;
 use crate::error::{Context, Result, SandboxError};

@@ -1,4 +1,4 @@
-//! Process images as a restore needs them: readable for root inside, and with the new id range.
+//! Process images as `restore` needs them: readable for root inside, and with the new id range.
 //!
 //! Images hold ids as seen inside, except for one file that describes the user namespace. The stage
 //! shows all images with mapped ids and replaces that file: see
@@ -25,7 +25,7 @@ pub(super) struct MappedImages {
 
 impl MappedImages {
     pub(super) fn mount(images: &Path, record: &Record) -> Result<Self> {
-        let described = find_user_namespace_image(images)?;
+        let userns_image = find_user_namespace_image(images)?;
         let dir = Stage(&record.stage).images();
         let this = Self {
             images: dir.join("all"),
@@ -33,14 +33,16 @@ impl MappedImages {
         };
         let cannot_create = || format!("cannot create {}", this.dir.display());
         fs::create_dir(&this.dir).context(cannot_create)?;
-        let old =
-            fs::read(&described).context(|| format!("cannot read {}", described.display()))?;
+        let old = fs::read(&userns_image)
+            .context(|| format!("cannot read {}", userns_image.display()))?;
         let new = this.dir.join("new-description");
         fs::write(&new, encode_user_namespace(&old, record.ids)).context(cannot_create)?;
         let copy = MountCopy::new(images)?;
         copy.map_ids(user_namespace::create(record.ids)?.as_fd())?;
         copy.attach(&this.images)?;
-        let at = this.images.join(described.file_name().unwrap_or_default());
+        let at = this
+            .images
+            .join(userns_image.file_name().unwrap_or_default());
         MountCopy::new(&new)?.cover(&at)?;
         Ok(this)
     }
@@ -80,11 +82,13 @@ fn find_user_namespace_image(images: &Path) -> Result<PathBuf> {
 /// Encodes CRIU's `UsernsEntry`: one extent for users and the same for groups.
 fn encode_user_namespace(old: &[u8], ids: IdRange) -> Vec<u8> {
     let mut extent = Vec::new();
+    // Protobuf keys of the varint fields 1 to 3: first id inside, first id outside, count.
     for (key, value) in [(0x08, 0), (0x10, ids.root_id()), (0x18, IdRange::SIZE)] {
         extent.push(key);
         push_varint(&mut extent, value);
     }
     let mut message = Vec::new();
+    // Protobuf keys of the message fields 1 and 2: the maps of users and of groups.
     for key in [0x0a, 0x12] {
         message.push(key);
         push_varint(&mut message, extent.len() as u32);

@@ -1,4 +1,4 @@
-//! Users' files that have a name which CRIU needs.
+//! Temporarily renames users' files that have a name which CRIU needs, for `dump` and `restore`.
 //!
 //! CRIU gives a file that lost its name the name `link_remap.N`, during a dump and during a
 //! restore. It fails if a user's file has that name. So the user's file gets another one meanwhile.
@@ -20,7 +20,7 @@ use crate::processes::open_files;
 
 /// The list of moved names in the sandbox's bundle. It exists only while names are moved.
 const NOTE: &str = "names-aside.json";
-const MAX_NOTE: u64 = 16 << 20;
+const MAX_NOTE_BYTES: u64 = 16 << 20;
 const RENAME_TIME: Duration = Duration::from_secs(10);
 
 /// A file that has another name for now. Both paths are the host's.
@@ -35,7 +35,7 @@ struct MovedName {
 /// The answer is empty if the dump failed for another reason, or if a process holds such a file:
 /// the images would name the file as it is called during the dump.
 pub(super) fn find_conflicts(failure: &str, root: &Path, pids: &[i32]) -> Result<Vec<PathBuf>> {
-    let Some(lost) = find_taken_path(failure) else {
+    let Some(lost) = parse_unlinked_path(failure) else {
         return Ok(Vec::new());
     };
     let lost = root.join(lost.strip_prefix("/").unwrap_or(lost));
@@ -59,7 +59,7 @@ pub(super) fn find_conflicts(failure: &str, root: &Path, pids: &[i32]) -> Result
 }
 
 /// Reads the path of the file without a name from CRIU's error.
-fn find_taken_path(failure: &str) -> Option<&Path> {
+fn parse_unlinked_path(failure: &str) -> Option<&Path> {
     let (_, rest) = failure.split_once("Can't link remap to ")?;
     let (path, _) = rest.split_once(": File exists")?;
     Some(Path::new(path))
@@ -110,7 +110,7 @@ pub(crate) async fn move_names_back(bundle: &Path) -> Result<()> {
 fn read_note(bundle: &Path) -> Result<Vec<MovedName>> {
     let note = bundle.join(NOTE);
     match note.exists() {
-        true => read_json(&note, MAX_NOTE),
+        true => read_json(&note, MAX_NOTE_BYTES),
         false => Ok(Vec::new()),
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! A thread that is traced and interrupted while frozen stops on its way out of the freezer, before
 //! its next own instruction. CRIU works in the same way.
+//!
+//! `restore` uses this to make processes take their lost record locks again.
 
 use super::record_locks::RecordLock;
 use crate::error::{Context, Result};
@@ -24,11 +26,13 @@ struct InjectedCall {
     pid: i32,
     registers: libc::user_regs_struct,
     blocked_signals: u64,
+    /// The address and the original content of the overwritten code.
     code: (u64, i64),
+    /// The same for the stack.
     stack: (u64, [i64; 4]),
 }
 
-fn check(r: libc::c_long) -> io::Result<libc::c_long> {
+fn check_errno(r: libc::c_long) -> io::Result<libc::c_long> {
     if r == -1 {
         Err(io::Error::last_os_error())
     } else {
@@ -48,7 +52,7 @@ impl StoppedThreads {
             let cannot_trace = || format!("cannot trace thread {tid} of the sandbox");
             // SAFETY: no pointers into our memory; the thread belongs to the restored sandbox.
             unsafe {
-                check(libc::ptrace(
+                check_errno(libc::ptrace(
                     libc::PTRACE_SEIZE,
                     tid,
                     0usize,
@@ -56,7 +60,7 @@ impl StoppedThreads {
                 ))
                 .context(cannot_trace)?;
                 this.threads.push(tid);
-                check(libc::ptrace(libc::PTRACE_INTERRUPT, tid, 0usize, 0usize))
+                check_errno(libc::ptrace(libc::PTRACE_INTERRUPT, tid, 0usize, 0usize))
                     .context(cannot_trace)?;
             }
         }
@@ -137,6 +141,7 @@ impl StoppedThreads {
 impl InjectedCall {
     /// The `syscall` instruction.
     const SYSCALL: i64 = 0x050f;
+    const SYSCALL_LEN: u64 = 2;
     /// The code segment of 64-bit programs.
     const CODE_64: u64 = 0x33;
 
@@ -154,7 +159,7 @@ impl InjectedCall {
 
     fn poke(pid: i32, at: u64, word: i64) -> io::Result<()> {
         // SAFETY: writes a word of the stopped process, which is restored before it runs.
-        check(unsafe { libc::ptrace(libc::PTRACE_POKEDATA, pid, at as usize, word as usize) })
+        check_errno(unsafe { libc::ptrace(libc::PTRACE_POKEDATA, pid, at as usize, word as usize) })
             .map(drop)
     }
 
@@ -162,7 +167,7 @@ impl InjectedCall {
         // SAFETY: zero is valid for this plain structure, which the call fills in.
         unsafe {
             let mut registers: libc::user_regs_struct = std::mem::zeroed();
-            check(libc::ptrace(
+            check_errno(libc::ptrace(
                 libc::PTRACE_GETREGS,
                 pid,
                 0usize,
@@ -174,19 +179,19 @@ impl InjectedCall {
 
     fn set_registers(pid: i32, registers: &libc::user_regs_struct) -> io::Result<()> {
         // SAFETY: the structure outlives the call.
-        check(unsafe { libc::ptrace(libc::PTRACE_SETREGS, pid, 0usize, registers) }).map(drop)
+        check_errno(unsafe { libc::ptrace(libc::PTRACE_SETREGS, pid, 0usize, registers) }).map(drop)
     }
 
     fn set_blocked_signals(pid: i32, signals: u64) -> io::Result<()> {
         let (request, len) = (libc::PTRACE_SETSIGMASK, size_of::<u64>());
         // SAFETY: the mask has this length and outlives the call.
-        check(unsafe { libc::ptrace(request, pid, len, &signals) }).map(drop)
+        check_errno(unsafe { libc::ptrace(request, pid, len, &signals) }).map(drop)
     }
 
     fn blocked_signals(pid: i32) -> io::Result<u64> {
         let (request, len, mut signals) = (libc::PTRACE_GETSIGMASK, size_of::<u64>(), 0u64);
         // SAFETY: the place for the mask has this length.
-        check(unsafe { libc::ptrace(request, pid, len, &mut signals) })?;
+        check_errno(unsafe { libc::ptrace(request, pid, len, &mut signals) })?;
         Ok(signals)
     }
 
@@ -222,6 +227,7 @@ impl InjectedCall {
         let mut registers = self.registers;
         registers.rip = self.code.0;
         registers.rax = number as u64;
+        // -1 means "not in a system call", so the kernel restarts none.
         registers.orig_rax = u64::MAX;
         registers.rdi = arguments.0 as u64;
         registers.rsi = arguments.1 as u64;
@@ -232,8 +238,9 @@ impl InjectedCall {
         // The process stops at the entry and at the exit of the call.
         for _ in 0..2 {
             // SAFETY: no pointers into this program's memory.
-            check(unsafe { libc::ptrace(libc::PTRACE_SYSCALL, pid, 0usize, 0usize) })?;
+            check_errno(unsafe { libc::ptrace(libc::PTRACE_SYSCALL, pid, 0usize, 0usize) })?;
             let status = wait_for_stop(pid)?;
+            // `PTRACE_O_TRACESYSGOOD` marks a stop at a system call with 0x80.
             if libc::WSTOPSIG(status) != libc::SIGTRAP | 0x80 {
                 return Err(io::Error::other(format!(
                     "it stopped with status {status:#x} during the system call"
@@ -265,12 +272,12 @@ impl InjectedCall {
                 // ERESTARTSYS, ERESTARTNOINTR and ERESTARTNOHAND.
                 512..=514 => {
                     registers.rax = registers.orig_rax;
-                    registers.rip -= 2;
+                    registers.rip -= Self::SYSCALL_LEN;
                 }
                 // ERESTART_RESTARTBLOCK.
                 516 => {
                     registers.rax = libc::SYS_restart_syscall as u64;
-                    registers.rip -= 2;
+                    registers.rip -= Self::SYSCALL_LEN;
                 }
                 _ => {}
             }

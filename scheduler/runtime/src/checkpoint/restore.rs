@@ -1,4 +1,4 @@
-//! The restore of processes from their images.
+//! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::mapped_images::MappedImages;

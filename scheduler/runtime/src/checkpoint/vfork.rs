@@ -2,6 +2,8 @@
 //!
 //! Such a thread sleeps in the kernel until its child calls `exec` or ends. If the child is frozen
 //! before that, CRIU cannot seize the parent: it tries for ten seconds and the dump fails.
+//!
+//! So `Runtime` and `dump` freeze sandboxes with [`freeze_for_dump`], which avoids such moments.
 
 use std::time::{Duration, Instant};
 

@@ -2,6 +2,8 @@
 //!
 //! Freezing writes to the cgroup directly instead of running the OCI runtime: that takes a
 //! millisecond, and every turn waits for it.
+//!
+//! `Runtime`, `checkpoint` and `SandboxFreezer` use [`Cgroups`].
 
 use crate::config::TotalLimits;
 use crate::error::{Context, Result, SandboxError};
@@ -43,6 +45,7 @@ impl Cgroups {
     fn parse(table: &str) -> Self {
         let mut found = Self::default();
         for line in table.lines() {
+            // The mount point is the fifth field. Type, source and options follow the dash.
             let Some((left, right)) = line.split_once(" - ") else {
                 continue;
             };
@@ -284,7 +287,7 @@ impl Cgroups {
             if left.is_empty() {
                 return Ok(());
             }
-            let mut last = None;
+            let mut last_error = None;
             for dir in &left {
                 let mut pids = Vec::new();
                 let _ = collect_pids(dir, 0, &mut pids);
@@ -292,7 +295,7 @@ impl Cgroups {
                     // SAFETY: no pointers; the pid was just read from the cgroup of this sandbox.
                     unsafe { libc::kill(pid, libc::SIGKILL) };
                 }
-                last = remove_tree(dir, 0).err().or(last);
+                last_error = remove_tree(dir, 0).err().or(last_error);
             }
             // In version 1 a frozen process does not die before it is thawed.
             if let Ok(freezer) = self.freezer(cgroup)
@@ -300,7 +303,7 @@ impl Cgroups {
             {
                 let _ = freezer.set(false);
             }
-            if let (Some(e), true) = (last, Instant::now() > until) {
+            if let (Some(e), true) = (last_error, Instant::now() > until) {
                 return Err(e).context(|| format!("cannot remove the cgroup {cgroup}"));
             }
             std::thread::sleep(Duration::from_millis(5));

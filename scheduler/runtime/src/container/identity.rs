@@ -1,4 +1,6 @@
 //! Gives a copy of a sandbox its own host name, machine id and random numbers.
+//!
+//! `Runtime::restore` renews the random numbers, and `Runtime::renew_identity` the rest.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -35,7 +37,8 @@ pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
         ("etc/machine-id", machine_id.as_str()),
         ("etc/hostname", hostname),
     ] {
-        replace(root, path, text).context(|| format!("cannot write /{path} in the sandbox"))?;
+        replace_content(root, path, text)
+            .context(|| format!("cannot write /{path} in the sandbox"))?;
     }
     write_network_files(root, hostname, Network::None)?;
     let rename = || -> io::Result<()> {
@@ -48,7 +51,7 @@ pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
 }
 
 /// Replaces the content of a file, if it is there.
-fn replace(root: &Path, path: &str, text: &str) -> io::Result<()> {
+fn replace_content(root: &Path, path: &str, text: &str) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::TRUNC | OFlags::NONBLOCK | OFlags::CLOEXEC;
     // The sandbox may have put a link there.
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
@@ -67,15 +70,15 @@ mod tests {
     fn file_is_replaced_and_a_link_is_not_followed() {
         let root = tempfile::tempdir().expect("a directory");
         let (file, outside) = (root.path().join("id"), root.path().join("outside"));
-        replace(root.path(), "id", "new").expect("there is no file");
+        replace_content(root.path(), "id", "new").expect("there is no file");
         assert!(!file.exists());
         std::fs::write(&file, "an old one").expect("written");
-        replace(root.path(), "id", "new").expect("replaced");
+        replace_content(root.path(), "id", "new").expect("replaced");
         assert_eq!(std::fs::read_to_string(&file).expect("read"), "new\n");
         std::fs::write(&outside, "safe").expect("written");
         std::fs::remove_file(&file).expect("removed");
         std::os::unix::fs::symlink("outside", &file).expect("linked");
-        replace(root.path(), "id", "new").expect("left alone");
+        replace_content(root.path(), "id", "new").expect("left alone");
         assert_eq!(std::fs::read_to_string(&outside).expect("read"), "safe");
     }
 }

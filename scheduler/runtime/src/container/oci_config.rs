@@ -1,4 +1,4 @@
-//! The OCI configuration of a sandbox.
+//! The OCI configuration of a sandbox, which `Runtime` writes into its bundle as `config.json`.
 //!
 //! It follows the defaults of container engines, except that it has no cgroup mount, which CRIU
 //! cannot restore.

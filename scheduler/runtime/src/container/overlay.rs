@@ -2,6 +2,8 @@
 //!
 //! The layers are mounted with mapped ids. So their files keep the ids that the sandbox sees, and
 //! every sandbox can have another id range: see `docs/design/45-user-namespaces.md`.
+//!
+//! `Runtime` mounts the overlay before it creates or restores a container.
 
 use super::stage::{MountCopy, Stage, make_private};
 use super::user_namespace::run_as_root_inside;
@@ -146,6 +148,7 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
         options.extend_from_slice(name.as_bytes());
         options.extend_from_slice(path.as_os_str().as_bytes());
     }
+    // The 2 bytes are the comma before `OPTIONS` and the final zero.
     if options.len() + OPTIONS.len() + 2 > MAX_OPTION_BYTES {
         return Err(SandboxError::Invalid(format!(
             "the paths of the layers have {} bytes in total; the kernel accepts about {MAX_OPTION_BYTES}",
@@ -207,7 +210,7 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
         let mut file = fs::File::from(file);
         let text = match file.metadata() {
             Ok(m) if m.is_file() && m.len() == 0 => text,
-            Ok(m) if m.is_file() && path == "etc/hosts" => complete_hosts(&file, hostname),
+            Ok(m) if m.is_file() && path == "etc/hosts" => find_missing_hosts_line(&file, hostname),
             _ => continue,
         };
         file.write_all(text.as_bytes())
@@ -217,7 +220,7 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
 }
 
 /// Reads a hosts file to its end, and returns the line that it lacks for the host name.
-fn complete_hosts(file: &fs::File, hostname: &str) -> String {
+fn find_missing_hosts_line(file: &fs::File, hostname: &str) -> String {
     let mut hosts = Vec::new();
     let read = file.take(MAX_HOSTS_BYTES + 1).read_to_end(&mut hosts);
     // A file that cannot be read to its end stays as it is.

@@ -1,8 +1,8 @@
-//! The command line of the OCI runtime.
+//! Runs the commands of the OCI runtime, runc, for `Runtime` and `checkpoint`.
 //!
 //! A container's bundle is its directory on this host. It also holds the logs of these commands.
 
-use crate::command::{run, tail};
+use crate::command::{ERROR_TAIL_BYTES, run, tail};
 use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError};
 use crate::programs;
@@ -20,14 +20,12 @@ use tokio::process::Command;
 
 /// Time limit of every command that does not dump or restore processes.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
-/// The part of a log that an error carries, in bytes.
-const LOG_TAIL: usize = 2000;
 /// The limit of open files in a sandbox, unless the host's own is lower.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 /// Tells the CRIU plugin the host's id of root inside. See `criu-plugin.rs`.
-const ROOT_ID: &str = "TIDEPOOL_ROOT_ID";
+const ROOT_ID_VARIABLE: &str = "TIDEPOOL_ROOT_ID";
 /// Names the directory of CRIU's plugins.
-const CRIU_PLUGINS: &str = "CRIU_LIBS_DIR";
+const PLUGIN_DIR_VARIABLE: &str = "CRIU_LIBS_DIR";
 
 /// Runs the OCI runtime. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -66,7 +64,7 @@ impl Runc {
     }
 
     /// Creates a container. Its init reads `setup` from standard input and waits for
-    /// [`Self::start`].
+    /// [`Self::start`]. Returns the pid of init.
     pub(crate) async fn create(
         &self,
         record: &Record,
@@ -169,8 +167,8 @@ impl Runc {
         let namespace = fs::File::open(netns)
             .context(|| format!("cannot open the network namespace {}", netns.display()))?;
         let mut command = self.command(Some(log));
-        command.env(CRIU_PLUGINS, &self.criu_plugins);
-        command.env(ROOT_ID, record.ids.root_id().to_string());
+        command.env(PLUGIN_DIR_VARIABLE, &self.criu_plugins);
+        command.env(ROOT_ID_VARIABLE, record.ids.root_id().to_string());
         // SAFETY: the forked child only makes system calls.
         unsafe {
             command.pre_exec(move || {
@@ -233,7 +231,7 @@ async fn run_logged(what: &str, command: &mut Command, log: &Path, limit: Durati
     Err(SandboxError::Command {
         what: what.to_owned(),
         status: output.status.to_string(),
-        stderr: tail(&fs::read(log).unwrap_or_default(), LOG_TAIL),
+        stderr: tail(&fs::read(log).unwrap_or_default(), ERROR_TAIL_BYTES),
     })
 }
 

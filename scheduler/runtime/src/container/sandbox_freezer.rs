@@ -1,4 +1,4 @@
-//! Freezing all sandboxes of a host at once, without the daemon.
+//! Freezes all sandboxes of a host at once. The lease guard does this, without the daemon.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The seccomp profile of sandboxes: a list of allowed system calls.
+//! The seccomp profile that `oci_config` gives sandboxes: a list of allowed system calls.
 //!
 //! It is the list of container engines, without the calls whose effects CRIU cannot dump. Every
 //! other call fails with EPERM, or with ENOSYS if it is newer than all listed ones.
@@ -21,7 +21,7 @@ const FILES: &str = "
     unlinkat utime utimensat utimensat_time64 utimes vmsplice write writev
 ";
 
-/// Calls on memory, and those that only wait.
+/// Calls on memory, and calls that only wait.
 const MEMORY_AND_WAITING: &str = "
     brk cachestat epoll_create epoll_create1 epoll_ctl epoll_ctl_old epoll_pwait epoll_pwait2
     epoll_wait epoll_wait_old eventfd eventfd2 futex futex_requeue futex_time64 futex_wait

@@ -3,6 +3,8 @@
 //! Root inside the container is an ordinary user outside. It cannot reach the host's private
 //! directories, and it owns only files that are mounted with mapped ids. So the host mounts
 //! everything here first: see `docs/design/45-user-namespaces.md`.
+//!
+//! `Runtime` fills the stage, and `oci_config` names its paths.
 
 use crate::config::HostMount;
 use crate::error::{Context, Result, SandboxError};

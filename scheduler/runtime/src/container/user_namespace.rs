@@ -1,4 +1,7 @@
 //! User namespaces of sandboxes, and work on files in the name of a sandbox's root.
+//!
+//! `Runtime` and `mapped_images` create namespaces here. The host writes into a sandbox's overlay
+//! through [`run_as_root_inside`].
 
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
@@ -18,13 +21,13 @@ const UNCHANGED: u32 = u32::MAX;
 pub(crate) fn create(ids: IdRange) -> Result<OwnedFd> {
     let cannot_create = || "cannot create a user namespace".to_owned();
     let (mut created, report) = io::pipe().context(cannot_create)?;
-    let holder = Holder::fork(ids, &report).context(cannot_create)?;
+    let child = NamespaceProcess::fork(ids, &report).context(cannot_create)?;
     drop(report);
-    let error = read_error(&mut created).context(cannot_create)?;
+    let error = read_errno(&mut created).context(cannot_create)?;
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error)).context(cannot_create);
     }
-    let proc = format!("/proc/{}", holder.0);
+    let proc = format!("/proc/{}", child.0);
     for map in ["gid_map", "uid_map"] {
         fs::write(format!("{proc}/{map}"), ids.map_line()).context(cannot_create)?;
     }
@@ -32,7 +35,7 @@ pub(crate) fn create(ids: IdRange) -> Result<OwnedFd> {
     Ok(namespace.into())
 }
 
-fn read_error(created: &mut PipeReader) -> io::Result<i32> {
+fn read_errno(created: &mut PipeReader) -> io::Result<i32> {
     let mut error = [0; 4];
     created.read_exact(&mut error)?;
     Ok(i32::from_ne_bytes(error))
@@ -40,9 +43,9 @@ fn read_error(created: &mut PipeReader) -> io::Result<i32> {
 
 /// A process that keeps a user namespace alive until the host opens it. Dropping this kills the
 /// process.
-struct Holder(libc::pid_t);
+struct NamespaceProcess(libc::pid_t);
 
-impl Holder {
+impl NamespaceProcess {
     fn fork(ids: IdRange, report: &PipeWriter) -> io::Result<Self> {
         let (id, report) = (ids.root_id(), report.as_raw_fd());
         let parent = std::process::id();
@@ -55,7 +58,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for NamespaceProcess {
     fn drop(&mut self) {
         // SAFETY: the process is our unreaped child, so its pid is not reused.
         unsafe {

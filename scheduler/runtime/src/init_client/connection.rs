@@ -1,4 +1,4 @@
-//! An authenticated connection to the init of a sandbox.
+//! An authenticated connection to the init of a sandbox, for `InitClient` and `JobControl`.
 
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
@@ -74,6 +74,7 @@ impl Connection {
                 other => return other,
             }
         }
+        // Init also closes the connection if the key is wrong, which is now the likely reason.
         Err(init_error(AuthError::Forged))
     }
 

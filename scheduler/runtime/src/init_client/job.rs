@@ -1,4 +1,6 @@
 //! An attached job: its events, its input and its end.
+//!
+//! `InitClient::spawn` and `InitClient::attach` return a [`Job`].
 
 use super::connection::{Address, EventReader, RequestWriter, init_error, send_signal};
 use crate::error::Result;

@@ -101,6 +101,7 @@ impl InitClient {
         };
         connection.ask(&attach).await?;
         let send = async {
+            // The answer to the final ping shows that init has handled the requests before it.
             for request in requests.iter().chain([&Request::Ping]) {
                 connection.requests.send(request).await?;
             }

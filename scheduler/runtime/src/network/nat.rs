@@ -7,10 +7,12 @@
 //! A sandbox reaches public addresses and the host's name servers. It reaches no service of the
 //! host, no other sandbox and no link-local address, where clouds serve credentials; private
 //! networks only if its specification says so.
+//!
+//! `Runtime` connects a sandbox before its processes start, and disconnects it in `destroy`.
 
 use super::{forwarding, netns, resolvers};
 use crate::claims;
-use crate::command::{run, run_ok, tail};
+use crate::command::{ERROR_TAIL_BYTES, run, run_ok, tail};
 use crate::config::Network;
 use crate::error::{Context, Result, SandboxError};
 use crate::record::Record;
@@ -22,6 +24,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
+/// The sandbox's address, and its router's address on the link between them.
 const INNER: &str = "10.77.0.2";
 const GATEWAY: &str = "10.77.0.1";
 /// Fixed hardware addresses keep the neighbour table of a restored sandbox valid.
@@ -257,7 +260,7 @@ async fn run_with_input(what: &str, program: &str, args: &[&str], input: &str) -
     Err(SandboxError::Command {
         what: what.to_owned(),
         status: output.status.to_string(),
-        stderr: tail(&output.stderr, 2000),
+        stderr: tail(&output.stderr, ERROR_TAIL_BYTES),
     })
 }
 

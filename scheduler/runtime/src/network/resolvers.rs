@@ -1,4 +1,6 @@
 //! The name servers of the host, which sandboxes with a network use too.
+//!
+//! `overlay` writes them into a sandbox's `resolv.conf`, and `nat` lets queries through to them.
 
 use std::fs;
 use std::net::Ipv4Addr;

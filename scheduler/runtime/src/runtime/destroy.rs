@@ -1,4 +1,4 @@
-//! The removal of a sandbox, complete or not.
+//! The methods of [`Runtime`] that kill and remove a sandbox, even a partly created one.
 
 use super::Runtime;
 use crate::config::{Network, SandboxName};
@@ -76,7 +76,7 @@ impl Runtime {
         unmount_all(&record.layers.merged)?;
         let _ = fs::remove_dir(&record.layers.merged);
         netns::remove(&record.netns)?;
-        // The parent goes with the last sandbox, unless another one is being created in it.
+        // Remove the parent cgroup with the last sandbox, unless another one is being created.
         if let (Ok(_alone), Some((parent, _))) = (
             self.creating_cgroups.try_write(),
             record.cgroup.rsplit_once('/'),

@@ -1,4 +1,6 @@
 //! Dumps and restores that an earlier daemon began and did not finish.
+//!
+//! The host daemon calls [`Runtime::finish_interrupted`] when it starts.
 
 use super::Runtime;
 use crate::container::stage::Stage;
@@ -40,15 +42,15 @@ impl Runtime {
     /// would break them. If they are dead, CRIU may never end, so this function kills it.
     fn wait_for_or_kill_programs(&self) {
         let until = Instant::now() + WAIT_TIME;
-        let mut told = false;
+        let mut logged = false;
         while let Some(pid) = find_program(&self.config.run_dir) {
             if Instant::now() > until {
                 tracing::warn!(pid, "a dump or restore of an earlier daemon does not end");
                 return;
             }
-            if !told {
+            if !logged {
                 tracing::info!(pid, "waiting for a dump or restore of an earlier daemon");
-                told = true;
+                logged = true;
             }
             self.end_programs_of_dead_sandboxes();
             std::thread::sleep(Duration::from_millis(20));

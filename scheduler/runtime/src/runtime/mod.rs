@@ -1,4 +1,6 @@
 //! The sandboxes of one host: create, start, freeze, checkpoint, restore, find and destroy them.
+//!
+//! The host daemon does all of this through [`Runtime`].
 
 mod destroy;
 mod interrupted;
@@ -408,7 +410,7 @@ impl Runtime {
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;
             netns::create(&record.netns)?;
-            set_stage(&record, &spec, &init, user_namespace)?;
+            mount_stage(&record, &spec, &init, user_namespace)?;
             let criu_config = checkpoint::write_criu_config(&bundle, "")?;
             let config = oci_config::build(&record, &spec, user_namespace, &criu_config);
             let json = serde_json::to_vec_pretty(&config)
@@ -520,7 +522,7 @@ impl Runtime {
 }
 
 /// Mounts a sandbox's root, and on its stage everything that its container needs.
-fn set_stage(
+fn mount_stage(
     record: &Record,
     spec: &SandboxSpec,
     init: &Path,

@@ -58,6 +58,7 @@ const PROGRAMS: &[&str] = &[
     "yes",
 ];
 
+/// Runs a script on the host and returns its output. The script must succeed.
 pub fn sh(script: &str) -> String {
     let out = Command::new("bash")
         .args(["-c", script])
@@ -80,7 +81,7 @@ fn copy_into(root: &Path, file: &Path) {
 }
 
 /// Lists the libraries that a program is linked with, and its loader.
-fn libraries(file: &Path) -> BTreeSet<PathBuf> {
+fn list_libraries(file: &Path) -> BTreeSet<PathBuf> {
     let out = Command::new("ldd").arg(file).output().expect("ldd runs");
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     text.split_whitespace()
@@ -118,7 +119,7 @@ fn build_rootfs(root: &Path) {
         let file = Path::new("/usr/bin").join(program);
         let real = fs::canonicalize(&file)
             .unwrap_or_else(|e| panic!("these tests need {}: {e}", file.display()));
-        libs.extend(libraries(&real));
+        libs.extend(list_libraries(&real));
         fs::copy(&real, root.join("usr/bin").join(program)).expect("copied");
     }
     fs::copy(root.join("usr/bin/bash"), root.join("usr/bin/sh")).expect("copied");
@@ -133,7 +134,7 @@ fn build_rootfs(root: &Path) {
         into.display()
     ));
     for module in sh(&format!("ls {}/lib-dynload/*.so", stdlib.display())).lines() {
-        libs.extend(libraries(Path::new(module)));
+        libs.extend(list_libraries(Path::new(module)));
     }
     for lib in libs {
         copy_into(root, &lib);
@@ -160,6 +161,7 @@ pub fn rootfs() -> PathBuf {
     let lock = fs::File::create(cache.join("sandbox.lock")).expect("a lock file");
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).expect("the lock");
     let list = PROGRAMS.join(" ");
+    // An FNV-1a hash, so that another list of programs gets another directory.
     let sum = list.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
     });

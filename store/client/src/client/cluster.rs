@@ -1,4 +1,6 @@
 //! The cluster: its nodes and their states, join tokens, and requests to a chosen node or group.
+//!
+//! The command line, hosts and store nodes call these methods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use crate::records::{StoreStatus, store_status};
 use crate::routing::Route;
 
 /// A node that does not answer within this time counts as lost.
-const ANSWER_TIME: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of a node in the cluster, and the node's own report.
 #[derive(Debug, Clone)]
@@ -71,7 +73,7 @@ impl Client {
     pub async fn count_copies(&self) -> Result<usize, ClientError> {
         let topology = self.topology().await?;
         let nodes = topology.nodes.iter().map(|node| NodeId(node.id));
-        let ask = |node| tokio::time::timeout(ANSWER_TIME, self.query_topology(node));
+        let ask = |node| tokio::time::timeout(ANSWER_TIMEOUT, self.query_topology(node));
         let answers = join_all(nodes.map(ask).collect()).await;
         let views: Vec<Topology> = answers
             .into_iter()
@@ -86,6 +88,7 @@ impl Client {
         let copies: BTreeMap<u32, usize> = led
             .map(|g| (g.group, g.voters.iter().filter(is_alive).count()))
             .collect();
+        // The groups are the shards and the meta group.
         let has_all = copies.len() > topology.shards as usize;
         Ok(copies.into_values().min().filter(|_| has_all).unwrap_or(0))
     }

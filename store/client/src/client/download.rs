@@ -1,5 +1,5 @@
-//! Downloads chunks. Asks the replicas of each chunk, the nearest first, until one returns an
-//! intact body.
+//! [`Client::get`]: downloads chunks. Asks the replicas of each chunk, the nearest first, until one
+//! returns an intact body.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -301,6 +301,7 @@ fn extract_bodies(reply: response::Op, names: &[ChunkName]) -> Result<Vec<Bytes>
     Ok(bodies)
 }
 
+/// With `verify`, the node computes the checksum of each body before it sends it.
 fn build_get_request(names: &[ChunkName], verify: bool) -> request::Op {
     request::Op::Get(request::Get {
         names: join_names(names),

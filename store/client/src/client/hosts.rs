@@ -1,4 +1,7 @@
 //! Hosts, their leases, and the assignment of sandboxes.
+//!
+//! `tidepool-host` calls these methods. A *run* is one life of a host; once it has lost its lease,
+//! the host must register a new run.
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{
@@ -118,7 +121,7 @@ impl Client {
     }
 
     /// Deletes the assignment of a sandbox that does not exist any more.
-    /// Only its holder can, or anybody if it has none.
+    /// If the sandbox has a holder, `host` must be that holder.
     pub async fn forget_sandbox(
         &self,
         host: HostId,

@@ -1,4 +1,4 @@
-//! Storing, reading, listing and removing the records of images.
+//! Storing, reading, listing and removing the records of images, for `tidepool-host`.
 
 use bytes::Bytes;
 use tidepool_proto::wire::{self, request};

@@ -1,4 +1,4 @@
-//! Helpers of the other files: encoded ids, and calls by the type of their reply.
+//! Helpers of the methods of [`Client`]: encoded ids, and calls by the type of their reply.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! Sandboxes, and the status of a node.
+//! Calls with which hosts create, take over, read and remove sandboxes, and ask a node its status.
 
 use bytes::Bytes;
 use tidepool_proto::wire::{request, response};

@@ -1,4 +1,4 @@
-//! Turns and checkpoints.
+//! Calls with which hosts commit turns, and read turns and the manifests of checkpoints.
 
 use bytes::Bytes;
 use tidepool_proto::wire::{self, request};

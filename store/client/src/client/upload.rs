@@ -1,4 +1,8 @@
 //! Upload of chunks: sessions, pins and bodies. Large calls are split into concurrent requests.
+//!
+//! A host first *pins* chunk names: it learns which ones the store lacks, and protects the others
+//! from the current round of garbage collection. It then puts the missing bodies. A *session*
+//! groups these calls; a collection gives open sessions time to finish.
 
 use std::collections::HashSet;
 
@@ -55,6 +59,7 @@ impl Client {
         self.put_boxed(session, bodies).await
     }
 
+    /// Boxed, so that calling crates do not compile it again.
     #[inline(never)]
     fn put_boxed(
         &self,

@@ -1,4 +1,4 @@
-//! One request and its reply on a connection.
+//! One request and its reply on a connection. `pool` calls it for each attempt of the router.
 
 use std::net::SocketAddr;
 use std::pin::pin;

@@ -1,5 +1,6 @@
 //! [`SilenceDetector`]: detects a node that sends nothing although it has to acknowledge something.
 //!
+//! `exchange` polls it while it waits for a reply.
 //! Why silence and not the duration of a request: `docs/design/30-silent-nodes.md`.
 
 use std::time::Duration;

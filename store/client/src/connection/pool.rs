@@ -1,4 +1,6 @@
 //! [`ConnectionPool`]: one connection for each address, opened on demand and again after a failure.
+//!
+//! The router sends every request through it.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

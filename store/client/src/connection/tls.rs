@@ -1,4 +1,4 @@
-//! TLS settings of clients.
+//! The calling side of TLS, for the connection pool, `host_tls`, and nodes that dial other nodes.
 
 use std::sync::Arc;
 

@@ -21,14 +21,18 @@ use quinn::{
 };
 
 const MTU: u16 = 6000;
+/// The datagram size that QUIC requires of every path.
+const MIN_MTU: u16 = 1200;
 /// The number of streams that a peer may open on one connection.
 pub const MAX_STREAMS: u32 = 64;
 
 /// The code with which a node closes a connection when it refuses the caller's certificate.
 pub const DENIED: u32 = 3;
 
-/// The interval of keep-alives. A connection that stays silent for longer is dead.
+/// The interval of keep-alives on a client's connection.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_millis(500);
+const CLIENT_IDLE_TIMEOUT_MS: u32 = 6_000;
+const PEER_IDLE_TIMEOUT_MS: u32 = 5_000;
 
 const STREAM_WINDOW: u32 = 512 << 10;
 const CONNECTION_WINDOW: u32 = (MAX_STREAMS + 16) * STREAM_WINDOW;
@@ -37,19 +41,20 @@ pub const SHORT: usize = 64 << 10;
 /// The requested kernel buffer of a socket, for each direction.
 const SOCKET_BUFFER: usize = 4 << 20;
 
-/// An acknowledgement follows after this many datagrams, or after this time.
-const ACK_AFTER: (u32, Duration) = (10, Duration::from_millis(5));
+/// An acknowledgement follows after this many datagrams, or after [`MAX_ACK_DELAY`].
+const ACK_AFTER_DATAGRAMS: u32 = 10;
+const MAX_ACK_DELAY: Duration = Duration::from_millis(5);
 /// The initial congestion window in bytes.
 const FIRST_WINDOW: u64 = 128 << 10;
 
 /// Returns the settings that all connections share.
-fn base() -> TransportConfig {
+fn build_base_config() -> TransportConfig {
     let mut config = TransportConfig::default();
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(MTU);
     let mut acks = AckFrequencyConfig::default();
-    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_AFTER.0));
-    acks.max_ack_delay(Some(ACK_AFTER.1));
+    acks.ack_eliciting_threshold(VarInt::from_u32(ACK_AFTER_DATAGRAMS));
+    acks.max_ack_delay(Some(MAX_ACK_DELAY));
     let mut congestion = CubicConfig::default();
     congestion.initial_window(FIRST_WINDOW);
     config
@@ -65,14 +70,14 @@ fn base() -> TransportConfig {
 /// Returns the settings of a client's connection. Loopback carries large datagrams without
 /// discovery.
 pub fn connection(loopback: bool) -> Arc<TransportConfig> {
-    let mut config = base();
+    let mut config = build_base_config();
     config
-        .initial_mtu(if loopback { MTU } else { 1200 })
+        .initial_mtu(if loopback { MTU } else { MIN_MTU })
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
         .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
         .send_window(32 << 20)
         .keep_alive_interval(Some(KEEP_ALIVE))
-        .max_idle_timeout(Some(VarInt::from_u32(6_000).into()));
+        .max_idle_timeout(Some(VarInt::from_u32(CLIENT_IDLE_TIMEOUT_MS).into()));
     // A low estimate repeats lost handshake packets early. On a longer path that costs a few bytes.
     config.initial_rtt(Duration::from_millis(if loopback { 1 } else { 100 }));
     Arc::new(config)
@@ -80,15 +85,15 @@ pub fn connection(loopback: bool) -> Arc<TransportConfig> {
 
 /// Returns the settings of a connection between nodes: it fails earlier and has larger windows.
 pub fn peer() -> Arc<TransportConfig> {
-    let mut config = base();
+    let mut config = build_base_config();
     config
-        .initial_mtu(1200)
+        .initial_mtu(MIN_MTU)
         .stream_receive_window(VarInt::from_u32(4 << 20))
         .receive_window(VarInt::from_u32(64 << 20))
         .send_window(64 << 20)
         .initial_rtt(Duration::from_millis(10))
         .keep_alive_interval(Some(Duration::from_secs(1)))
-        .max_idle_timeout(Some(VarInt::from_u32(5_000).into()));
+        .max_idle_timeout(Some(VarInt::from_u32(PEER_IDLE_TIMEOUT_MS).into()));
     Arc::new(config)
 }
 

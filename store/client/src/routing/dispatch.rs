@@ -17,8 +17,12 @@ use super::split::{Positions, SplitPin, SplitPut, SplitRequest};
 use crate::error::ClientError;
 use crate::futures::{BoxFuture, join_all};
 
-/// The limit of rounds in which a request is split. The deadline normally ends them first.
+/// How often a request may be split anew. The deadline normally ends the attempts first.
 const MAX_ROUNDS: u32 = 1000;
+/// The first rounds follow each other without a pause.
+const IMMEDIATE_ROUNDS: u32 = 3;
+/// These rounds take about six seconds together, enough for an election.
+const ELECTION_ROUNDS: u32 = 40;
 
 impl Router {
     /// Sends a request to the node or nodes that can answer it, until they do.
@@ -74,15 +78,15 @@ impl Router {
     /// Sends the parts of a request until every name is answered.
     async fn send_parts(&self, request: &mut dyn SplitRequest) -> Result<(), ClientError> {
         let deadline = self.deadline();
-        let mut open: Positions = (0..request.names().len() as u32).collect();
+        let mut unanswered: Positions = (0..request.names().len() as u32).collect();
         for round in 0..MAX_ROUNDS {
-            if open.is_empty() {
+            if unanswered.is_empty() {
                 return Ok(());
             }
-            if round > 2 {
+            if round >= IMMEDIATE_ROUNDS {
                 pause_before_round(round, deadline).await?;
             }
-            let parts = self.split_by_leader(request, &open);
+            let parts = self.split_by_leader(request, &unanswered);
             let sends = parts.into_iter().map(|(route, positions)| {
                 let op = request.part(&positions);
                 async move {
@@ -91,11 +95,11 @@ impl Router {
                     (positions, sent.await)
                 }
             });
-            open = Positions::new();
+            unanswered = Positions::new();
             for (positions, result) in join_all(sends.collect()).await {
                 match result? {
                     Delivery::Answered(reply) => request.merge_reply(reply)?,
-                    Delivery::NotLeader(_) => open.extend(positions),
+                    Delivery::NotLeader(_) => unanswered.extend(positions),
                 }
             }
         }
@@ -135,7 +139,7 @@ impl Router {
 
 /// Pauses before a request is split again: briefly for as long as an election lasts, then longer.
 async fn pause_before_round(round: u32, deadline: Instant) -> Result<(), ClientError> {
-    let doublings = if round < 40 { 4 } else { 6 };
+    let doublings = if round < ELECTION_ROUNDS { 4 } else { 6 };
     let pause = Duration::from_millis(10 << round.min(doublings));
     timeout_at(deadline, sleep(pause)).await.map_err(|_| {
         ClientError::new(

@@ -1,4 +1,4 @@
-//! The nodes a client knows, and its choice among them.
+//! The nodes a client knows, and its choice among them. The router asks here before each attempt.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub(super) struct KnownNodes {
     configured: Vec<SocketAddr>,
     zone: Option<String>,
     map: RwLock<Option<Arc<ClusterMap>>>,
-    /// The configured address that requests without a leader go to: an index.
+    /// Index into `configured` of the address for requests without a known leader.
     preferred: AtomicUsize,
     unreachable: UnreachableNodes,
 }

@@ -1,4 +1,4 @@
-//! The route of a request: the leader of one group, or any node.
+//! The route of a request: the leader of one group, or any node. `dispatch` looks it up here.
 
 use tidepool_proto::wire::request::Op;
 use tidepool_proto::{ChunkName, GroupId, SandboxId};

@@ -50,7 +50,7 @@ pub(crate) struct Router {
     in_flight: Semaphore,
 }
 
-/// What a call does with the reply that a node does not lead the group.
+/// How a call treats the reply that a node does not lead the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnNotLeader {
     /// Asks the leader that the reply names.
@@ -59,7 +59,7 @@ pub(super) enum OnNotLeader {
     Return,
 }
 
-/// The outcome of a call with [`OnNotLeader`].
+/// The outcome of [`Router::deliver`]. `NotLeader` occurs only with [`OnNotLeader::Return`].
 pub(super) enum Delivery {
     Answered(response::Op),
     NotLeader(response::NotLeader),
@@ -168,7 +168,7 @@ impl Router {
                     if on_not_leader == OnNotLeader::Return && self.is_reachable(leader) {
                         return Ok(Delivery::NotLeader(reply));
                     }
-                    // A client without a map asks any node first.
+                    // The route may have been `Any`, for want of a map. Now the group is known.
                     route = Route::Leader(GroupId(reply.group));
                     if !self.is_reachable(leader) {
                         attempts.useless.insert(addr);

@@ -1,4 +1,6 @@
 //! Requests with many chunk names that can be split into parts, and the merging of their replies.
+//!
+//! `dispatch` chooses the parts and sends them.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! [`UnreachableNodes`]: the nodes that failed to answer lately.
+//! [`UnreachableNodes`]: the nodes that failed to answer lately, kept by `known_nodes`.
 //!
 //! They are asked last and given little time. One caller at a time still probes a leader among
 //! them, because a restarted node may lead again soon.

@@ -1,4 +1,6 @@
 //! The steps of the uploader, the forker, the remover and the collector.
+//!
+//! `GcModel::next_state` calls them. A step returns `None` if it is impossible in this state.
 
 use bytes::Bytes;
 use tidepool_proto::wire::{join_names, request};
@@ -15,10 +17,10 @@ impl GcModel {
     }
 
     /// Returns the round that a commit to this shard carries.
-    fn commit_round(&self, shard: &Shard, met: GcRound) -> GcRound {
+    fn commit_round(&self, shard: &Shard, seen: GcRound) -> GcRound {
         match self.lacks(Rule::Fence) {
             true => shard.round(),
-            false => met,
+            false => seen,
         }
     }
 
@@ -26,7 +28,7 @@ impl GcModel {
     fn note_round(&self, s: &mut State, round: GcRound) {
         s.upload_round = match (s.upload_round, self.lacks(Rule::LowestRound)) {
             (_, true) => round,
-            (met, false) => met.lower(round),
+            (seen, false) => seen.lower(round),
         };
     }
 
@@ -106,8 +108,8 @@ impl GcModel {
                     false => Fork::Done,
                 }
             }
-            Fork::Commit(met) => {
-                let round = self.commit_round(&s.shards[1], met);
+            Fork::Commit(seen) => {
+                let round = self.commit_round(&s.shards[1], seen);
                 s.forked = s.shards[1]
                     .run(commit_op(T, 1, [X, Y], round), |_| true)
                     .is_ok();

@@ -1,4 +1,6 @@
 //! A shard of the model: its rows, and the commands that the clients send.
+//!
+//! The header of `gc.rs` describes the roles of the chunks and sandboxes.
 
 use std::collections::BTreeMap;
 
@@ -66,6 +68,7 @@ impl Shard {
     }
 }
 
+/// Returns the id and the bytes of a manifest that links to the chunks in `needs`.
 pub(super) fn manifest(
     sandbox: SandboxId,
     turn: u64,

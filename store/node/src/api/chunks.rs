@@ -1,4 +1,7 @@
 //! Requests for chunks: pinning, uploading and reading them, and ending an upload session.
+//!
+//! `Api::dispatch` calls these handlers. A chunk exists if its shard's state has a *row* for it.
+//! A *pin* protects it from the current round of garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,16 +36,17 @@ fn check_session(session: &Bytes) -> Result<(), RequestError> {
     Ok(())
 }
 
+/// Proposes all commands before any reply is awaited, so that the shards work at the same time.
 fn propose_all(
     context: &NodeContext,
     commands: impl Iterator<Item = (GroupId, op::Op)>,
 ) -> Vec<(GroupId, oneshot::Receiver<Result<Reply, DriverError>>)> {
     commands
-        .map(|(group, op)| (group, context.driver.propose(group, Command::new(0, op))))
+        .map(|(group, op)| (group, context.driver.propose(group, Command::from(op))))
         .collect()
 }
 
-/// Pins chunks, and returns the names of those that are missing or damaged.
+/// Pins chunks, and returns the names of the missing or damaged ones.
 pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> OperationResult {
     check_session(&r.session)?;
     let names = split_names(&r.names)?;
@@ -146,23 +150,23 @@ impl Upload<'_> {
     /// Stores the `new` bodies and adds all chunks. A shard refuses if it has collected a chunk
     /// whose body this upload skipped. The next attempt stores all skipped bodies of that shard.
     async fn run(mut self, mut new: NamedBodies) -> OperationResult {
-        let mut open: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
+        let mut pending: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
         for name in self.bodies.keys() {
             let shard = self.context.shard_map.of_chunk(name);
-            open.entry(shard).or_default().push(*name);
+            pending.entry(shard).or_default().push(*name);
         }
         for _ in 0..PUT_ATTEMPTS {
             if !new.is_empty() {
                 self.store_bodies(new).await?;
             }
-            let collected = self.add_chunks(&open).await?;
+            let collected = self.add_chunks(&pending).await?;
             if collected.is_empty() {
                 self.answer.stored = self.stored.len() as u64;
                 self.answer.present = (self.bodies.len() - self.stored.len()) as u64;
                 return Ok(response::Op::Put(self.answer));
             }
-            open.retain(|group, _| collected.contains(group));
-            new = open
+            pending.retain(|group, _| collected.contains(group));
+            new = pending
                 .values()
                 .flatten()
                 .filter(|n| !self.stored.contains(*n))

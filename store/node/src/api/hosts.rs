@@ -4,6 +4,8 @@
 //! confirms that it still leads: a newer leader may have given the host's sandboxes away.
 //!
 //! For a host, the hosts and assignments of other domains do not exist.
+//!
+//! `Api::dispatch` calls these handlers. The supervisor uses the readers of records too.
 
 use std::sync::Arc;
 
@@ -71,6 +73,7 @@ pub(super) async fn renew_lease(
                 return Err(RequestError::new(ErrorKind::Fenced, text));
             }
             let list = load_list_number(&context.meta(), id)?;
+            // The list has a version number. A host that has seen this version gets no copy.
             let assignments = match list == seen {
                 true => Vec::new(),
                 false => list_assignments(context, id)?,

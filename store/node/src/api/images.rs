@@ -1,4 +1,6 @@
 //! Requests for images, which the meta group keeps.
+//!
+//! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
 

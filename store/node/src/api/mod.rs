@@ -25,6 +25,8 @@ use crate::request_error::RequestError;
 
 /// Limit of background tasks that end upload sessions on other nodes.
 const MAX_SESSION_END_TASKS: usize = 16;
+/// Limit of the nodes that relay one request, even if the client asks for more.
+const MAX_RELAYS: u32 = 2;
 /// The result of an operation that returns nothing.
 const DONE: response::Op = response::Op::Done(response::Done {});
 
@@ -109,8 +111,7 @@ impl Api {
             DomainScope::All => String::new(),
             DomainScope::Only(domain) => domain.to_string(),
         };
-        // Two relays are always enough, even if the client asks for more.
-        let relays = request.relays.min(2) - 1;
+        let relays = request.relays.min(MAX_RELAYS) - 1;
         let client = &self.context.client;
         let reply = client.relay(group, op, domain, relays).await?;
         Ok(ApiResponse::Message(reply.into()))

@@ -1,6 +1,8 @@
 //! Requests for retention: rules, labels, and kept or removed checkpoints.
 //!
 //! The client decides which checkpoints to remove, see [`tidepool_store_state_machine::retention`].
+//!
+//! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
 

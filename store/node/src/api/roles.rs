@@ -1,6 +1,8 @@
 //! The permissions of each role. A certificate names the role, so every node decides alone.
 //!
-//! A host may also read and change only the sandboxes and images of its own domain: see
+//! The server calls [`is_allowed`] for each request.
+//!
+//! In addition, a host may read and change only the sandboxes and images of its own domain: see
 //! [`DomainScope`](tidepool_store_state_machine::DomainScope).
 
 use tidepool_proto::wire::request::Op;

@@ -3,6 +3,8 @@
 //!
 //! For a host, sandboxes of other domains do not exist. Commands carry the host's domain, and the
 //! state machine checks it. Reads compare that domain with the sandbox's row.
+//!
+//! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
 
@@ -25,6 +27,8 @@ use crate::storage::db::Value;
 const NAME_ATTEMPTS: usize = 8;
 /// Limit of the sandboxes in a page.
 const MAX_PAGE_SANDBOXES: usize = 256;
+/// Estimated bytes of an item in a page, besides its fields of variable length.
+const ITEM_OVERHEAD: usize = 64;
 
 /// Proposes a command to a sandbox's shard. If another node leads it, the client is sent there.
 async fn propose_to_shard(
@@ -67,6 +71,7 @@ pub(super) async fn create_sandbox(
             }
             Reply::TakenBy(owner) => {
                 let owner_id = Bytes::copy_from_slice(&owner.0);
+                // If the owner does not exist, a tombstone keeps it from being created later.
                 let tombstone = op::Op::TombstoneSandbox(op::TombstoneSandbox {
                     id: owner_id.clone(),
                 });
@@ -264,7 +269,7 @@ pub(super) async fn list_sandboxes(
                 last = Some(id);
                 let item = state.and_then(|state| load_sandbox(context, group, id, state));
                 if let Some(item) = context.skip_damaged(item, &mut page.damaged) {
-                    bytes += item.meta.len() + item.name.len() + 64;
+                    bytes += item.meta.len() + item.name.len() + ITEM_OVERHEAD;
                     page.items.push(item);
                 }
             }
@@ -425,7 +430,7 @@ async fn list_by_turn(
                     .map_err(RequestError::from)
                     .and_then(|v| decode(turn, v));
                 if let Some(Some(record)) = context.skip_damaged(record, &mut page.damaged) {
-                    bytes += record.bytes.len() + 64;
+                    bytes += record.bytes.len() + ITEM_OVERHEAD;
                     page.items.push(record);
                 }
                 true

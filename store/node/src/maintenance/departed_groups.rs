@@ -4,6 +4,8 @@
 //! files. When a group has left, and once after a start, this task walks all names. The driver
 //! deletes the bodies, since it knows whether a group has come back. See
 //! `docs/design/21-deleting-bodies.md`.
+//!
+//! `Node::start` spawns [`run`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

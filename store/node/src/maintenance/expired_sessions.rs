@@ -1,4 +1,6 @@
 //! Ends upload sessions that were never closed, so that garbage collection does not wait for them.
+//!
+//! `Node::start` spawns [`run`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use crate::request_error::RequestError;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Number of sessions that one command ends.
 const MAX_SESSIONS: usize = 4096;
+const SESSION_ID_BYTES: usize = 16;
 
 /// Runs until the task is aborted.
 pub(crate) async fn run(context: Arc<NodeContext>) {
@@ -36,12 +39,9 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                     continue;
                 }
             };
-            let command = Command::new(
-                0,
-                op::Op::ExpireSessions(op::ExpireSessions {
-                    sessions: sessions.into(),
-                }),
-            );
+            let command = Command::from(op::Op::ExpireSessions(op::ExpireSessions {
+                sessions: sessions.into(),
+            }));
             // The next check repeats a failed command.
             let _ = context.driver.propose(group, command).await;
         }
@@ -61,7 +61,7 @@ fn find_expired(context: &NodeContext, group: GroupId) -> Result<Vec<u8>, Reques
             if value.is_ok_and(is_expired) {
                 ids.extend_from_slice(&key[1..]);
             }
-            ids.len() < MAX_SESSIONS * 16
+            ids.len() < MAX_SESSIONS * SESSION_ID_BYTES
         })?;
     Ok(ids)
 }

@@ -1,5 +1,6 @@
 //! Watches the free disk space, and decides whether a node may still write.
 //!
+//! The API asks before it accepts a write; the driver asks at each tick whether the node may lead.
 //! The thresholds are explained in `docs/design/24-full-disk.md`.
 
 use std::path::{Path, PathBuf};

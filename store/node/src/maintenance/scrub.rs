@@ -6,6 +6,8 @@
 //!
 //! A pass also deletes old orphans, which are bodies without a row. See
 //! `docs/design/21-deleting-bodies.md`.
+//!
+//! An operator starts a pass through the API. A chunk's *row* is its record in its shard's state.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,6 +36,7 @@ const STEP_BYTES: u64 = 1 << 20;
 const MAX_ROWS: usize = 4096;
 /// Default age at which an orphan is deleted.
 const ORPHAN_GRACE: Duration = Duration::from_secs(600);
+/// Limit of the orphans that are remembered between passes.
 const MAX_ORPHANS: usize = 1 << 16;
 /// Limit of the names in a report.
 const MAX_REPORTED_NAMES: usize = 32;
@@ -391,6 +394,7 @@ fn find_missing_bodies(
     let last = names.last().filter(|_| names.len() == MAX_ROWS);
     let next = last.map(|last| {
         let mut key = keys::chunk(last);
+        // The smallest key after the last one.
         key.push(0);
         key
     });

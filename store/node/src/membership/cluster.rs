@@ -2,6 +2,8 @@
 //!
 //! Every node applies the meta group and reads the list from its own state, which may be slightly
 //! old. A node without that state uses the addresses it got when it joined.
+//!
+//! The API, the server, `join` and `member` use it.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! The identity of a data directory: its cluster and its node id, written once to `node.json`.
+//!
+//! `Node::start` reads it. The first start or a join creates it.
 
 use std::fs;
 use std::io;

@@ -2,6 +2,8 @@
 //!
 //! A join token is a short-lived certificate with the addresses of the cluster. See
 //! `docs/design/22-joining.md`.
+//!
+//! The API calls [`issue_token`] and [`admit_new_node`]; the new node calls [`join_cluster`].
 
 use std::fs;
 use std::net::SocketAddr;
@@ -31,6 +33,9 @@ use crate::storage::files;
 const TOKEN_PREFIX: &str = "tpj1.";
 const TOKEN_VERSION: u8 = 1;
 const MAX_PEM_BYTES: usize = 8 << 10;
+/// An encoded address has at least its length and one character.
+const MIN_ADDR_BYTES: usize = 2;
+const MAX_ADDR_BYTES: usize = 64;
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -71,10 +76,10 @@ impl Token {
             cert: r.text(MAX_PEM_BYTES)?,
             key: r.text(MAX_PEM_BYTES)?,
         };
-        let count = r.count(MAX_NODES, 2)?;
+        let count = r.count(MAX_NODES, MIN_ADDR_BYTES)?;
         let mut addrs = Vec::with_capacity(count);
         for _ in 0..count {
-            let text = r.text(64)?;
+            let text = r.text(MAX_ADDR_BYTES)?;
             addrs.push(text.parse().map_err(|_| r.invalid("an address"))?);
         }
         r.finish()?;

@@ -1,4 +1,4 @@
-//! Keeps this node a member of its cluster.
+//! Keeps this node a member of its cluster. `Node::start` spawns [`run`].
 //!
 //! A loop reads the list of nodes, reports this node's address, connects to the other members, and
 //! tells each raft group which nodes should hold it. The leaders of the groups move the replicas.
@@ -117,7 +117,7 @@ async fn create_cluster(
         zone: profile.zone.clone(),
     });
     context
-        .propose_here(GroupId::META, Command::new(0, init))
+        .propose_here(GroupId::META, Command::from(init))
         .await?;
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! How this node belongs to a cluster: its identity, its certificates, how it joins, and how it
-//! follows the list of nodes.
+//! follows the list of nodes. The supervisor of hosts is here too.
 
 pub(crate) mod cluster;
 pub(crate) mod identity;

@@ -5,6 +5,8 @@
 //! holder (`node-3`). Certificates of hosts and users also name a dedup domain, in the alternative
 //! name `tidepool-domain:NAME`. `docs/design/22-joining.md` explains why every node has the
 //! authority's key.
+//!
+//! `Node` and `join` create certificates; the server identifies each connection as a [`Caller`].
 
 use std::fs;
 use std::io;
@@ -230,13 +232,13 @@ impl Pki {
     /// directory.
     pub(crate) fn install(
         data: &Path,
-        ca: (&str, &str),
+        (ca_cert, ca_key): (&str, &str),
         key: &str,
         cert: &str,
     ) -> Result<(), StoreError> {
         let dir = open_dir(data)?;
-        write_pem(&dir, CA_KEY, ca.1)?;
-        write_pem(&dir, CA_CERT, ca.0)?;
+        write_pem(&dir, CA_KEY, ca_key)?;
+        write_pem(&dir, CA_CERT, ca_cert)?;
         write_pem(&dir, NODE_KEY, key)?;
         write_pem(&dir, NODE_CERT, cert)
     }
@@ -432,6 +434,7 @@ fn node_params(node: NodeId) -> Result<CertificateParams, StoreError> {
     Ok(params)
 }
 
+/// Returns the key and the certificate of a new authority, as PEM.
 fn create_authority() -> Result<(String, String), StoreError> {
     let mut params = certificate_params("tidepool authority", "authority", AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

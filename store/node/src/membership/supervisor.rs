@@ -2,6 +2,7 @@
 //! group.
 //!
 //! [`supervisor::plan`] decides. This loop reads the state and proposes the commands.
+//! `Node::start` spawns [`run`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +51,7 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<(), RequestError>
     for op in commands {
         tracing::info!(?op, "looking after the hosts");
         // The next pass plans refused or lost commands again.
-        let command = Command::new(0, op);
+        let command = Command::from(op);
         context.propose_here(GroupId::META, command).await?;
     }
     Ok(())

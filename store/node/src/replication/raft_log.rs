@@ -1,4 +1,6 @@
 //! Raft logs in the database. Keys are `group, tag`, followed by the index for entries.
+//!
+//! `raft_storage` reads and writes them for the raft core.
 
 use raft::eraftpb::{ConfState, Entry, HardState};
 use raft_prost::Message;

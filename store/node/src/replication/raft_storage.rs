@@ -96,13 +96,13 @@ impl Disk for NodeDisk {
 
     fn delete_bodies(&mut self, group: GroupId, names: &[ChunkName]) -> Result<(), DiskError> {
         Ok(self.holds.unheld(names, |unheld| {
-            let mut unnamed = Vec::with_capacity(unheld.len());
+            let mut without_row = Vec::with_capacity(unheld.len());
             for name in unheld {
                 if self.db.get_state(group, &keys::chunk(name))?.is_none() {
-                    unnamed.push(*name);
+                    without_row.push(*name);
                 }
             }
-            self.bodies.delete(&unnamed)
+            self.bodies.delete(&without_row)
         })?)
     }
 }

@@ -1,7 +1,7 @@
 //! The interface to stored chunk bodies, and the thread that writes them.
 //!
 //! A body is written once, before the log entry that names it is proposed, and never changes.
-//! [`crate::segments`] implements the storage.
+//! [`crate::segments`] implements the storage. The API, replication and maintenance use it.
 
 use std::collections::HashSet;
 use std::pin::Pin;

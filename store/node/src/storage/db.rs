@@ -11,6 +11,8 @@
 //! Every value ends with a checksum over its key and value. A value that is damaged or stored under
 //! another key is an error. A damaged write-ahead log stops the start, except for a torn last
 //! record.
+//!
+//! The driver writes logs and states; request handlers read states directly.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -33,6 +35,8 @@ pub(crate) const BODIES: &str = "bodies";
 /// Holds a row for each segment and each quarantined body.
 pub(crate) const SEGMENTS: &str = "segments";
 const CHECKSUM_LEN: usize = 4;
+/// Bytes of the slot number with which each key of the state family begins.
+const SLOT_LEN: usize = 4;
 /// Prefix of the rows in the raft family that record each group's active slot. No group has this
 /// number.
 const SLOT_ROWS: &[u8] = b"\xff\xff\xff\xfeslot";
@@ -252,7 +256,7 @@ impl Db {
         let slot = active_slot(group, &slots);
         let (prefix, from) = (slot_key(slot, prefix), slot_key(slot, from));
         self.scan(STATE, &prefix, &from, Some(slots), |key, value| {
-            each(&key[4..], value)
+            each(&key[SLOT_LEN..], value)
         })
     }
 
@@ -267,7 +271,7 @@ impl Db {
         let slot = active_slot(group, &self.lock_slots()) ^ SECOND_SLOT;
         let (prefix, from) = (slot_key(slot, prefix), slot_key(slot, from));
         self.scan(STATE, &prefix, &from, None, |key, value| {
-            each(&key[4..], value)
+            each(&key[SLOT_LEN..], value)
         })
     }
 
@@ -356,7 +360,8 @@ impl StateSnapshot<'_> {
             if *key == *from && !after.is_empty() {
                 continue;
             }
-            if !key.starts_with(&prefix) || !each(&key[4..], unseal(&key, value.into_vec())) {
+            if !key.starts_with(&prefix) || !each(&key[SLOT_LEN..], unseal(&key, value.into_vec()))
+            {
                 break;
             }
         }
@@ -458,7 +463,7 @@ fn active_slot(group: GroupId, in_second_slot: &BTreeSet<GroupId>) -> u32 {
 }
 
 fn slot_key(slot: u32, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(4 + key.len());
+    let mut out = Vec::with_capacity(SLOT_LEN + key.len());
     out.extend_from_slice(&slot.to_be_bytes());
     out.extend_from_slice(key);
     out
@@ -492,11 +497,11 @@ pub(crate) fn unseal(key: &[u8], mut value: Vec<u8>) -> Result<Vec<u8>, DbError>
         }
         _ => Err(DbError::Corruption(format!(
             "the record at key {} is damaged",
-            hex_start(key)
+            format_key_start(key)
         ))),
     }
 }
 
-fn hex_start(key: &[u8]) -> String {
+fn format_key_start(key: &[u8]) -> String {
     key.iter().take(24).map(|b| format!("{b:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! Durable small files and private directories.
+//! Durable small files and private directories, for a node's identity and certificates.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -154,6 +154,7 @@ impl Drop for Process {
     }
 }
 
+/// Configures a client that gives up early.
 pub fn fast(addr: SocketAddr, identity: ClientIdentity) -> ClientConfig {
     ClientConfig {
         deadline: Duration::from_secs(5),

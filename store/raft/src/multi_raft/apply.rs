@@ -1,4 +1,6 @@
 //! Applies committed entries, then answers their proposals, compacts logs and deletes swept bodies.
+//!
+//! [`MultiRaft::process_ready`] calls these steps, each after it has written a batch.
 
 use prost::Message as _;
 use tidepool_proto::{ChunkName, ErrorKind, GroupId};

@@ -1,4 +1,6 @@
 //! A batch of writes, and the work that follows once it is written.
+//!
+//! `ready` and `apply` build batches; `MultiRaft::process_ready` writes them.
 
 use raft::eraftpb::Message;
 use tidepool_proto::{ChunkName, GroupId};
@@ -28,7 +30,7 @@ pub(super) enum AfterWrite {
 pub(super) struct AppliedEntries {
     /// The last applied index of each group.
     pub(super) indexes: Vec<(GroupId, LogIndex)>,
-    /// Results of proposals of this run, by token.
+    /// Results of the proposals that this node made since its start, by token.
     pub(super) answers: Vec<(CallToken, Result<Reply, Refusal>)>,
     /// Chunks that a collection deleted from each group. Their bodies are deleted next.
     pub(super) swept: Vec<(GroupId, Vec<ChunkName>)>,

@@ -1,4 +1,6 @@
 //! Proposals and reads of the caller.
+//!
+//! [`MultiRaft::handle`] starts them here. Accepted calls wait in `PendingCalls` for their answer.
 
 use prost::Message as _;
 use tidepool_proto::GroupId;

@@ -1,4 +1,7 @@
 //! Fetches of bodies and snapshot pages from other members.
+//!
+//! [`MultiRaft::handle`] passes the results here. `PendingAppends` and `SnapshotInstall` decide on
+//! the next fetch, and the caller of the core executes it.
 
 use raft::eraftpb::ConfState;
 use tidepool_proto::{ChunkName, GroupId, NodeId};

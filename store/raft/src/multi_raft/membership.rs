@@ -1,5 +1,7 @@
 //! Membership of groups on this node: changes that a leader makes, and replicas that are created
 //! and deleted. See `docs/design/13-group-membership.md`.
+//!
+//! Ticks and envelopes trigger these steps. `crate::membership` decides which change is next.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +17,7 @@ use crate::members::Members as _;
 use crate::membership::{MemberStatus, MembershipStep, choose_successor, next_step};
 
 /// A replica that hears no leader asks at this interval whether it is still a member.
-const LONELY_TICKS: u32 = 50;
+const LEADERLESS_TICKS: u32 = 50;
 
 impl<D: Disk> MultiRaft<D> {
     /// As the leader of a group, takes the next step towards the members that it should have.
@@ -119,7 +121,10 @@ impl<D: Disk> MultiRaft<D> {
             return;
         }
         replica.ticks_without_leader += 1;
-        if !replica.ticks_without_leader.is_multiple_of(LONELY_TICKS) {
+        if !replica
+            .ticks_without_leader
+            .is_multiple_of(LEADERLESS_TICKS)
+        {
             return;
         }
         let last = replica.raft.last_index();

@@ -1,4 +1,7 @@
 //! Envelopes from other members.
+//!
+//! [`MultiRaft::handle`] passes them here. Appends with entries and snapshots first wait for their
+//! bodies; other raft messages go straight to raft.
 
 use raft::eraftpb::{Message, MessageType};
 use tidepool_proto::{GroupId, NodeId};

@@ -1,4 +1,6 @@
 //! Outputs for the caller: actions, and envelopes that leave together.
+//!
+//! The steps of `MultiRaft` queue them; `MultiRaft::poll_action` hands them out.
 
 use std::collections::{BTreeMap, VecDeque};
 

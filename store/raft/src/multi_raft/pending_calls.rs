@@ -1,4 +1,6 @@
 //! Proposals and reads that have no answer yet. Each gets exactly one.
+//!
+//! `calls` adds them; `apply`, `ready` and `membership` answer them.
 
 use std::collections::BTreeMap;
 

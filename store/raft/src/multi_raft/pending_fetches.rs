@@ -1,4 +1,6 @@
 //! Fetches from other members that are under way.
+//!
+//! `fetches` looks up here which group and purpose a result belongs to.
 
 use std::collections::BTreeMap;
 

@@ -65,14 +65,14 @@ impl<D: Disk> MultiRaft<D> {
     /// Collects the changes to persist in all groups, and queues messages that need not wait.
     fn collect_batch(&mut self) -> Option<Batch> {
         let (mut ops, mut messages_after) = (Vec::new(), Vec::new());
-        let (mut any, mut sync) = (false, false);
+        let (mut any_ready, mut sync) = (false, false);
         let mut messages = Vec::new();
         for (group, replica) in &mut self.replicas {
             let last_index = replica.raft.last_index();
             let Some(mut persist) = replica.raft.take_ready() else {
                 continue;
             };
-            any = true;
+            any_ready = true;
             sync |= persist.sync || persist.installed.is_some();
             let now = std::mem::take(&mut persist.messages);
             messages.extend(now.into_iter().map(|m| (*group, m)));
@@ -83,7 +83,7 @@ impl<D: Disk> MultiRaft<D> {
         for (group, message) in messages {
             self.send_raft_message(group, message);
         }
-        any.then_some(Batch {
+        any_ready.then_some(Batch {
             ops,
             sync,
             next: AfterWrite::SendAndApply(messages_after),

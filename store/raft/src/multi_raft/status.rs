@@ -1,4 +1,6 @@
 //! Reports on the groups of this node, and on the bodies that they need.
+//!
+//! The caller of the core asks for them, for example to serve a snapshot or to delete bodies.
 
 use std::collections::BTreeSet;
 

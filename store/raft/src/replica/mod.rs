@@ -1,4 +1,7 @@
 //! One group's replica on this node.
+//!
+//! `MultiRaft` keeps one [`Replica`] for each group: raft itself, the appends that wait for bodies,
+//! and the snapshot that is being installed.
 
 mod log;
 mod pending_appends;

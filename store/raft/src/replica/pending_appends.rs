@@ -1,5 +1,7 @@
 //! Appends that wait for bodies. A follower acknowledges no entry before its bodies are durable.
 //!
+//! `multi_raft::messages` queues them, and `multi_raft::fetches` executes each [`AppendStep`].
+//!
 //! Messages wait in order. The missing bodies of the first one are fetched in parts, which bounds
 //! memory on both sides: first from the sender, after failures from the other members in turn. A
 //! source may report a body as gone, so that a collected chunk does not block the log forever.
@@ -21,6 +23,8 @@ use crate::ids::{FetchId, LogIndex};
 const MAX_MESSAGES: usize = 256;
 /// The most bytes of their entries.
 const MAX_BYTES: usize = 16 << 20;
+/// Estimated bytes of an entry without its data.
+const ENTRY_OVERHEAD: usize = 64;
 /// The most bodies of one fetch.
 pub(super) const MAX_FETCH: usize = 256;
 /// Ticks between a failed fetch and the next.
@@ -89,11 +93,16 @@ impl PendingAppends {
             let names = find_brought_bodies(entry).into_iter();
             bodies.extend(names.map(|name| (name, LogIndex(entry.index))));
         }
-        let bytes = message.entries.iter().map(|e| e.data.len() + 64).sum();
+        let bytes = message
+            .entries
+            .iter()
+            .map(|e| e.data.len() + ENTRY_OVERHEAD)
+            .sum();
         // Raft would refuse messages of an earlier leader, and its bodies may never arrive.
         if (self.queue.front()).is_some_and(|first| first.message.term < message.term) {
             *self = Self::default();
         }
+        // An empty queue takes a message of any size.
         if self.queue.len() >= MAX_MESSAGES || self.bytes + bytes > MAX_BYTES.max(bytes) {
             return;
         }

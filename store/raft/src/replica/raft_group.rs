@@ -1,7 +1,7 @@
 //! Raft for one group: wraps `RawNode` of raft-rs.
 //!
-//! The caller repeats these steps: take what must be persisted with [`RaftGroup::take_ready`],
-//! write it (one sync for all groups of the node), call [`RaftGroup::handle_persisted`], apply the
+//! `MultiRaft` repeats these steps: take the changes to persist with [`RaftGroup::take_ready`],
+//! write them (one sync for all groups of the node), call [`RaftGroup::handle_persisted`], apply the
 //! entries that it returns, and call [`RaftGroup::handle_applied`]. Between the first two calls the
 //! group refuses proposals and drops messages.
 
@@ -171,7 +171,7 @@ impl RaftGroup {
         let applied = loaded.applied;
         let group = config.group;
         let log = MemoryLog::new(loaded).map_err(|what| MultiRaftError::Damaged { group, what })?;
-        let fixed = config.election_ticks;
+        let fixed_ticks = config.election_ticks;
         let raft_config = Config {
             id: config.node.0,
             applied: applied.0,
@@ -183,8 +183,9 @@ impl RaftGroup {
             max_committed_size_per_ready: 16 << 20,
             pre_vote: true,
             check_quorum: true,
-            min_election_tick: fixed.unwrap_or(0),
-            max_election_tick: fixed.map_or(0, |n| n + 1),
+            // raft-rs draws each timeout from `min..max`; 0 selects its default.
+            min_election_tick: fixed_ticks.unwrap_or(0),
+            max_election_tick: fixed_ticks.map_or(0, |n| n + 1),
             ..Config::default()
         };
         let to_error = |source| MultiRaftError::Raft { group, source };
@@ -552,6 +553,7 @@ impl RaftGroup {
     }
 }
 
+/// Converts the older format of raft-rs, which changes a single member.
 fn upgrade_change(change: ConfChange) -> ConfChangeV2 {
     ConfChangeV2 {
         changes: vec![ConfChangeSingle {

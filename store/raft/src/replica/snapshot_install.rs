@@ -1,6 +1,9 @@
 //! Installs a raft snapshot: fetches its rows into the staging area, then the bodies that they
 //! name, and only then hands the snapshot to raft.
 //!
+//! A leader's `MsgSnapshot`, the *announcement*, starts it. `multi_raft::fetches` executes each
+//! [`InstallStep`].
+//!
 //! The replica stays a member meanwhile. A new term ends the installation.
 //! See `docs/design/12-raft-snapshots.md`.
 
@@ -158,6 +161,7 @@ impl SnapshotInstall {
         }
     }
 
+    /// Returns the announcement with the position and members of the view, which may be newer.
     fn complete(&mut self) -> InstallStep {
         let mut message = std::mem::take(&mut self.message);
         let (Some(snapshot), Some(view)) = (&mut message.snapshot, self.view.take()) else {
@@ -180,6 +184,8 @@ impl SnapshotInstall {
         ops
     }
 
+    /// Returns the writes that stage a page, or `None` if the page is malformed, older than the
+    /// announcement, or does not continue the earlier pages.
     fn stage_page(&mut self, page: Page) -> Option<Vec<DiskOp>> {
         let announced = self.message.snapshot.as_ref()?.metadata.as_ref()?.index;
         let members = page.decode_members()?;

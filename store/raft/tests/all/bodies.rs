@@ -8,7 +8,7 @@ use tidepool_store_state_machine::keys;
 const GROUP: GroupId = GroupId(1);
 
 /// Whether a node has the row and the body of a chunk.
-fn has(cluster: &Cluster, node: u64, number: u8) -> (bool, bool) {
+fn row_and_body(cluster: &Cluster, node: u64, number: u8) -> (bool, bool) {
     let row = cluster.rows(node, GROUP);
     let bodies = &cluster.nodes[&node].disk().bodies;
     (
@@ -56,7 +56,11 @@ fn body_that_the_sender_lacks_comes_from_another_member() {
     c.broken_links.clear();
     c.ticks(100);
     for number in 1..=4 {
-        assert_eq!(has(&c, behind, number), (true, true), "chunk {number}");
+        assert_eq!(
+            row_and_body(&c, behind, number),
+            (true, true),
+            "chunk {number}"
+        );
     }
     let asked: Vec<u64> = (c.requests.iter())
         .filter(|a| a.node == behind && a.names.contains(&chunk(3)))
@@ -76,12 +80,12 @@ fn snapshot_body_that_the_sender_lacks_comes_from_another_member() {
     }
     lose_body(&mut c, leader, 3);
     c.broken_links.clear();
-    c.fetched = (0, 0);
+    c.fetched_pages = 0;
     c.ticks(100);
-    assert!(c.fetched.0 > 0, "no page was fetched");
-    assert!((1..=30).all(|n| has(&c, behind, n) == (true, true)));
-    let of = |a: &BodyRequest| a.node == behind && a.from == other && a.names == [chunk(3)];
-    assert!(c.requests.iter().any(of), "{:?}", c.requests);
+    assert!(c.fetched_pages > 0, "no page was fetched");
+    assert!((1..=30).all(|n| row_and_body(&c, behind, n) == (true, true)));
+    let is_match = |a: &BodyRequest| a.node == behind && a.from == other && a.names == [chunk(3)];
+    assert!(c.requests.iter().any(is_match), "{:?}", c.requests);
 }
 
 /// A member that has not applied the entry cannot know whether its chunk was collected.
@@ -104,7 +108,7 @@ fn body_is_never_reported_gone_before_its_entry_is_applied() {
     }
     assert!(c.requests.iter().all(|a| a.up_to > commit));
     for node in 1..=3 {
-        assert_eq!(has(&c, node, 9), (false, false), "node {node}");
+        assert_eq!(row_and_body(&c, node, 9), (false, false), "node {node}");
     }
 }
 
@@ -122,13 +126,13 @@ fn collected_body_does_not_block_a_member_that_is_behind() {
         let token = c.propose(leader, GROUP, command);
         expect_success(&mut c, token);
     }
-    assert_eq!(has(&c, leader, 1), (false, false));
+    assert_eq!(row_and_body(&c, leader, 1), (false, false));
     c.broken_links.clear();
     c.isolate(&[other]);
     let token = c.add(leader, GROUP, 3);
     c.ticks(60);
     assert!(c.answers[&token].is_ok());
-    let here = [1, 2, 3].map(|n| has(&c, behind, n));
+    let here = [1, 2, 3].map(|n| row_and_body(&c, behind, n));
     assert_eq!(here, [(false, false), (true, true), (true, true)]);
 }
 
@@ -169,7 +173,11 @@ fn sweep_spares_bodies_of_a_pending_append() {
         }
     }
     assert!(c.answers[&swept].is_ok() && c.answers[&again].is_ok());
-    assert_eq!(has(&c, slow, 1), (false, true), "the sweep is applied");
+    assert_eq!(
+        row_and_body(&c, slow, 1),
+        (false, true),
+        "the sweep is applied"
+    );
     while !c.held.as_ref().unwrap().is_empty() {
         c.release(0);
     }
@@ -178,7 +186,7 @@ fn sweep_spares_bodies_of_a_pending_append() {
     c.ticks(10);
     for node in 1..=5 {
         for number in [1, 2] {
-            assert_eq!(has(&c, node, number), (true, true), "node {node}");
+            assert_eq!(row_and_body(&c, node, number), (true, true), "node {node}");
         }
     }
 }
@@ -207,14 +215,14 @@ fn snapshot_waits_for_a_body_that_no_member_has() {
     }
     c.broken_links.clear();
     c.ticks(20);
-    let of = |a: &&BodyRequest| a.node == behind && a.names == [chunk(3)];
-    let requests = c.requests.iter().filter(of).count();
+    let is_match = |a: &&BodyRequest| a.node == behind && a.names == [chunk(3)];
+    let requests = c.requests.iter().filter(is_match).count();
     assert!((1..=4).contains(&requests), "{requests} requests");
-    assert_eq!(has(&c, behind, 1), (false, true));
+    assert_eq!(row_and_body(&c, behind, 1), (false, true));
     let disk = c.nodes.get_mut(&leader).unwrap().disk_mut();
     disk.bodies.insert(chunk(3));
     c.ticks(60);
-    assert!((1..=30).all(|n| has(&c, behind, n) == (true, true)));
+    assert!((1..=30).all(|n| row_and_body(&c, behind, n) == (true, true)));
 }
 
 #[test]

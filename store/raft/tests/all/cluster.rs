@@ -90,6 +90,7 @@ impl Disk for MemDisk {
 
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, MultiRaft<MemDisk>>,
+    /// Envelopes under way, each after its sender and its receiver.
     mail: VecDeque<(u64, u64, Envelope)>,
     /// Messages from the first to the second node are lost.
     pub(crate) broken_links: BTreeSet<(u64, u64)>,
@@ -97,11 +98,12 @@ pub(crate) struct Cluster {
     pub(crate) hangs: Option<u64>,
     /// The rows of snapshot views, frozen at the request for their first page.
     views: BTreeMap<u64, Vec<Row>>,
-    next: u64,
+    /// The counter for call tokens, view ids and runs.
+    last_id: u64,
     pub(crate) answers: BTreeMap<CallToken, Result<Reply, Rejection>>,
     pub(crate) reads: BTreeMap<CallToken, Result<(), Rejection>>,
-    /// The number of fetched pages and of fetched bodies.
-    pub(crate) fetched: (usize, usize),
+    pub(crate) fetched_pages: usize,
+    pub(crate) fetched_bodies: usize,
     /// The most rows in a page.
     pub(crate) page_rows: usize,
     /// All requests for bodies.
@@ -154,10 +156,11 @@ impl Cluster {
             broken_links: BTreeSet::new(),
             hangs: None,
             views: BTreeMap::new(),
-            next: 1000,
+            last_id: 1000,
             answers: BTreeMap::new(),
             reads: BTreeMap::new(),
-            fetched: (0, 0),
+            fetched_pages: 0,
+            fetched_bodies: 0,
             page_rows: 3,
             requests: Vec::new(),
             held: None,
@@ -245,7 +248,7 @@ impl Cluster {
                 let disk = self.nodes.get_mut(&node).unwrap().disk_mut();
                 let before = disk.bodies.len();
                 disk.bodies.extend(here);
-                self.fetched.1 += disk.bodies.len() - before;
+                self.fetched_bodies += disk.bodies.len() - before;
                 self.input(node, Input::BodiesFetched { fetch, gone });
             }
             Action::FetchPage {
@@ -254,7 +257,7 @@ impl Cluster {
                 request,
             } => match self.serve_page(from, &request) {
                 Some(page) if !self.broken_links.contains(&(from, node)) => {
-                    self.fetched.0 += 1;
+                    self.fetched_pages += 1;
                     self.input(node, Input::PageFetched { fetch, page });
                 }
                 _ => self.input(node, Input::FetchFailed { fetch }),
@@ -288,8 +291,8 @@ impl Cluster {
         let mut view = request.view;
         if view == 0 {
             // The tests apply nothing between two pages, so index and term stay the same.
-            self.next += 1;
-            view = self.next;
+            self.last_id += 1;
+            view = self.last_id;
             let rows = core.disk().rows(group).into_iter();
             let rows = rows.map(|(k, v)| Row {
                 key: k.into(),
@@ -341,8 +344,8 @@ impl Cluster {
     }
 
     pub(crate) fn propose(&mut self, node: u64, group: GroupId, command: Command) -> CallToken {
-        self.next += 1;
-        let token = CallToken(self.next);
+        self.last_id += 1;
+        let token = CallToken(self.last_id);
         let command = Box::new(command);
         self.input(
             node,
@@ -368,8 +371,8 @@ impl Cluster {
     }
 
     pub(crate) fn read(&mut self, node: u64, group: GroupId) -> CallToken {
-        self.next += 1;
-        let token = CallToken(self.next);
+        self.last_id += 1;
+        let token = CallToken(self.last_id);
         self.input(node, Input::Read { group, token });
         token
     }
@@ -393,8 +396,8 @@ impl Cluster {
     /// Restarts a node after a crash, which loses unsynced writes.
     pub(crate) fn crash(&mut self, node: u64) {
         let disk = self.nodes.remove(&node).unwrap().into_disk().crash();
-        self.next += 1;
-        let core = MultiRaft::open(config(node, self.next), disk, logger()).unwrap();
+        self.last_id += 1;
+        let core = MultiRaft::open(config(node, self.last_id), disk, logger()).unwrap();
         self.nodes.insert(node, core);
     }
 

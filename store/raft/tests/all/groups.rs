@@ -7,7 +7,7 @@ use tidepool_store_state_machine::keys;
 
 const GROUP: GroupId = GroupId(1);
 
-fn has(cluster: &Cluster, node: u64, number: u8) -> bool {
+fn has_row(cluster: &Cluster, node: u64, number: u8) -> bool {
     cluster
         .rows(node, GROUP)
         .contains_key(&keys::chunk(&chunk(number)))
@@ -22,13 +22,13 @@ fn acknowledged_chunk_has_row_and_body_on_all_members() {
     assert!(c.answers[&token].is_ok(), "{:?}", c.answers[&token]);
     c.ticks(3);
     for node in [1, 2, 3] {
-        assert!(has(&c, node, 7));
+        assert!(has_row(&c, node, 7));
         assert!(
             c.nodes[&node].disk().bodies.contains(&chunk(7)),
             "node {node}"
         );
     }
-    assert_eq!(c.fetched.1, 2);
+    assert_eq!(c.fetched_bodies, 2);
     // Other members name the leader.
     let other = (1..=3).find(|n| *n != leader).unwrap();
     let token = c.propose(other, GROUP, add_chunk(8));
@@ -86,7 +86,7 @@ fn missing_bodies_of_a_dead_leader_do_not_block_the_next_one() {
     c.broken_links.clear();
     c.hangs = None;
     c.ticks(50);
-    assert!((1..=3).all(|n| has(&c, n, 8) && !has(&c, n, 7)));
+    assert!((1..=3).all(|n| has_row(&c, n, 8) && !has_row(&c, n, 7)));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn acknowledged_chunks_survive_the_loss_of_leaders() {
     let stale = c.read(first, GROUP);
     let second = c.elect(GROUP, Some(first));
     for number in 1..=20 {
-        assert!(has(&c, second, number));
+        assert!(has_row(&c, second, number));
     }
     // The old leader can neither commit nor read.
     assert!(!matches!(c.answers.get(&lost), Some(Ok(_))));
@@ -120,7 +120,7 @@ fn acknowledged_chunks_survive_the_loss_of_leaders() {
     c.ticks(30);
     assert!(c.answers[&token].is_ok());
     let rows = c.rows(third, GROUP);
-    assert!((1..=20).all(|n| has(&c, third, n)));
+    assert!((1..=20).all(|n| has_row(&c, third, n)));
     for node in 1..=3 {
         assert_eq!(c.rows(node, GROUP), rows, "node {node}");
     }
@@ -158,7 +158,7 @@ fn group_grows_from_one_node_to_three_and_leaves_the_first() {
         "the old replica is still there"
     );
     assert!(c.rows(1, GROUP).is_empty());
-    assert!((1..=30).all(|n| has(&c, 4, n)));
+    assert!((1..=30).all(|n| has_row(&c, 4, n)));
 }
 
 #[test]
@@ -180,9 +180,9 @@ fn member_behind_a_compacted_log_gets_a_raft_snapshot() {
     c.settle();
     assert!(c.nodes[&leader].status(GROUP).unwrap().log_entries < 4200);
     c.broken_links.clear();
-    c.fetched = (0, 0);
+    c.fetched_pages = 0;
     c.ticks(150);
-    assert!(c.fetched.0 > 5, "{} pages", c.fetched.0);
+    assert!(c.fetched_pages > 5, "{} pages", c.fetched_pages);
     assert_eq!(c.rows(late, GROUP), c.rows(leader, GROUP));
     assert!((0..40).all(|n| c.nodes[&late].disk().bodies.contains(&chunk(n))));
     // Afterwards it follows the log again, even after a crash.
@@ -190,7 +190,7 @@ fn member_behind_a_compacted_log_gets_a_raft_snapshot() {
     let token = c.add(leader, GROUP, 77);
     c.ticks(20);
     assert!(c.answers[&token].is_ok());
-    assert!(has(&c, late, 77));
+    assert!(has_row(&c, late, 77));
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn only_voter_with_full_disk_refuses_writes_and_answers_reads() {
     c.nodes.get_mut(&1).unwrap().disk_mut().full = false;
     c.settle();
     assert!(c.answers[&waiting].is_ok());
-    assert!(has(&c, 1, 1) && !has(&c, 1, 2));
+    assert!(has_row(&c, 1, 1) && !has_row(&c, 1, 2));
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn swept_body_is_deleted_unless_a_later_entry_brings_it_again() {
         assert!(c.answers[&token].is_ok(), "{:?}", c.answers[&token]);
     }
     for node in 1..=3 {
-        assert!(!has(&c, node, 1) && has(&c, node, 2), "node {node}");
+        assert!(!has_row(&c, node, 1) && has_row(&c, node, 2), "node {node}");
         let bodies = &c.nodes[&node].disk().bodies;
         assert!(
             !bodies.contains(&chunk(1)) && bodies.contains(&chunk(2)),

@@ -1,4 +1,6 @@
 //! At most one copy of a sandbox runs, and in the end exactly one.
+//!
+//! The hosts of `client::fleet` report their copies here, through the checker.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! [`Checker`]: compares all replicas and replies with a reference that never forgets.
 //!
+//! Disks, nodes and clients share one checker and report to it.
+//!
 //! The reference applies each committed entry once, when the first replica applies it. Every other
 //! replica must then have the same entry and reach the same state. The list of all checks and the
 //! reasons why they suffice: `docs/design/33-simulation-checker.md`.

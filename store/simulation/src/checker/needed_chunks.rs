@@ -1,6 +1,6 @@
 //! [`NeededChunks`]: the chunks that live checkpoints, recorded outputs and images need.
 //!
-//! No garbage collection may delete them.
+//! No garbage collection may delete them. The checker passes every changed row here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,14 +16,14 @@ use super::reference::{RowChange, chunk_of_key};
 use crate::content::Content;
 
 /// The group and key of a row that needs chunks.
-type Holder = (GroupId, Vec<u8>);
+type RowId = (GroupId, Vec<u8>);
 
 pub(super) struct NeededChunks {
     content: Rc<Content>,
     shards: ShardMap,
-    chunks_of: BTreeMap<Holder, BTreeSet<ChunkName>>,
+    chunks_of: BTreeMap<RowId, BTreeSet<ChunkName>>,
     /// The number of rows that need each chunk.
-    holders: BTreeMap<ChunkName, u32>,
+    row_counts: BTreeMap<ChunkName, u32>,
     /// Chunks needed by rows that were added since [`NeededChunks::take_new`].
     new: Vec<ChunkName>,
     /// The highest GC round that a client was told for each pinned chunk.
@@ -36,18 +36,18 @@ impl NeededChunks {
             content,
             shards,
             chunks_of: BTreeMap::new(),
-            holders: BTreeMap::new(),
+            row_counts: BTreeMap::new(),
             new: Vec::new(),
             pinned: BTreeMap::new(),
         }
     }
 
     pub(super) fn contains(&self, name: &ChunkName) -> bool {
-        self.holders.contains_key(name)
+        self.row_counts.contains_key(name)
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &ChunkName> {
-        self.holders.keys()
+        self.row_counts.keys()
     }
 
     pub(super) fn take_new(&mut self) -> Vec<ChunkName> {
@@ -68,7 +68,7 @@ impl NeededChunks {
         stats: &mut Stats,
     ) -> Result<(), String> {
         let table = change.key.first().copied().unwrap_or_default();
-        let holder = (group, change.key.clone());
+        let row_id = (group, change.key.clone());
         if let Some(name) = chunk_of_key(&change.key) {
             if change.new.is_none() {
                 stats.swept += 1;
@@ -80,27 +80,27 @@ impl NeededChunks {
                     let row = ManifestRow::decode(row).map_err(|e| e.to_string())?;
                     if row.removed.is_some() {
                         stats.removed += 1;
-                        self.release(&holder);
+                        self.release(&row_id);
                     } else {
                         let manifest = Manifest::decode(row.manifest).map_err(|e| e.to_string())?;
-                        self.hold(holder, manifest.links());
+                        self.hold(row_id, manifest.links());
                     }
                 }
-                None => self.check_purged(&holder, "the manifest of a live checkpoint")?,
+                None => self.check_purged(&row_id, "the manifest of a live checkpoint")?,
             }
         } else if table == Table::Turn as u8 {
             match &change.new {
                 Some(row) => {
                     let record = TurnRecord::decode(row).map_err(|e| e.to_string())?;
-                    self.hold(holder, record.links());
+                    self.hold(row_id, record.links());
                 }
-                None => self.check_purged(&holder, "a turn record of a live sandbox")?,
+                None => self.check_purged(&row_id, "a turn record of a live sandbox")?,
             }
         } else if table == Table::Image as u8 {
-            self.release(&holder);
+            self.release(&row_id);
             if let Some(row) = &change.new {
                 let image = ImageState::decode(row).map_err(|e| e.to_string())?;
-                self.hold(holder, image.roots.into_iter());
+                self.hold(row_id, image.roots.into_iter());
             }
         } else if table == Table::Tombstone as u8 {
             self.release_sandbox(group, &change.key);
@@ -108,8 +108,8 @@ impl NeededChunks {
         Ok(())
     }
 
-    fn check_purged(&self, holder: &Holder, row: &str) -> Result<(), String> {
-        match self.chunks_of.contains_key(holder) {
+    fn check_purged(&self, row_id: &RowId, row: &str) -> Result<(), String> {
+        match self.chunks_of.contains_key(row_id) {
             true => Err(format!("{row} is purged")),
             false => Ok(()),
         }
@@ -138,25 +138,25 @@ impl NeededChunks {
     }
 
     /// Adds a row and all chunks that are reachable from `roots`.
-    fn hold(&mut self, holder: Holder, roots: impl Iterator<Item = ChunkName>) {
-        self.release(&holder);
+    fn hold(&mut self, row_id: RowId, roots: impl Iterator<Item = ChunkName>) {
+        self.release(&row_id);
         let names = self.content.reachable_from(roots);
         if names.is_empty() {
             return;
         }
         for name in &names {
-            *self.holders.entry(*name).or_default() += 1;
+            *self.row_counts.entry(*name).or_default() += 1;
             self.new.push(*name);
         }
-        self.chunks_of.insert(holder, names);
+        self.chunks_of.insert(row_id, names);
     }
 
-    fn release(&mut self, holder: &Holder) {
-        for name in self.chunks_of.remove(holder).into_iter().flatten() {
-            if let Some(holders) = self.holders.get_mut(&name) {
-                *holders -= 1;
-                if *holders == 0 {
-                    self.holders.remove(&name);
+    fn release(&mut self, row_id: &RowId) {
+        for name in self.chunks_of.remove(row_id).into_iter().flatten() {
+            if let Some(count) = self.row_counts.get_mut(&name) {
+                *count -= 1;
+                if *count == 0 {
+                    self.row_counts.remove(&name);
                 }
             }
         }
@@ -169,8 +169,8 @@ impl NeededChunks {
             prefix[0] = table as u8;
             let rows = self.chunks_of.range((group, prefix.clone())..);
             let rows = rows.take_while(|((g, key), _)| *g == group && key.starts_with(&prefix));
-            let rows: Vec<Holder> = rows.map(|(holder, _)| holder.clone()).collect();
-            rows.iter().for_each(|holder| self.release(holder));
+            let rows: Vec<RowId> = rows.map(|(row_id, _)| row_id.clone()).collect();
+            rows.iter().for_each(|row_id| self.release(row_id));
         }
     }
 }

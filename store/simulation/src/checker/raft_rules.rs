@@ -1,4 +1,6 @@
 //! [`RaftRules`]: one leader in a term, one vote in a term, and terms that survive crashes.
+//!
+//! The checker passes here each new leader and each raft message that a node sends.
 
 use std::collections::BTreeMap;
 

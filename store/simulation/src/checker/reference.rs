@@ -1,4 +1,6 @@
 //! [`Reference`]: the newest state of one group that any replica has reached, and its history.
+//!
+//! The checker keeps one for each group, and compares replicas and reads with it.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +15,9 @@ use tidepool_store_state_machine::{Command, GcState, GroupKind, SandboxState, Wr
 use super::Stats;
 use crate::disk::Replica;
 use crate::rng::hash;
+
+/// The description of two different states takes no more keys once it has this many bytes.
+const DIFFERENCE_LEN: usize = 300;
 
 /// A row that an entry changed.
 pub(super) struct RowChange {
@@ -248,7 +253,7 @@ impl Reference {
         let mut out = String::new();
         let (expected, actual) = (&self.replica.rows, &replica.rows);
         for key in expected.keys().chain(actual.keys()) {
-            if expected.get(key) != actual.get(key) && out.len() < 300 {
+            if expected.get(key) != actual.get(key) && out.len() < DIFFERENCE_LEN {
                 out += &format!(
                     "; key {:?} in the reference: {}, in the replica: {}",
                     String::from_utf8_lossy(key),

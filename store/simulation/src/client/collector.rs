@@ -12,6 +12,8 @@ use tidepool_store_state_machine::{Reply, op};
 use super::{SimClient, Task};
 use crate::messages::{Answer, Query, RequestError, RequestResult};
 
+const NAMES_PER_SWEEP: usize = 4;
+
 /// Runs until the world ends.
 pub(crate) fn collector(client: SimClient) -> Task {
     Box::pin(async move {
@@ -29,10 +31,10 @@ impl SimClient {
     async fn collect(&self) -> RequestResult<()> {
         // One collector in four plans to die after a step. If it draws step 4 or 5, it survives.
         let dies_after = match self.chance(25) {
-            true => self.below(6),
-            false => 9,
+            true => Some(self.below(6)),
+            false => None,
         };
-        let survive = |step: u64| match dies_after == step {
+        let survive = |step: u64| match dies_after == Some(step) {
             true => Err(RequestError::GaveUp),
             false => Ok(()),
         };
@@ -150,7 +152,7 @@ impl SimClient {
             };
             let garbage = names.into_iter().filter(|n| !marked.contains(n));
             let garbage: Vec<ChunkName> = garbage.collect();
-            for names in garbage.chunks(4) {
+            for names in garbage.chunks(NAMES_PER_SWEEP) {
                 let sweep = op::Op::Sweep(op::Sweep {
                     round: round.0,
                     names: join_names(names),

@@ -18,6 +18,8 @@ use crate::messages::{Answer, Query, RequestResult};
 const MARGIN: Duration = Duration::from_millis(500);
 /// Sandboxes of the fleet, all hosts together.
 const SANDBOXES: u8 = 6;
+/// A daemon gives up its lease after this many failed renewals in a row.
+const MAX_FAILED_RENEWALS: u32 = 3;
 
 /// The end of a daemon's run. Its copies end with it.
 enum End {
@@ -74,7 +76,7 @@ impl HostDaemon<'_> {
     /// Renews the lease until it is lost, or the host dies.
     async fn run(&mut self) -> End {
         let mut failures = 0;
-        while failures < 3 {
+        while failures < MAX_FAILED_RENEWALS {
             let sent_us = self.client.env.now_us.get();
             let query = Query::Lease {
                 host: self.host,
@@ -90,7 +92,7 @@ impl HostDaemon<'_> {
                     let rate = self.client.rng.borrow_mut().between(98, 102);
                     let until_us = sent_us + (length_us - MARGIN.as_micros() as u64) * rate / 100;
                     self.renew_copies(until_us);
-                    self.follow(assignments, until_us).await;
+                    self.follow_assignments(assignments, until_us).await;
                     self.client.count_finished_operation();
                 }
                 Ok(_) => return End::LeaseLost,
@@ -114,15 +116,15 @@ impl HostDaemon<'_> {
     }
 
     /// Starts and stops copies as the assignments say, and asks for more sandboxes.
-    async fn follow(&mut self, assignments: Vec<Assignment>, until_us: u64) {
+    async fn follow_assignments(&mut self, assignments: Vec<Assignment>, until_us: u64) {
         let is_mine = |id: &SandboxId| assignments.iter().any(|a| a.sandbox == id.0[..]);
-        let strangers: Vec<SandboxId> = self
+        let unassigned: Vec<SandboxId> = self
             .copies
             .keys()
             .filter(|id| !is_mine(id))
             .copied()
             .collect();
-        strangers.into_iter().for_each(|id| self.stop_copy(id));
+        unassigned.into_iter().for_each(|id| self.stop_copy(id));
         for assignment in &assignments {
             let Ok(id) = assignment.sandbox.as_ref().try_into().map(SandboxId) else {
                 continue;
@@ -136,7 +138,7 @@ impl HostDaemon<'_> {
         }
         if self.client.chance(20) && !self.client.env.is_ending.get() {
             let id = SandboxId([self.client.below(SANDBOXES.into()) as u8 + 1; 16]);
-            self.take(id).await;
+            self.request_sandbox(id).await;
         }
     }
 
@@ -148,6 +150,7 @@ impl HostDaemon<'_> {
 
     /// Restores a sandbox. That takes time, during which the lease may end.
     async fn start_copy(&mut self, id: SandboxId, assignment: &Assignment, until_us: u64) {
+        // The restore fails, and the host gives the sandbox back.
         if self.client.chance(10) {
             return self.leave(assignment).await;
         }
@@ -174,7 +177,7 @@ impl HostDaemon<'_> {
     }
 
     /// Asks for a sandbox: either as a move, or only if no other host runs it.
-    async fn take(&self, id: SandboxId) {
+    async fn request_sandbox(&self, id: SandboxId) {
         let assign = Op::AssignSandbox(AssignSandbox {
             sandbox: Bytes::copy_from_slice(&id.0),
             host: Bytes::copy_from_slice(&self.host.0),

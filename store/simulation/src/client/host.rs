@@ -1,4 +1,6 @@
 //! A host: creates sandboxes or acquires those of others, commits turns, and forks checkpoints.
+//!
+//! This client has no lease; `fleet` simulates leases and assignments.
 
 use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
@@ -9,6 +11,13 @@ use tidepool_store_state_machine::{Reply, SandboxState, keys, op};
 use super::upload::{Basis, Turn};
 use super::{SimClient, Task};
 use crate::messages::{Answer, Query, RequestError, RequestResult};
+
+/// Hosts create no sandbox while the directory lists this many.
+const ENOUGH_SANDBOXES: usize = 4;
+/// There are few names, so that hosts compete for them.
+const SANDBOX_NAMES: u64 = 40;
+/// The directory keeps this many of the newest checkpoints, for readers and forks.
+const MAX_KNOWN_CHECKPOINTS: usize = 60;
 
 /// A sandbox that this host holds.
 struct HeldSandbox {
@@ -62,14 +71,16 @@ impl SimClient {
     async fn obtain_sandbox(&self) -> RequestResult<Option<HeldSandbox>> {
         let known = self.env.directory.borrow().sandboxes.clone();
         match self.pick(&known) {
-            Some(id) if known.len() >= 4 || self.chance(50) => self.acquire_sandbox(id).await,
+            Some(id) if known.len() >= ENOUGH_SANDBOXES || self.chance(50) => {
+                self.acquire_sandbox(id).await
+            }
             _ => self.create_sandbox().await,
         }
     }
 
     async fn create_sandbox(&self) -> RequestResult<Option<HeldSandbox>> {
         let id = SandboxId(self.random_bytes());
-        let name = format!("s{}", self.below(40));
+        let name = format!("s{}", self.below(SANDBOX_NAMES));
         if !self.reserve_name(&name, id).await? {
             return Ok(None);
         }
@@ -149,21 +160,21 @@ impl SimClient {
         let content = self.env.content.clone();
         let mut turn = sandbox.new_turn();
         let mut basis = Basis::Upload;
-        let kind = self.below(100);
-        if sandbox.head.is_some() && kind < 20 {
+        let percentile = self.below(100);
+        if sandbox.head.is_some() && percentile < 20 {
             // No file changed, but the command may have had output.
             if self.chance(50) {
                 turn.output = self.pick(&content.leaves);
             }
         } else {
             turn.trees = self.pick_trees();
-            if kind > 80 {
+            if percentile > 80 {
                 turn.processes = self.pick(&content.trees);
             }
-            if kind > 60 {
+            if percentile > 60 {
                 turn.output = self.pick(&content.leaves);
             }
-            if kind.is_multiple_of(10)
+            if percentile.is_multiple_of(10)
                 && let Some(source) = self.read_fork_source().await?
             {
                 turn.trees = Some(source.trees);
@@ -179,7 +190,7 @@ impl SimClient {
         if turn.trees.is_some() {
             let mut directory = self.env.directory.borrow_mut();
             directory.checkpoints.push((sandbox.id, checkpoint));
-            if directory.checkpoints.len() > 60 {
+            if directory.checkpoints.len() > MAX_KNOWN_CHECKPOINTS {
                 directory.checkpoints.remove(0);
             }
         }

@@ -1,4 +1,6 @@
 //! [`ClientTasks`]: the running clients and their open calls.
+//!
+//! The world polls a client when one of its calls ends, so the futures need no waker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Waker};

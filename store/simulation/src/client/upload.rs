@@ -1,5 +1,7 @@
 //! Uploads and commits, as a host makes them.
 //!
+//! The `host` client commits its turns through this file.
+//!
 //! The host pins all chunks, uploads the missing ones, and commits with the lowest GC round of the
 //! replies. If the store refuses the commit because of a collection, the host starts again.
 
@@ -17,6 +19,7 @@ use tidepool_store_state_machine::{Reply, op};
 
 use super::SimClient;
 use crate::messages::{Answer, Request, RequestError, RequestResult};
+use crate::node::WORLD_START_MS;
 
 /// A commit is tried this often before the host gives up.
 const MAX_COMMIT_ATTEMPTS: u32 = 6;
@@ -166,7 +169,7 @@ impl SimClient {
     ) -> RequestResult<PinnedChunks> {
         let pin = op::Op::Pin(op::Pin {
             session: Bytes::copy_from_slice(&session),
-            expires_ms: 1_800_000_000_000 + self.env.now_us.get() / 1000 + ttl_ms,
+            expires_ms: WORLD_START_MS + self.env.now_us.get() / 1000 + ttl_ms,
             names: join_names(names),
         });
         let reply = self.propose(group, pin).await?;

@@ -1,4 +1,6 @@
 //! Leases of hosts, and the supervisor of the meta group's leader.
+//!
+//! The node drives the production `supervisor` from its ticks. `client::fleet` renews the leases.
 
 use std::collections::BTreeMap;
 

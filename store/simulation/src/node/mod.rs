@@ -1,8 +1,8 @@
 //! [`Node`]: the production raft core over a simulated disk, and the part of a store around it.
 //!
-//! Messages wait in an inbox. A run hands all of them to the core, lets it write to the disk, and
-//! executes its actions. The node is then busy for as long as its disk took; output that depends on
-//! the write leaves after that time.
+//! Messages wait in an inbox. The world calls [`Node::process_inbox`], which hands them to the
+//! core, lets it write to the disk, and executes its actions. The node is then busy for as long as
+//! its disk took; output that depends on the write leaves after that time.
 //!
 //! - `hosts`: leases of hosts, and the supervisor
 //! - `peers`: messages of other nodes
@@ -39,11 +39,13 @@ use peers::SnapshotView;
 use requests::{PendingPut, PendingRead, Proposer};
 
 /// The wall clock at the start of a world, in milliseconds.
-const EPOCH_MS: u64 = 1_800_000_000_000;
+pub(crate) const WORLD_START_MS: u64 = 1_800_000_000_000;
 /// The node repeats its placement orders after this many ticks.
 const TICKS_PER_PLACEMENT: u64 = 40;
 /// The leader of the meta group runs the supervisor once in this many ticks.
 const TICKS_PER_SUPERVISION: u64 = 4;
+/// The time that a node needs for its inbox, without the disk.
+const PROCESSING_US: u64 = 30;
 
 /// The parts of a world that its nodes share.
 #[derive(Clone)]
@@ -75,13 +77,14 @@ pub(crate) enum Outbound {
         result: RequestResult<Answer>,
     },
     FetchTimer(FetchId),
-    /// An input for the node itself, after this run.
+    /// An input for the node itself, for the next [`Node::process_inbox`].
     ToSelf(Inbound),
 }
 
 /// A wrong clock: it has an offset and runs too fast or too slowly.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
+    /// The speed of the clock; a correct one has 1,000,000.
     pub(crate) rate_ppm: u64,
     pub(crate) offset_ms: i64,
 }
@@ -89,7 +92,7 @@ pub(crate) struct Clock {
 impl Clock {
     fn wall_ms(&self, now_us: u64) -> u64 {
         let elapsed_ms = now_us / 1000 * self.rate_ppm / 1_000_000;
-        (EPOCH_MS + elapsed_ms).saturating_add_signed(self.offset_ms)
+        (WORLD_START_MS + elapsed_ms).saturating_add_signed(self.offset_ms)
     }
 }
 
@@ -113,6 +116,7 @@ pub(crate) struct Node {
     env: NodeEnv,
     rng: Rng,
     inbox: VecDeque<Inbound>,
+    /// The world has scheduled a call of [`Node::process_inbox`].
     pub(crate) is_run_scheduled: bool,
     pub(crate) busy_until: u64,
     proposals: BTreeMap<CallToken, Proposer>,
@@ -219,7 +223,7 @@ impl Node {
         checker.check_bodies(self.id, self.raft.disk(), changed_groups.into_iter());
         drop(checker);
         self.order_placements(now_ms)?;
-        self.busy_until = now_us + self.raft.disk().spent_us + 30;
+        self.busy_until = now_us + self.raft.disk().spent_us + PROCESSING_US;
         Ok(())
     }
 
@@ -277,7 +281,7 @@ impl Node {
                 names,
             }) => {
                 let packet = Packet::FetchBodies {
-                    fetch: self.process_fetch(fetch),
+                    fetch: self.tag_fetch_with_run(fetch),
                     group,
                     up_to,
                     names,
@@ -291,7 +295,7 @@ impl Node {
                 request,
             } => {
                 let packet = Packet::FetchPage {
-                    fetch: self.process_fetch(fetch),
+                    fetch: self.tag_fetch_with_run(fetch),
                     request,
                 };
                 self.send(source, packet);
@@ -307,7 +311,7 @@ impl Node {
         Ok(())
     }
 
-    fn process_fetch(&self, id: FetchId) -> ProcessFetch {
+    fn tag_fetch_with_run(&self, id: FetchId) -> ProcessFetch {
         let run = self.run;
         ProcessFetch { run, id }
     }

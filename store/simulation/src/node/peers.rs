@@ -1,4 +1,6 @@
 //! Messages of other nodes: raft envelopes, fetched bodies, pages of raft snapshots, repairs.
+//!
+//! [`Node::process_inbox`] passes each packet here.
 
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{

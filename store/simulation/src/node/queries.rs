@@ -1,5 +1,7 @@
 //! Answers to [`Query`]: rows, histories, and the pages that a garbage collection reads.
 //!
+//! `requests` calls [`answer`] once raft has confirmed a read.
+//!
 //! The pages follow `requests::gc` of `store/node`. They are short here, so that other events
 //! happen between them.
 
@@ -190,6 +192,7 @@ impl RootScan<'_> {
     }
 }
 
+/// Reads the page of roots after the key `after`. The last page has an empty `next`.
 fn read_roots(
     replica: &Replica,
     group: GroupId,

@@ -1,4 +1,7 @@
 //! Requests of clients: proposals, puts, reads.
+//!
+//! [`Node::process_inbox`] starts them here, and finishes them when the raft core answers. A *put*
+//! stores bodies and then proposes their chunks.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,7 @@ use crate::disk::Body;
 use crate::messages::{Answer, CallId, Query, Request, RequestError, RequestResult};
 
 /// The most attempts of a put whose chunks a collection deletes meanwhile.
-const MAX_PUT_ROUNDS: u32 = 3;
+const MAX_PUT_ATTEMPTS: u32 = 3;
 
 /// The part of the node that waits for the result of a proposal.
 pub(super) enum Proposer {
@@ -29,7 +32,7 @@ pub(super) struct PendingPut {
     expires_ms: u64,
     names: Vec<ChunkName>,
     stored: BTreeSet<ChunkName>,
-    rounds: u32,
+    attempts: u32,
 }
 
 /// A read that waits until the group has applied everything acknowledged before it.
@@ -66,7 +69,7 @@ impl Node {
                     expires_ms: now_ms + ttl_ms,
                     names,
                     stored: BTreeSet::new(),
-                    rounds: 0,
+                    attempts: 0,
                 };
                 self.puts.insert(id, put);
                 self.store_and_propose_put(now_ms, id)
@@ -119,8 +122,8 @@ impl Node {
         let Some(mut put) = self.puts.remove(&id) else {
             return Ok(());
         };
-        put.rounds += 1;
-        let is_retry = put.rounds > 1;
+        put.attempts += 1;
+        let is_retry = put.attempts > 1;
         let disk = self.raft.disk_mut();
         for name in &put.names {
             // After a refusal a collection may have deleted known bodies: store every one.
@@ -185,8 +188,8 @@ impl Node {
         result: Result<Reply, Rejection>,
     ) -> Result<(), MultiRaftError> {
         let can_retry = matches!(&result, Err(Rejection::Refused(r)) if r.again);
-        let rounds = self.puts.get(&id).map(|p| p.rounds);
-        if can_retry && rounds.is_some_and(|r| r < MAX_PUT_ROUNDS) {
+        let attempts = self.puts.get(&id).map(|p| p.attempts);
+        if can_retry && attempts.is_some_and(|r| r < MAX_PUT_ATTEMPTS) {
             self.store_and_propose_put(now_ms, id)?;
             // Fetch 0 does not exist. The input only schedules another run for the new proposal.
             self.output

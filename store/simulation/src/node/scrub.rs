@@ -1,4 +1,6 @@
 //! Detection of damaged bodies, and their repair from other members of the group.
+//!
+//! The world orders a scrub after some faults, and repeatedly while the cluster converges.
 
 use std::collections::BTreeMap;
 

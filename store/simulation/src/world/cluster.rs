@@ -1,4 +1,6 @@
 //! [`Cluster`]: all machines, and the checks that look at several of them.
+//!
+//! The world uses them to find lost chunks, to keep faults survivable, and to detect convergence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +42,7 @@ impl Cluster {
         existing.map(|(id, _)| *id).collect()
     }
 
-    /// Lists the members of each group that any node knows.
+    /// Lists the members of each group that any node knows, without the meta group's learners.
     pub(super) fn list_members(&self) -> BTreeMap<GroupId, Vec<NodeId>> {
         let mut members: BTreeMap<GroupId, BTreeSet<NodeId>> = BTreeMap::new();
         for (group, replica) in self.disks().flat_map(SimDisk::replicas) {

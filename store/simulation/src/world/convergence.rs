@@ -1,4 +1,6 @@
 //! The end of a seed: all faults end, and all replicas must become equal and whole.
+//!
+//! [`World::run`] calls [`World::converge`] after its steps with faults.
 
 use tidepool_proto::NodeId;
 

@@ -1,4 +1,6 @@
 //! Hands events to nodes and clients, and schedules the messages that they send.
+//!
+//! The world's event loop calls [`World::handle_event`], then [`World::perform_client_effects`].
 
 use tidepool_proto::NodeId;
 use tidepool_store_raft::{DiskError, MultiRaftError, TICK_MS};
@@ -29,9 +31,9 @@ impl World {
             }
             Event::Reply { call, result } => self.deliver_reply(call, result),
             Event::FetchTimeout { process, fetch } => {
-                self.deliver_to_run(process, Inbound::FetchTimeout(fetch));
+                self.deliver_to_process(process, Inbound::FetchTimeout(fetch));
             }
-            Event::ToSelf { process, inbound } => self.deliver_to_run(process, inbound),
+            Event::ToSelf { process, inbound } => self.deliver_to_process(process, inbound),
             Event::Restart(node) => {
                 self.trace(|| format!("node {node} starts"));
                 self.start_node(node);
@@ -70,7 +72,8 @@ impl World {
         }
     }
 
-    fn deliver_to_run(&mut self, process: ProcessId, inbound: Inbound) {
+    /// Delivers an input, unless the process has ended or restarted meanwhile.
+    fn deliver_to_process(&mut self, process: ProcessId, inbound: Inbound) {
         let node = self.cluster.node_mut(process.node);
         if node.is_some_and(|n| n.run == process.run) {
             self.deliver(process.node, inbound);

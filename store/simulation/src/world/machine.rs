@@ -95,6 +95,7 @@ impl World {
         };
         machine.runs += 1;
         machine.paused_until = 0;
+        // Unique among all starts of all nodes.
         let run = id.0 * 1_000_000 + machine.runs;
         let config = NodeConfig {
             id,

@@ -23,15 +23,29 @@ use crate::network::Network;
 use crate::node::{Clock, NodeEnv};
 use crate::rng::Rng;
 
+// Each part of a world draws from its own stream of the seed's random numbers.
+const WORLD_STREAM: u64 = 1;
+const CONTENT_STREAM: u64 = 2;
+const FAULT_STREAM: u64 = 3;
+const NETWORK_STREAM: u64 = 4;
+const CLIENT_STREAM_BASE: u64 = 100;
+
+const LEAF_CHUNKS: usize = 24;
+const TREE_CHUNKS: usize = 12;
+
 impl World {
     /// Creates a cluster and its clients.
     pub fn new(config: Config) -> Self {
         let seed = config.seed;
-        let mut rng = Rng::new(seed, 1);
+        let mut rng = Rng::new(seed, WORLD_STREAM);
         let Some(shards) = ShardMap::new(rng.between(1, 3) as u32) else {
             unreachable!("one to three shards are valid")
         };
-        let content = Rc::new(Content::new(&mut Rng::new(seed, 2), 24, 12));
+        let content = Rc::new(Content::new(
+            &mut Rng::new(seed, CONTENT_STREAM),
+            LEAF_CHUNKS,
+            TREE_CHUNKS,
+        ));
         let cluster = new_cluster(config.nodes, shards, &mut rng);
         let cluster_row = Write::Put {
             key: keys::cluster(),
@@ -64,10 +78,10 @@ impl World {
                 machines: BTreeMap::new(),
                 node_env,
             },
-            network: Network::new(Rng::new(seed, 4)),
+            network: Network::new(Rng::new(seed, NETWORK_STREAM)),
             client_env,
             clients: ClientTasks::default(),
-            faults: FaultPlan::new(&mut Rng::new(seed, 3)),
+            faults: FaultPlan::new(&mut Rng::new(seed, FAULT_STREAM)),
             steps: 0,
             trace_hash: TraceHash::new(seed),
             config,
@@ -128,7 +142,7 @@ impl World {
         let mut ids = 1..;
         let mut new_client = || {
             let id = ids.next().unwrap_or_default();
-            let rng = Rng::new(self.config.seed, 100 + u64::from(id));
+            let rng = Rng::new(self.config.seed, CLIENT_STREAM_BASE + u64::from(id));
             SimClient::new(id, self.client_env.clone(), rng)
         };
         let tasks = roles.into_iter().map(|role| {

@@ -32,7 +32,8 @@ fn load_host_state(state: &dyn KvRead, id: HostId) -> Result<HostState, Refusal>
     Ok(host_state(load_host(state, id)?.as_ref()))
 }
 
-/// Gives a sandbox to a host.
+/// Gives a sandbox to a host. The assignment is then `wanted`: the supervisor finds another holder
+/// if this one is lost.
 pub(crate) fn assign_sandbox(
     state: &dyn KvRead,
     c: &AssignSandbox,
@@ -152,6 +153,7 @@ pub(crate) fn leave_sandbox(
         new.reason = c.reason.clone();
         new.changed_ms = now_ms;
         if c.wanted {
+            // Move this host to the end of the refusals: the supervisor retries the oldest first.
             let others = old.refusals().filter(|id| *id != host.0);
             new.refused_by = others.chain([&host.0[..]]).flatten().copied().collect();
         }

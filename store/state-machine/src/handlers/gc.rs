@@ -56,7 +56,7 @@ pub(super) fn check_fence(gc: &GcState, round: GcRound) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn progress(gc: &GcState) -> Reply {
+fn build_gc_reply(gc: &GcState) -> Reply {
     Reply::Gc {
         round: gc.round,
         fence: gc.fence,
@@ -68,7 +68,7 @@ fn save_gc_state(gc: &GcState) -> HandlerResult {
         key: keys::gc(),
         value: gc.encode(),
     };
-    accept(progress(gc), vec![write])
+    accept(build_gc_reply(gc), vec![write])
 }
 
 /// Gives a collector the number of the next round. The same token again gets the same round.
@@ -79,7 +79,7 @@ pub(crate) fn start_round(state: &dyn KvRead, c: &op::StartRound) -> HandlerResu
     }
     let mut gc = load_gc_state(state)?;
     if gc.token == token {
-        return accept_unchanged(progress(&gc));
+        return accept_unchanged(build_gc_reply(&gc));
     }
     if gc.round.0 == u64::MAX {
         return refuse(ErrorKind::Failed, "no collection rounds are left");
@@ -93,7 +93,7 @@ pub(crate) fn begin_round(state: &dyn KvRead, c: &op::Round) -> HandlerResult {
     let round = GcRound(c.round);
     let mut gc = load_gc_state(state)?;
     if round <= gc.round {
-        return accept_unchanged(progress(&gc));
+        return accept_unchanged(build_gc_reply(&gc));
     }
     gc.round = round;
     save_gc_state(&gc)
@@ -112,7 +112,7 @@ pub(crate) fn advance_fence(state: &dyn KvRead, c: &op::Round) -> HandlerResult 
         );
     }
     if round <= gc.fence {
-        return accept_unchanged(progress(&gc));
+        return accept_unchanged(build_gc_reply(&gc));
     }
     gc.fence = round;
     save_gc_state(&gc)
@@ -206,6 +206,7 @@ fn purge_checkpoints(
     places: &[u8],
     writes: &mut Vec<Write>,
 ) -> Result<(), Refusal> {
+    // Each place is a sandbox id of 16 bytes and a big-endian turn of 8.
     let (checkpoints, rest) = places.as_chunks::<24>();
     if !rest.is_empty() {
         return refuse(
@@ -232,6 +233,7 @@ fn purge_checkpoints(
     Ok(())
 }
 
+/// Purges a removed image. `tail` is its key from [`keys::image_grave_tail`].
 fn purge_image(
     state: &dyn KvRead,
     fence: GcRound,

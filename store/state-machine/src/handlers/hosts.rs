@@ -1,4 +1,6 @@
 //! Hosts: their registration and their state.
+//!
+//! A *run* is one life of a host's daemon; a lease belongs to one run.
 
 use tidepool_proto::cluster::MAX_ZONE;
 use tidepool_proto::hosts::{Host, HostState, MAX_CPU_FLAGS, MAX_HOST_NAME, RegisterHost};
@@ -11,6 +13,9 @@ use crate::hosts::{host_state, load_host, load_host_within, save_host};
 use crate::kv::KvRead;
 use crate::refusal::Refusal;
 use crate::reply::Reply;
+
+/// The most bytes of a short text in a host's profile, such as its kernel version.
+const MAX_PROPERTY: usize = 128;
 
 pub(super) fn parse_host_id(bytes: &[u8]) -> Result<HostId, Refusal> {
     let id = tidepool_proto::wire::array(bytes, "a host id must have 16 bytes")?;
@@ -89,7 +94,11 @@ fn check_host(host: &Host) -> Result<(), Refusal> {
         "the CPU features of a host",
     )?;
     for text in [&profile.arch, &profile.kernel, &profile.criu, &profile.zone] {
-        check_len(text.len(), MAX_ZONE.max(128), "a property of a host")?;
+        check_len(
+            text.len(),
+            MAX_ZONE.max(MAX_PROPERTY),
+            "a property of a host",
+        )?;
     }
     Ok(())
 }

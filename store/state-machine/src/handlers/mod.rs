@@ -1,4 +1,6 @@
 //! Command handlers. Each one checks a command against the state and returns its reply and writes.
+//!
+//! Only `apply` calls them. Their parameter `c` is the command. This file has their shared helpers.
 
 use tidepool_proto::wire::{MAX_RECORD_NAME, array};
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, SessionId};

@@ -1,6 +1,6 @@
 //! Nodes of the cluster and the tokens they join with.
 //!
-//! A node id is never reused, because the promises of a lost node must not bind a new one.
+//! A node id is never reused, because a new node lacks the votes and the log of the old one.
 
 use tidepool_proto::cluster::{MAX_ADDR, MAX_NODES, MAX_ZONE, NodeState};
 use tidepool_proto::wire::array;
@@ -171,6 +171,7 @@ pub(crate) fn update_node(state: &dyn KvRead, c: &op::SetNode) -> HandlerResult 
         return refuse(ErrorKind::NotFound, format!("node {id} does not exist"));
     };
     let before = node.clone();
+    // An empty address and state 0 each mean "unchanged".
     if !c.addr.is_empty() {
         check_location(&c.addr, &node.zone)?;
         node.addr = c.addr.clone();

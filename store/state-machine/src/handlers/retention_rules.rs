@@ -10,6 +10,7 @@ use crate::refusal::Refusal;
 use crate::reply::Reply;
 use crate::retention::RetentionRules;
 
+/// Replaces the rules. The new ones carry the version that their sender read; it must be current.
 pub(crate) fn set_retention_rules(
     state: &dyn KvRead,
     c: &request::SetRetentionRules,

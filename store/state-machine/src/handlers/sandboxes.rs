@@ -155,6 +155,7 @@ pub(crate) fn acquire_sandbox(
     if sandbox.token == token {
         return accept_unchanged(Reply::Epoch(sandbox.epoch));
     }
+    // A host that acts on an older version of the assignment must not fence a newer holder.
     let key = keys::acquired(&id);
     let newest = state
         .get(&key)?

@@ -1,4 +1,5 @@
-//! Retention plans: made from the rules and all histories, written to a file, applied exactly.
+//! `tidepool retention plan` and `apply`: lists the checkpoints that the rules remove, writes that
+//! plan to a file, and later removes exactly those.
 
 use std::collections::BTreeMap;
 use std::path::Path;

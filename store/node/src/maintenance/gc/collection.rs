@@ -1,4 +1,6 @@
 //! One collection: begins a round in every group, marks reachable chunks, and sweeps the rest.
+//!
+//! `Collector::run` creates one for each order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,7 +120,8 @@ impl Collection {
         self.apply_to_all_groups(advance, |_, fence| fence).await
     }
 
-    /// Applies a step to every group. Fails unless `reached` returns this round for each reply.
+    /// Applies a step to every group. `reached` picks the round or the fence from a group's reply;
+    /// the step fails unless that is this collection's round.
     async fn apply_to_all_groups(
         &mut self,
         step: op::Op,

@@ -1,4 +1,4 @@
-//! The marked chunks of one collection, in bounded memory.
+//! The marked chunks of one collection, in bounded memory. The marker fills it for the sweep.
 //!
 //! This is a Bloom filter: a marked chunk is always found, so no needed chunk is swept. About one
 //! in a hundred unmarked chunks looks marked too and stays. The next collection has another salt
@@ -8,6 +8,7 @@ use tidepool_proto::ChunkName;
 
 /// Bits per chunk. Large stores get fewer, see [`MAX_BYTES`].
 const BITS_PER_CHUNK: u64 = 10;
+/// Bits set for each chunk; the best number for [`BITS_PER_CHUNK`].
 const PROBES: u64 = 7;
 const MIN_BITS: u64 = 1 << 16;
 /// Memory limit, enough for 200 million chunks. Beyond that, more garbage stays.

@@ -1,4 +1,6 @@
 //! Marks every chunk that is reachable from a root.
+//!
+//! `Collection` runs this before its sweep. Roots are images, checkpoints and turn records.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

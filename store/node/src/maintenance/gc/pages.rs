@@ -3,6 +3,8 @@
 //! Pages come from different moments. This is safe because a group answers only after moving its
 //! fence: from then on, no commit can rely on anything older, and records that are removed between
 //! two pages still count as roots.
+//!
+//! The collecting node calls [`query_group`]; the API calls the readers when another node asks.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -208,7 +210,7 @@ impl RootPage<'_> {
         let purge = if self.purge == op::Purge::default() {
             Bytes::new()
         } else {
-            let command = Command::new(0, op::Op::Purge(self.purge));
+            let command = Command::from(op::Op::Purge(self.purge));
             command.encode_to_vec().into()
         };
         response::GcNames {
@@ -252,6 +254,7 @@ pub(crate) async fn read_roots(
             let mut rows = 0;
             for table in tables {
                 let prefix = keys::table(*table);
+                // A key's first byte is its table. Skip the tables that earlier pages finished.
                 if !r.after.is_empty() && r.after[0] > prefix[0] {
                     continue;
                 }

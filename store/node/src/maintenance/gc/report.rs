@@ -1,4 +1,4 @@
-//! The report of a collection, updated while it runs.
+//! The report of a collection, updated while it runs. Clients receive it as JSON.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,6 @@
 //! Sends requests to the driver's thread.
+//!
+//! The API, the background tasks and the connections to other nodes share a [`DriverHandle`].
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};

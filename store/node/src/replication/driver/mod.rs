@@ -1,4 +1,4 @@
-//! Runs all raft groups of a node on one thread.
+//! Runs all raft groups of a node on one thread. Other threads reach it through [`DriverHandle`].
 //!
 //! The driver passes inputs to the raft core ([`tidepool_store_raft::MultiRaft`]), lets it persist
 //! and apply, and carries out its actions: messages, fetches and answers. All decisions are in the
@@ -262,6 +262,7 @@ impl<T: Transport + 'static> Driver<T> {
         request: PageRequest,
         answer: oneshot::Sender<Result<Page, String>>,
     ) {
+        // The request for a first page has no view yet, and names view 0.
         let view = match request.view {
             0 => self.open_view(GroupId(request.group)),
             view => Ok(view),

@@ -20,6 +20,8 @@ const MAX_VIEWS: usize = 16;
 /// Time after which an unused view is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_PAGE_ROWS: usize = 8192;
+/// Estimated bytes of an encoded row, besides its key and value.
+const ROW_OVERHEAD: usize = 16;
 
 type Answer = oneshot::Sender<Result<Page, String>>;
 
@@ -72,6 +74,7 @@ impl SnapshotViews {
                 drop(alive);
             })
             .map_err(|e| e.to_string())?;
+        // The driver must not write again before the thread has fixed its view.
         opened.recv().map_err(|e| e.to_string())?;
         let view = View {
             queries,
@@ -129,7 +132,7 @@ fn read_page(snapshot: &StateSnapshot<'_>, head: &Page, after: &[u8]) -> Result<
             false
         }
         Ok(value) => {
-            bytes += key.len() + value.len() + 16;
+            bytes += key.len() + value.len() + ROW_OVERHEAD;
             page.rows.push(Row {
                 key: Bytes::copy_from_slice(key),
                 value: value.into(),

@@ -1,4 +1,7 @@
 //! The connections to all other nodes.
+//!
+//! `membership::member` sets the nodes to dial, and the server hands over incoming connections.
+//! *Control messages* are raft messages; *pushes* are bodies sent before a follower asks for them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Connects to another node and checks its identity.
+//! Connects to another node and checks its identity, for `Peers::keep_connected`.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,6 @@
 //! Handles everything that other nodes send: raft messages, requests and pushed bodies.
+//!
+//! `stream` reads them from the network and calls the [`Inbox`] methods.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -22,6 +22,8 @@ use super::messages::PushHead;
 
 /// Kind of a stream that carries a push.
 pub(super) const PUSH: u8 = 3;
+/// Stream priority of pushes, answers and large requests. They yield to raft messages.
+pub(super) const BULK_PRIORITY: i32 = -1;
 /// Limit of the bodies that wait for one peer, in bytes.
 pub(super) const MAX_WAITING_BYTES: u64 = 32 << 20;
 /// Size limit of one push, in bytes.
@@ -64,7 +66,7 @@ pub(super) async fn send_pushes(
             };
             let sent = async {
                 let (mut send, _recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
-                let _ = send.set_priority(-1);
+                let _ = send.set_priority(BULK_PRIORITY);
                 write_push(&mut send, &head, &mut part).await.ok();
                 let _ = send.finish();
                 Ok::<_, String>(())

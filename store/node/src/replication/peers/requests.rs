@@ -1,4 +1,6 @@
 //! Requests between nodes for bodies: how a node answers one, and how it sends one.
+//!
+//! `inbox` answers, `transport` sends.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -68,11 +70,14 @@ pub(super) fn answer_bodies(
 /// A checked answer to a request for bodies.
 pub(super) struct ReceivedBodies {
     pub(super) found: Vec<(ChunkName, Bytes)>,
+    /// Chunks that garbage collection has deleted on the answering node.
     pub(super) gone: Vec<ChunkName>,
+    /// The answer deals with this many of the requested names, counted from the first.
     pub(super) covered: usize,
 }
 
-/// Requests bodies from a node once, and checks the answer.
+/// Requests bodies from a node once, and checks the answer. The node may report a chunk as gone
+/// only if it has applied the log of `group` up to `index`.
 pub(super) async fn request_bodies(
     peers: &Peers,
     source: u64,

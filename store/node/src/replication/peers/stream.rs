@@ -3,6 +3,8 @@
 //!
 //! A frame is its length (u32, little endian) and that many bytes. Lengths are checked against
 //! limits before anything is read.
+//!
+//! `connections` runs these functions on each connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,10 +20,12 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::push::{IncomingPush, PUSH};
+use super::push::{BULK_PRIORITY, IncomingPush, PUSH};
 
+// Kinds of streams, besides `PUSH`.
 const CONTROL: u8 = 1;
 const REQUEST: u8 = 2;
+const CONTROL_PRIORITY: i32 = 1;
 /// Size limit of a control frame, in bytes.
 const MAX_CONTROL_FRAME: usize = 4 << 20;
 const MAX_FRAME_MESSAGES: usize = 4096;
@@ -29,6 +33,7 @@ const MAX_FRAME_MESSAGES: usize = 4096;
 pub(super) const MESSAGE_OVERHEAD: u64 = 64;
 /// Size above which a request has the low priority of bodies, in bytes.
 const MAX_SMALL_REQUEST: usize = 64 << 10;
+// The first byte of an answer.
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -67,7 +72,7 @@ pub(super) async fn send_control(
         Ok(stream) => stream,
         Err(e) => return e.to_string(),
     };
-    let _ = send.set_priority(1);
+    let _ = send.set_priority(CONTROL_PRIORITY);
     if let Err(e) = send.write_all(&[CONTROL]).await {
         return e.to_string();
     }
@@ -83,6 +88,7 @@ pub(super) async fn send_control(
         let mut left = messages.drain(..).peekable();
         while left.peek().is_some() {
             let mut buf = BytesMut::new();
+            // Room for the frame's length. The first message is always taken, whatever its size.
             buf.put_u32_le(0);
             while let Some(next) = left.peek()
                 && (buf.len() == 4 || buf.len() + next.len() < MAX_CONTROL_FRAME)
@@ -210,7 +216,7 @@ async fn send_answer(mut send: SendStream, answer: Result<Bytes, String>) {
     let mut head = [0; 5];
     head[..4].copy_from_slice(&(body.len() as u32 + 1).to_le_bytes());
     head[4] = kind;
-    let _ = send.set_priority(-1);
+    let _ = send.set_priority(BULK_PRIORITY);
     let written = async {
         send.write_all(&head).await?;
         send.write_chunk(body).await
@@ -227,7 +233,7 @@ pub(super) async fn request(
 ) -> Result<Result<Bytes, String>, String> {
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
     let is_large = request.len() > MAX_SMALL_REQUEST;
-    let _ = send.set_priority(if is_large { -1 } else { 0 });
+    let _ = send.set_priority(if is_large { BULK_PRIORITY } else { 0 });
     let mut head = [REQUEST, 0, 0, 0, 0];
     if request.len() > MAX_FRAME {
         return Err("the request is too long".into());

@@ -98,16 +98,16 @@ impl TestNode {
         let mut tls = tls_config(&pki.node_identity(), PEER_ALPN).unwrap();
         tls.transport_config(transport::peer());
         let peers = Peers::new(id, endpoint.clone(), tls, recorder.clone());
-        let (accepting, by) = (endpoint.clone(), peers.clone());
+        let (accepting, acceptor) = (endpoint.clone(), peers.clone());
         tokio::spawn(async move {
             while let Some(incoming) = accepting.accept().await {
-                let by = by.clone();
+                let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     let Ok(connection) = incoming.await else {
                         return;
                     };
                     let from = Caller::of(&connection).unwrap().node().unwrap();
-                    by.run(from, connection).await;
+                    acceptor.run(from, connection).await;
                 });
             }
         });
@@ -121,7 +121,7 @@ impl TestNode {
         }
     }
 
-    fn me(&self) -> (NodeId, std::net::SocketAddr) {
+    fn id_and_addr(&self) -> (NodeId, std::net::SocketAddr) {
         (self.id, self.endpoint.local_addr().unwrap())
     }
 
@@ -132,7 +132,7 @@ impl TestNode {
 }
 
 /// Waits up to 30 s until a condition is true.
-async fn until(what: &str, mut f: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut f: impl FnMut() -> bool) {
     for _ in 0..3000 {
         if f() {
             return;
@@ -143,7 +143,7 @@ async fn until(what: &str, mut f: impl FnMut() -> bool) {
 }
 
 /// Creates the certificates of two nodes of one cluster.
-fn two(dir: &Path) -> (Pki, Pki) {
+fn create_two_pkis(dir: &Path) -> (Pki, Pki) {
     let (a, b) = (dir.join("1"), dir.join("2"));
     let one = Pki::open(&a, ONE).unwrap();
     let key = Pki::joining_key(&b).unwrap();
@@ -156,16 +156,16 @@ fn two(dir: &Path) -> (Pki, Pki) {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_exchange_everything_over_one_connection() {
     let dir = tempfile::tempdir().unwrap();
-    let (one, two) = two(dir.path());
+    let (one, two) = create_two_pkis(dir.path());
     let (one, two) = (TestNode::start(ONE, one), TestNode::start(TWO, two));
-    let all = [one.me(), two.me()];
+    let all = [one.id_and_addr(), two.id_and_addr()];
     // The node with the lower id waits to be called.
     one.peers
         .send(TWO, Bytes::from_static(b"nobody hears this"));
     assert_eq!(one.peers.dropped_messages(), 1);
     one.peers.set_nodes(&all[1..]);
     two.peers.set_nodes(&all[..1]);
-    until("a connection", || {
+    wait_until("a connection", || {
         one.peers.connected() == [TWO] && two.peers.connected() == [ONE]
     })
     .await;
@@ -177,7 +177,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     }
     for (node, from) in [(&two, ONE), (&one, TWO)] {
         let mut next = 0u32;
-        until("all messages", || {
+        wait_until("all messages", || {
             for (sender, message) in node.received() {
                 assert_eq!((sender, &*message), (from, &next.to_le_bytes()[..]));
                 next += 1;
@@ -206,7 +206,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     }
     one.peers.push(NodeId(9), ChunkName([9; 32]), &Bytes::new());
     let mut pushed = Vec::new();
-    until("all pushes", || {
+    wait_until("all pushes", || {
         pushed.extend(two.received());
         pushed.len() == 3
     })
@@ -215,23 +215,23 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     for (n, (from, body)) in (0u8..).zip(&pushed) {
         assert_eq!((*from, body), (ONE, &Bytes::from(vec![n; 3 << 20])));
     }
-    until("room again", || two.recorder.pushes.is_idle()).await;
+    wait_until("room again", || two.recorder.pushes.is_idle()).await;
     // A lost connection is made again, except to a former member.
     one.peers.set_nodes(&[]);
     one.peers.set_nodes(&all[1..]);
-    until("a new connection", || {
+    wait_until("a new connection", || {
         two.peers.send(ONE, Bytes::from_static(b"again"));
         one.received().iter().any(|(_, m)| &**m == b"again")
     })
     .await;
     two.peers.close();
-    until("the end", || one.peers.connected().is_empty()).await;
+    wait_until("the end", || one.peers.connected().is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn protocol_violation_ends_connection_and_is_counted() {
     let dir = tempfile::tempdir().unwrap();
-    let (one, two) = two(dir.path());
+    let (one, two) = create_two_pkis(dir.path());
     let one = TestNode::start(ONE, one);
     let mut tls = tls_config(&two.node_identity(), PEER_ALPN).unwrap();
     tls.transport_config(transport::peer());
@@ -249,7 +249,7 @@ async fn protocol_violation_ends_connection_and_is_counted() {
     ];
     for (i, bytes) in bad.iter().enumerate() {
         let connection = endpoint
-            .connect_with(tls.clone(), one.me().1, SERVER_NAME)
+            .connect_with(tls.clone(), one.id_and_addr().1, SERVER_NAME)
             .unwrap()
             .await
             .unwrap();

@@ -1,4 +1,6 @@
 //! Carries out the driver's actions on other nodes, and fetches copies of damaged bodies.
+//!
+//! The driver uses [`PeerTransport`], the scrubber [`ClusterBodies`].
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
 //! The segment files: creates, opens, punches and removes them, and limits how many are open.
+//!
+//! `log`, `recover` and `reclaim` reach the files through this module.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -16,11 +18,14 @@ use super::format::segment_header;
 const MAX_SLICES: usize = 1024;
 /// Unit of holes. A file system with larger blocks frees less at once.
 const BLOCK: u64 = 4096;
+/// Unit of `st_blocks`, on every file system.
+const STAT_BLOCK: u64 = 512;
 
 #[derive(Debug, Default)]
 struct OpenFiles {
     /// Each segment's file and the clock at its last use.
     files: HashMap<u32, (Arc<File>, u64)>,
+    /// Counts uses, so that the least recently used file is closed first.
     clock: u64,
 }
 
@@ -153,7 +158,7 @@ impl SegmentFiles {
 
     /// Returns the disk space of a segment, in bytes.
     pub(super) fn allocated(&self, segment: u32) -> io::Result<u64> {
-        Ok(fs::metadata(self.path(segment))?.blocks() * 512)
+        Ok(fs::metadata(self.path(segment))?.blocks() * STAT_BLOCK)
     }
 }
 

@@ -26,8 +26,9 @@ const RECORD_MAGIC: &[u8; 4] = b"\xb0dyR";
 const SEGMENT_VERSION: u8 = 1;
 const INDEX_VERSION: u8 = 1;
 const ROW_VERSION: u8 = 1;
+/// The only flag of a segment's row.
 const SEALED: u8 = 1;
-const SUM: usize = 16;
+const CHECKSUM_LEN: usize = 16;
 
 impl BodyLocation {
     /// Length of the record, in bytes.
@@ -53,9 +54,9 @@ impl BodyLocation {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; 13] = bytes.try_into().ok()?;
         let location = BodyLocation {
-            segment: number(&bytes[1..5]),
-            offset: number(&bytes[5..9]),
-            len: number(&bytes[9..]),
+            segment: read_u32(&bytes[1..5]),
+            offset: read_u32(&bytes[5..9]),
+            len: read_u32(&bytes[9..]),
         };
         let fits =
             location.len as usize <= MAX_BODY_LEN && location.offset as usize >= SEGMENT_HEADER;
@@ -95,20 +96,20 @@ impl SegmentRow {
         if bytes[0] != ROW_VERSION || bytes[1] & !SEALED != 0 {
             return None;
         }
-        let long = |at: usize| {
+        let read_u64 = |at: usize| {
             let mut out = [0; 8];
             out.copy_from_slice(&bytes[at..at + 8]);
             u64::from_le_bytes(out)
         };
         Some(SegmentRow {
             sealed: bytes[1] & SEALED != 0,
-            indexed_until: long(2),
-            live_bytes: long(10),
+            indexed_until: read_u64(2),
+            live_bytes: read_u64(10),
         })
     }
 }
 
-fn number(bytes: &[u8]) -> u32 {
+fn read_u32(bytes: &[u8]) -> u32 {
     let mut out = [0; 4];
     out.copy_from_slice(bytes);
     u32::from_le_bytes(out)
@@ -120,7 +121,7 @@ pub(super) fn segment_header(segment: u32) -> [u8; SEGMENT_HEADER] {
     out[8] = SEGMENT_VERSION;
     out[12..16].copy_from_slice(&segment.to_le_bytes());
     let sum = blake3::hash(&out[..16]);
-    out[16..].copy_from_slice(&sum.as_bytes()[..SUM]);
+    out[16..].copy_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
     out
 }
 
@@ -134,7 +135,7 @@ pub(super) fn check_segment_header(segment: u32, bytes: &[u8]) -> Result<(), &'s
     if bytes.len() == SEGMENT_HEADER
         && bytes[..8] == *SEGMENT_MAGIC
         && bytes[8] != SEGMENT_VERSION
-        && blake3::hash(&bytes[..16]).as_bytes()[..SUM] == bytes[16..]
+        && blake3::hash(&bytes[..16]).as_bytes()[..CHECKSUM_LEN] == bytes[16..]
     {
         return Err("its version is unknown to this build");
     }
@@ -146,7 +147,7 @@ pub(super) fn check_segment_header(segment: u32, bytes: &[u8]) -> Result<(), &'s
 pub(super) struct RecordHeader {
     pub(super) name: ChunkName,
     pub(super) len: u32,
-    sum: [u8; SUM],
+    sum: [u8; CHECKSUM_LEN],
 }
 
 impl RecordHeader {
@@ -156,9 +157,9 @@ impl RecordHeader {
         hasher.update(&offset.to_le_bytes());
         hasher.update(&(body.len() as u32).to_le_bytes());
         hasher.update(&name.0);
-        hasher.update(&body[body.len().saturating_sub(SUM)..]);
-        let mut sum = [0; SUM];
-        sum.copy_from_slice(&hasher.finalize().as_bytes()[..SUM]);
+        hasher.update(&body[body.len().saturating_sub(CHECKSUM_LEN)..]);
+        let mut sum = [0; CHECKSUM_LEN];
+        sum.copy_from_slice(&hasher.finalize().as_bytes()[..CHECKSUM_LEN]);
         RecordHeader {
             name: *name,
             len: body.len() as u32,
@@ -178,11 +179,11 @@ impl RecordHeader {
     /// Decodes a header, or returns `None` if these bytes are not a header.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; RECORD_HEADER] = bytes.try_into().ok()?;
-        let len = number(&bytes[4..8]);
+        let len = read_u32(&bytes[4..8]);
         if bytes[..4] != *RECORD_MAGIC || len as usize > MAX_BODY_LEN {
             return None;
         }
-        let (mut name, mut sum) = ([0; 32], [0; SUM]);
+        let (mut name, mut sum) = ([0; 32], [0; CHECKSUM_LEN]);
         name.copy_from_slice(&bytes[8..40]);
         sum.copy_from_slice(&bytes[40..]);
         Some(RecordHeader {

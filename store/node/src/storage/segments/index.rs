@@ -1,4 +1,6 @@
 //! The index in the database: locations of bodies, a row for each segment, and quarantined names.
+//!
+//! `log`, `recover` and `reclaim` write it. A *quarantined* body is damaged and has no good copy.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +11,7 @@ use super::format::SegmentRow;
 use crate::storage::bodies::{BodyLocation, Page};
 use crate::storage::db::{BODIES, Db, DbError, SEGMENTS, seal, unseal};
 
+// The first byte of a key in the column family `SEGMENTS`.
 const ROW: u8 = b's';
 const QUARANTINE: u8 = b'q';
 

@@ -1,4 +1,6 @@
 //! The log of bodies: appends records to the newest segment, and keeps the index in step.
+//!
+//! `Segments` forwards its reads and writes here. `recover` and `reclaim` work on the same state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -22,6 +24,8 @@ use crate::storage::db::{Db, DbError};
 const COPY_BELOW: usize = 2 << 10;
 /// Attempts of a read whose body is being moved.
 const READ_ATTEMPTS: usize = 4;
+/// Limit of `segment_bytes`. Offsets have 32 bits, and the last batch may go beyond the limit.
+const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 
 pub(super) struct SegmentLog {
     pub(super) db: Db,
@@ -78,7 +82,7 @@ impl SegmentLog {
             db,
             files,
             options: SegmentOptions {
-                segment_bytes: options.segment_bytes.min(1 << 30),
+                segment_bytes: options.segment_bytes.min(MAX_SEGMENT_BYTES),
                 ..options
             },
             open: Mutex::new(None),

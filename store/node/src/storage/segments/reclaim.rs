@@ -1,4 +1,4 @@
-//! Frees the space of deleted bodies, on a thread of its own.
+//! Frees the space of deleted bodies, on a thread of its own that `Segments::open` starts.
 //!
 //! Deleted names leave the index first. Once that is durable, this thread punches out their blocks
 //! and removes empty segments. It rewrites sparse segments at a limited speed, since small bodies
@@ -96,6 +96,7 @@ struct Worker<'a> {
     orders: &'a Receiver<Order>,
     /// Segments that changed since the last check.
     to_check: BTreeSet<u32>,
+    /// Callers of [`Reclaimer::drain`] that wait for an answer.
     drains: Vec<Sender<()>>,
     retry_at: Instant,
     /// Segments to check again at `retry_at`.

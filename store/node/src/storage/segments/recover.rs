@@ -1,4 +1,4 @@
-//! Brings segments and index into agreement at start.
+//! Brings segments and index into agreement at start, for `Segments::open`.
 //!
 //! Records before a segment's `indexed_until` were promised (reported as stored) and are left
 //! alone; reads detect damage there. Later records may have lost their index entries in a crash:
@@ -151,6 +151,7 @@ fn seal_all_but(log: &SegmentLog, open: Option<u32>) -> Result<(), DbError> {
     batch.write(true)
 }
 
+/// The outer error is a failed read, the inner one the reason why the header is invalid.
 fn check_header(file: &File, segment: u32) -> std::io::Result<Result<(), &'static str>> {
     Ok(match files::read_at(file, 0, SEGMENT_HEADER)? {
         Some(bytes) => check_segment_header(segment, &bytes),

@@ -1,3 +1,5 @@
+//! Segment files on a real disk: recovery, damage, freed space, crashes, and a model test.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
@@ -7,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use proptest::prelude::*;
 use tidepool_proto::DomainKey;
 
+use super::format::{RECORD_HEADER, SEGMENT_HEADER};
 use super::*;
 
 fn chunk(seed: u64, len: usize) -> (ChunkName, Bytes) {
@@ -28,9 +31,9 @@ fn small() -> SegmentOptions {
     }
 }
 
-struct Home(tempfile::TempDir);
+struct TestDir(tempfile::TempDir);
 
-impl Home {
+impl TestDir {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -54,7 +57,7 @@ impl Home {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_files(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
@@ -62,7 +65,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn all_there(segments: &Segments, bodies: &[(ChunkName, Bytes)]) {
+fn assert_stored(segments: &Segments, bodies: &[(ChunkName, Bytes)]) {
     for (name, body) in bodies {
         assert_eq!(segments.get(name).unwrap().as_deref(), Some(&**body));
     }
@@ -70,14 +73,14 @@ fn all_there(segments: &Segments, bodies: &[(ChunkName, Bytes)]) {
 
 #[test]
 fn lost_index_entries_are_recovered_from_segments() {
-    let home = Home::new();
+    let home = TestDir::new();
     let old: Vec<_> = (0..10).map(|i| chunk(i, 3000)).collect();
     let new: Vec<_> = (10..90).map(|i| chunk(i, 3000)).collect();
     let segments = home.open(small());
     segments.put(&old).unwrap();
     drop(segments);
     let (db, aside) = (home.0.path().join("db"), home.0.path().join("aside"));
-    copy(&db, &aside);
+    copy_files(&db, &aside);
     let segments = home.open(small());
     for part in new.chunks(7) {
         segments.put(part).unwrap();
@@ -86,29 +89,29 @@ fn lost_index_entries_are_recovered_from_segments() {
     assert!(fs::read_dir(home.dir()).unwrap().count() > 3);
     // Restore the earlier database, and tear the last record.
     fs::remove_dir_all(&db).unwrap();
-    copy(&aside, &db);
+    copy_files(&aside, &db);
     let newest = home.newest();
     let bytes = fs::read(&newest).unwrap();
     fs::write(&newest, &bytes[..bytes.len() - 5]).unwrap();
     let segments = home.open(small());
-    all_there(&segments, &old);
-    all_there(&segments, &new[..79]);
+    assert_stored(&segments, &old);
+    assert_stored(&segments, &new[..79]);
     assert_eq!(segments.get(&new[79].0).unwrap(), None);
     segments.put(&new[79..]).unwrap();
     drop(segments);
     let segments = home.open(small());
-    all_there(&segments, &new);
+    assert_stored(&segments, &new);
     let live: u64 = old
         .iter()
         .chain(&new)
-        .map(|(_, b)| b.len() as u64 + 56)
+        .map(|(_, b)| (b.len() + RECORD_HEADER) as u64)
         .sum();
     assert_eq!(segments.usage().1, live);
 }
 
 #[test]
 fn torn_tail_is_cut_and_lost_promised_record_is_an_error_with_its_name() {
-    let home = Home::new();
+    let home = TestDir::new();
     let bodies: Vec<_> = (0..5).map(|i| chunk(i, 3000)).collect();
     home.open(small()).put(&bodies).unwrap();
     let newest = home.newest();
@@ -118,36 +121,37 @@ fn torn_tail_is_cut_and_lost_promised_record_is_an_error_with_its_name() {
         longer.extend_from_slice(garbage);
         fs::write(&newest, &longer).unwrap();
         let segments = home.open(small());
-        all_there(&segments, &bodies);
+        assert_stored(&segments, &bodies);
         assert_eq!(fs::read(&newest).unwrap(), whole);
     }
     // A promised record is cut short: the others stay readable, the next upload repairs it.
     fs::write(&newest, &whole[..whole.len() - 1]).unwrap();
     let segments = home.open(small());
-    all_there(&segments, &bodies[..4]);
+    assert_stored(&segments, &bodies[..4]);
     let e = segments.get(&bodies[4].0).unwrap_err();
     assert!(matches!(&e, DbError::Corruption(why) if why.contains(&bodies[4].0.to_string())));
     segments.put(&bodies[4..]).unwrap();
-    all_there(&segments, &bodies);
+    assert_stored(&segments, &bodies);
     drop(segments);
     // The whole file is missing.
     fs::remove_file(&newest).unwrap();
     let segments = home.open(small());
     let e = segments.get(&bodies[0].0).unwrap_err();
     assert!(matches!(e, DbError::Corruption(_)));
-    all_there(&segments, &bodies[4..]);
+    assert_stored(&segments, &bodies[4..]);
     segments.put(&bodies[..4]).unwrap();
-    all_there(&segments, &bodies);
+    assert_stored(&segments, &bodies);
 }
 
 #[test]
 fn damaged_record_leaves_others_readable() {
-    let home = Home::new();
+    let home = TestDir::new();
     let bodies: Vec<_> = (0..3).map(|i| chunk(i, 500)).collect();
     home.open(small()).put(&bodies).unwrap();
     let newest = home.newest();
     let whole = fs::read(&newest).unwrap();
-    let second = 32 + 56 + bodies[0].1.len();
+    let second = SEGMENT_HEADER + RECORD_HEADER + bodies[0].1.len();
+    // The second record's magic, length, name, checksum and body.
     for at in [second, second + 4, second + 20, second + 50, second + 100] {
         let mut bad = whole.clone();
         bad[at] ^= 1;
@@ -158,15 +162,15 @@ fn damaged_record_leaves_others_readable() {
         // An unverified read misses only damage inside the body.
         let unverified = segments.get_unverified(&bodies[1].0);
         assert_eq!(unverified.is_ok(), at == second + 100, "{at}");
-        all_there(&segments, &bodies[2..]);
-        all_there(&segments, &bodies[..1]);
+        assert_stored(&segments, &bodies[2..]);
+        assert_stored(&segments, &bodies[..1]);
     }
 }
 
 #[test]
 fn deleted_bodies_free_their_space() {
     for (len, count) in [(20_000, 200), (600, 3000), (100, 6000)] {
-        let home = Home::new();
+        let home = TestDir::new();
         let bodies: Vec<_> = (0..count).map(|i| chunk(i, len)).collect();
         let options = SegmentOptions {
             segment_bytes: 256 << 10,
@@ -195,7 +199,7 @@ fn deleted_bodies_free_their_space() {
         assert!(after.0 < before.0 * 7 / 10);
         drop(segments);
         let segments = home.open(options.clone());
-        all_there(&segments, &left);
+        assert_stored(&segments, &left);
         assert_eq!(segments.has(&names).unwrap(), vec![false; names.len()]);
         let left: Vec<_> = left.iter().map(|(n, _)| *n).collect();
         segments.delete(&left).unwrap();
@@ -210,7 +214,7 @@ fn deleted_bodies_free_their_space() {
 fn crash_between_any_two_steps_loses_nothing() {
     let mut points = std::collections::BTreeSet::new();
     for n in 0.. {
-        let home = Home::new();
+        let home = TestDir::new();
         let seen = Arc::new(AtomicUsize::new(0));
         let at: Arc<Mutex<Vec<&'static str>>> = Arc::default();
         let (counter, list) = (seen.clone(), at.clone());
@@ -223,13 +227,13 @@ fn crash_between_any_two_steps_loses_nothing() {
         });
         let bodies: Vec<_> = (0..120).map(|i| chunk(i, 1500)).collect();
         let mut stored: BTreeMap<ChunkName, Bytes> = BTreeMap::new();
-        let mut maybe: BTreeMap<ChunkName, Bytes> = BTreeMap::new();
+        let mut uncertain: BTreeMap<ChunkName, Bytes> = BTreeMap::new();
         let mut crashed = false;
         for part in bodies.chunks(20) {
             match segments.put(part) {
                 Ok(()) => stored.extend(part.iter().cloned()),
                 Err(_) => {
-                    maybe.extend(part.iter().cloned());
+                    uncertain.extend(part.iter().cloned());
                     crashed = true;
                     break;
                 }
@@ -245,7 +249,7 @@ fn crash_between_any_two_steps_loses_nothing() {
                 match segments.delete(part) {
                     Ok(()) => stored.retain(|name, _| !part.contains(name)),
                     Err(_) => {
-                        maybe.extend(part.iter().filter_map(|n| stored.remove_entry(n)));
+                        uncertain.extend(part.iter().filter_map(|n| stored.remove_entry(n)));
                     }
                 }
             }
@@ -259,7 +263,7 @@ fn crash_between_any_two_steps_loses_nothing() {
             for (name, body) in &stored {
                 assert_eq!(segments.get(name).unwrap().as_ref(), Some(body), "{n}");
             }
-            for (name, body) in &maybe {
+            for (name, body) in &uncertain {
                 let got = segments.get(name).unwrap();
                 assert!(got.is_none_or(|g| g == body.to_vec()), "{n}");
             }
@@ -278,7 +282,7 @@ fn crash_between_any_two_steps_loses_nothing() {
 
 #[test]
 fn quarantine_survives_restart_and_ends_with_put() {
-    let home = Home::new();
+    let home = TestDir::new();
     let bodies: Vec<_> = (0..3).map(|i| chunk(i, 500)).collect();
     let segments = home.open(small());
     segments.put(&bodies).unwrap();
@@ -317,7 +321,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
     fn segments_behave_like_a_map(steps in prop::collection::vec(step(), 1..40)) {
-        let home = Home::new();
+        let home = TestDir::new();
         let options = SegmentOptions { segment_bytes: 16 << 10, ..small() };
         let mut segments = home.open(options.clone());
         let mut model: BTreeMap<ChunkName, Bytes> = BTreeMap::new();
@@ -325,7 +329,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Put(list) => {
-                    // The same name may come with another body, since sealing is randomised.
+                    // The same name may come with another body, since encryption is randomised.
                     let bodies: Vec<_> = list
                         .iter()
                         .map(|(seed, kind)| (name(*seed), chunk(u64::from(*kind), 1 + usize::from(*seed) * 37).1))
@@ -349,7 +353,7 @@ proptest! {
             let page = segments.page(None, 1000).unwrap();
             let names: Vec<_> = page.iter().map(|(n, _)| *n).collect();
             prop_assert_eq!(names, model.keys().copied().collect::<Vec<_>>());
-            let live: u64 = model.values().map(|b| b.len() as u64 + 56).sum();
+            let live: u64 = model.values().map(|b| (b.len() + RECORD_HEADER) as u64).sum();
             prop_assert_eq!(segments.usage().1, live);
             for (name, body) in &model {
                 let got = segments.get(name).unwrap();

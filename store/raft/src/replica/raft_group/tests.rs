@@ -1,3 +1,5 @@
+//! Tests of [`RaftGroup`] alone: the tests persist its changes and carry its messages.
+
 use raft::eraftpb::{ConfChangeType, MessageType};
 
 use super::*;
@@ -219,8 +221,8 @@ fn deliver(
 
 /// Three voters, led by the first.
 fn elect_first_of_three() -> (Vec<RaftGroup>, Vec<Disk>) {
-    let of = |n: &u64| open_group(*n, &[1, 2, 3], *n, LoadedLog::default());
-    let mut groups: Vec<RaftGroup> = [1, 2, 3].iter().map(of).collect();
+    let open = |n: &u64| open_group(*n, &[1, 2, 3], *n, LoadedLog::default());
+    let mut groups: Vec<RaftGroup> = [1, 2, 3].iter().map(open).collect();
     let mut disks: Vec<Disk> = (0..3).map(|_| Disk::default()).collect();
     groups[0].raw.campaign().unwrap();
     deliver(&mut groups, &mut disks, |_, _, _| false);
@@ -268,7 +270,7 @@ fn new_leader_that_applies_its_own_removal_steps_down() {
 }
 
 #[test]
-fn member_with_an_empty_log_has_no_lag() {
+fn lag_of_a_member_with_an_empty_log_is_unknown() {
     let (mut groups, mut disks) = elect_first_of_three();
     groups[0]
         .propose_members(change(ConfChangeType::AddLearnerNode, 4))

@@ -132,7 +132,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_formats_do_not_panic(which in 0..7usize, edits in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>(), 0..4u8), 1..6)) {
+    fn mutated_formats_do_not_panic(which in 0..samples().len(), edits in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>(), 0..4u8), 1..6)) {
         let mut bytes = samples().remove(which);
         for (at, value, how) in edits {
             if bytes.is_empty() {

@@ -82,10 +82,8 @@ mod tests {
         );
         // A change of these numbers makes every stored cluster unreadable.
         assert_eq!(map.of_chunk(&ChunkName([7; 32])), GroupId(4));
-        assert_eq!(
-            map.of_sandbox(&SandboxId([7; 16])),
-            map.of_sandbox(&SandboxId([7; 16]))
-        );
+        let groups = [1, 2, 3, 5, 7, 11].map(|byte| map.of_sandbox(&SandboxId([byte; 16])).0);
+        assert_eq!(groups, [4, 2, 4, 2, 1, 4]);
         assert!(ShardMap::new(0).is_none());
     }
 }

@@ -42,8 +42,14 @@ impl<D: Disk> MultiRaft<D> {
         let Some(FetchPurpose::Snapshot(group)) = self.finish_fetch(fetch) else {
             return Ok(());
         };
-        if let Some(replica) = self.replicas.get_mut(&group)
-            && let Some(install) = &mut replica.install
+        let Some(replica) = self.replicas.get_mut(&group) else {
+            return Ok(());
+        };
+        // An unwritten batch may still install the staged rows, so no page may replace them.
+        if self.batch.is_some() {
+            replica.install = None;
+        }
+        if let Some(install) = &mut replica.install
             && let Some(ops) = install.handle_page(page)
         {
             match self.disk.write(&ops, false) {

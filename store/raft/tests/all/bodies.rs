@@ -246,3 +246,28 @@ fn append_of_a_dead_leader_does_not_block_the_next_leader() {
     c.ticks(30);
     assert!(c.answers[&token].is_ok());
 }
+
+#[test]
+fn snapshot_that_waits_for_disk_space_is_not_overwritten_by_the_next() {
+    let (mut c, [leader, _, behind]) = isolate_one_of_three();
+    shorten_logs(&mut c);
+    for number in 1..=30 {
+        let token = c.add(leader, GROUP, number);
+        expect_success(&mut c, token);
+    }
+    (c.held, c.page_rows) = (Some(Vec::new()), 4);
+    c.broken_links.clear();
+    while c.held.as_ref().unwrap().is_empty() {
+        c.ticks(1);
+    }
+    // The announcement after the last fetch begins a second installation.
+    while !c.nodes[&behind].stalled() {
+        c.answer_fetch(0);
+        c.repeat_announcement(leader, behind);
+        c.nodes.get_mut(&behind).unwrap().disk_mut().full = true;
+        c.settle();
+        c.nodes.get_mut(&behind).unwrap().disk_mut().full = false;
+    }
+    c.release(0);
+    assert_eq!(c.rows(behind, GROUP), c.rows(leader, GROUP));
+}

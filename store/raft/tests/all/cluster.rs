@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use tidepool_proto::{ChunkName, GroupId, NodeId, SessionId};
 use tidepool_store_raft::{
-    Action, BodyFetch, CallToken, Disk, DiskError, DiskOp, Envelope, Input, LoadedLog, LogIndex,
-    MultiRaft, MultiRaftConfig, Order, Page, PageRequest, Rejection, Row, StagedRow, Target,
-    bootstrap,
+    Action, Body, BodyFetch, CallToken, Disk, DiskError, DiskOp, Envelope, Input, LoadedLog,
+    LogIndex, MultiRaft, MultiRaftConfig, Order, Page, PageRequest, Rejection, Row, StagedRow,
+    Target, bootstrap,
 };
 use tidepool_store_state_machine::{Command, Reply, keys, op};
 use tidepool_store_testing::replica::{Replica, Replicas, apply_op, list_groups};
@@ -110,6 +110,8 @@ pub(crate) struct Cluster {
     pub(crate) requests: Vec<BodyRequest>,
     /// If set, fetches wait here until [`Cluster::release`].
     pub(crate) held: Option<Vec<(u64, Action)>>,
+    /// The last announcement of a snapshot, encoded.
+    announcement: Vec<u8>,
 }
 
 /// A request for bodies, sent by `node` to `from`.
@@ -164,6 +166,7 @@ impl Cluster {
             page_rows: 3,
             requests: Vec::new(),
             held: None,
+            announcement: Vec::new(),
         }
     }
 
@@ -184,6 +187,9 @@ impl Cluster {
                 }
             }
             while let Some((from, to, envelope)) = self.mail.pop_front() {
+                if matches!(&envelope.body, Body::Raft(m) if m.snapshot.is_some()) {
+                    self.announcement = envelope.encode();
+                }
                 // Encode and decode, as the transport does.
                 let envelope = Envelope::decode(&envelope.encode()).unwrap();
                 if !self.broken_links.contains(&(from, to)) && self.nodes.contains_key(&to) {
@@ -268,11 +274,22 @@ impl Cluster {
 
     /// Answers one of the held fetches. The others keep waiting.
     pub(crate) fn release(&mut self, at: usize) {
+        self.answer_fetch(at);
+        self.settle();
+    }
+
+    /// As [`Self::release`], but the node persists nothing yet.
+    pub(crate) fn answer_fetch(&mut self, at: usize) {
         let (node, action) = self.held.as_mut().unwrap().remove(at);
         let held = self.held.take();
         self.execute(node, action);
         self.held = held;
-        self.settle();
+    }
+
+    /// Delivers the last announcement of a snapshot again.
+    pub(crate) fn repeat_announcement(&mut self, from: u64, to: u64) {
+        let (from, envelope) = (NodeId(from), Envelope::decode(&self.announcement).unwrap());
+        self.input(to, Input::Message { from, envelope });
     }
 
     /// Breaks all links between these nodes and the others.

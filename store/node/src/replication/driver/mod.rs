@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_raft::{
-    Action, BodyFetch, CallToken, Disk as _, Envelope, FetchId, Input as RaftInput, MultiRaft,
-    Page, PageRequest, TICK_MS,
+    Action, BodyFetch, CallToken, Disk as _, DiskError, Envelope, FetchId, Input as RaftInput,
+    MultiRaft, Page, PageRequest, TICK_MS,
 };
 use tidepool_store_state_machine::Reply;
 use tokio::sync::{oneshot, watch};
@@ -240,11 +240,13 @@ impl<T: Transport + 'static> Driver<T> {
                 deleted,
             } => {
                 let unneeded = self.core.find_deletable_bodies(group, &names);
-                self.core
-                    .disk_mut()
-                    .delete_bodies(group, &unneeded)
-                    .map_err(|e| StoreError::Stopped(e.to_string()))?;
-                let _ = deleted.send(unneeded.len() as u64);
+                let count = match self.core.disk_mut().delete_bodies(group, &unneeded) {
+                    Ok(()) => unneeded.len(),
+                    // A later scrub finds them again.
+                    Err(DiskError::Full(_)) => 0,
+                    Err(e) => return Err(StoreError::Stopped(e.to_string())),
+                };
+                let _ = deleted.send(count as u64);
             }
             Input::Fail(why) => self.failure = Some(why),
             Input::Stop => self.is_stopping = true,

@@ -57,8 +57,11 @@ impl Reclaimer {
                 };
                 if let Err(e) = worker.run() {
                     tracing::error!(error = %e, "cannot free the space of deleted bodies");
-                    // The next put fails too, and stops the node.
-                    log.fail(e);
+                    // The next put fails too, and stops the node. `Full` would only refuse it.
+                    log.fail(match e {
+                        DbError::Full(why) => DbError::Failed(why),
+                        e => e,
+                    });
                 }
             })?;
         Ok(Self {
@@ -220,8 +223,11 @@ impl Worker<'_> {
         let mut rows = lock(&self.log.rows);
         let mut batch = IndexBatch::new(&self.log.db);
         batch.delete_row(segment)?;
-        batch.write(false)?;
-        rows.remove(&segment);
+        match batch.write(false) {
+            Ok(()) => drop(rows.remove(&segment)),
+            Err(DbError::Full(_)) => drop(self.to_retry.insert(segment)),
+            Err(e) => return Err(e),
+        }
         Ok(())
     }
 

@@ -182,7 +182,7 @@ fn dumps_wait_for_memory_and_large_ones_go_to_the_disk() {
     );
     for name in ["a", "b", "large"] {
         host.kill_and_restore(name);
-        let sleeps = run(&host, name, "pgrep -f 100000 >/dev/null");
+        let sleeps = run(&host, name, "pgrep -f '[1]00000' >/dev/null");
         assert_eq!(exit_code_of(&sleeps), Some(0));
     }
 }

@@ -39,7 +39,7 @@ fn open_file_whose_hard_link_was_removed_is_restored() {
         host.kill_and_restore("a");
         run_turn(
             &host,
-            "grep -qx text /proc/$(pgrep -x sleep)/fd/3 && grep -qx mine /tmp/link_remap.5
+            "grep -qx text /proc/$(pgrep -x sleep)/fd/3 && grep -qx mine /tmp/link_remap.5 &&
              test ! -e /tmp/one && test $(ls -A /tmp | wc -l) = 61",
         );
     }
@@ -118,7 +118,7 @@ X
         run_turn(&host, &format!("echo {number} > /root/n"));
     }
     host.kill_and_restore("a");
-    run_turn(&host, "grep -qx 24 /root/n && pgrep -f launch.py");
+    run_turn(&host, "grep -qx 24 /root/n && pgrep -f '[l]aunch.py'");
 }
 
 /// A restore mounts the process images that the next daemon has to clear away.
@@ -267,4 +267,49 @@ fcntl.lockf(open('/root/db', 'r+b'), fcntl.LOCK_EX | fcntl.LOCK_NB)\" 2>/dev/nul
         host.kill_and_restore("a");
         run_turn(&host, is_locked);
     }
+}
+
+#[test]
+fn move_and_chmod_in_shared_memory_are_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    run_turn(&host, "mkdir /dev/shm/a; touch /dev/shm/a/b");
+    run_turn(&host, "mv /dev/shm/a/b /dev/shm/b");
+    host.kill_and_restore("a");
+    run_turn(&host, "test -e /dev/shm/b");
+    run_turn(&host, "chmod 700 /dev/shm");
+    host.kill_and_restore("a");
+    run_turn(&host, "test $(stat -c %a /dev/shm) = 700");
+}
+
+#[test]
+fn large_process_whose_name_is_not_utf8_is_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    let hold = r#"python3 -c 'import os, time
+open("/proc/self/comm", "wb", 0).write(b"odd\xff")
+memory = b"x" * (100 << 20)
+os.fork() or time.sleep(1000)'"#;
+    run_turn(&host, hold);
+    host.kill_and_restore("a");
+    run_turn(&host, "grep -aq ^odd /proc/[0-9]*/comm");
+}
+
+#[test]
+fn writes_through_a_mapping_at_a_low_address_are_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    let serve = r#"cd /root; mkfifo ask done; echo 0 >f; python3 -c 'import ctypes, os
+page = ctypes.CDLL(None).mmap(0x200000, 4096, 3, 1, os.open("f", os.O_RDWR), 0)
+assert page == 0x200000
+if os.fork() == 0:
+    while True:
+        ctypes.memmove(page, open("ask", "rb").read(), 1)
+        open("done", "w").close()'"#;
+    run_turn(&host, serve);
+    for digit in 1..=3 {
+        run_turn(&host, &format!("echo {digit} >/root/ask; cat /root/done"));
+    }
+    host.kill_and_restore("a");
+    run_turn(&host, "grep -qx 3 /root/f");
 }

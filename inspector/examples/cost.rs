@@ -96,6 +96,8 @@ fn measure_unpacking(inspector: Option<&Inspector>, files: usize) -> (Duration, 
             let inner = libc::fork();
             if inner == 0 {
                 let mut byte = [0];
+                // Wait until the pid is read: it comes through the same pipe.
+                go_r.read_exact(&mut byte).expect("told");
                 mount_overlay(dir.path());
                 done_w.write_all(b"m").expect("said");
                 go_r.read_exact(&mut byte).expect("told");
@@ -115,14 +117,9 @@ fn measure_unpacking(inspector: Option<&Inspector>, files: usize) -> (Duration, 
         }
     }
     let mut pid = [0; 4];
-    // The inner process's `m` (mounted) and its pid, sent by the middle one, come in either order.
-    let mut first = [0; 5];
-    done_r.read_exact(&mut first).expect("told");
-    pid.copy_from_slice(if first[0] == b'm' {
-        &first[1..]
-    } else {
-        &first[..4]
-    });
+    done_r.read_exact(&mut pid).expect("told");
+    go_w.write_all(b"m").expect("said");
+    done_r.read_exact(&mut [0]).expect("mounted");
     let pid = i32::from_ne_bytes(pid) as u32;
     let slot = inspector.map(|i| {
         let target = Target {

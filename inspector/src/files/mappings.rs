@@ -51,7 +51,7 @@ pub fn shared_writable_mappings(pid: u32) -> io::Result<Vec<SharedMapping>> {
 /// A shared mapping with its address range.
 #[derive(Debug)]
 pub(crate) struct MappedRange {
-    /// The address range as `/proc` writes it.
+    /// The address range as `map_files` names it.
     pub(crate) range: String,
     /// Whether it is writable now. `mprotect` can change that later.
     pub(crate) writable: bool,
@@ -79,7 +79,8 @@ pub(crate) fn shared_mappings(pid: u32) -> io::Result<Vec<MappedRange>> {
         let Some((range, writable, name)) = parse_shared_mapping(line) else {
             continue;
         };
-        let name = resolve_name(pid, range, name);
+        let range = remove_padding(range);
+        let name = resolve_name(pid, &range, name);
         let (name, deleted) = match name.strip_suffix(b" (deleted)") {
             Some(rest) => (rest.to_vec(), true),
             None => (name, false),
@@ -90,7 +91,7 @@ pub(crate) fn shared_mappings(pid: u32) -> io::Result<Vec<MappedRange>> {
             deleted,
         };
         found.push(MappedRange {
-            range: range.to_owned(),
+            range,
             writable,
             mapping,
         });
@@ -107,6 +108,15 @@ pub(crate) fn find_mapped_file(pids: &BTreeSet<u32>) -> io::Result<Option<PathBu
         }
     }
     Ok(None)
+}
+
+/// Removes the leading zeros that `maps` gives low addresses. `map_files` has none.
+fn remove_padding(range: &str) -> String {
+    let addresses: Vec<_> = range
+        .split('-')
+        .map(|a| a.trim_start_matches('0'))
+        .collect();
+    addresses.join("-")
 }
 
 /// Finds the real name of a mapped file.

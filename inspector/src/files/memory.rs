@@ -66,7 +66,7 @@ impl MemoryFiles {
     }
 }
 
-/// Hashes directory trees. The digest is stored, so the order of the hashed fields must not change.
+/// Hashes directory trees. A digest stored by another version may differ, which costs a dump.
 #[derive(Default)]
 struct TreeHasher {
     hasher: blake3::Hasher,
@@ -90,10 +90,12 @@ impl TreeHasher {
             );
             // A masked path can be a file that is mounted over; the sandbox has no contents there.
             let Ok(directory) = directory else { continue };
-            let dev = statat(&directory, c"", AtFlags::EMPTY_PATH)?.st_dev;
+            let stat = statat(&directory, c"", AtFlags::EMPTY_PATH)?;
             self.hasher.update(mount.point.as_os_str().as_bytes());
+            self.add_metadata(c"", &stat);
+            self.add_attributes(&directory)?;
             let before = self.entries;
-            self.add_directory(directory, dev, 0)?;
+            self.add_directory(directory, stat.st_dev, 0)?;
             if mount.has_queues && self.entries > before {
                 return Err(io::Error::other(
                     "the messages of a queue cannot be read from outside",
@@ -121,6 +123,8 @@ impl TreeHasher {
         }
         names.sort();
         self.entries += names.len() as u64;
+        // The count tells where the directory ends: `a/b` must differ from `a` beside `b`.
+        self.hasher.update(&(names.len() as u64).to_le_bytes());
         for name in names {
             let stat = match statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) => stat,

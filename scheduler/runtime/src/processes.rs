@@ -65,9 +65,14 @@ const MAX_CMDLINE_BYTES: usize = 64 * 1024;
 /// The clock ticks per second in which `/proc` reports times (`USER_HZ`).
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// Reads a file of `/proc` that holds the name of a process, which need not be UTF-8.
+pub(crate) fn read_lossy(path: impl AsRef<Path>) -> Option<String> {
+    Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
+}
+
 /// Reads a process, unless it has ended.
 pub(crate) fn read_process(pid: i32) -> Option<Process> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let status = read_lossy(format!("/proc/{pid}/status"))?;
     let inside_pids = find_field(&status, "NSpid:")?;
     let inside_pid = inside_pids.split_whitespace().last()?.parse().ok()?;
     let mut cmdline = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -87,7 +92,7 @@ pub(crate) fn read_process(pid: i32) -> Option<Process> {
 
 /// Returns for how long a process has existed, unless it has ended.
 pub fn read_age(pid: i32) -> Option<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = read_lossy(format!("/proc/{pid}/stat"))?;
     // A name may contain anything, so count from its end: the start is the 20th field after it.
     let (_, fields) = stat.rsplit_once(") ")?;
     let started: f64 = fields.split(' ').nth(19)?.parse().ok()?;
@@ -127,7 +132,7 @@ pub(crate) fn has_ended(pid: i32) -> bool {
 
 /// Reads the state letter of a process or thread from its directory in `/proc`.
 pub(crate) fn read_task_state(dir: &Path) -> Option<char> {
-    let stat = fs::read_to_string(dir.join("stat")).ok()?;
+    let stat = read_lossy(dir.join("stat"))?;
     let (_, fields) = stat.rsplit_once(") ")?;
     fields.chars().next()
 }
@@ -206,11 +211,14 @@ fn parse_mapping(line: &[u8]) -> Option<MappedFile> {
         (*field, rest) = rest.split_at(end);
     }
     let path = rest.trim_ascii_start();
+    // `maps` pads low addresses with zeros, and `map_files` does not.
+    let (start, end) = str::from_utf8(fields[0]).ok()?.split_once('-')?;
+    let range = [start, end].map(|address| address.trim_start_matches('0'));
     (path.first() == Some(&b'/')).then(|| MappedFile {
         // `maps` escapes only the line end.
         path: replace_bytes(path, b"\\012", b"\n"),
         shared_writable: fields[1].get(1) == Some(&b'w') && fields[1].get(3) == Some(&b's'),
-        range: String::from_utf8_lossy(fields[0]).into_owned(),
+        range: range.join("-"),
     })
 }
 

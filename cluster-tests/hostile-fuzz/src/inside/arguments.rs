@@ -109,7 +109,7 @@ const REQUESTS: [u64; 24] = [
     0x1277,      // BLKDISCARD
     0x5412,      // TIOCSTI
     0x5423,      // TIOCSETD
-    0x5480,      // TIOCGPTPEER
+    0x5441,      // TIOCGPTPEER
     0x540e,      // TIOCSCTTY
     0x8914,      // SIOCSIFFLAGS
     0x89a0,      // SIOCBRADDBR

@@ -72,7 +72,7 @@ pub(super) fn hold_parents(raider: &mut Raider) -> Result<()> {
 /// Starts one program after the other.
 pub(super) fn start_programs(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
-        let program = raider.random.pick(&["/bin/true", "/bin/sh", "/bin/none"]);
+        let program = raider.random.pick(&["true", "/bin/sh", "/bin/none"]);
         let mut command = Command::new(program);
         command.stdin(Stdio::null()).env("PATH", "/none:/bin");
         let _ = command.status();

@@ -8,7 +8,7 @@
 
 use crate::error::{Context, Result};
 use crate::mount_table::recreate_dir;
-use crate::processes::{find_field, is_sleeping_in, read_task_state};
+use crate::processes::{find_field, is_sleeping_in, read_lossy, read_task_state};
 use rustix::fs::{FileType, Mode, OFlags};
 use std::collections::BTreeSet;
 use std::fs;
@@ -233,7 +233,7 @@ fn read_state(tid: i32) -> Option<char> {
 }
 
 fn read_status(tid: i32, field: &str) -> Option<String> {
-    let status = fs::read_to_string(format!("/proc/{tid}/status")).ok()?;
+    let status = read_lossy(format!("/proc/{tid}/status"))?;
     find_field(&status, field).map(str::to_owned)
 }
 

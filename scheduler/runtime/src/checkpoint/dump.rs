@@ -6,7 +6,7 @@ use super::{inotify_paths, link_remaps, names_aside, record_locks, vfork};
 use crate::container::runc::CriuRun;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
-use crate::processes::{find_field, list_threads};
+use crate::processes::{find_field, list_threads, read_lossy};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -157,11 +157,11 @@ fn write_dump_config(
 /// Refuses a thread under a debugger. CRIU cannot seize it, and would retry for ten seconds while
 /// the sandbox is frozen.
 fn refuse_traced_thread(tid: i32) -> Result<()> {
-    let status = fs::read_to_string(format!("/proc/{tid}/status")).unwrap_or_default();
+    let status = read_lossy(format!("/proc/{tid}/status")).unwrap_or_default();
     let Some(tracer) = find_tracer(&status) else {
         return Ok(());
     };
-    let comm = fs::read_to_string(format!("/proc/{tracer}/comm")).unwrap_or_default();
+    let comm = read_lossy(format!("/proc/{tracer}/comm")).unwrap_or_default();
     Err(SandboxError::Dump {
         reason: format!(
             "process {:?} with host pid {tid} is traced by {:?} with host pid {tracer}; \

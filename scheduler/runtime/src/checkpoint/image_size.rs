@@ -5,9 +5,8 @@
 
 use crate::container::cgroup::Cgroups;
 use crate::error::Result;
-use crate::processes::{find_deleted_files, find_field};
+use crate::processes::{find_deleted_files, find_field, read_lossy};
 use std::collections::BTreeMap;
-use std::fs;
 
 /// Room for the descriptions of a process: its mappings, descriptors and threads.
 const PROCESS_BYTES: u64 = 128 << 10;
@@ -30,7 +29,7 @@ pub(crate) fn estimate_images(cgroups: &Cgroups, cgroup: &str) -> Result<u64> {
 
 /// Reads how much memory of a process belongs to no file.
 fn read_own_memory(pid: i32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = read_lossy(format!("/proc/{pid}/status")).unwrap_or_default();
     let read = |name| {
         let value = find_field(&status, name)?;
         value.strip_suffix(" kB")?.parse::<u64>().ok()

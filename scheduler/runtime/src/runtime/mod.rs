@@ -399,13 +399,14 @@ impl Runtime {
         layers: &Layers,
         user_namespace: UserNamespace,
     ) -> Result<Record> {
-        spec.validate()?;
-        layers.validate()?;
-        let init = self.find_init(spec)?;
         let (this, spec) = (self.clone(), spec.clone());
         let (name, layers) = (name.clone(), layers.clone());
         let record = blocking(move || {
+            // Claim first: any other failure destroys the sandbox of this name.
             let bundle = this.records.claim_name(&name)?;
+            spec.validate()?;
+            layers.validate()?;
+            let init = this.find_init(&spec)?;
             let ids = IdRange::claim(&bundle)?;
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;

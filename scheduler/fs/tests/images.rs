@@ -414,6 +414,7 @@ fn oci_layers_are_applied_with_whiteouts() {
     assert_eq!(detect(&dir).unwrap(), ImageKind::OciLayout);
     // The layout as a tar, plain and compressed.
     let mut tar = tar::Builder::new(Vec::new());
+    tar.append_dir(".", &dir).unwrap();
     tar.append_dir_all("blobs", dir.join("blobs")).unwrap();
     tar.append_path_with_name(dir.join("index.json"), "index.json")
         .unwrap();

@@ -71,8 +71,12 @@ pub(super) fn detect(source: &Path) -> Result<ImageKind, ImageError> {
         why,
     };
     let mut tar = TarReader::new(decompress(open(source)?)?);
-    // The archive of a layout begins with one of its fixed names.
-    match tar.next() {
+    // The archive of a layout begins with one of its fixed names, perhaps after `./`.
+    let mut first = tar.next();
+    if matches!(&first, Ok(Some(entry)) if clean_path(&entry.path).is_ok_and(|p| p.is_empty())) {
+        first = tar.next();
+    }
+    match first {
         Ok(Some(first)) => {
             let path = clean_path(&first.path).unwrap_or_default();
             let top = path.split(|b| *b == b'/').next().unwrap_or_default();

@@ -35,7 +35,6 @@ fn e2b_sdks_run_unchanged_while_sandboxes_and_hosts_die() {
 }
 
 #[test]
-#[ignore = "takes minutes, and hung once in inspect's self_check for an unknown reason"]
 fn python_client_and_its_adapters_pass_their_suites() {
     run_suite("ops/python/test", &[]);
 }

@@ -389,10 +389,12 @@ impl Server {
                 .attachment
                 .as_ref()
                 .and_then(|a| self.jobs.iter().find(|j| j.id == a.job));
+            // Flush first: a later flush could empty the queue, and nothing would wake init to
+            // refill it.
+            connection.flush();
             if let Some(job) = job {
                 connection.send_job_events(job);
             }
-            connection.flush();
         }
     }
 

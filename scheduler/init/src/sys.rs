@@ -270,16 +270,20 @@ pub(crate) fn kill_session(session: libc::pid_t, signal: libc::c_int) {
         let tracers: Vec<_> = members.iter().filter_map(|pid| find_tracer(*pid)).collect();
         members.extend(tracers);
     }
+    // The leader's group follows below. Programs take a second SIGINT as an order to quit at once.
+    // SAFETY: no pointers.
+    members.retain(|pid| unsafe { libc::getpgid(*pid) } != session);
     for pid in members {
         let _ = kill(pid, signal);
     }
-    // Reaches processes that were forked meanwhile. Fails if the group has ended, which is fine.
+    // Also reaches processes forked meanwhile. Fails if the group has ended, which is fine.
     let _ = kill(-session, signal);
 }
 
 /// Returns the process that traces another one.
 fn find_tracer(pid: libc::pid_t) -> Option<libc::pid_t> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let status = std::fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
     let tracer = status.lines().find_map(|l| l.strip_prefix("TracerPid:"))?;
     tracer.trim().parse().ok().filter(|tracer| *tracer > 1)
 }

@@ -218,7 +218,7 @@ impl Exec {
                 tokio::select! {
                     // Events come last, so that much output cannot delay Ctrl-C.
                     biased;
-                    Ok(start) = &mut started_rx, if !started => {
+                    Ok(start) = &mut started_rx, if !started_rx.is_terminated() => {
                         started = true;
                         wait_notes = None;
                         if start.replayed {
@@ -243,7 +243,9 @@ impl Exec {
                         self.signal_in_background(SIGINT);
                         self.ui.note("sent SIGINT to the command; press Ctrl-C again to stop waiting for it");
                     }
-                    Ok(()) = &mut escape_rx, if raw.is_some() => break Err(self.cancelled()),
+                    Ok(()) = &mut escape_rx, if !escape_rx.is_terminated() => {
+                        break Err(self.cancelled());
+                    }
                     () = signals::next(&mut resized) => {
                         let _ = size_tx.send(Some(terminal::size()));
                     }

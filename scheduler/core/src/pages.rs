@@ -51,6 +51,23 @@ struct PageLocation {
     offset: u32,
 }
 
+/// The names of a pack and of its pages, in order.
+#[derive(Debug)]
+pub struct PackContents {
+    name: ChunkName,
+    pages: Vec<ChunkName>,
+}
+
+impl PackContents {
+    /// Names the pages of a chunk. Any chunk of whole pages can serve as a pack.
+    pub fn of_chunk(key: &DomainKey, name: ChunkName, plain: &[u8]) -> Option<Self> {
+        plain.len().is_multiple_of(PAGE).then(|| Self {
+            name,
+            pages: plain.chunks(PAGE).map(|page| key.name(page)).collect(),
+        })
+    }
+}
+
 /// The packs that hold known pages, for all memory images of one domain on one host.
 ///
 /// Its size is bounded: the pages that were not used for longest are dropped.
@@ -88,6 +105,20 @@ impl PageIndex {
 
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    pub fn list_packs(&self) -> BTreeSet<ChunkName> {
+        self.packs.values().copied().collect()
+    }
+
+    /// Learns a pack from the store, so that later dumps refer to its pages.
+    pub fn insert_pack(&mut self, contents: &PackContents) {
+        let pack = self.next_pack;
+        self.next_pack += 1;
+        self.packs.insert(pack, contents.name);
+        for (page, offset) in contents.pages.iter().zip((0..).step_by(PAGE)) {
+            self.insert_page(page.0, PageLocation { pack, offset });
+        }
     }
 
     /// Forgets packs that the store lacks, so that their pages are packed again. Returns how many

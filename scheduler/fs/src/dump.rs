@@ -2,7 +2,7 @@
 //!
 //! Memory pages (`pages-*.img`) go through the page packer, with an index that all dumps of a
 //! domain on this host share. The other files, small protobufs, are captured as usual. The result
-//! is a tree that [`crate::restore::restore_tree`] turns back into a directory.
+//! is a tree that [`restore_dump`] turns back into a directory.
 //!
 //! A dump is not verified by capturing it again: its tree id depends on the contents of the page
 //! index. Each chunk is verified against its name when it is fetched.
@@ -15,15 +15,16 @@ use std::sync::Arc;
 use tidepool_proto::tree::{Kind, Meta};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
 use tidepool_scheduler_core::chunking::build_content;
-use tidepool_scheduler_core::pages::{PackStats, PageIndex, PagePacker};
+use tidepool_scheduler_core::pages::{PackContents, PackStats, PageIndex, PagePacker};
 
 use crate::capture::{
     CaptureContext, CaptureError, CaptureOptions, chunking_error, display_path, emitter,
     encode_tree, io_error, open_root, walk_root,
 };
-use crate::chunks::ChunkSink;
+use crate::chunks::{ChunkSink, ChunkSource, SourceError};
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::{Leaf, Name, TreeIndex};
+use crate::restore::{RestoreError, RestoreOptions, restore_tree};
 use crate::sys;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,4 +134,44 @@ fn pack_page_image(
         ino: stat.ino,
         meta,
     })
+}
+
+/// Writes the image files of a dump to `dest`. Returns its packs that are not `known`, for
+/// [`PageIndex::insert_pack`].
+pub fn restore_dump(
+    tree: TreeId,
+    dest: &Path,
+    key: &DomainKey,
+    source: &mut dyn ChunkSource,
+    known: BTreeSet<ChunkName>,
+) -> Result<Vec<PackContents>, RestoreError> {
+    let mut finder = PackFinder {
+        source,
+        key,
+        known,
+        found: Vec::new(),
+    };
+    restore_tree(tree, dest, &mut finder, RestoreOptions::default())?;
+    Ok(finder.found)
+}
+
+/// Passes chunks on, and notes the pages of new packs among them.
+struct PackFinder<'a> {
+    source: &'a mut dyn ChunkSource,
+    key: &'a DomainKey,
+    known: BTreeSet<ChunkName>,
+    found: Vec<PackContents>,
+}
+
+impl ChunkSource for PackFinder<'_> {
+    fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
+        let chunks = self.source.get(names)?;
+        for (name, plain) in names.iter().zip(&chunks) {
+            if self.known.insert(*name) {
+                self.found
+                    .extend(PackContents::of_chunk(self.key, *name, plain));
+            }
+        }
+        Ok(chunks)
+    }
 }

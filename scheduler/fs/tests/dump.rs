@@ -148,3 +148,22 @@ fn small_change_of_long_recipe_stores_few_chunks() {
         }
     ));
 }
+
+#[test]
+fn dump_after_a_restore_on_another_host_packs_only_changed_pages() {
+    let (scratch, mut chunks) = (Scratch::new("otherhost"), Chunks::default());
+    let [first, second, third] = ["1", "2", "3"].map(|name| scratch.join(name));
+    write_dump(&first, 0);
+    let old = dump::capture_dump(&first, &key(), &mut PageIndex::default(), &mut chunks).unwrap();
+
+    let mut pages = PageIndex::default();
+    let packs = dump::restore_dump(old.tree, &second, &key(), &mut chunks, pages.list_packs());
+    packs.unwrap().iter().for_each(|p| pages.insert_pack(p));
+    write_dump(&second, 1);
+    let new = dump::capture_dump(&second, &key(), &mut pages, &mut chunks).unwrap();
+    assert_eq!(new.pages.new_bytes, 2 * PAGE as u64);
+
+    let packs = dump::restore_dump(new.tree, &third, &key(), &mut chunks, pages.list_packs());
+    assert!(packs.unwrap().is_empty());
+    assert_same_files(&second, &third);
+}

@@ -1,9 +1,11 @@
 //! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
 //! Restores, forks and moves call [`HostContext::stage`].
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use tidepool_fs::dump::restore_dump;
 use tidepool_fs::{TreeIndex, TreeKind};
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{SandboxId, TreeId};
@@ -147,10 +149,27 @@ impl HostContext {
             processes.tree,
         );
         let fetched = self
-            .store
-            .restore_tree(tree, &dir.path(), TreeKind::Upper)
+            .fetch_dump(tree, dir.path())
             .await
             .context("restoring process images")?;
         Ok((StagedImages { dir, tree }, fetched))
+    }
+
+    /// Fetches process images, and indexes their pages: the next dump then sends only changed ones.
+    async fn fetch_dump(&self, tree: TreeId, dest: PathBuf) -> Result<u64> {
+        let (key, pages) = (self.store.key.clone(), self.pages.clone());
+        let mut source = self.store.fetcher();
+        let fetched = source.fetched();
+        // A large dump holds the index for seconds, so a restore never waits for it.
+        let known = pages.try_lock().map(|index| index.list_packs());
+        let restored = tokio::task::spawn_blocking(move || {
+            restore_dump(tree, &dest, &key, &mut source, known.unwrap_or_default())
+        });
+        let packs = restored.await?.map_err(|e| restore_error(&e))?;
+        tokio::task::spawn_blocking(move || {
+            let mut index = pages.lock();
+            packs.iter().for_each(|pack| index.insert_pack(pack));
+        });
+        Ok(fetched.load(Ordering::Relaxed))
     }
 }

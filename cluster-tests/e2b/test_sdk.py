@@ -75,6 +75,23 @@ def test_killed_command_stays_dead(box):
         box.sandbox.commands.connect(pid)
 
 
+def test_commands_run_once_while_kills_come_at_any_moment(box):
+    def kill_often():
+        for tenths in range(8):
+            time.sleep(0.5 + tenths / 10)
+            box.streaming()
+
+    # With a busy process, most of each call is its dump.
+    start(box.sandbox, "while sleep 0.01; do :; done")
+    with ThreadPoolExecutor() as pool:
+        killer, calls = pool.submit(kill_often), 0
+        while not killer.done():
+            box.sandbox.commands.run("printf x >>log")
+            calls += 1
+        killer.result()
+    assert box.sandbox.files.read("log") == "x" * calls
+
+
 def test_command_whose_output_nobody_reads_can_be_killed(sandbox):
     handle = sandbox.commands.run("yes", background=True, timeout=0)
     sandbox.commands.run("sleep 1")
@@ -84,7 +101,8 @@ def test_command_whose_output_nobody_reads_can_be_killed(sandbox):
 def test_terminal_keeps_its_shell_and_size(box):
     terminal = box().pty.create(PtySize(rows=24, cols=80), timeout=0)
     terminal.disconnect()
-    box().pty.send_stdin(terminal.pid, b"n=6\n")
+    box().pty.send_stdin(terminal.pid, b"n=6")
+    box().pty.send_stdin(terminal.pid, b"\n")
     box().pty.resize(terminal.pid, PtySize(rows=30, cols=100))
     terminal, screen = box().pty.connect(terminal.pid), bytearray()
     box.streaming().pty.stream_input(terminal.pid, [b"echo $((n*7)) ", b"$(stty size); exit\n"])
@@ -185,7 +203,9 @@ def test_pause_fork_and_snapshot_keep_memory(box, create):
     assert not box.sandbox.pause() and not box.sandbox.is_running()
     assert box().get_info().state == SandboxState.PAUSED
     assert count(box().connect(timeout=3600)) == 2
-    for fork in box().fork(count=2):
+    forks = box().fork(count=2)
+    assert forks[0].sandbox_id[:12] != forks[1].sandbox_id[:12]
+    for fork in forks:
         with fork:
             assert count(fork) == 3 and fork.commands.kill(pid)
     snapshot = box().create_snapshot(name="two")

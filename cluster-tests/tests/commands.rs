@@ -3,6 +3,7 @@
 use std::process::{Child, Stdio};
 
 use serde_json::Value;
+use tidepool_cluster_tests::clients::ChildGuard;
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, wait_until};
 
@@ -118,4 +119,20 @@ fn long_command_goes_on_from_its_last_checkpoint() {
     host.kill_and_restore("a");
     assert_eq!(stdout_of(&host.cli(exec).json()), "begun\n");
     assert_eq!(stdout_of(&host.exec("a", "cat /root/log")), "begun\n");
+}
+
+#[test]
+fn restored_command_without_a_caller_gets_checkpoints() {
+    let host = TestHost::new();
+    host.create("a");
+    let client = start(&host, "k", "touch /begun; sleep 1000");
+    let saved = host.exec("a", "until [ -e /begun ]; do sleep 0.1; done");
+    drop(ChildGuard(client));
+    host.kill_and_restore("a");
+    wait_until("there is an interval checkpoint", || {
+        let turns = host.cli(["turn", "list", "a"]).json();
+        let is_new = |turn: &&Value| turn["turn"].as_u64() > saved["turn"]["turn"].as_u64();
+        let mut new = turns.as_array().expect("a list").iter().filter(is_new);
+        new.any(|turn| turn["command"] == "(interval)")
+    });
 }

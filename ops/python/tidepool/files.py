@@ -144,8 +144,12 @@ class AsyncFiles:
     async def _send_content(self, file: IO[bytes], **query: Any) -> FileInfo:
         url, params = f"{self._url}/content", self._add_user(query | {"key": make_key()})
         retry = Retry(self._api, self._sandbox_id)
+        file.seek(0)
+        start = file.read(CHUNK_BYTES)
         while True:
-            request = self._api.open("PUT", url, params=params, content=read_chunks(file))
+            # The host writes a small file faster if it knows the length.
+            content = start if len(start) < CHUNK_BYTES else read_chunks(file)
+            request = self._api.open("PUT", url, params=params, content=content)
             async with retry, request as response:
                 return parse_record(FileInfo, await read_result(response))
 

@@ -38,6 +38,8 @@ pub(crate) struct Command {
     request: ExecRequest,
     progress: ExecProgress,
     lines: Option<BoxStream<'static, Result<String>>>,
+    /// The reader has joined late and got nothing yet, so missing output is no loss.
+    is_joining: bool,
 }
 
 impl Command {
@@ -48,6 +50,7 @@ impl Command {
             request,
             progress: ExecProgress::default(),
             lines: None,
+            is_joining: false,
         }
     }
 
@@ -55,6 +58,7 @@ impl Command {
     pub(crate) fn follow(sandbox: &Sandbox, job: &JobInfo) -> Self {
         Self {
             progress: ExecProgress::after(job),
+            is_joining: true,
             ..Self::new(sandbox, job.request.clone())
         }
     }
@@ -86,8 +90,15 @@ impl Command {
         };
         let line = lines.try_next().await?.unwrap_or_default();
         let event = serde_json::from_str(&line).map_err(describe_break)?;
+        if !self.is_joining && self.progress.has_gap_before(&event) {
+            let text =
+                "output was lost while a connection was broken; connect to the process again";
+            return Err(Code::Failed.because(text));
+        }
         let decode = |data| STANDARD.decode(data).map_err(|e| Code::Failed.because(e));
-        Ok(Some(match self.progress.take_new(event) {
+        let new = self.progress.take_new(event);
+        self.is_joining &= new.is_none();
+        Ok(Some(match new {
             None => return Ok(None),
             Some(ExecEvent::Error { error }) => return Err(error.into()),
             Some(ExecEvent::Started { pid, .. }) => CommandEvent::Started(pid.unwrap_or(0)),
@@ -141,29 +152,21 @@ pub(crate) async fn send_input(
     let (mut offset, mut rest) = (job.stdin_bytes, data);
     while rest.len() > INPUT_PIECE {
         let data = STANDARD.encode(&rest[..INPUT_PIECE]);
-        sandbox
-            .post(
-                &path,
-                &SendInput {
-                    offset,
-                    data,
-                    ..SendInput::default()
-                },
-            )
-            .await?;
+        let piece = SendInput {
+            offset,
+            data,
+            ..SendInput::default()
+        };
+        sandbox.post(&path, &piece).await?;
         (offset, rest) = (offset + INPUT_PIECE as u64, &rest[INPUT_PIECE..]);
     }
     let data = STANDARD.encode(rest);
-    sandbox
-        .post(
-            &path,
-            &SendInput {
-                offset,
-                data,
-                ..last
-            },
-        )
-        .await
+    let piece = SendInput {
+        offset,
+        data,
+        ..last
+    };
+    sandbox.post(&path, &piece).await
 }
 
 /// Signals a command, so that no restore undoes it.

@@ -163,8 +163,19 @@ impl Sandbox {
         match self.gateway.host.ask_once::<IgnoredAny>(&restore).await {
             // Another request or the cluster may have been faster.
             Err(e) if !matches!(e.code, Code::Conflict | Code::Unavailable) => Err(e),
-            _ => Ok(()),
+            _ => self.repeat_pause().await,
         }
+    }
+
+    /// Makes a pause due again if it came during a restore, which may have undone it.
+    async fn repeat_pause(&self) -> Result<()> {
+        let updated = self.update_record(|record| {
+            if matches!(record.phase, Phase::Pausing | Phase::Paused) {
+                (record.phase, record.end_ms) = (Phase::Pausing, now_ms());
+            }
+            Ok(())
+        });
+        allow(Code::NotFound, updated.await).map(drop)
     }
 
     /// Lets the sandbox run for at least so long.
@@ -189,7 +200,13 @@ impl Sandbox {
             .change_phase(|record| record.state().and(Some(Phase::Pausing)))
             .await;
         if paused.is_err() {
-            self.end_pausing(Phase::Running, before.end_ms).await?;
+            let undone = self.update_record(|record| {
+                if record.phase == Phase::Pausing {
+                    record.run_until(before.end_ms);
+                }
+                Ok(())
+            });
+            undone.await?;
         }
         paused
     }
@@ -204,24 +221,24 @@ impl Sandbox {
             record.begin_change(phase, now_ms());
             Ok(())
         });
-        let host = &self.gateway.host;
-        if begun.await?.phase == Phase::Killed {
+        let (begun, host) = (begun.await?, &self.gateway.host);
+        if begun.phase == Phase::Killed {
             let remove = Call::new(Method::DELETE, self.path("?forget=true"), Bytes::new());
             return allow(Code::NotFound, host.ask::<IgnoredAny>(remove).await).map(drop);
         }
         host.ask::<IgnoredAny>(Call::post(self.path("/stop"), &()))
             .await?;
-        self.end_pausing(Phase::Paused, now_ms()).await
-    }
-
-    async fn end_pausing(&self, phase: Phase, end_ms: u64) -> Result<()> {
         let ended = self.update_record(|record| {
-            if record.phase == Phase::Pausing {
-                (record.phase, record.end_ms) = (phase, end_ms);
+            if *record == begun {
+                (record.phase, record.end_ms) = (Phase::Paused, now_ms());
             }
             Ok(())
         });
-        ended.await.map(drop)
+        match ended.await?.phase {
+            // A resume came before the stop.
+            Phase::Running => allow(Code::NotRunning, self.wait_until_running().await).map(drop),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -127,6 +127,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
     let request = ForkMany {
         name: args.new_name,
         count,
+        names: Vec::new(),
         annotation: String::new(),
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,

@@ -10,7 +10,9 @@ use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use tidepool_proto::api::{CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo};
+use tidepool_proto::api::{
+    CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo, MAX_FORKS,
+};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::command::Command;
@@ -79,16 +81,21 @@ pub(super) async fn create_sandbox(
         Some(image) => start_image(&sandbox, image, &new).await?,
         None => start_snapshot(&sandbox, &new).await?,
     }
-    // A short time-out must not end a slow creation, so it begins only now.
-    let record = sandbox.update_record(|record| {
-        record.end_ms = compute_end_ms(new.timeout);
-        Ok(())
-    });
-    let (record, limits) = (record.await?, sandbox.read_info().await?.limits);
+    let record = begin_timeout(&sandbox, new.timeout).await?;
+    let limits = sandbox.read_info().await?.limits;
     Ok((
         StatusCode::CREATED,
         Json(describe_sandbox(&sandbox, &record, limits)),
     ))
+}
+
+/// Begins the time-out of a complete sandbox. A short one must not end a slow creation.
+async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Record> {
+    let begun = sandbox.update_record(|record| {
+        record.end_ms = compute_end_ms(timeout_s);
+        Ok(())
+    });
+    begun.await
 }
 
 async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> Result<()> {
@@ -159,12 +166,15 @@ pub(super) async fn fork_sandbox(
     let record = Record {
         phase: Phase::Running,
         started_ms: now_ms(),
-        end_ms: compute_end_ms(new.timeout),
+        end_ms: compute_end_ms(new.timeout).max(compute_end_ms(None)),
         ..parent.read_record().await?
     };
+    let count = new.count.unwrap_or(1);
     let request = ForkMany {
         name: generate_id(),
-        count: new.count.unwrap_or(1),
+        count,
+        // An id opens the ports of its sandbox, so it must tell nothing about the others.
+        names: (0..count.min(MAX_FORKS)).map(|_| generate_id()).collect(),
         checkpoint: None,
         annotation: record.encode(),
         key: generate_id(),
@@ -174,16 +184,16 @@ pub(super) async fn fork_sandbox(
         .host
         .ask(Call::post(parent.path("/forks"), &request))
         .await?;
-    let made = forks.made.into_iter().map(|made| {
-        let fork = Sandbox {
-            id: made.sandbox.name,
-            ..parent.clone()
-        };
-        json!({"sandbox": describe_sandbox(&fork, &record, made.sandbox.limits)})
-    });
-    let failed = forks
-        .failed
-        .iter()
-        .map(|fork| json!({"error": Code::Failed.because(&fork.reason).to_json()}));
-    Ok((StatusCode::CREATED, Json(made.chain(failed).collect())))
+    let describe_failure = |error: Error| json!({"error": error.to_json()});
+    let mut results = Vec::new();
+    for made in forks.made {
+        let fork = Sandbox::new(&parent.gateway, &made.sandbox.name)?;
+        results.push(match begin_timeout(&fork, new.timeout).await {
+            Ok(record) => json!({"sandbox": describe_sandbox(&fork, &record, made.sandbox.limits)}),
+            Err(e) => describe_failure(e),
+        });
+    }
+    let errors = forks.failed.iter().map(|f| Code::Failed.because(&f.reason));
+    results.extend(errors.map(describe_failure));
+    Ok((StatusCode::CREATED, Json(results)))
 }

@@ -145,24 +145,16 @@ pub(super) async fn resize_terminal(caller: Caller, request: UpdateRequest) -> R
 }
 
 pub(super) async fn append_input(caller: Caller, request: InputRequest) -> Result<Empty> {
-    let (data, checkpoint) = match request.input.and_then(|input| input.stream) {
-        // A checkpoint per keystroke would make typing slow. Enter, Ctrl-C and Ctrl-D take one.
-        Some(input::Stream::Pty(keys)) if !keys.iter().any(|key| b"\r\n\x03\x04".contains(key)) => {
-            (keys, false)
-        }
-        Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) => (data, true),
-        None => return Err(Error::invalid("the request has no input")),
+    let stream = request.input.and_then(|input| input.stream);
+    let Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) = stream else {
+        return Err(Error::invalid("the request has no input"));
     };
-    write_input(
-        &caller,
-        &request.process,
-        &data,
-        SendInput {
-            checkpoint,
-            ..SendInput::default()
-        },
-    )
-    .await
+    // Even one key needs a checkpoint: a line that has lost its end is another command.
+    let last = SendInput {
+        checkpoint: true,
+        ..SendInput::default()
+    };
+    write_input(&caller, &request.process, &data, last).await
 }
 
 pub(super) async fn close_stdin(caller: Caller, request: ProcessRequest) -> Result<Empty> {

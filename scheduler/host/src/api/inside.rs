@@ -145,7 +145,7 @@ async fn send_input(
     Path((name, key)): Path<(String, String)>,
     Json(input): Json<SendInput>,
 ) -> Result<Json<Value>> {
-    tokio::spawn(async move { host.send_input(&name, &key, input).await }).await??;
+    host.send_input(&name, &key, input).await?;
     Ok(Json(json!({})))
 }
 

@@ -6,16 +6,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, RestoreInfo};
+use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
 use tidepool_proto::hosts::HostState;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::lifecycle::check_sandbox_name;
 use crate::progress::Reporter;
-
-/// The most forks of one request.
-const MAX_FORKS: u32 = 1000;
 
 /// The pending forks of one request, and the results so far.
 struct Work {
@@ -37,6 +34,10 @@ impl Host {
         report: Reporter,
     ) -> Result<Forks> {
         check_sandbox_name(&format!("{}-{}", request.name, request.count))?;
+        request
+            .names
+            .iter()
+            .try_for_each(|name| check_sandbox_name(name))?;
         if request.count == 0 || request.count > MAX_FORKS {
             let text = format!("a request makes 1 to {MAX_FORKS} forks");
             return Err(HostError::invalid(text));
@@ -47,7 +48,10 @@ impl Host {
             None => self.take_newest_checkpoint(&parent, &report).await?.0,
         };
         let fork = |number: u32| ForkRequest {
-            name: format!("{}-{number}", request.name),
+            name: match request.names.get(number as usize - 1) {
+                Some(name) => name.clone(),
+                None => format!("{}-{number}", request.name),
+            },
             checkpoint: Some(checkpoint.to_string()),
             stopped: false,
             annotation: request.annotation.clone(),

@@ -76,6 +76,7 @@ impl Peers {
         let request = Request::get(path);
         let request = request.body(Body::empty()).expect("a valid request");
         let response = self.connect(addr).await?.send(request).await?;
+        let response = check_status(response).await?;
         let body = axum::body::to_bytes(response.into_body(), MAX_DOCUMENT);
         let body = body.await.map_err(|e| HostError::failed(e.to_string()))?;
         serde_json::from_slice(&body)
@@ -113,15 +114,21 @@ impl Peers {
 pub(crate) async fn read_lines(
     response: Response,
 ) -> Result<impl Stream<Item = Result<String, LinesCodecError>> + Unpin + use<>> {
+    let response = check_status(response).await?;
+    let bytes = response.into_body().into_data_stream();
+    let bytes = StreamReader::new(bytes.map_err(std::io::Error::other));
+    let codec = LinesCodec::new_with_max_length(MAX_LINE);
+    Ok(FramedRead::new(bytes, codec))
+}
+
+/// Turns a refusal into its error.
+async fn check_status(response: Response) -> Result<Response> {
     if !response.status().is_success() {
         let body = axum::body::to_bytes(response.into_body(), MAX_REFUSAL).await;
         let refusal = serde_json::from_slice::<ApiError>(&body.unwrap_or_default());
         return Err(refusal.map_or_else(|_| broken_answer(), HostError::from));
     }
-    let bytes = response.into_body().into_data_stream();
-    let bytes = StreamReader::new(bytes.map_err(std::io::Error::other));
-    let codec = LinesCodec::new_with_max_length(MAX_LINE);
-    Ok(FramedRead::new(bytes, codec))
+    Ok(response)
 }
 
 fn broken_answer() -> HostError {

@@ -17,6 +17,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::Sandbox;
+use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::file_job::is_file_job;
 
 /// A command that ends within this time needs no checkpoint of its start.
@@ -135,15 +136,24 @@ impl Host {
             sent => sent?,
         }
         if input.checkpoint {
-            let mut state = sandbox.begin_turn().await;
-            // The input may lie in init alone, whose memory the inspector ignores.
-            if sandbox
-                .running_as(&copy, &mut state)?
-                .jobs
-                .mark_changed(key)
-            {
-                self.take_checkpoint(&sandbox, &mut state).await?;
-            }
+            // A client that leaves ends the wait for the command above, but never a turn.
+            tokio::spawn(self.save_input(sandbox, copy, key.to_owned())).await??;
+        }
+        Ok(())
+    }
+
+    /// Takes a checkpoint with a job's input, unless the job's turn has ended.
+    async fn save_input(
+        self: Arc<Self>,
+        sandbox: Arc<Sandbox>,
+        copy: SandboxCopy,
+        key: String,
+    ) -> Result<()> {
+        let mut state = sandbox.begin_turn().await;
+        let running = sandbox.running_as(&copy, &mut state)?;
+        // The input may lie in init alone, whose memory the inspector ignores.
+        if running.jobs.mark_changed(&key) {
+            self.take_checkpoint(&sandbox, &mut state).await?;
         }
         Ok(())
     }

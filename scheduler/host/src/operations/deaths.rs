@@ -13,7 +13,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::progress::Reporter;
 use crate::sandbox::record::LocalRecord;
-use crate::sandbox::{RunningSandbox, Sandbox, TurnState, alive};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
 use crate::turn::observe::count_oom_kills;
 
 /// Handles the deaths that the death watches report, as long as the daemon lives.
@@ -34,7 +34,7 @@ impl Host {
     /// Records the death of a sandbox if its init has ended. Restores the sandbox if it ran out of
     /// memory.
     pub(crate) async fn handle_death(&self, sandbox: &Sandbox, state: &mut TurnState) {
-        let has_died = |running: &&RunningSandbox| !alive(running.init_pid);
+        let has_died = |running: &&RunningSandbox| !is_alive(running.init_pid);
         let died = state.running.as_ref().filter(has_died);
         let just_died = died.is_some();
         if let Some(running) = died {

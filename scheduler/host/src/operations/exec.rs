@@ -253,7 +253,10 @@ impl Exec {
                 InitErrorKind::Invalid => return Err(HostError::invalid(text)),
                 _ => return Err(HostError::failed(text).context("starting the command")),
             },
-            Err(e) => return Err(HostError::from(e).context("starting the command")),
+            Err(e) => {
+                let error = HostError::from(e).context("starting the command");
+                return Err(sandbox.explain_failure(&state, error));
+            }
         };
         Ok((copy, job))
     }

@@ -35,6 +35,7 @@ use crate::sandbox::record::{
 };
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
+use crate::turn::interval::begin_checkpoints;
 
 /// The longest name of a sandbox, in bytes.
 const MAX_NAME: usize = 63;
@@ -274,12 +275,14 @@ impl Host {
         running: &mut RunningSandbox,
         is_fork: bool,
     ) -> Result<()> {
+        let shared = self.find(&sandbox.id.to_string())?;
+        let checkpoints = Arc::new(begin_checkpoints(self, &shared, None));
         for job in running.init.list().await? {
             let is_parents = is_fork && job.status.is_some();
             if is_file_job(&job.job) {
                 tokio::spawn(discard_job(running.init.clone(), job.job));
             } else if !is_parents && self.store.find_turn(sandbox.id, &job.job).await?.is_none() {
-                running.jobs.insert(job.job, None);
+                running.jobs.insert_unfollowed(job.job, checkpoints.clone());
             } else if job.status.is_some() {
                 running.init.forget(&job.job).await?;
             }

@@ -7,7 +7,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_runtime::{InitClient, SandboxError};
 
 use crate::error::{HostError, Result};
-use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
 
 /// How long the daemon may need to notice the end of init, once its connections have broken.
 const DEATH_TIME: Duration = Duration::from_secs(5);
@@ -73,6 +73,18 @@ impl Sandbox {
         true
     }
 
+    /// Replaces an error that the sandbox's death has caused by one that invites a retry.
+    pub(crate) fn explain_failure(&self, state: &TurnState, error: HostError) -> HostError {
+        let is_dying = state
+            .running
+            .as_ref()
+            .is_some_and(|r| is_killed(r.init_pid));
+        if is_dying && matches!(error.kind, ErrorKind::Failed | ErrorKind::Conflict) {
+            return self.describe_interruption();
+        }
+        error
+    }
+
     fn describe_interruption(&self) -> HostError {
         let text = format!(
             "{} ended or moved during the request; repeat it",
@@ -80,4 +92,12 @@ impl Sandbox {
         );
         HostError::new(ErrorKind::Unavailable, text)
     }
+}
+
+/// Returns whether a process has ended or got SIGKILL. Init ends only after all its processes.
+fn is_killed(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    pending.is_some_and(|mask| mask & (1 << (libc::SIGKILL - 1)) != 0) || !is_alive(pid)
 }

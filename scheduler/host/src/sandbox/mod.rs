@@ -218,7 +218,7 @@ impl Sandbox {
         let mut p = self.public.lock();
         // Somebody may have killed its processes, and a look at /proc is cheap.
         if matches!(p.state, SandboxState::Running | SandboxState::Paused)
-            && p.init_pid.is_some_and(|pid| !alive(pid))
+            && p.init_pid.is_some_and(|pid| !is_alive(pid))
         {
             p.state = SandboxState::Dead;
         }
@@ -379,7 +379,7 @@ pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
 }
 
 /// Whether a process exists and is not a zombie.
-pub(crate) fn alive(pid: u32) -> bool {
+pub(crate) fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return false;
     };

@@ -5,8 +5,10 @@
 //! their keys and results: otherwise a restore would let them run a second time.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
+use tokio_util::sync::DropGuard;
 
 #[derive(Debug, Default)]
 struct OpenJob {
@@ -14,6 +16,8 @@ struct OpenJob {
     is_dumped: bool,
     /// For a resumable command: the key of its first turn, whose commit marks it as begun.
     resume_key: Option<String>,
+    /// Keeps interval checkpoints going while no request follows the job, as after a restore.
+    checkpoints: Option<Arc<DropGuard>>,
 }
 
 /// The open jobs of one running sandbox, by their keys.
@@ -23,7 +27,20 @@ pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
 impl OpenJobs {
     /// Opens a job. A job that is open already keeps its `is_dumped` flag.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
-        self.0.entry(key).or_default().resume_key = resume_key;
+        let job = self.0.entry(key).or_default();
+        (job.resume_key, job.checkpoints) = (resume_key, None);
+    }
+
+    /// Opens a job that no request follows.
+    pub(crate) fn insert_unfollowed(&mut self, key: String, checkpoints: Arc<DropGuard>) {
+        self.0.entry(key).or_default().checkpoints = Some(checkpoints);
+    }
+
+    /// Stops the interval checkpoints for a job that has ended. It stays open for its result.
+    pub(crate) fn mark_ended(&mut self, key: &str) {
+        if let Some(job) = self.0.get_mut(key) {
+            job.checkpoints = None;
+        }
     }
 
     pub(crate) fn remove(&mut self, key: &str) {

@@ -1,5 +1,6 @@
 //! Checkpoints while a long command runs, so that it need not begin anew on another host.
-//! `operations/exec.rs` begins them for each command.
+//! `operations/exec.rs` begins them for each command, and `operations/lifecycle.rs` for the
+//! commands of a restored sandbox.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +55,13 @@ async fn repeat_checkpoints(
         else {
             return;
         };
-        if sandbox.active_here(&mut state).is_err() {
+        let Ok(running) = sandbox.active_here(&mut state) else {
             continue;
+        };
+        // This checkpoint is the last one that an ended job needs.
+        let jobs = running.init.list().await.unwrap_or_default();
+        for job in jobs.iter().filter(|job| job.status.is_some()) {
+            running.jobs.mark_ended(&job.job);
         }
         let mut request = FinishedCommand::new(generate_key("interval"), "(interval)".into());
         let priority = Priority::new(Urgency::Bulk);

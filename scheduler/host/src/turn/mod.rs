@@ -58,7 +58,7 @@ impl Sandbox {
         }
         self.set_capture_error(ended.as_ref().err().map(|e| e.message.clone()));
         self.publish(state, self.info().state);
-        ended
+        ended.map_err(|e| self.explain_failure(state, e))
     }
 
     async fn try_end_turn(

@@ -94,6 +94,7 @@ impl InitClient {
     /// Attaches to a job until init has carried out requests that have no answer.
     async fn control_job(&self, job: &str, requests: Vec<Request>) -> Result<()> {
         let mut connection = Connection::open(&self.0).await?;
+        connection.requests.reset_on_drop()?;
         let attach = Request::Attach {
             job: job.to_owned(),
             stdout_from: 0,

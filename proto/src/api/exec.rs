@@ -1,0 +1,262 @@
+//! Requests and events of commands. The host, the CLI and the E2B gateway share them.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+
+use super::{ApiError, TurnInfo};
+use crate::turn::ExitStatus;
+
+/// Runs a command in a sandbox.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExecRequest {
+    pub argv: Vec<String>,
+    /// `KEY=VALUE`, added to the sandbox's variables.
+    pub env: Vec<String>,
+    pub cwd: Option<String>,
+    pub user: Option<String>,
+    /// Runs the command on a pseudo-terminal of this size.
+    pub tty: Option<Resize>,
+    /// The caller sends stdin. Without this it is closed from the start.
+    pub stdin: bool,
+    /// The command outlives its caller. `started` comes once a checkpoint holds the command, input
+    /// comes as [`SendInput`], and a repeated request reads along at once.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub background: bool,
+    pub timeout_ms: Option<u64>,
+    /// The time between checkpoints while the command runs; 0 for none. Default: 30 s, or more if
+    /// the command would stand still for over 1 % of its time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_every_ms: Option<u64>,
+    /// A shell command that continues this command from its files. With one, checkpoints hold no
+    /// processes while the command runs, and a request repeated after a restore runs this instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resume: Option<String>,
+    /// The idempotency key, at most 128 bytes. The daemon makes one up if it is empty.
+    /// A repeated request returns the journaled result, and nothing runs again.
+    /// Another command with the same key is a conflict.
+    pub key: String,
+}
+
+impl ExecRequest {
+    /// Returns whether the command gets input that cannot be sent twice.
+    pub fn is_interactive(&self) -> bool {
+        (self.stdin || self.tty.is_some()) && !self.background
+    }
+}
+
+/// A running command, as its sandbox knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobInfo {
+    /// The request that reads along with it.
+    pub request: ExecRequest,
+    /// Its process id inside the sandbox.
+    pub pid: u32,
+    /// The lengths of its streams so far.
+    pub stdin_bytes: u64,
+    pub stdout_bytes: u64,
+    pub stderr_bytes: u64,
+}
+
+/// Input for a background command. The request waits while the command does not read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SendInput {
+    /// The position of the first byte in the whole input. The command gets no byte twice.
+    pub offset: u64,
+    /// Base64 of at most 2 MiB.
+    pub data: String,
+    /// Ends the input after these bytes.
+    pub close: bool,
+    /// Answers once a checkpoint holds the input so far. Otherwise a restore may lose it, and the
+    /// next offset is then refused as invalid.
+    pub checkpoint: bool,
+}
+
+/// A terminal's size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resize {
+    pub cols: u16,
+    pub rows: u16,
+}
+
+/// A command under way in a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExecInfo {
+    /// The sandbox's name.
+    pub sandbox: String,
+    pub key: String,
+    /// The start of the command line.
+    pub command: String,
+    pub started_ms: u64,
+    pub state: ExecState,
+}
+
+/// The state of a command under way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExecState {
+    Running,
+    /// It runs, but its client is gone. Repeating the request with its key gives the result.
+    Detached,
+    /// It ended, and its turn is being committed.
+    Committing,
+}
+
+/// A signal for a running exec.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SendSignal {
+    pub signal: u8,
+}
+
+/// A line of an exec's response. Output may stream; `exit` comes once the turn is committed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum ExecEvent {
+    /// Comes again if the sandbox's host died and the command runs anew: the output before it is
+    /// void.
+    Started {
+        key: String,
+        /// The key was journaled before: the recorded result follows.
+        replayed: bool,
+        /// The command was started before, and goes on.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        resumed: bool,
+        /// Its process id inside the sandbox, unless it is replayed or could not start.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pid: Option<u32>,
+    },
+    /// Base64, with the position of its first byte in the whole output.
+    Stdout {
+        data: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offset: Option<u64>,
+    },
+    /// The same for the error output.
+    Stderr {
+        data: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        offset: Option<u64>,
+    },
+    /// The command ended; the turn is committed.
+    Exit {
+        status: ExitStatus,
+        turn: Box<TurnInfo>,
+        /// The journal lacks output of the command; every replay lacks it too.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        truncated: bool,
+    },
+    /// The turn is not committed. The command may have run.
+    Error { error: ApiError },
+}
+
+/// Filters out the events and output that repeat when another host resumes a command.
+#[derive(Debug, Clone, Default)]
+pub struct ExecProgress {
+    has_started: bool,
+    /// The bytes read so far.
+    stdout: u64,
+    stderr: u64,
+}
+
+impl ExecProgress {
+    /// Skips all that a running command has printed so far.
+    pub fn after(job: &JobInfo) -> Self {
+        Self {
+            has_started: true,
+            stdout: job.stdout_bytes,
+            stderr: job.stderr_bytes,
+        }
+    }
+
+    /// Returns whether output is missing before an event.
+    pub fn has_gap_before(&self, event: &ExecEvent) -> bool {
+        match event {
+            ExecEvent::Stdout { offset, .. } => *offset > Some(self.stdout),
+            ExecEvent::Stderr { offset, .. } => *offset > Some(self.stderr),
+            _ => false,
+        }
+    }
+
+    /// Returns the part of an event that is new, if there is one.
+    pub fn take_new(&mut self, event: ExecEvent) -> Option<ExecEvent> {
+        match event {
+            ExecEvent::Started { resumed: true, .. } if self.has_started => None,
+            ExecEvent::Started { .. } => {
+                *self = Self {
+                    has_started: true,
+                    ..Self::default()
+                };
+                Some(event)
+            }
+            ExecEvent::Stdout { data, offset } => {
+                let known = self.stdout;
+                let data = skip_known(&mut self.stdout, offset, data)?;
+                let offset = offset.max(Some(known));
+                Some(ExecEvent::Stdout { data, offset })
+            }
+            ExecEvent::Stderr { data, offset } => {
+                let known = self.stderr;
+                let data = skip_known(&mut self.stderr, offset, data)?;
+                let offset = offset.max(Some(known));
+                Some(ExecEvent::Stderr { data, offset })
+            }
+            other => Some(other),
+        }
+    }
+}
+
+/// Returns the part of the base64 `data` that lies beyond `position`, and advances `position`.
+fn skip_known(position: &mut u64, offset: Option<u64>, data: String) -> Option<String> {
+    let padding = data.bytes().rev().take_while(|b| *b == b'=').count();
+    let len = (data.len() / 4 * 3).saturating_sub(padding) as u64;
+    let offset = offset.unwrap_or(*position);
+    let known = position.saturating_sub(offset);
+    *position = (*position).max(offset + len);
+    if known == 0 {
+        return Some(data);
+    }
+    // The caller reports invalid base64.
+    let Ok(bytes) = STANDARD.decode(&data) else {
+        return Some(data);
+    };
+    let new = bytes.get(known as usize..).filter(|new| !new.is_empty());
+    new.map(|new| STANDARD.encode(new))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_of_a_resumed_command_goes_on_where_it_stopped() {
+        let mut progress = ExecProgress::default();
+        let mut read = |event| match progress.take_new(event)? {
+            ExecEvent::Stdout { data, .. } => Some(STANDARD.decode(data).expect("base64")),
+            _ => Some(Vec::new()),
+        };
+        let started = |resumed| ExecEvent::Started {
+            key: "k".into(),
+            replayed: false,
+            resumed,
+            pid: None,
+        };
+        let stdout = |offset, data: &str| ExecEvent::Stdout {
+            data: STANDARD.encode(data),
+            offset,
+        };
+        let text = |text: &str| Some(text.as_bytes().to_vec());
+        assert_eq!(read(started(false)), text(""));
+        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
+        assert_eq!(read(started(true)), None);
+        assert_eq!(read(stdout(Some(0), "ab")), None);
+        assert_eq!(read(stdout(Some(2), "cdef")), text("ef"));
+        assert_eq!(read(stdout(Some(9), "x")), text("x"), "something is lost");
+        assert_eq!(read(stdout(None, "yz")), text("yz"));
+        assert_eq!(read(started(false)), text(""), "it runs anew");
+        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
+        assert!(!progress.has_gap_before(&stdout(Some(4), "e")));
+        assert!(progress.has_gap_before(&stdout(Some(5), "f")));
+    }
+}

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
+use tidepool_runtime::ProcessorShares;
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 use tokio::sync::mpsc::UnboundedSender;
@@ -26,7 +27,7 @@ use crate::context::HostContext;
 use crate::error::{HostError, Result, chain};
 use crate::sandbox::{Sandbox, TurnState};
 
-/// How often the free disk space is shared anew. A sandbox can meanwhile use up its share.
+/// How often the free disk space and the processors are shared anew.
 const SHARE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the shutdown waits for the turn of each sandbox.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
@@ -240,5 +241,15 @@ async fn keep_sharing_disk_space(host: Weak<Host>) {
         {
             tracing::warn!(error = %e, "cannot share the disk space, sandboxes have only their own limits");
         }
+    }
+}
+
+/// Shares the processors anew until the daemon ends. Needs a thread of its own.
+fn keep_sharing_processors(host: &Weak<Host>, mut shares: ProcessorShares) {
+    while host.strong_count() > 0 {
+        if let Err(e) = shares.update() {
+            tracing::debug!(error = %e, "cannot share the processors");
+        }
+        std::thread::sleep(SHARE_INTERVAL);
     }
 }

@@ -75,6 +75,7 @@ pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
+pub use runtime::processors::ProcessorShares;
 pub use runtime::{Capabilities, Created, Runtime, State};
 pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::auth::Key;

@@ -74,7 +74,10 @@ pub(super) fn detect(source: &Path) -> Result<ImageKind, ImageError> {
     // The archive of a layout begins with one of its fixed names, perhaps after `./`.
     let mut first = tar.next();
     if matches!(&first, Ok(Some(entry)) if clean_path(&entry.path).is_ok_and(|p| p.is_empty())) {
-        first = tar.next();
+        first = match tar.next() {
+            Ok(None) => first,
+            second => second,
+        };
     }
     match first {
         Ok(Some(first)) => {

@@ -13,13 +13,13 @@ use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_model_proxy::Upstream;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
-use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
+use tidepool_runtime::{Capabilities, ProcessorShares, Runtime, RuntimeConfig};
 use tidepool_scheduler_core::pages::PageIndex;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 use tidepool_store_node::{Node, NodeConfig, Role, role_of_identity};
 use tokio::sync::mpsc::unbounded_channel;
 
-use super::{Host, host_name, keep_sharing_disk_space};
+use super::{Host, host_name, keep_sharing_disk_space, keep_sharing_processors};
 use crate::cluster::invitation::Invitation;
 use crate::cluster::tls::TlsListener;
 use crate::cluster::{self, Cluster, Member};
@@ -138,6 +138,8 @@ impl Host {
         host.clone().adopt_all().await?;
         tokio::spawn(handle_deaths(Arc::downgrade(&host), reported_deaths));
         tokio::spawn(keep_sharing_disk_space(Arc::downgrade(&host)));
+        let (weak, runtime) = (Arc::downgrade(&host), host.runtime.clone());
+        std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
         tokio::spawn(return_freed_memory());
         Ok(host)
     }

@@ -194,15 +194,21 @@ impl Cgroups {
     /// Reads what a cgroup uses, from the files of version 1 or else of version 2.
     pub(crate) fn read_usage(&self, cgroup: &str) -> Usage {
         let read = |file, label| self.read_number(cgroup, file, label);
-        let cpu_us = read("cpuacct.usage", "").map(|ns| ns / 1000);
-        let cpu_us = cpu_us.or_else(|| read("cpu.stat", "usage_usec "));
         let memory = read("memory.usage_in_bytes", "").or_else(|| read("memory.current", ""));
         let cache = read("memory.stat", "total_cache ").or_else(|| read("memory.stat", "file "));
         Usage {
-            cpu_us: cpu_us.unwrap_or(0),
+            cpu_us: self.read_processor_time(cgroup).as_micros() as u64,
             memory_bytes: memory.unwrap_or(0),
             cache_bytes: cache.unwrap_or(0),
         }
+    }
+
+    /// Reads how long the processes of a cgroup have run. An absent cgroup never ran.
+    pub(crate) fn read_processor_time(&self, cgroup: &str) -> Duration {
+        let read = |file, label| self.read_number(cgroup, file, label);
+        let v1 = read("cpuacct.usage", "").map(Duration::from_nanos);
+        let v2 = || read("cpu.stat", "usage_usec ").map(Duration::from_micros);
+        v1.or_else(v2).unwrap_or_default()
     }
 
     /// Reads the number after `label` in a file of any hierarchy.
@@ -239,14 +245,17 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Lets processes outside of a cgroup have most of the processors' time if they want it.
-    pub(crate) fn yield_processors(&self, cgroup: &str) -> Result<()> {
-        // A quarter of the usual weight, in version 1 and 2.
-        for (file, weight) in [("cpu.shares", "256"), ("cpu.weight", "25")] {
+    /// Sets a cgroup's share of busy processors, in percent of the default.
+    pub(crate) fn set_weight(&self, cgroup: &str, percent: u32) -> Result<()> {
+        // The default is 1024 in version 1, and 100 in version 2.
+        for (file, weight) in [
+            ("cpu.shares", percent * 1024 / 100),
+            ("cpu.weight", percent),
+        ] {
             for dir in self.find_dirs(cgroup) {
                 let file = dir.join(file);
                 if file.exists() {
-                    fs::write(&file, weight)
+                    fs::write(&file, weight.to_string())
                         .context(|| format!("cannot write {weight} to {}", file.display()))?;
                 }
             }

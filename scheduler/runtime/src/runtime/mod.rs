@@ -4,6 +4,7 @@
 
 mod destroy;
 mod interrupted;
+pub(crate) mod processors;
 
 use crate::checkpoint::{self, CriuTarget, move_names_back};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
@@ -452,10 +453,6 @@ impl Runtime {
             {
                 tracing::warn!(%cgroup, error = %e, "cannot set all limits of a cgroup");
             }
-        }
-        // Every turn waits for the daemon, so busy sandboxes must not starve it of processor time.
-        if let Err(e) = self.cgroups.yield_processors(&self.config.cgroup_parent) {
-            tracing::warn!(error = %e, "sandboxes compete with the host for processors");
         }
     }
 

@@ -1,0 +1,107 @@
+//! Lets sandboxes with short commands overtake those that compute all the time.
+//!
+//! The host daemon calls [`ProcessorShares::update`] several times a second. See
+//! `docs/design/47-processor-shares.md`.
+
+use super::Runtime;
+use crate::config::SandboxName;
+use crate::error::Result;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A sandbox may use one processor for this part of the time without becoming busy.
+const FREE_PART: f64 = 0.2;
+/// A sandbox is busy while it has used so much more than its free part.
+const BUSY_EXCESS: Duration = Duration::from_millis(50);
+/// Further excess is forgotten, so that five seconds of rest always suffice.
+const MAX_EXCESS: Duration = Duration::from_secs(1);
+/// Weights for the kernel's scheduler, in percent of its default.
+const USUAL_WEIGHT: u32 = 100;
+const BUSY_WEIGHT: u32 = 6;
+
+/// The recent processor use of all sandboxes of a host.
+pub struct ProcessorShares {
+    runtime: Runtime,
+    shares: BTreeMap<SandboxName, Share>,
+    updated: Instant,
+}
+
+#[derive(Default)]
+struct Share {
+    cgroup: String,
+    /// The cgroup's processor time at the last update.
+    used: Duration,
+    excess: Duration,
+}
+
+impl ProcessorShares {
+    /// Starts with no sandbox busy.
+    pub fn new(runtime: Runtime) -> Self {
+        Self {
+            runtime,
+            shares: BTreeMap::new(),
+            updated: Instant::now(),
+        }
+    }
+
+    /// Gives each sandbox the weight that its recent use has earned. Blocks on files.
+    pub fn update(&mut self) -> Result<()> {
+        let elapsed = std::mem::replace(&mut self.updated, Instant::now()).elapsed();
+        let mut known = std::mem::take(&mut self.shares);
+        let cgroups = &self.runtime.cgroups;
+        for name in self.runtime.names()? {
+            let Some(mut share) = known.remove(&name).or_else(|| self.load_share(&name)) else {
+                continue;
+            };
+            if let Some(weight) =
+                share.count_use(cgroups.read_processor_time(&share.cgroup), elapsed)
+                && let Err(e) = cgroups.set_weight(&share.cgroup, weight)
+            {
+                tracing::debug!(sandbox = %name, error = %e, "cannot set a processor weight");
+            }
+            self.shares.insert(name, share);
+        }
+        Ok(())
+    }
+
+    /// Returns nothing for a sandbox that is just being created or destroyed.
+    fn load_share(&self, name: &SandboxName) -> Option<Share> {
+        let cgroup = self.runtime.records.get(name).ok()?.cgroup;
+        Some(Share {
+            cgroup,
+            ..Share::default()
+        })
+    }
+}
+
+impl Share {
+    /// Takes a new reading of the cgroup's time. Returns its weight, unless the sandbox rests.
+    fn count_use(&mut self, used: Duration, elapsed: Duration) -> Option<u32> {
+        // After a restore the cgroup is new, and counts from zero.
+        let new = used.checked_sub(self.used).unwrap_or(used);
+        let excess = self.excess + new;
+        self.used = used;
+        self.excess = excess
+            .saturating_sub(elapsed.mul_f64(FREE_PART))
+            .min(MAX_EXCESS);
+        let is_busy = self.excess > BUSY_EXCESS;
+        (!excess.is_zero()).then_some(if is_busy { BUSY_WEIGHT } else { USUAL_WEIGHT })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sandbox_that_computes_yields_until_it_has_rested() {
+        let (mut share, seconds) = (Share::default(), Duration::from_secs);
+        let mut count = |used, elapsed| share.count_use(seconds(used), seconds(elapsed));
+        assert_eq!(count(1, 10), Some(USUAL_WEIGHT));
+        assert_eq!(count(100, 100), Some(BUSY_WEIGHT));
+        assert_eq!(count(100, 4), Some(BUSY_WEIGHT));
+        assert_eq!(count(100, 2), Some(USUAL_WEIGHT));
+        assert_eq!(count(100, 1), None);
+        assert_eq!(count(1, 1), Some(BUSY_WEIGHT), "it was restored");
+    }
+}

@@ -41,11 +41,11 @@ pub struct ExecAnswer {
     pub turn: Box<TurnInfo>,
 }
 
-/// A reported stage of a long request.
+/// A step that a long request reported as its progress, such as "fetching files".
 #[derive(Clone, Debug)]
 pub struct ProbedStage {
     pub stage: String,
-    /// The probe succeeded right before the stage was read.
+    /// The caller's `probe` returned true when this report arrived.
     pub probe_succeeded: bool,
 }
 
@@ -101,7 +101,8 @@ impl Api {
         Ok(self.follow_probing(path, request, || true)?.0)
     }
 
-    /// Follows a long request to its result, and calls `probe` whenever progress arrives.
+    /// Follows a long request to its result, and calls `probe` whenever progress arrives. Of stages
+    /// that arrive together it returns only the last, and none that arrive with the result.
     pub fn follow_probing<T: DeserializeOwned>(
         &self,
         path: &str,

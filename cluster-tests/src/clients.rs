@@ -82,7 +82,7 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
     }
 }
 
-/// A process that ends with this value, also after a failed test.
+/// Kills its process when dropped, also after a failed test.
 pub struct ChildGuard(pub Child);
 
 impl Drop for ChildGuard {
@@ -94,7 +94,7 @@ impl Drop for ChildGuard {
 
 struct FaultyCluster {
     fleet: Fleet,
-    /// The host that was killed last.
+    /// The killed host, until it is revived.
     dead: Option<usize>,
 }
 
@@ -124,8 +124,10 @@ impl FaultyCluster {
         }
     }
 
-    /// Returns the host and the id of a sandbox, after its failover. None if it is to run nowhere.
+    /// Waits for the end of a failover, then returns the holder and the id of a sandbox.
+    /// Returns `None` if the sandbox is stopped or unknown.
     fn find_holder(&self, name: &str) -> Option<(usize, String)> {
+        // Ask host 0, or host 1 if host 0 is dead.
         let living = self.fleet.host(usize::from(self.dead == Some(0)));
         let mut shown = Value::Null;
         wait_until("the sandbox has settled", || {

@@ -29,7 +29,7 @@ const PORT: u16 = 7480;
 const MAX_LAG: u64 = 64;
 /// How long a cluster may take to settle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The number of the host that clients run on.
+/// The network number of the machine that clients run on.
 const CLIENT_HOST: u64 = 100;
 
 #[derive(Default)]
@@ -107,7 +107,7 @@ impl TestCluster {
         self.spawn(n, "join", &rest);
     }
 
-    /// Starts a member again.
+    /// Starts a node that is a member already.
     pub fn start(&mut self, n: u64) {
         self.spawn(n, "run", &[]);
     }
@@ -274,8 +274,8 @@ fn node_address(n: u64) -> SocketAddr {
     (ip(n), PORT).into()
 }
 
-/// Waits until each group has a leader and its target members, and all members have applied nearly
-/// all committed entries.
+/// Waits until each raft group has a leader and its target voters, and no voter lags by more than
+/// `MAX_LAG`. `groups` and `replicas` describe the shards; the meta group comes on top.
 pub async fn wait_until_settled(client: &Client, nodes: &[u64], groups: u32, replicas: usize) {
     let began = Instant::now();
     loop {
@@ -300,9 +300,11 @@ struct LedGroup {
 /// A node's view of its replica of a group.
 struct Replica {
     applied: u64,
+    /// A change of the group's members is in progress.
     changing: bool,
 }
 
+/// Lists the reasons why the cluster has not settled yet.
 async fn list_unsettled(
     client: &Client,
     nodes: &[u64],
@@ -347,6 +349,7 @@ async fn list_unsettled(
             }
         }
     }
+    // Group 0 is the meta group; the shards count from 1.
     for group in (0..=groups).map(GroupId) {
         match led.get(&group) {
             None => open.push(format!("group {group} has no leader")),

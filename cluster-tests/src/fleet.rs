@@ -12,13 +12,13 @@ use crate::network::{TestNetwork, ip, spawn_in};
 use crate::output::EXIT_NOT_FOUND;
 use crate::{CommandOutput, TestHost, issue_certificate};
 
-/// How long the store of a new cluster may take to copy everything.
+/// How long the store may take to create its replicas.
 const COPY_TIME: Duration = Duration::from_secs(120);
 /// How often the removal of a sandbox is tried.
 const REMOVAL_ATTEMPTS: usize = 30;
 /// The port of every host.
 const PORT: u16 = 7440;
-/// The number of the host that clients run on.
+/// The network number of the machine that clients run on.
 const CLIENT_HOST: u64 = 100;
 /// Several fleets at once would keep each other from renewing their leases in time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -26,7 +26,7 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 /// The hosts of one cluster, named `host-0`, `host-1` and so on.
 pub struct Fleet {
     hosts: Vec<TestHost>,
-    // Ends after the hosts.
+    // Declared after `hosts`, so that it is dropped after them.
     network: TestNetwork,
     _alone: MutexGuard<'static, ()>,
 }
@@ -61,7 +61,7 @@ impl Fleet {
         fleet
     }
 
-    /// Adds a host that has no store node.
+    /// Adds a host that has no store node. The network has room for only one such host.
     pub fn add_host_without_store(&mut self) {
         let i = self.hosts.len();
         let first = self.hosts[0].state();
@@ -128,7 +128,7 @@ impl Fleet {
         invited["token"].as_str().expect("a token").to_owned()
     }
 
-    /// Waits until the store has so many copies of everything.
+    /// Waits until all data of the store has at least `copies` replicas. Host 0 must run.
     pub fn wait_for_copies(&self, copies: u64) {
         let since = Instant::now();
         loop {
@@ -150,7 +150,7 @@ impl Fleet {
         &mut self.hosts[i]
     }
 
-    /// Kills all machines at once and starts them again.
+    /// Kills all machines, then starts them again.
     pub fn restart_all(&mut self) {
         for i in 0..self.hosts.len() {
             self.kill_machine(i);

@@ -17,8 +17,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the daemon needs at most to notice the death of a sandbox.
 const DEATH_NOTICE: Duration = Duration::from_millis(200);
 
-/// A script that needs more than 128 MiB. Its processes are small, so the kernel kills init first
-/// after [`TestHost::expose_init`].
+/// A script whose processes together need more than 128 MiB. Each is small, so after
+/// [`TestHost::expose_init`] the kernel kills init first.
 pub const EXHAUST_MEMORY: &str = r#"
     for i in 1 2 3 4; do
         python3 -c 'import time; x = b"x" * (60 << 20); time.sleep(1000)' &
@@ -37,7 +37,7 @@ pub struct TestHost {
     netns: Option<File>,
     /// The state directory is a separate file system.
     has_disk: bool,
-    /// Its sandboxes are to be removed at the end.
+    /// Whether `drop` ends the daemon and removes its sandboxes. A `Fleet` does that itself.
     pub(crate) needs_cleaning: bool,
 }
 
@@ -275,7 +275,7 @@ impl TestHost {
         std::thread::sleep(DEATH_NOTICE);
     }
 
-    /// Returns the host's process ids of a sandbox.
+    /// Returns the pids, as the host sees them, of a sandbox's living processes, including init.
     pub fn processes(&self, id: &str) -> Vec<u32> {
         let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -283,6 +283,7 @@ impl TestHost {
         let cgroup = format!("/tidepool-{}/{id}-", &self.hash_state_path()[..8]);
         let is_inside = |pid: &u32| {
             let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"));
+            // A zombie has no `exe` link.
             let is_alive = std::fs::read_link(format!("/proc/{pid}/exe")).is_ok();
             is_alive && cgroups.is_ok_and(|c| c.contains(&cgroup))
         };
@@ -292,7 +293,7 @@ impl TestHost {
     /// Creates a file in a sandbox from outside, without a turn.
     pub fn touch_inside(&self, id: &str, path: &str) {
         let inside = self.processes(id)[0].to_string();
-        // Only an id of the sandbox can own its files.
+        // Enter the user namespace too: only users in the sandbox's id range can own its files.
         let enter = ["--user", "--mount", "--root", "--target", &inside];
         run_command("nsenter", &[&enter[..], &["touch", path]].concat());
     }
@@ -344,7 +345,8 @@ impl TestHost {
         self.cli(["restore", name]).json()
     }
 
-    /// Lists mounts, processes, namespaces and cgroups that belong to these sandboxes.
+    /// Lists the processes, network namespaces and cgroups of these sandboxes. Also lists all
+    /// mounts in the state directory, even those of other sandboxes.
     pub fn find_leftovers(&self, ids: &[String]) -> Vec<String> {
         let mut left = Vec::new();
         let state = self.state().display().to_string();

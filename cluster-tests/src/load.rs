@@ -18,7 +18,7 @@ use tidepool_store_testing::turns::{sample_manifest, sample_record};
 
 /// The sizes of the chunks of each turn.
 const CHUNK_SIZES: [usize; 3] = [70_000, 9_000, 300];
-/// How long a failing request is repeated.
+/// How long `retry` repeats a failing request. `write_turns` repeats commits without a limit.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn domain_key() -> DomainKey {
@@ -86,7 +86,7 @@ struct History {
     turns: u64,
 }
 
-/// The longest times since they were last taken.
+/// The longest times since the last [`Load::take_longest`]. A commit's time includes its upload.
 #[derive(Default)]
 struct LongestTimes {
     commit_ms: AtomicU64,
@@ -106,7 +106,7 @@ fn read_history(history: &Mutex<History>) -> History {
     *history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns whether a request may succeed later. Any other failure means lost data.
+/// Returns whether a request may succeed if it is repeated unchanged.
 fn is_temporary(e: &ClientError) -> bool {
     e.kind() == ErrorKind::Unavailable
 }
@@ -188,7 +188,7 @@ impl Load {
         times.map(|ms| Duration::from_millis(ms.swap(0, Relaxed)))
     }
 
-    /// Returns whether a writer or reader has failed.
+    /// Returns whether a writer or reader has failed. Before `finish`, only a panic ends one.
     pub fn has_failed(&self) -> bool {
         self.tasks.iter().any(tokio::task::JoinHandle::is_finished)
     }

@@ -106,7 +106,7 @@ impl TestNetwork {
         run_command("tc", &[&add[..], &limit].concat());
     }
 
-    /// Removes all packet filters.
+    /// Removes all packet filters. Bandwidth limits stay.
     pub fn heal(&self) {
         for n in &self.hosts {
             self.run_nft(*n, "flush chain inet tp in");

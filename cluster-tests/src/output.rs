@@ -51,7 +51,8 @@ pub fn verdict_of(exec: &Value) -> &str {
     verdict.unwrap_or_else(|| panic!("no verdict in {exec}"))
 }
 
-/// Returns the exit code in the document of an exec, or `None` if the command did not exit.
+/// Returns the exit code in the document of an exec. Returns `None` if the document has none, as
+/// after a signal or a failed request.
 pub fn exit_code_of(exec: &Value) -> Option<u64> {
     exec["status"]["code"].as_u64()
 }

@@ -79,7 +79,7 @@ impl Drop for StoreProcess {
     }
 }
 
-/// Issues a certificate for a role in the directory `out`.
+/// Issues a certificate of the store in `data`. Writes it to the directory `out` and returns `out`.
 pub fn issue_certificate(data: &Path, role: &str, out: &Path) -> PathBuf {
     let mut args: Vec<&OsStr> = ["issue-client", "--role", role, "--data"]
         .map(OsStr::new)

@@ -120,6 +120,7 @@ fn agent_goes_on_on_another_host_and_its_caller_keeps_reading() {
     fleet.kill_machine(0);
     let ended = CommandOutput::wait_for(client);
     assert!(!ended.stderr.contains("begins again"), "{ended:?}");
+    // The agent counts the ten steps and the command that submits the task.
     let steps: String = (1..=11).map(|n| format!("step {n}\n")).collect();
     assert_eq!(stdout_of(&ended.json()), steps);
     assert_eq!(
@@ -153,6 +154,7 @@ fn failed_checkpoint_lets_the_agent_go_on_loudly_or_blocks_it() {
     };
     let (client, host, _model) = start("degrade");
     CommandOutput::wait_for(client).json();
+    // The agent got the tool call and the final text without a commit.
     assert_eq!(show_sandbox(&host)["activity"]["unprotected_answers"], 2);
     assert!(host.log().contains("its turn is not safe"));
 
@@ -193,9 +195,11 @@ fn agent_outside_gets_a_long_answer_again_after_a_restore_and_leaves_no_key() {
         )
     };
     ask("/count_tokens");
+    // Turn 1 is the creation of the sandbox.
     assert_eq!(show_sandbox(&host)["turn"], 1, "that is no turn");
     let (_, first) = ask("");
     host.kill_and_restore("a");
+    // The restored copy has not seen the answer, so it gets one replay. Then the model answers.
     assert_eq!(ask(""), (true, first));
     assert!(!ask("").0, "asked twice on purpose");
 
@@ -217,5 +221,6 @@ fn agent_outside_gets_a_long_answer_again_after_a_restore_and_leaves_no_key() {
     let found = search
         .args(["-rqF", API_KEY])
         .arg(host.state().join("store"));
+    // `grep` exits with 1 if it finds nothing.
     assert_eq!(found.status().expect("grep runs").code(), Some(1));
 }

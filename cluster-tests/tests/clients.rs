@@ -12,7 +12,7 @@ use tidepool_cluster_tests::clients::{ChildGuard, run_client};
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
 
-/// Answers each connection, once it has all of its bytes, with them and a growing number.
+/// Reads each connection to its end, then sends the bytes back with the count of connections.
 const SERVER: &str = r#"python3 -c '
 import itertools, os, socket
 server = socket.create_server(("127.0.0.1", 8080))
@@ -105,6 +105,7 @@ fn traps_in_a_sandbox_do_not_reach_the_host() {
         "a",
         &format!("ln -s /../..{} /link; {traps}", local("secret")),
     );
+    // Exit codes: 10 is not found, 2 is invalid, 1 is denied or failed.
     for (path, code) in [
         ("a:/link", 10),
         ("a:/fifo", 2),
@@ -152,14 +153,16 @@ fn interrupted_transfers_leave_no_process_and_no_turn() {
     };
 
     let stalled = (put(1 << 30, "start"), send("GET", "path=/large", "\r\n"));
+    // Init, and one file job for each transfer.
     wait_for_processes(3);
-    // This checkpoint holds both tools.
+    // This checkpoint holds both file jobs.
     host.exec("a", "true");
     drop(stalled);
     wait_for_processes(1);
     host.kill_and_restore("a");
     wait_for_processes(1);
 
+    // The interrupted upload left key `k` unused. "whole" uses it, so "again" writes nothing.
     for body in ["whole", "again"] {
         let mut answer = String::new();
         put(body.len(), body).read_to_string(&mut answer).unwrap();

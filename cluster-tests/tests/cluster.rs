@@ -82,6 +82,7 @@ impl Cluster {
         let config = self.nodes.client_config("operator");
         self.run(async move {
             let client = Client::connect(config).await.unwrap();
+            // `true` removes the node although it still has replicas.
             let removed = client.change_node(NodeId(n), NodeState::Removed, true);
             removed.await.unwrap();
         });
@@ -116,7 +117,7 @@ fn wait_for_turns_of_each_writer(load: &Load, more: u64) {
     }
 }
 
-/// Returns the number of faults: 10, 100 with TIDEPOOL_LONG, or that of TIDEPOOL_ROUNDS.
+/// Returns the number of faults: `TIDEPOOL_ROUNDS` if set, else 100 with `TIDEPOOL_LONG`, else 10.
 fn fault_rounds() -> u64 {
     let set = std::env::var("TIDEPOOL_ROUNDS").ok();
     let long = std::env::var_os("TIDEPOOL_LONG").is_some();
@@ -127,6 +128,7 @@ fn fault_rounds() -> u64 {
 /// Causes a random fault and ends it. Returns a description.
 fn cause_fault(nodes: &mut TestCluster, random: &mut Random, members: u64) -> String {
     let n = random.below(members) + 1;
+    // Any member but `n`.
     let other = (n + random.below(members - 1)) % members + 1;
     let ms = 500 + random.below(2500);
     match random.below(7) {
@@ -232,7 +234,7 @@ fn node_with_a_damaged_database_refuses_to_start_and_is_replaced_under_load() {
     let mut cluster = Cluster::start(4, 3);
     let load = cluster.start_load(2);
     wait_for_turns(&load, 20);
-    // A regular end writes all tables to disk.
+    // A clean shutdown writes the database's tables (`.sst` files) to disk.
     cluster.nodes.terminate(2);
     let mut tables = 0;
     for entry in std::fs::read_dir(cluster.nodes.data(2).join("db")).unwrap() {
@@ -299,6 +301,7 @@ fn requests_during_the_death_of_a_leader_complete() {
     for round in 0..KILLS {
         // In a settled cluster each node usually leads some groups.
         let n = round % 3 + 1;
+        // Discard the times from before the kill.
         load.take_longest();
         cluster.nodes.kill(n);
         sleep_ms(4000);

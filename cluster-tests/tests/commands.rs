@@ -31,7 +31,7 @@ fn server_and_other_commands_run_side_by_side() {
     let fetch = "import urllib.request as u; print(u.urlopen('http://127.0.0.1/log').read())";
     let fetch = format!("until python3 -c \"{fetch}\" 2>/dev/null; do sleep 0.1; done");
     let fetched = start(&host, "fetch", &fetch);
-    // Ends first, although it began last.
+    // This command starts last, but `fetch` cannot end before it has written the file.
     assert_eq!(
         exit_code_of(&host.exec("a", "echo one > /root/log")),
         Some(0)

@@ -26,10 +26,8 @@ fn run_turn(host: &TestHost, script: &str, expected: &[&str]) -> Value {
     done
 }
 
-/// Repeats a script that changes nothing until its turn is Clean.
-///
-/// After a dump, the threads may take too long to rest again if the machine is busy. The next turn
-/// dumps once more then.
+/// Repeats a script that changes nothing until its verdict is `clean`. On a busy machine, threads
+/// may be slow to sleep again after a dump, and then the next turn dumps once more.
 fn wait_until_clean(host: &TestHost, script: &str) {
     let is_clean = |_| verdict_of(&run_turn(host, script, &["clean", "processes"])) == "clean";
     assert!((0..10).any(is_clean), "no turn is clean: {script}");
@@ -246,6 +244,7 @@ fn change_of_mounts_namespaces_or_kernel_settings_is_refused() {
         "python3 -c 'import os; os.open(\"/proc/sys/kernel/hostname\", os.O_WRONLY)'",
         "test -w /sys/fs/cgroup/memory.max || test -w /sys/fs/cgroup/memory/memory.limit_in_bytes",
         "mkdir /sys/fs/cgroup/x",
+        // This script fails only if the call gives `EPERM` (1).
         "python3 -c 'import ctypes, os, sys; c = ctypes.CDLL(None, use_errno=True); c.process_vm_writev(os.getpid(), 0, 0, 0, 0, 0); sys.exit(ctypes.get_errno() == 1)'",
     ] {
         let done = host.exec("a", refused);
@@ -335,8 +334,8 @@ fn change_of_ignored_paths_or_equal_contents_alone_creates_no_checkpoint() {
     );
     run_turn(&host, "echo 2 > /root/.claude/settings.json", &["files"]);
 
-    // Equal contents are no change. An explicitly set time is one, and so is any time of an empty
-    // file.
+    // Rewriting equal contents is no change. Setting a modification time explicitly is a change,
+    // and so is touching an empty file.
     let rewritten = run_turn(&host, "sleep 0.02; echo one > /root/f", &["clean"]);
     assert!(
         evidence(&rewritten, "reasons").contains("same contents"),

@@ -11,7 +11,7 @@ use tidepool_cluster_tests::output::{
 };
 use tidepool_cluster_tests::{Fleet, TestHost, program, run_command, wait_until};
 
-/// Counts in a file as long as it lives.
+/// Starts the ticker, a process that appends a line to a file every 0.1 s.
 const TICKER: &str = "(while sleep 0.1; do echo >> /root/ticks; done) >/dev/null 2>&1 &";
 /// Prints `alive` if the ticker runs.
 const IS_TICKING: &str = "ticks() { cat /root/ticks 2>/dev/null | wc -l; }; before=$(ticks)
@@ -178,7 +178,7 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
     for name in ["a", "b"] {
         fleet.host(0).create(name);
     }
-    // The command takes longer than its machine lives.
+    // The command still runs when its sandbox moves. It must not start a second time.
     let script = "echo run >> /root/runs; sleep 5; cat /root/runs";
     let mut command = fleet
         .host(1)
@@ -231,10 +231,11 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     let old = fleet.host(1).exec("goes-back", "cat /root/f");
     assert_eq!(stdout_of(&old), "1\n", "{old}");
     let shown = fleet.host(1).cli(["sandbox", "show", "goes-back"]).json();
+    // Turn 1 is the creation of the sandbox, and turn 2 wrote "1".
     assert_eq!(shown["arrival"]["turn"], 2, "{shown}");
     assert!(shown["arrival"]["went_back"].is_string(), "{shown}");
 
-    // A command that meets a host's failing try gets that host's error instead.
+    // While a host still tries the restore, a command gets the error of that try instead.
     wait_until("all hosts have tried", || {
         let refused = fleet.host(1).cli(["exec", "stays", "--", "true"]);
         assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
@@ -271,7 +272,7 @@ fn stranger_gets_neither_answers_nor_the_domain_key() {
     }
 
     let token = fleet.invite();
-    // The end of a token is the secret for the key.
+    // The end of a token is the secret with which a new host gets the domain key.
     let (start, end) = token.split_at(token.len() - 10);
     let other = if end.starts_with('A') { 'B' } else { 'A' };
     let altered = format!("{start}{other}{}", &end[1..]);

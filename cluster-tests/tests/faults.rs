@@ -1,7 +1,7 @@
-//! Faults around the daemon: undumpable processes, a missing CRIU, an old runc, damaged and full
-//! disks.
+//! Faults that the daemon meets: undumpable processes, a missing CRIU, an old runc, damaged and
+//! full disks, interrupted imports and hostile archives.
 //!
-//! Each fault gives the right error, and all committed checkpoints stay restorable.
+//! Each fault gives the right error or warning, and undamaged checkpoints stay restorable.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -16,7 +16,7 @@ use tidepool_cluster_tests::output::{
 };
 use tidepool_cluster_tests::{TestHost, rootfs};
 
-/// A process that CRIU cannot dump, because its parent traces it.
+/// A process that CRIU cannot dump, because its parent traces it (16 is `PTRACE_ATTACH`).
 const TRACED: &str = r#"setsid python3 -c '
 import ctypes, os, time
 child = os.fork()

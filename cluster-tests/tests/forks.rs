@@ -45,7 +45,7 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
     eprintln!("8 agents: {unique:?} bytes of chunks for {logical:?} logical bytes");
     assert!(logical > unique.map(|bytes| bytes * 7), "{store}");
 
-    // A sandbox that moves finds its files at its new host.
+    // The new host has the same files from other forks, so the move fetches nothing.
     let shown = host.cli(["sandbox", "show", "agent-1"]).json();
     let other = match shown["host"].as_str() {
         Some("host-0") => "host-1",

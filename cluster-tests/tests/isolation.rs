@@ -24,7 +24,7 @@ fn user_of_the_host_cannot_run_setuid_program_of_a_sandbox() {
         let program = dir.join(program);
         let mode = std::fs::metadata(&program).expect("the copy").mode();
         assert_ne!(mode & 0o4000, 0, "it is setuid");
-        // The shell in between has given up all rights of root.
+        // `setpriv` starts a shell first, so no right of root is left when `program` starts.
         let run = Command::new("setpriv")
             .args(["--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"])
             .args(["sh", "-c", "exec \"$0\" -c 'id -u'"])

@@ -22,7 +22,7 @@ fn assert_refused(output: &CommandOutput, key: &str) {
     assert!(output.stderr.contains(&message), "{output:?}");
 }
 
-/// Starts a command and waits until it runs, as the second process of the sandbox.
+/// Starts a command and waits until the sandbox has a process besides init.
 fn start(host: &TestHost, id: &str, key: &str, script: &str) -> Child {
     let mut command = host.command(exec_args(key, script));
     let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
@@ -103,6 +103,7 @@ fn output_written_while_the_daemon_is_down_is_truncated() {
     host.kill();
     child.wait_with_output().expect("it ends");
     host.touch_inside(id, "/root/go");
+    // Only init is left then.
     wait_until("the command ends", || host.processes(id).len() == 1);
     host.start();
     let (first, again) = (run(&host, "k", &script), run(&host, "k", &script));

@@ -93,10 +93,10 @@ fn command_that_outlived_its_daemon_is_listed_and_killed() {
 fn removal_leaves_deletion_to_the_trash_and_spares_mounted_files() {
     let mut host = TestHost::new();
     let id = id_of(&host.create("a"));
-    // The mount lies beside the sandbox's disk. Below it, it would be unmounted with the disk.
+    // The mount lies beside the sandbox's disk. A mount inside would be unmounted with the disk.
     let mount = host.sandbox_dir(&id).join("mount");
     fs::create_dir(&mount).expect("made");
-    // On the same file system, so that only the mount itself separates them.
+    // `precious` is on the same file system, so the device number does not reveal the mount.
     let precious = host.state().join("precious");
     fs::create_dir(&precious).expect("made");
     fs::write(precious.join("file"), "kept").expect("written");

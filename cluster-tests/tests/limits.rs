@@ -170,7 +170,7 @@ fn dumps_wait_for_memory_and_large_ones_go_to_the_disk() {
             scope.spawn(|| run(&host, name, HOLD_MEMORY));
         }
     });
-    // Deleted files go to the images too, and so does memory that processes share after a fork.
+    // The process images include a deleted file that is still open. This makes the dump large.
     let hold_file = "nohup sh -c 'exec 9<>/root/gone; rm /root/gone; echo > /root/ready; sleep 100000' \
                      >/dev/null 2>&1 & while ! test -e /root/ready; do sleep 0.1; done";
     let make_file = "head -c 300000000 /dev/urandom > /root/gone";

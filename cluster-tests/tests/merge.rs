@@ -28,6 +28,7 @@ fn paths_of(list: &Value) -> Vec<&str> {
 
 #[test]
 fn changes_of_a_fork_are_merged_into_the_running_sandbox() {
+    // Checks the merged files. `sleep` keeps the replaced `held` open, so it still reads "1".
     const MERGED: &str = "grep -qx fork theirs; grep -qx fork held; grep -qx mine own both
         test ! -e /etc/debian_version; grep -qx added /etc/issue; test ! -e gone
         test $(stat -c %u:%g:%a new/file) = 1000:7:640; test new/file -ef new/link

@@ -123,7 +123,7 @@ fn restarted_daemon_adopts_running_sandboxes() {
     );
     let after = ask_counter(&host, "a");
     assert_eq!(after, before + 1);
-    // The first turn after a restart compares everything, so nothing is missed.
+    // The first turn after a restart compares all files, so it finds changes made without a daemon.
     host.stop();
     host.touch_inside(&id, "/root/one");
     host.start();
@@ -300,6 +300,7 @@ fn removed_sandbox_leaves_nothing_on_the_host() {
     assert_eq!(host.find_leftovers(&ids), Vec::<String>::new());
     // Without --forget the checkpoints stay, and with them the sandbox.
     host.cli(["restore", "a"]).json();
+    // `start_counter` made the first connection.
     assert_eq!(ask_counter(&host, "a"), 2);
     assert_eq!(host.cli(["restore", "b"]).code, EXIT_NOT_FOUND);
     host.cli(["sandbox", "rm", "--forget", "a"]).json();
@@ -383,7 +384,7 @@ fn client_that_dies_during_its_input_does_not_block_the_sandbox() {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
-    // Wait until the command runs, as the second process of the sandbox.
+    // Init is the first process, the command the second.
     let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
     wait_until("the command runs", || host.processes(&id).len() >= 2);
     child.kill().unwrap();
@@ -391,6 +392,7 @@ fn client_that_dies_during_its_input_does_not_block_the_sandbox() {
     let after = host.exec("a", "echo fine");
     assert_eq!(stdout_of(&after), "fine\n");
     let turns = host.cli(["turn", "list", "a"]).json();
+    // The client's death ends the command with SIGHUP (1).
     let hung_up = turns
         .as_array()
         .unwrap()

@@ -129,6 +129,7 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap()
 }
 
+/// Uploads chunks. Returns the round of the collection on which a commit of them rests.
 async fn upload(client: &Client, chunks: &[Chunk]) -> GcRound {
     let session = SessionId([9; 16]);
     let names: Vec<ChunkName> = chunks.iter().map(|(n, _)| *n).collect();
@@ -179,7 +180,7 @@ async fn commit_turn(
     checkpoint
 }
 
-/// Returns for each turn of a sandbox whether the plan removes it, and why.
+/// Returns for each turn of a sandbox whether the plan removes its checkpoint, and why.
 fn decisions_of(plan: &Value, name: &str) -> BTreeMap<u64, (bool, Value)> {
     let sandboxes = plan["sandboxes"].as_array().unwrap();
     let of = sandboxes.iter().find(|s| s["name"] == name).unwrap();
@@ -250,7 +251,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
     let kept = store.run(&format!("retention keep a {second}"));
     assert_eq!(kept.json(), json!({"checkpoint": second, "kept": true}));
 
-    // Turns 1 and 4 are removed: no rule keeps them, and no fork depends on them.
+    // The plan removes the checkpoints of turns 1 and 4: no rule keeps them, and no fork uses them.
     let file = store.dir.path().join("plan");
     let make = format!("retention plan --out {}", file.display());
     let plan = store.run(&make).json();
@@ -268,6 +269,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
         decisions_of(&plan, "b"),
         BTreeMap::from([(1, (false, json!("head")))])
     );
+    // `trees` counts from 0, so these are turns 1 and 4.
     let gone: Vec<Chunk> = [0, 3]
         .into_iter()
         .flat_map(|i| trees[i].1.clone())
@@ -313,6 +315,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
         (&json!(gone.len()), &plan["bytes_back"], &json!(0))
     );
     assert_eq!(store.count_chunks(), before);
+    // A host may not start a collection.
     let as_host = store.process().cli(&store.host, ["gc", "run"]);
     assert_eq!(as_host.code, 1, "{as_host:?}");
     let report = store.run("gc run --grace 0s").json();

@@ -17,13 +17,14 @@ fn run_turn(host: &TestHost, script: &str) -> Value {
 fn file_in_a_directory_copied_up_by_a_dump_is_restored() {
     let host = TestHost::new();
     host.create("a");
-    // CRIU creates a directory in /tmp, which only the image had before.
+    // The dump creates a directory in `/tmp`, which copies `/tmp` from the image into the upper.
     run_turn(&host, "nohup sleep 1000 >/dev/null 2>&1 &");
     run_turn(&host, "echo x > /tmp/f");
     host.kill_and_restore("a");
     run_turn(&host, "grep -qx x /tmp/f && pgrep -x sleep");
 }
 
+/// CRIU names such a file `link_remap.N`. The sandbox's own files of such names must survive.
 #[test]
 fn open_file_whose_hard_link_was_removed_is_restored() {
     let host = TestHost::new();
@@ -45,8 +46,8 @@ fn open_file_whose_hard_link_was_removed_is_restored() {
     }
 }
 
-/// A checkpoint without a new dump must fit the process image of the last one: CRIU refuses to
-/// restore a process if a file that it holds is missing or has another size.
+/// A checkpoint without a new dump reuses the last process images, so its files must fit them.
+/// CRIU refuses to restore a process whose open file is missing or has another size.
 #[test]
 fn file_held_by_a_process_is_restored_after_others_changed_it() {
     let host = TestHost::new();
@@ -194,7 +195,7 @@ fn dead_sandbox_is_restored_into_the_room_of_its_old_files() {
     host.create("a");
     let filled = host.exec("a", "head -c 300000000 /dev/urandom > /root/big");
     assert_eq!(exit_code_of(&filled), Some(0), "{filled}");
-    // Too little stays free for the restore and the store's part, until the old files are gone.
+    // 400 MiB do not hold the restored file and the store's reserve, so the old files must go.
     let disk = rustix::fs::statvfs(host.state()).expect("the disk");
     let filler = std::fs::File::create(host.state().join("filler")).expect("made");
     let free = disk.f_bavail * disk.f_frsize;

@@ -80,6 +80,7 @@ fn sandbox_that_another_host_took_over_is_not_restored_after_lack_of_memory() {
         "sandbox", "create", "a", "--image", "small", "--memory", "128M",
     ];
     let id = id_of(&old.cli(create).json());
+    // The kernel is to kill init first, so that the whole sandbox dies.
     old.expose_init(&id);
     let new = old.start_second();
     new.cli(["restore", "a"]).json();

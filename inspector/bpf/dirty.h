@@ -3,7 +3,7 @@
 #ifndef TIDEPOOL_DIRTY_H
 #define TIDEPOOL_DIRTY_H
 
-// Whether an inode was already logged in this interval.
+// Whether the cache shows an inode as logged in this interval. The cache may have forgotten it.
 //
 // Hooks check this before the device, because this check is cheaper. An inode of another file
 // system with the same number is skipped then, which is right too: it is never logged.
@@ -14,7 +14,7 @@ static __always_inline int is_logged(const struct sandbox *sandbox, u64 ino)
 	return *(volatile u64 *)&sandbox->seen[ino & (SEEN - 1)] == (interval << 32 | (u32)ino) && !(ino >> 32);
 }
 
-// Logs an inode of the sandbox's upper directory, usually once an interval.
+// Logs an inode on the device of the sandbox's upper, usually once an interval.
 //
 // The order is log entry, count, cache word, each fully ordered: an inode that is found in the
 // cache is surely in the log.

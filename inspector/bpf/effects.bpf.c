@@ -147,7 +147,7 @@ int iter_tasks(struct bpf_iter__task *ctx)
 	record.parent_tgid = task->real_parent->tgid;
 	record.exit_state = task->exit_state;
 	// The counters of a task on a CPU move only at the next tick or switch, so the reading
-	// includes whether it is runnable.
+	// includes whether it is runnable. State 0 is `TASK_RUNNING`.
 	record.running = task->__state == 0 || is_on_run_queue(task);
 	record.start_boottime = task->start_boottime;
 	record.sum_exec_runtime = task->se.sum_exec_runtime;

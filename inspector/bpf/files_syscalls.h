@@ -18,8 +18,8 @@
 #define NR_OPENAT 257
 #define NR_EXIT_GROUP 231
 
-// Finds the open file of a descriptor. Not seen: another thread that replaces the descriptor between
-// this look and the kernel's own.
+// Finds the open file of a descriptor. Another thread can replace the descriptor between this look
+// and the kernel's own; that goes unseen.
 static __always_inline struct file *file_at(struct task_struct *task, u32 number)
 {
 	struct files_struct *files = task->files;
@@ -173,8 +173,8 @@ int tp_judge_open(u64 *ctx)
 	sandbox = sandbox_of(task, &level);
 	if (!sandbox)
 		return 0;
-	// Opening a file for writing copies it from a lower layer into the upper. Another thread may
-	// have closed the new descriptor already.
+	// Opening a file for writing copies it from a lower layer into the upper. Another thread
+	// may have closed the new descriptor already.
 	if (result >= 0)
 		changed = !file_at(task, result) || is_file(task, result);
 	else

@@ -2,6 +2,8 @@
 #ifndef TIDEPOOL_MAPS_H
 #define TIDEPOOL_MAPS_H
 
+// A cell is an entry of `SANDBOXES` and is reused. A slot numbers one registration and is not.
+
 // The registered sandboxes: an open hash table by the inode of the pid namespace, filled by the
 // loader. It lies in an array, whose look-up is a few instructions without a call. A sandbox is in
 // one of PROBES consecutive cells, starting at its hash.
@@ -167,7 +169,7 @@ static __always_inline struct sandbox *sandbox_of(struct task_struct *task, u32 
 	return 0;
 }
 
-// The number of a task at one level; 0 if it has none.
+// The thread id of a task in its pid namespace of this level; 0 if it has none.
 static __always_inline u32 number_at(struct task_struct *task, u32 level)
 {
 	struct upid upid;

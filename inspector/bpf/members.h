@@ -21,6 +21,7 @@ static __always_inline long enter_node(struct walk *walk, u32 depth, u64 entry)
 
 	if (depth >= LEVELS || !INTERNAL(entry) || entry <= HIGHEST_MARK)
 		return 1;
+	// The entry of a node is its address plus the tag 2.
 	slots = (const void *)(entry - 2) + bpf_core_field_offset(struct xa_node, slots);
 	if (bpf_probe_read_kernel(walk->slots[depth], sizeof(walk->slots[depth]), slots))
 		return 1;

@@ -45,7 +45,7 @@ static __always_inline int find_upper_above(const struct dentry *dentry, u32 dev
 	return UNKNOWN;
 }
 
-// Finds the upper that an inode is in, through each of its names.
+// Finds the upper of an inode through at most `NAMES` of its names: its cell, or an `enum owner`.
 static __noinline int find_owner(const struct inode *inode, u32 dev)
 {
 	const void *alias;
@@ -120,6 +120,7 @@ static __always_inline void log_host_write(struct task_struct *task, const struc
 		__sync_fetch_and_add(&outside->beyond, 1);
 		return;
 	}
+	// The inode is in an upper, and `at` is the cell of its sandbox.
 	*(volatile u64 *)&outside->changed = now;
 	__sync_fetch_and_add(&outside->generation, 1);
 	key = at;

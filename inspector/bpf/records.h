@@ -1,5 +1,5 @@
-// Data shared by the programs and the loader. src/ebpf/ mirrors every struct, and the
-// _Static_asserts keep the sizes equal.
+// Data shared by the programs and the loader. src/ebpf/ mirrors every struct except `walk`. The
+// `_Static_assert`s pin the sizes that it expects.
 #ifndef TIDEPOOL_RECORDS_H
 #define TIDEPOOL_RECORDS_H
 
@@ -9,7 +9,7 @@
 // A registered sandbox: a cell of SANDBOXES, mapped into the loader's memory.
 //
 // The loader writes the first cache line, except `full`; the programs write the rest. Counters only
-// grow: a reader compares them and never resets them, so no increment is lost.
+// grow, so no increment is lost. Only `rings` is reset, when the loader claims the cell.
 struct sandbox {
 	u32 pid_ns; // 0 if the cell is free; written last when it is claimed
 	u32 slot;   // never used twice while the programs are loaded
@@ -100,7 +100,7 @@ struct task_record {
 	u64 pcount;
 	char comm[16];
 	// The registers with which it will return to user mode.
-	u64 known; // 1 in 64-bit code on x86-64; otherwise the registers are 0
+	u64 known; // 1 if they were read: only by `iter_tasks`, in 64-bit code on x86-64
 	u64 orig_ax;
 	u64 ax;
 	u64 ip;

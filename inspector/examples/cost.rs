@@ -33,7 +33,7 @@ fn main() {
     let inspector = Inspector::load(&options).expect("loaded");
     let (mut with, mut without, mut takes) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..2 * rounds {
-        // Without, with, with, without: a steady drift affects both equally.
+        // Without probes, with, with, without: a steady drift affects both equally.
         let watch = (round % 2 == 0) != (round % 4 < 2);
         let (cpu, take) = measure_unpacking(watch.then_some(&inspector), files);
         if round < 2 {
@@ -96,7 +96,7 @@ fn measure_unpacking(inspector: Option<&Inspector>, files: usize) -> (Duration, 
             let inner = libc::fork();
             if inner == 0 {
                 let mut byte = [0];
-                // Wait until the pid is read: it comes through the same pipe.
+                // Write to `done_w` only after the main process has read our pid from that pipe.
                 go_r.read_exact(&mut byte).expect("told");
                 mount_overlay(dir.path());
                 done_w.write_all(b"m").expect("said");
@@ -127,6 +127,7 @@ fn measure_unpacking(inspector: Option<&Inspector>, files: usize) -> (Duration, 
             upper_dir: dir.path().join("upper"),
         };
         let slot = i.register(&target).expect("registered");
+        // The first reading lists no inodes, so it is not the one to measure.
         i.take(slot).expect("taken");
         slot
     });

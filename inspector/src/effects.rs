@@ -93,7 +93,7 @@ pub struct ProcessEvent {
     pub ns_tid: u32,
     /// Process id in the sandbox's pid namespace.
     pub ns_tgid: u32,
-    /// Process id of the parent, on the host.
+    /// Process id of the parent, on the host. At the birth of a thread it is its own process.
     pub parent_tgid: u32,
     /// Start in nanoseconds since boot. Together with `tid` it identifies the task for good.
     pub start_boottime_ns: u64,
@@ -127,7 +127,8 @@ pub struct ExitEvent {
     pub status: i32,
 }
 
-/// A position in the activity of a sandbox. Two marks differ if something happened between them.
+/// The counters of a sandbox at a reading. Two marks differ if the probes saw a file change or a
+/// process event between them. With the `walk` probe set all marks are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// The kernel's counters of file changes: `logged`, `overflow` and `calls`.

@@ -48,7 +48,7 @@ pub enum InspectorError {
         /// The reason.
         why: &'static str,
     },
-    /// The limit of registered sandboxes is reached.
+    /// The limit of registered sandboxes is reached, or their table has no place for this one.
     #[error(
         "cannot register another sandbox: the limit of {limit} is reached; unregister one first"
     )]
@@ -81,6 +81,7 @@ impl InspectorError {
     /// Says that permission is missing if that is the cause of `e`, and `what` otherwise.
     pub(crate) fn unsupported(what: &str, e: impl Error + Send + Sync + 'static) -> Self {
         let errno = find_errno(&e);
+        // The verifier also rejects a program with `EACCES`, so for root that is no denial.
         let denied = errno == Some(libc::EPERM)
             || errno == Some(libc::EACCES) && !rustix::process::geteuid().is_root();
         let what = match denied {
@@ -97,7 +98,7 @@ impl InspectorError {
     }
 }
 
-/// The error number at the end of a chain of errors, if it has one.
+/// The error number of the first `io::Error` in a chain of errors, if it has one.
 fn find_errno(e: &(dyn Error + 'static)) -> Option<i32> {
     let mut next = Some(e);
     while let Some(e) = next {

@@ -117,7 +117,7 @@ impl Inspector {
     /// Drains the kernel's bounded logs into this process, for all sandboxes.
     ///
     /// Readings are correct without it. Called from time to time, it keeps a busy turn from
-    /// overflowing the logs, which would make its reading report everything.
+    /// overflowing the logs, which would make its reading report every file as changed.
     ///
     /// # Errors
     /// None so far.
@@ -158,7 +158,7 @@ impl Inspector {
         Ok(writes.to_objects(processes).collect())
     }
 
-    /// How often tasks were read without visiting those of others. Only for tests.
+    /// How often a sandbox's tasks were read without visiting all of the host. Only for tests.
     #[doc(hidden)]
     #[must_use]
     pub fn quick_readings(&self) -> u64 {
@@ -191,7 +191,8 @@ impl Inspector {
     /// and a thaw move its counters. A second watch of the same sandbox ends the first.
     ///
     /// # Errors
-    /// [`InspectorError::UnknownSlot`], or a failed call into the kernel.
+    /// [`InspectorError::UnknownSlot`], a failed call into the kernel, or
+    /// [`InspectorError::NotInSet`] with the `walk` probe set.
     pub fn watch_thaw(&self, slot: SandboxSlot) -> Result<ThawWatch, InspectorError> {
         ThawWatch::begin(&self.registry, slot)
     }

@@ -17,7 +17,7 @@
 //!
 //! Rules of the whole crate:
 //! - **Doubt means more.** An overflow, a lost event, a skipped hook or an unsupported file system
-//!   makes a reading report that everything may have changed, with the reason.
+//!   makes a reading report that every file may have changed, or that process events were lost.
 //! - **No change falls between two readings.** See `docs/design/01-dirty-inodes.md`.
 //! - **Filter first.** Programs drop tasks outside sandboxes early, except to detect host writes.
 //!

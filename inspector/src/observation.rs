@@ -37,9 +37,9 @@ pub struct Processes {
     pub alive: u64,
     /// Living processes that ran since the baseline.
     pub ran: Option<u64>,
-    /// Living processes that were born since the baseline.
+    /// Living processes that were born, or got a new thread, since the baseline.
     pub born: Option<u64>,
-    /// Processes of the baseline that have ended.
+    /// Processes that have ended, or lost a thread, since the baseline.
     pub exited: Option<u64>,
     /// Process events were lost while processes live.
     pub lost: bool,
@@ -67,7 +67,7 @@ pub struct Observation {
     pub differs: Option<Vec<String>>,
     /// Counts of processes, without the first one.
     pub processes: Processes,
-    /// The fate of each changed process: `pid comm: event`.
+    /// For users: `pid comm: event` for each changed process, and a line if the host changed files.
     pub happened: Vec<String>,
 }
 
@@ -76,7 +76,7 @@ pub struct Observation {
 pub enum Changed {
     /// It surely did not.
     No,
-    /// It surely did.
+    /// It did, or the baseline was incomplete.
     Yes,
     /// This cannot be told.
     Unknown,
@@ -160,6 +160,7 @@ fn compare_memory(
     if ipc || has_unread_mounts || memory.unsure.is_some() {
         return Changed::Unknown;
     }
+    // The System V objects of the baseline are gone.
     if before.ipc {
         return Changed::Yes;
     }

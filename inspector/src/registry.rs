@@ -37,7 +37,7 @@ pub(crate) struct Registry {
     ignore_host_writes: bool,
     own_pid_ns: Option<u64>,
     next_slot: u32,
-    /// How often the tasks of a sandbox were read without visiting others.
+    /// How often a sandbox's tasks were read without a walk over all tasks of the host.
     fast_task_readings: u64,
     /// By slot.
     sandboxes: HashMap<u32, RegisteredSandbox>,
@@ -52,7 +52,8 @@ struct RegisteredSandbox {
     upper_dev: u64,
     /// Why the probes do not see this file system, if so.
     unsupported: Option<String>,
-    /// Reads its tasks fast. None before they were read once in the slow way.
+    /// Reads its tasks fast. None before the first slow reading, with too many tasks, or if the
+    /// kernel lacks this iterator.
     members: Option<MemberIterator>,
     /// Its System V objects. None before the first reading.
     ipc: Option<IpcLists>,
@@ -69,7 +70,7 @@ struct KernelState {
     /// The interval that ended with this reading.
     interval: u64,
     counters: Counters,
-    /// Host writes whose place could not be found.
+    /// Counts host writes that may or may not have been in an upper.
     unresolved_host_writes: u64,
 }
 
@@ -232,7 +233,7 @@ impl Registry {
         Ok(slot)
     }
 
-    /// Makes a sandbox known to the programs. None with the `walk` probe set.
+    /// Makes a sandbox known to the eBPF programs. None with the `walk` probe set.
     fn claim_cell(
         &mut self,
         pid_ns: u32,
@@ -323,8 +324,8 @@ impl Registry {
             process_events_lost: std::mem::take(&mut pending.events_lost),
             mark: Mark::from(&now.counters),
         };
-        // A file that came into a directory in the tick of the sandbox's own change raised no
-        // event. See "Same tick" in docs/design/03-changes-from-the-host.md.
+        // The host may have moved a file into the upper unseen, so forget which inodes are outside.
+        // See "Same tick" in docs/design/03-changes-from-the-host.md.
         if probe_set == ProbeSet::Ctime
             && now.counters.logged != before.logged
             && let Some(probes) = &self.probes
@@ -399,7 +400,7 @@ impl Registry {
         })
     }
 
-    /// Reads which processes' memory others have written so far.
+    /// Returns the writes that the memory of the sandbox's processes has received through `/proc`.
     pub(crate) fn read_memory_writes(
         &mut self,
         slot: SandboxSlot,
@@ -471,8 +472,8 @@ impl RegisteredSandbox {
         if now.counters.rings > 0 {
             return Some("an asynchronous ring may change files without system calls".into());
         }
-        // A file that is mapped now was mapped by a call that counted, or before the last reading.
-        // One that was mapped then may have been stored to and unmapped since.
+        // A store to a shared mapping needs no system call. A file that was mapped at the last
+        // reading counts too: it may have been changed and unmapped since.
         if let Some(path) = mapped_file {
             return Some(format!("{} is mapped shared", path.display()));
         }

@@ -29,6 +29,7 @@ pub struct ThawWatch {
     id: WatchId,
     /// The threads while frozen.
     frozen: Vec<TaskRecord>,
+    /// How often the kernel had skipped a watch's hook at the start. A later skip may hide a call.
     skipped_hooks: u64,
 }
 
@@ -42,7 +43,8 @@ impl fmt::Debug for ThawWatch {
 }
 
 impl ThawWatch {
-    /// Begins to count, then reads the frozen threads. Only then may the caller thaw them.
+    /// Begins to count system calls and signals, then reads the frozen threads. Only then may the
+    /// caller thaw them.
     pub(crate) fn begin(
         shared: &Arc<Mutex<Registry>>,
         slot: SandboxSlot,

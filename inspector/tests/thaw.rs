@@ -169,7 +169,7 @@ impl Watched {
     }
 }
 
-/// Ways to wait: name, program, and whether the call returns `EINTR` after a dump.
+/// Ways to wait: name, program, and whether one of its threads gets `EINTR` after a dump.
 const IDLE: &[(&str, &str, bool)] = &[
     (
         "accept",
@@ -246,7 +246,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
     }
     watched.settle();
     let threads = watched.tasks().tasks.len();
-    // The program `threads` starts four more tasks, and `shell` one.
+    // A lower bound: the program `threads` starts four more tasks, and `shell` one.
     assert!(threads >= IDLE.len() + 5, "{threads}");
     for round in 0..20 {
         let watch = watched.dump().await;
@@ -270,6 +270,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
             .ran_since(&tasks);
         ran.retain(|r| r.task.tgid != watched.init);
         assert!(ran.is_empty(), "round {round}: {ran:?}");
+        // The baseline includes init, which `threads` omits.
         assert_eq!(tasks.tasks.len(), threads + 1);
     }
     // A process that runs later differs from the baseline.

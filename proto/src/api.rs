@@ -15,7 +15,7 @@
 //! | `GET /v1/sandboxes/{sandbox}` | | [`SandboxInfo`] |
 //! | `DELETE /v1/sandboxes/{sandbox}?forget=bool` | | `{}`; with `forget` its checkpoints go too |
 //! | `POST /v1/sandboxes/{sandbox}/pause`, `/resume` | | [`SandboxInfo`] |
-//! | `POST /v1/sandboxes/{sandbox}/stop` | | `{}`; it ends after a checkpoint |
+//! | `POST /v1/sandboxes/{sandbox}/stop` | | `{}`; the sandbox ends after a checkpoint |
 //! | `GET /v1/sandboxes/{sandbox}/usage` | | [`SandboxUsage`] |
 //! | `GET /v1/annotations` | | `[Annotation]` of all sandboxes that have one |
 //! | `GET /v1/sandboxes/{sandbox}/annotation` | | [`Annotation`] |
@@ -26,14 +26,14 @@
 //! | `GET /v1/sandboxes/{sandbox}/execs` | | `[ExecInfo]`: the commands under way |
 //! | `GET /v1/sandboxes/{sandbox}/jobs` | | `[JobInfo]`: the running ones in detail |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/input` | [`SendInput`] | `{}` |
-//! | `POST /v1/sandboxes/{sandbox}/execs/{key}/stdin` | raw bytes, streamed | `{}` at their end, which closes stdin |
+//! | `POST /v1/sandboxes/{sandbox}/execs/{key}/stdin` | a stream; its end closes stdin | `{}` |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/resize` | [`Resize`] | `{}` |
 //! | `POST /v1/sandboxes/{sandbox}/execs/{key}/signal` | [`SendSignal`] | `{}` |
 //! | `GET /v1/sandboxes/{sandbox}/turns?from=N&limit=N` | | `[TurnInfo]` |
 //! | `GET /v1/sandboxes/{sandbox}/checkpoints` | | `[CheckpointInfo]` |
 //! | `POST /v1/sandboxes/{sandbox}/checkpoints` | | events, then [`TurnInfo`] |
 //! | `GET /v1/sandboxes/{sandbox}/checkpoints/{checkpoint}` | | [`CheckpointInfo`] |
-//! | `GET /v1/sandboxes/{sandbox}/diff?from=C&to=C` | | [`CheckpointDiff`]; without `to` the newest |
+//! | `GET /v1/sandboxes/{sandbox}/diff?from=C[&to=C]` | | [`CheckpointDiff`] up to `to` or newest |
 //! | `POST /v1/sandboxes/{sandbox}/restore` | [`RestoreRequest`] | events, then [`RestoreInfo`] |
 //! | `POST /v1/sandboxes/{sandbox}/rollback` | [`RestoreRequest`] | events, then [`RestoreInfo`] |
 //! | `POST /v1/sandboxes/{sandbox}/move` | [`MoveSandbox`] | [`SandboxInfo`], once it runs there |
@@ -130,6 +130,7 @@ pub struct HostInfo {
 /// Asks for a token with which hosts join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteHosts {
+    /// The lifetime of the token.
     pub minutes: u64,
     /// How many hosts may use the token.
     pub uses: u32,
@@ -151,7 +152,7 @@ pub struct ChangeHost {
 /// Moves all sandboxes of a host to others, because its machine will be taken away.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvacuateHost {
-    /// The time that is left.
+    /// The time from now until the machine is taken away.
     pub deadline_ms: u64,
 }
 
@@ -184,7 +185,8 @@ pub struct StoreStatus {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub logical_bytes: u64,
     pub ready: bool,
-    /// In a cluster: how many nodes have a copy of everything. A minority of them may be lost.
+    /// The lowest number of living voters in any raft group of the store. `None` outside a cluster,
+    /// or if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u64>,
 }
@@ -277,7 +279,7 @@ pub struct Annotation {
     pub sandbox: String,
     /// At most 128 KiB.
     pub text: String,
-    /// A change names the version that it replaces. Any other is a conflict.
+    /// A write must carry the version that it replaces. Any other version is a conflict.
     pub version: u64,
 }
 
@@ -379,7 +381,7 @@ pub struct Activity {
     pub exposed_us: Vec<u64>,
     /// Answers that came from the journal.
     pub replayed_answers: u64,
-    /// Answers that an agent got although their turn was not safe.
+    /// Answers that an agent got although their checkpoint or journal entry was late or had failed.
     pub unprotected_answers: u64,
 }
 
@@ -413,7 +415,7 @@ pub struct Arrival {
     pub fetched_bytes: u64,
 }
 
-/// The death of a sandbox that no user asked for.
+/// An end of a sandbox that no user asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxDeath {
     pub reason: DeathReason,
@@ -458,6 +460,7 @@ pub struct TurnInfo {
     pub stats: TurnStats,
     /// Bytes of the turn record in the store, in addition to `stats.sent_bytes`.
     pub record_bytes: u64,
+    /// `None` for a turn without a command.
     pub status: Option<ExitStatus>,
 }
 
@@ -552,7 +555,7 @@ pub struct ForkMany {
     /// The forks are called `NAME-1`, `NAME-2` and so on.
     pub name: String,
     pub count: u32,
-    /// Other names for the first forks.
+    /// The first forks take these names instead of the numbered ones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
     /// As in [`ForkRequest`].

@@ -84,7 +84,7 @@ impl From<&Compat> for HostProfile {
 }
 
 impl HostProfile {
-    /// Lists why processes that ran on this host cannot be restored on another.
+    /// Lists why processes that ran on this host cannot be restored on `other`. Empty if they can.
     pub fn list_misfits(&self, other: &Self) -> Vec<String> {
         let mut misfits = Vec::new();
         if self.arch != other.arch {

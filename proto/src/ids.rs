@@ -1,4 +1,4 @@
-//! Typed ids. Each prints as hex or decimal and parses back from that text.
+//! Typed ids. Each prints as hex, decimal or a label, and parses back from that text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -112,7 +112,7 @@ macro_rules! number_id {
 }
 
 hex_id!(
-    /// The name of a chunk: the BLAKE3 hash of its plaintext, keyed by its dedup domain.
+    /// The name of a chunk: the BLAKE3 hash of its plaintext and links, keyed by its dedup domain.
     ChunkName,
     32
 );
@@ -133,8 +133,8 @@ hex_id!(
     16
 );
 hex_id!(
-    /// The id of an upload, whose pins keep chunks alive until it ends. Random, chosen by the
-    /// client.
+    /// The id of an upload. The store keeps its chunks from collection until it ends. Random,
+    /// chosen by the client.
     SessionId,
     16
 );

@@ -39,7 +39,7 @@ pub struct Manifest {
     pub upper: TreeId,
     /// The dumped processes. `None` if only the sandbox's init ran, which starts anew.
     pub processes: Option<ProcessImage>,
-    /// The sandbox's specification, as JSON that the host daemon defines.
+    /// The sandbox's specification: JSON that the host daemon defines, in a `SealedRecord`.
     pub spec: Vec<u8>,
     /// The key to talk to the sandbox's init is derived from this and the domain's key. Not secret.
     pub init_nonce: [u8; 32],

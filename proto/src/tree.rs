@@ -83,7 +83,7 @@ pub enum Kind {
     File {
         content: Content,
         /// Equal for all names of a hard-linked inode: the first 8 bytes of the hash of its first
-        /// path. `None` for a file with one name.
+        /// path in byte order. `None` for a file with one name.
         link_group: Option<u64>,
     },
     /// The node of its children, or `None` if it is empty.

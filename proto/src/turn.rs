@@ -1,7 +1,7 @@
 //! Turn records: the effects, the verdict and the journaled result of one turn.
 //!
 //! A record is small: evidence is a bounded sample with totals, and longer output is stored as
-//! chunks. The record of a Clean turn stays under 1 KiB.
+//! chunks. The record of a `Clean` turn usually stays under 1 KiB, unless it journals an answer.
 //!
 //! Hosts seal a record with the key of their domain. A store node reads only the [`TurnHeader`].
 //!
@@ -16,7 +16,7 @@ use crate::recipe::BlobRef;
 
 const FORMAT: &str = "turn record";
 /// Older versions are read, but not written. Version 1 has no request digest and no truncated flag,
-/// version 2 has no conversation and fewer times.
+/// version 2 has no conversation, `observed_us` or `captured_us`.
 const VERSION: u8 = 4;
 /// Marks a sealed record: a header in clear, then an encrypted record of any other version.
 const SEALED_VERSION: u8 = 3;
@@ -174,7 +174,8 @@ pub struct TurnStats {
     pub full_bytes: u64,
     /// Microseconds for which the sandbox was frozen.
     pub frozen_us: u64,
-    /// Microseconds from the end of the command, or of the model's answer, to the commit.
+    /// Microseconds for which the result was held back: from the end of the command, or of the
+    /// model's answer, until the commit began.
     pub exposed_us: u64,
     /// Microseconds from the same start until the changes were known.
     #[serde(default)]
@@ -188,7 +189,7 @@ pub struct TurnStats {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conversation {
     /// The first turn with an answer that the record's checkpoint has not seen. After a restore of
-    /// that checkpoint, the answers from this turn on are replayed.
+    /// that checkpoint, the answers from that turn on are replayed. `None`: nothing is replayed.
     pub unseen_from: Option<TurnNo>,
     /// The answer that this turn journals.
     pub answer: Option<ModelAnswer>,
@@ -220,7 +221,7 @@ pub struct TurnRecord {
     pub checkpoint: CheckpointId,
     pub evidence: Evidence,
     pub stats: TurnStats,
-    /// `None` for a turn without a command: the creation, or a checkpoint on request.
+    /// `None` for a turn without a command, such as the creation or a journaled answer.
     pub result: Option<ExecResult>,
     pub conversation: Conversation,
 }
@@ -229,7 +230,7 @@ pub struct TurnRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TurnHeader {
     pub turn: TurnNo,
-    /// The idempotency key, in a sealed record as [`hide_key`] returns it.
+    /// The idempotency key. A sealed record has only its hash, from [`hide_key`].
     pub key: String,
     pub checkpoint: CheckpointId,
     /// The chunks of journaled output and answers.
@@ -315,7 +316,7 @@ impl TurnRecord {
         Ok(record)
     }
 
-    /// Returns the chunks of journaled output and answers, which have no links.
+    /// Returns the chunks of journaled output and answers. These chunks link to no others.
     pub fn links(&self) -> impl Iterator<Item = ChunkName> + '_ {
         let outputs = self.result.iter().flat_map(|r| [&r.stdout, &r.stderr]);
         let answer = self.conversation.answer.iter().map(|answer| &answer.body);

@@ -52,7 +52,7 @@ pub const ANSWER_BYTES: usize = 4 << 20;
 pub const MAX_RECORD_NAME: usize = 256;
 /// The most bytes of a sandbox's metadata or of an image's record.
 pub const MAX_RECORD: usize = 256 << 10;
-/// The longest lifetime of a session without renewal, in milliseconds.
+/// The longest lifetime of an upload session without renewal, in milliseconds.
 pub const MAX_SESSION_TTL_MS: u64 = 24 * 3600 * 1000;
 
 /// Replaces the number of links in [`response::GcLinks`] if the chunk is missing.

@@ -30,6 +30,7 @@ fn decode_as_every_format(bytes: &[u8]) {
     }
     if let Ok(t) = TurnRecord::decode(bytes) {
         match bytes[0] {
+            // `encode` writes the newest version, so the bytes of an old record differ.
             1 => assert_eq!(TurnRecord::decode(&t.encode()).unwrap(), t),
             _ => assert_eq!(t.encode(), bytes),
         }
@@ -147,7 +148,8 @@ proptest! {
             }
         }
         decode_as_every_format(&bytes);
-        // The same with a valid checksum, to test the checks behind it.
+        // Samples from 4 on end in a checksum. Repair it, to test the checks behind it. This works
+        // only for the bare chunk bodies, from 6 on.
         if which >= 4 && bytes.len() > 16 {
             let at = bytes.len() - 16;
             let sum = blake3::hash(&bytes[..at]);

@@ -77,6 +77,7 @@ extern "C" fn init(_stage: c_int) -> c_int {
         prctl(PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP, 0, 0, 0) == 0
             && setresgid(UNCHANGED, id, UNCHANGED) == 0
             && setresuid(UNCHANGED, id, UNCHANGED) == 0
+            // The change of user has made the process non-dumpable: undo that.
             && prctl(PR_SET_DUMPABLE, 1, 0, 0, 0) == 0
             && pthread_atfork(None, None, Some(become_root)) == 0
     };

@@ -66,7 +66,7 @@ pub(crate) fn measure(options: &Options) -> Result<Value> {
     run_turn(&Api::new(first.socket())?, "world", &start)?;
     let shown = first.cli(["sandbox", "show", "world"]).json();
     let checkpoint = shown["checkpoint"].as_str().context("no checkpoint")?;
-    // Otherwise its host would make all forks.
+    // A running parent's host would make all forks. The checkpoint outlives this removal.
     first.cli(["sandbox", "rm", "world"]).json();
     let parent_bytes = read_store("chunk_bytes")?;
 

@@ -30,6 +30,7 @@ pub(crate) fn elapsed_ms(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1000.0
 }
 
+/// Rounds to two decimal places.
 pub(crate) fn round(figure: f64) -> f64 {
     (figure * 100.0).round() / 100.0
 }

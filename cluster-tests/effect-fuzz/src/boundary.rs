@@ -1,8 +1,8 @@
 //! A turn boundary like that of the daemon. `run.rs` takes one after each turn.
 //!
-//! It waits until only the first process is active and observes the sandbox with [`observe`]. If
-//! files may have changed, it re-arms shared mappings with [`rearm::mapped`] and captures the dirty
-//! inodes, or all files if any may have changed. [`Reported`] collects the reported changes until
+//! It waits until all processes are idle and observes the sandbox with [`observe`]. If files may
+//! have changed, it re-arms shared mappings with [`rearm::mapped`] and captures the dirty inodes,
+//! or all files if the inspector cannot list them. [`Reported`] collects the reported changes until
 //! the next comparison with the real state, [`crate::truth`].
 
 use std::collections::BTreeSet;
@@ -29,12 +29,13 @@ const MEMORY_WRITE: &str = "memory of process ";
 /// The changes reported since the last comparison.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reported {
+    /// A capture gave another tree than the one before. Dirty inodes alone do not count.
     pub(crate) files: bool,
     /// Memory files or IPC objects changed.
     pub(crate) memory: bool,
     /// Changes of mounts and of kernel state of processes.
     pub(crate) around: Vec<String>,
-    /// The host's ids of processes that ran, started or ended.
+    /// The host's ids of processes that ran, started or ended, or whose memory was written to.
     pub(crate) processes: BTreeSet<u32>,
 }
 
@@ -66,6 +67,7 @@ pub(crate) struct Watched<'a> {
     pub(crate) defect: Option<Break>,
     pub(crate) broken: Broken,
     pub(crate) key: DomainKey,
+    /// The index of the last capture. `None` before the first boundary.
     pub(crate) index: Option<TreeIndex>,
     pub(crate) baseline: Baseline,
     pub(crate) reported: Reported,
@@ -142,8 +144,7 @@ impl Watched<'_> {
         }
     }
 
-    /// Waits until all processes but the first are idle, so that the truth is of the same moment as
-    /// the boundary.
+    /// Waits until all processes are idle, so that the boundary and the truth see the same state.
     ///
     /// A task that waits for a disk or a lock does not run, but continues by itself, even after a
     /// stop signal. The daemon's freezer waits for such tasks too.

@@ -1,7 +1,7 @@
 //! Deliberately broken inspectors, which the fuzzer must catch. `--break` selects one.
 //!
-//! `WOnly`, `NoJournal` and `PagesOnly` leave out real hooks. The others change the inspector's
-//! results as a plausible bug would.
+//! `WOnly`, `NoJournal` and `PagesOnly` leave out real hooks, and `NoOutside` sets an option of the
+//! inspector. The others change its results or the re-arming, as a plausible bug would.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
@@ -62,7 +62,7 @@ const TICK_NS: i64 = 1_000_000_000;
 /// Drops dirty inodes from readings, as the chosen [`Break`] demands.
 pub(crate) struct Broken {
     defect: Option<Break>,
-    /// Change times of files at the last boundary at which each was dirty.
+    /// For `NoTickGuard`: by inode, a file's change time when it last stayed in a reading.
     changed: HashMap<u64, i64>,
 }
 

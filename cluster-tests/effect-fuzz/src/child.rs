@@ -2,8 +2,8 @@
 //! calls [`run`] when it finds itself in a sandbox.
 //!
 //! The first process reads a turn (a count and as many lines) and passes each line to the process
-//! in its slot, one after the other. All other processes wait in a read of their own pipe. Between
-//! two turns all are therefore idle, and nothing depends on scheduling.
+//! in its *slot*, the number that starts the line. The other processes wait in a read of their own
+//! pipe, so nothing depends on scheduling. Only after `loop` does one work on until its next line.
 
 use std::fs::{self, File};
 use std::io::{PipeReader, PipeWriter, Read, Write};
@@ -43,6 +43,7 @@ fn add_mounts(inside: &Inside) -> Result<()> {
 /// A process and its pipes. The pipes of all slots exist before any process, so that each inherits
 /// them.
 struct Slot {
+    /// 0 while the slot is empty. Slot 0, the first process, keeps that value.
     pid: i32,
     lines: (PipeReader, PipeWriter),
     answers: (PipeReader, PipeWriter),
@@ -122,7 +123,8 @@ fn block_signal(signal: i32) -> Result<()> {
     Ok(())
 }
 
-/// Runs an operation in this process.
+/// Runs an operation here, or with the prefix `bear` in a short-lived child. Returns `ok`, `pid N`
+/// after a fork, or an error message.
 fn execute(slots: &[Slot], held: &mut Held, words: &[&str]) -> String {
     let outcome = match words {
         ["fork", k] => return fork(slots, held, k),

@@ -116,6 +116,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// Runs the recovery fuzzer. Returns the number of findings.
 fn run_recover(arguments: &RecoverArguments) -> Result<u64> {
     let plan = recover::Plan {
         seeds: arguments.seeds.clone(),
@@ -152,6 +153,7 @@ fn run_recover(arguments: &RecoverArguments) -> Result<u64> {
     Ok(findings)
 }
 
+/// Runs the effect fuzzer. Returns the number of seeds with a missed change.
 fn fuzz(arguments: &Arguments) -> Result<u64> {
     let (needed, leave_out) = arguments.broken.and_then(Break::leave_out).unzip();
     if let (Some(needed), Some(asked)) = (needed, arguments.probe_set) {

@@ -24,7 +24,7 @@ pub struct Counts {
     pub operations: u64,
     /// Operations that succeeded.
     pub done: u64,
-    /// Turns that changed nothing.
+    /// Quiet turns that changed nothing, judged by the truth right before and after them.
     pub clean: u64,
     /// Turns without known changes, but with IPC objects, whose contents the truth does not
     /// include.
@@ -73,7 +73,7 @@ struct SeedRun<'a> {
     counts: Counts,
 }
 
-/// Runs the turns of one seed until the first missed change.
+/// Runs the turns of the seed `number` until the first missed change.
 pub fn run_seed(
     options: &Options<'_>,
     number: u64,
@@ -109,7 +109,7 @@ pub fn run_seed(
 impl SeedRun<'_> {
     fn run_turns(&mut self, seed: u64, turns: u64) -> Result<Option<Miss>> {
         let mut script = Script::new(seed);
-        // Capture everything before the first turn.
+        // The first boundary captures all files. Its reports belong to no turn and are dropped.
         self.watched.take_boundary()?;
         self.truth = self.read_truth()?;
         self.watched.reported = Reported::default();
@@ -209,6 +209,7 @@ impl SeedRun<'_> {
             bail!("nothing was captured");
         };
         let (upper, options) = (watched.sandbox.upper(), CaptureOptions::default());
+        // This reads all files again. `index` only keeps a directory's mtime from counting.
         let full =
             capture::capture_tree(&upper, &watched.key, options, Some(index), &mut NullSink)?;
         if full.tree != index.tree() {

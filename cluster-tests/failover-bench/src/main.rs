@@ -55,7 +55,9 @@ struct Report {
     recovered: usize,
     lost_turns: u64,
     doubled_turns: u64,
+    /// Kills after which the task's state was wrong, or its command failed.
     wrong_states: usize,
+    /// The times from death to answer, only for commands sent after the death.
     answers: Vec<Duration>,
     /// The time from death to answer, split into [`STEPS`].
     steps: [Vec<Duration>; STEPS.len()],
@@ -106,9 +108,8 @@ fn run(arguments: &Arguments) -> Result<bool> {
     Ok(nothing_lost)
 }
 
-/// Kills the sandbox's host, and waits for the answer of a command from another. Half of the
-/// commands are under way when their host dies. The others come right after its death, and are
-/// measured.
+/// Kills the sandbox's host, awaits a command sent through another host, and restarts the dead one.
+/// Half of the commands are under way at the kill. Only the others, sent after it, are timed.
 fn kill_host(
     fleet: &mut Fleet,
     task: &mut Task,

@@ -42,7 +42,7 @@ while True:
 pub(crate) struct State {
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
-    /// The process forgot turns, or its memory changed.
+    /// The process counted too few or too many turns, or its memory changed.
     pub(crate) wrong_memory: bool,
 }
 
@@ -81,8 +81,8 @@ impl Task {
         number.unwrap_or_else(|| panic!("no host runs the task: {shown}"))
     }
 
-    /// Splits the time from the death of a host to the answer of a command. Empty if the sandbox
-    /// did not move: its command had ended before.
+    /// Splits the time from the death of a host to the answer of a command into `STEPS` of
+    /// `main.rs`. Empty if no host has restored the sandbox since the death.
     pub(crate) fn split_failover(
         &self,
         asked: &TestHost,
@@ -120,8 +120,8 @@ impl Task {
         command.spawn().expect("the command line runs")
     }
 
-    /// Waits for the answer, and compares it with the turns so far. None if there is no good
-    /// answer.
+    /// Waits for the answer, and compares it with the turns so far. Returns `None` if the command
+    /// failed or its output cannot be parsed.
     pub(crate) fn finish_turn(&self, command: Child) -> Option<Answer> {
         let output = command.wait_with_output().expect("it ends");
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

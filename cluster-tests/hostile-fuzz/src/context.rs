@@ -77,7 +77,7 @@ impl<'a> Context<'a> {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs the command line. It is a finding if that takes longer than `limit`.
+    /// Runs `tidepool` with these arguments. After `limit`, kills it and reports a finding.
     pub(crate) fn request(&self, words: &[&str], limit: Duration) -> CommandOutput {
         let client = self.host.command(words);
         let mut command = Command::new("timeout");
@@ -106,7 +106,7 @@ impl<'a> Context<'a> {
         }
         let at = self.started.elapsed().as_secs();
         let mut shared = self.lock();
-        // The watch sees lasting faults again until the end of the run.
+        // `run.rs` checks the host periodically, so it reports a lasting fault many times.
         if shared.findings.contains(&finding) {
             return;
         }

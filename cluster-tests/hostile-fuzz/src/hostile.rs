@@ -24,11 +24,11 @@ pub(crate) struct Hostile<'a> {
     context: &'a Context<'a>,
     number: usize,
     random: Random,
-    /// The sandboxes so far. Each has a new name.
+    /// The number of creations so far. It gives each sandbox a new name.
     generation: u32,
     /// The id of the sandbox, while there is one.
     id: Option<String>,
-    /// Raids in a row that could not start.
+    /// Raids in a row that found no program or committed no turn.
     failures: u32,
 }
 
@@ -179,6 +179,7 @@ impl<'a> Hostile<'a> {
         }
     }
 
+    /// Sends a restore, rollback or fork, and counts it as a restore if it succeeds.
     fn restore(&mut self, words: &[&str]) {
         let restored = self.request(words).code == 0;
         self.context

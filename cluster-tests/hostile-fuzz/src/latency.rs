@@ -75,7 +75,7 @@ impl Comparison {
     }
 
     /// Returns whether the median or the 95th percentile grew to more than `limit` times its quiet
-    /// value. Few turns prove nothing.
+    /// value. Returns false if either phase has fewer than `MIN_TURNS` turns.
     pub(crate) fn exceeds(&self, limit: f64) -> bool {
         self.quiet.turns.min(self.raging.turns) >= MIN_TURNS
             && self.median_ratio().max(self.p95_ratio()) > limit

@@ -14,7 +14,7 @@ use crate::inside::resident::{self, Memory};
 
 const NAME: &str = "neighbour";
 const FILES: usize = 16;
-/// Bytes of one file. They travel as an argument.
+/// Bytes of one file. The content must fit into one argument of a command.
 const FILE_BYTES: usize = 2000;
 /// Far more than a turn takes, also beside hostile sandboxes.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);

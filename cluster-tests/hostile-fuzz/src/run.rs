@@ -19,7 +19,7 @@ use crate::neighbour::{Neighbour, TURNS};
 use crate::watch::HostWatch;
 
 const HOSTILE_SANDBOXES: usize = 3;
-/// The disk of the daemon's state, so that a full one harms nobody else on this machine.
+/// Size of the separate file system for the daemon's state. Filling it harms no other program.
 const DISK_MIB: u64 = 12 << 10;
 const QUIET_TIME: Duration = Duration::from_secs(8);
 const RAGING_TIME: Duration = Duration::from_secs(16);
@@ -31,7 +31,7 @@ const WATCH_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub(crate) minutes: u64,
-    /// How much longer the neighbour's turns may take beside raging sandboxes.
+    /// How many times longer the neighbour's turns may take beside raging sandboxes.
     pub(crate) max_ratio: f64,
     pub(crate) verbose: bool,
     pub(crate) damage: Option<Damage>,
@@ -173,7 +173,7 @@ impl Phases<'_> {
             })?;
             neighbour.restore()?;
             context.set_phase(Phase::Quiet);
-            // Requests of the hostile sandboxes may take a while.
+            // Turns count as raging until each hostile sandbox has finished its step and paused.
             measure(&mut neighbour, &mut self.raging, || {
                 context.count_raging() > 0
             })?;

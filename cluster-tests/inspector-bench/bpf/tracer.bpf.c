@@ -1,8 +1,8 @@
 // The reference tracer, similar to those of security tools. It writes a record to a ring buffer at
 // the entry and at the exit of each system call of one pid namespace. src/tracer.rs loads it.
 //
-// It costs less than such tools, because it traces one sandbox instead of the whole host and copies no
-// paths or buffers.
+// It costs less than such tools, because it traces one sandbox instead of the whole host and copies
+// no paths or buffers.
 #include <linux/bpf.h>
 #include <linux/types.h>
 #include <bpf/bpf_helpers.h>
@@ -63,7 +63,7 @@ struct call {
 	u64 time_ns;
 	u64 pid_tgid;
 	s64 nr; // -1 at an exit
-	s64 answer;
+	s64 answer; // the return value; 0 at an entry
 	u64 args[6];
 	char comm[16];
 };
@@ -78,6 +78,7 @@ static __always_inline struct call *reserve_call(void)
 	u32 zero = 0;
 	u64 *lost;
 
+	// Reads `numbers[1]`: a sandbox's pid namespace is one level below the host's.
 	if (!pid || BPF_CORE_READ((const struct pid *)pid, level) < 1)
 		return 0;
 	if (bpf_probe_read_kernel(&upid, sizeof(upid),

@@ -6,13 +6,14 @@
 //! - Each workload runs in slices of about a second, on its own processor and file system.
 //! - A round has six slices: without the probes, with them, without them again, then the same in
 //!   reverse (A B C C B A). A steady drift then affects all three equally. The order rotates.
-//! - Before each slice, also those without probes, the probes are attached and the disk is synced.
+//! - Before each slice, also those without probes, the disk is synced and the probes are attached.
+//!   A slice without probes detaches them again before it runs.
 //! - The ratio of a round compares the slices with probes to the mean of all slices without. The
 //!   ratio of the two kinds of slices without probes is the noise.
 //! - Some rounds have one more slice under the reference tracer.
 //!
-//! In a last slice the kernel counts the runs and the time of each program. It counts runs for all
-//! processes of the machine, so the result also has the processor time of other processes.
+//! In a last slice the kernel counts the runs and the time of each eBPF program. These include
+//! runs for other processes of the machine, so the result also says how busy those were.
 
 use std::collections::BTreeMap;
 
@@ -57,19 +58,21 @@ pub(crate) struct Compared {
     pub(crate) rounds: u32,
     /// Medians of processor time in milliseconds, in the order of [`MODES`].
     cpu_ms: [f64; 4],
-    /// Ratios of `With`, `Again` and `Reference`, in this order, to slices without probes.
+    /// `With` relative to the mean of `Without` and `Again`.
     pub(crate) ratio: Estimate,
+    /// `Again` relative to `Without`.
     pub(crate) noise: Estimate,
+    /// `Reference` relative to the mean of `Without` and `Again`.
     pub(crate) reference: Estimate,
     /// Processor time of other processes, and time stolen by the hypervisor, relative to the
     /// slices.
     others: f64,
     stolen: f64,
-    /// Processor time of other processes during the counted slice.
+    /// Processor time of other processes during the counted slice, relative to that slice.
     others_counted: f64,
-    /// Received and lost records of the tracer in one run.
+    /// Received and lost records of the tracer in its last slice.
     traced: (u64, u64),
-    /// Inodes reported in one run.
+    /// Dirty inodes of the last `With` slice whose reading listed inodes; 0 if none did.
     dirty: u64,
     /// Processor time of the slice in which the kernel counted `programs`.
     counted_ms: f64,
@@ -136,7 +139,7 @@ pub(crate) fn round(v: f64) -> f64 {
     (v * 1e4).round() / 1e4
 }
 
-/// Measures one workload in a sandbox of its own.
+/// Measures one workload in a sandbox of its own. `leave_out` names file hooks not to attach.
 pub(crate) fn compare_workload(
     workload: Workload,
     rounds: u32,
@@ -230,7 +233,9 @@ struct Bench {
 
 struct Slice {
     cpu_ms: f64,
+    /// Received and lost records. Only `Mode::Reference` has them.
     traced: Option<(u64, u64)>,
+    /// Dirty inodes. `None` without probes, or if the reading says that any file may have changed.
     dirty: Option<u64>,
 }
 

@@ -5,7 +5,7 @@
 //! at each new file, so creating files again takes over ten times as long. A real disk also needs
 //! kernel threads on the workload's processor.
 //!
-//! Everything disappears with the process: the image is an anonymous file, the loop device is
+//! The file system ends with the process: its bytes are in an anonymous file, the loop device is
 //! released with the last mount, and all mounts are in a private namespace.
 
 use std::fs::{File, OpenOptions};
@@ -51,7 +51,7 @@ pub(crate) struct BenchDisk {
 }
 
 impl BenchDisk {
-    /// Creates and mounts a file system with room for this many files.
+    /// Creates and mounts a file system with `files + SPARE_INODES` inodes, so 0 suits most uses.
     pub(crate) fn create(files: u64) -> Result<Self> {
         let at = tempfile::Builder::new()
             .prefix("tp-inspector-bench-")
@@ -79,7 +79,7 @@ impl BenchDisk {
         self.at.path()
     }
 
-    /// Writes all dirty data, so that it does not disturb the next slice.
+    /// Writes all dirty data, so that it does not disturb the next measurement.
     pub(crate) fn sync(&self) -> Result<()> {
         Ok(rustix::fs::syncfs(File::open(self.path())?)?)
     }

@@ -54,11 +54,12 @@ pub(crate) fn resident_bytes() -> Result<u64> {
     Ok(kb.context("no VmRSS")?.parse::<u64>()? * 1024)
 }
 
-/// Reads the value of `key`, and that of `other` if given, from each fdinfo file of this process.
+/// Reads the values of `key` and `other` from each fdinfo file of this process that has `key`.
+/// The second value is 0 if `other` is `None` or missing.
 fn read_fdinfo(key: &str, other: Option<&str>) -> Result<Vec<(u64, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc/self/fdinfo")? {
-        // The listing's own descriptor is gone by now.
+        // Another thread may have closed the descriptor meanwhile.
         let Ok(text) = fs::read_to_string(entry?.path()) else {
             continue;
         };

@@ -5,7 +5,7 @@
 //! | `disk`, `processors` | a separate file system and processor for workloads |
 //! | `sandbox`, `idle` | a sandbox for workloads; idle sandboxes |
 //! | `workloads` | the workloads and their files |
-//! | `compare` | processor time with and without the probes, and under the reference tracer (`tracer`) |
+//! | `compare` | processor time with and without the probes, and under the reference `tracer` |
 //! | `turns` | time from the boundary of a turn to its verdict |
 //! | `scale` | costs by number of sandboxes |
 //! | `storm` | more events than the inspector can keep |
@@ -82,6 +82,7 @@ enum Part {
 }
 
 fn main() -> ExitCode {
+    // Sandboxes run this same program, with a first argument that selects its role.
     if is_inside() {
         return sandbox::run();
     }

@@ -37,7 +37,8 @@ pub(crate) fn with_summary(workloads: Map<String, Value>) -> Map<String, Value> 
     all
 }
 
-/// Combines the last lines of these files. For a part in several files the last one counts.
+/// Combines the last lines of these files, which must come from runs with `--json`. If several
+/// files have the same measurement, the last file wins.
 pub(crate) fn merge_files(files: &[PathBuf]) -> Result<Map<String, Value>> {
     let mut results = Vec::new();
     for file in files {
@@ -59,6 +60,7 @@ fn join_results(results: Vec<Map<String, Value>>) -> Map<String, Value> {
             workloads.extend(more);
         }
         seconds += result.get("seconds").and_then(Value::as_u64).unwrap_or(0);
+        // One quick run marks the combined result as quick.
         let quick = all.get("quick") == Some(&json!(true));
         all.extend(result);
         if quick {

@@ -14,6 +14,7 @@ fn last_processor() -> Result<Option<usize>> {
 }
 
 /// Reserves the last processor for workloads. This process and its children use the others.
+/// Returns `None` if there is only one processor.
 pub(crate) fn reserve_one() -> Result<Option<usize>> {
     let Some(own) = last_processor()? else {
         eprintln!("only one processor: workloads share it with this program");

@@ -33,7 +33,7 @@ pub(crate) fn measure_cpu_us(sandbox: &mut BenchSandbox, line: &str) -> Result<u
     Ok(sandbox.run(line)?.parse()?)
 }
 
-/// Runs the inside of the sandbox.
+/// Runs as the sandbox's first process and serves its lines.
 pub(crate) fn run() -> ExitCode {
     run_inside(|inside| {
         // As in a real sandbox, programs come from an overlay. If that fails, use those of the
@@ -59,7 +59,7 @@ fn mount_usr_overlay(inside: &Inside) -> Result<()> {
     mount_overlay(usr, &upper, &work, usr)
 }
 
-/// Runs one line and returns its processor time.
+/// Runs one line and returns its processor time in microseconds.
 fn run_line(line: &str) -> Result<String> {
     let words: Vec<&str> = line.split(' ').collect();
     let (before, began) = (children_us()?, Instant::now());

@@ -74,6 +74,8 @@ pub(crate) fn measure_scale(
             for half in [0, 1, 1, 0] {
                 let with = (round + half) % 2;
                 sandbox.dir().sync()?;
+                // Both cases attach the probes, for the same effect on caches. The second
+                // `unregister` of a slot does nothing.
                 let attached = register_all(&inspector, &sandbox, &idle)?;
                 if with == 0 {
                     attached.iter().for_each(|slot| inspector.unregister(*slot));
@@ -117,6 +119,7 @@ fn register_all(
     for init in &idle.inits {
         slots.push(inspector.register(&Target {
             pid_ns_inode: pid_ns_inode(*init)?,
+            // Idle sandboxes have no upper and write nothing, so they borrow this one.
             upper_dir: sandbox.upper(),
         })?);
     }

@@ -1,5 +1,5 @@
 //! A storm of events: one turn dirties far more inodes than the inspector can keep. It must report
-//! "everything" and stay small and fast. `main` runs this as the part `storm`.
+//! that any file may have changed, and stay small and fast. `main` runs this as the part `storm`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::disk::BenchDisk;
 use crate::kernel;
 use crate::sandbox::{measure_cpu_us, start_sandbox};
 
-/// The time between two calls of `pump`.
+/// The time between two calls of `Inspector::pump`, which drains the kernel's event logs.
 const PUMP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Creates this many files in one turn, with or without calls of `pump` meanwhile.

@@ -1,5 +1,5 @@
-//! The time from the boundary of a clean turn to its verdict. `main` runs this as the part
-//! `verdicts`.
+//! The time from the boundary of a *clean* turn, which leaves no change, to its verdict. `main`
+//! runs this as the part `verdicts`.
 //!
 //! The sandbox has an upper of 5,000 files and some sleeping processes. There are three kinds of
 //! turns: nothing happens, a command only reads, or a file is created and removed, so that the
@@ -77,7 +77,7 @@ pub(crate) fn measure_verdicts(turns: u32, processor: Option<usize>) -> Result<V
     sandbox.run("idle 4")?;
     let inspector = Inspector::load(&InspectorOptions::default())?;
     let slot = inspector.register(&sandbox.target()?)?;
-    // The first turn creates files that exist from then on.
+    // This warm-up turn is not measured, and `take` discards its effects.
     sandbox.run("passing")?;
     inspector.take(slot)?;
     let key = DomainKey::new([7; 32]);
@@ -114,10 +114,12 @@ pub(crate) fn measure_verdicts(turns: u32, processor: Option<usize>) -> Result<V
 }
 
 impl WatchedSandbox<'_> {
-    /// Takes a boundary. Returns whether the turn was clean.
+    /// Observes the sandbox and captures its dirty inodes. Returns whether the turn was clean.
     fn take_boundary(&mut self) -> Result<bool> {
         let observation = observe(self.inspector, self.slot, self.init, &self.baseline)?;
         let p = &observation.processes;
+        // The counts omit the first process and the line's child, which began and ended in the
+        // turn. `None` would mean unknown.
         let rested = (p.ran, p.born, p.exited, p.lost) == (Some(0), Some(0), Some(0), false)
             && observation.memory_changed == Changed::No
             && observation.differs.as_ref().is_some_and(Vec::is_empty);

@@ -50,7 +50,7 @@ impl Workload {
         }
     }
 
-    /// Returns the sandbox's line for one slice of about a second.
+    /// Returns the *line* of this workload: a command for [`run`] that takes about a second.
     pub(crate) fn line(self) -> &'static str {
         match self {
             Self::Unpack => "unpack",
@@ -113,6 +113,7 @@ pub(crate) fn run(words: &[&str]) -> Result<()> {
             fs::write("run/passing", b"for a moment")?;
             Ok(fs::remove_file("run/passing")?)
         }
+        // Writes the number N into each of the same 20 files.
         ["change", n] => {
             let n = parse_number(n)?;
             (0..20).try_for_each(|i| Ok(fs::write(format!("run/f{i}"), format!("{n}"))?))

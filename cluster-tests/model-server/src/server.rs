@@ -40,11 +40,12 @@ pub struct Behavior {
     pub script: Script,
     /// How long the model thinks.
     pub latency: RangeInclusive<Duration>,
-    /// Where to break the connection of each request for a step, in order. `None` leaves it whole.
+    /// Entry `n` says where the `n`th request with tools breaks, whichever step it asks for.
+    /// `None`, or no entry, gives a whole answer.
     pub breaks: Vec<Option<Break>>,
     /// The same seed gives each step the same latency.
     pub seed: u64,
-    /// Runs at each request, before the model thinks.
+    /// Runs at each request with tools, before the model thinks.
     pub before_thinking: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
@@ -72,12 +73,12 @@ impl ModelServer {
         Arc::new(Self { behavior, asked })
     }
 
-    /// Returns the step of each request so far, the first one first.
+    /// Returns the step of each request with tools so far, oldest first. Steps count from 0.
     pub fn asked(&self) -> Vec<usize> {
         self.asked.lock().clone()
     }
 
-    /// Serves connections until the returned future is dropped.
+    /// Accepts connections until the returned future is dropped. Open connections outlive it.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) -> io::Result<()> {
         loop {
             let (stream, _) = listener.accept().await?;

@@ -1,4 +1,4 @@
-//! The model proxy between a scripted model and an agent that reads its answers byte by byte.
+//! The model proxy between a scripted model and an agent that reads its answers as raw bytes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -123,7 +123,7 @@ impl Rig {
         }
     }
 
-    /// Captures the sandbox at the end of the next turn. The returned sender commits it.
+    /// Waits for the next turn and reports it as captured. The returned sender reports its commit.
     async fn capture(&self) -> oneshot::Sender<()> {
         loop {
             let turn = self.keeper.turns.lock().pop();
@@ -209,7 +209,7 @@ async fn broken_connections_of_the_model_break_those_of_the_agent() {
     for kind in breaks {
         let mut agent = rig.ask().await;
         let _ = rig.capture().await.send(());
-        // The last part of a whole body.
+        // HTTP's chunked encoding ends a complete answer with these bytes.
         let end = "0\r\n\r\n";
         let answer = agent.read_to(end).await;
         assert_eq!(

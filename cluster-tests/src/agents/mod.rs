@@ -29,9 +29,9 @@ const OPENCODE_CONFIG: &str = r#"OPENCODE_CONFIG_CONTENT={
 #[derive(Debug, Clone)]
 pub struct TestAgent {
     pub profile: String,
-    /// Options of its sandbox.
+    /// The `--mount` options that bring the installed agent into its sandbox.
     pub mounts: Vec<String>,
-    /// Options of its command, without the command.
+    /// Options of `tidepool run` or `tidepool exec`, not of the agent's own program.
     pub options: Vec<String>,
     pub command: Vec<String>,
 }
@@ -82,13 +82,14 @@ impl TestAgent {
         agent
     }
 
-    /// Adds an option of its command.
+    /// Adds an option of `tidepool run` or `tidepool exec`.
     pub fn with_option(mut self, option: impl Into<String>) -> Self {
         self.options.push(option.into());
         self
     }
 
-    /// Starts the agent in a new sandbox with `tidepool run`, or follows it again.
+    /// Starts the agent in a new sandbox with `tidepool run`. A second call repeats `--key`, so it
+    /// attaches to the same agent.
     pub fn start(&self, host: &TestHost, sandbox: &str, model: &ScriptedModel) -> Child {
         let mut command = host.command(["run", "--image=small", "--name", sandbox]);
         command

@@ -48,6 +48,7 @@ impl Task {
     }
 
     /// Makes a model dictate this task. Each step logs its number first, and takes 0.3 s or more.
+    /// `SUBMIT` follows as an eleventh command, which logs nothing.
     pub fn to_behavior(self, latency: RangeInclusive<Duration>) -> Behavior {
         let line = |n| format!("echo {n} >> log; {}; sleep 0.3\n", self.choose_work(n).0);
         let lines: String = (0..Self::STEPS).map(line).collect();

@@ -25,7 +25,7 @@ pub(crate) struct Cluster {
     pub(crate) leads: Vec<usize>,
 }
 
-/// Returns whether leaders are distributed as evenly as the store does it.
+/// Returns whether the numbers of groups that the nodes lead differ by at most two.
 fn is_even(leads: &[usize]) -> bool {
     let most = leads.iter().max().copied().unwrap_or(0);
     leads.iter().all(|n| most - n <= 2)
@@ -143,10 +143,12 @@ impl Cluster {
             let Ok((status, topology)) = &node.answer else {
                 return Ok((false, leads));
             };
+            // Leader 0 means that the node knows no leader.
             let all = topology
                 .groups
                 .iter()
                 .all(|g| g.here && g.leader != 0 && g.voters.len() == self.nodes.len());
+            // `>` because the groups are the shards and the meta group.
             whole &= status.ready && all && topology.groups.len() > status.shards as usize;
             *led = topology
                 .groups

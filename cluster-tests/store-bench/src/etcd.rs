@@ -22,7 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a member may take to tell its state.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size of the data: a negative quota means no limit. etcd's default is 2 GiB.
+/// The size limit of etcd's database. A negative value means no limit; the default is 2 GiB.
 const QUOTA_BYTES: &str = "-1";
 /// The compression flag and the length before each message.
 const GRPC_HEADER_LEN: usize = 5;
@@ -79,7 +79,7 @@ impl Etcd {
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
                 .stderr(File::create(&member.log)?)
-                // Variables such as ETCD_NAME would override the arguments.
+                // Variables such as `ETCD_NAME` would conflict with the arguments.
                 .env_clear()
                 // Without PATH only the system's directories are searched for the program.
                 .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));

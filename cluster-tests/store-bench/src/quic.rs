@@ -1,8 +1,8 @@
 //! Plain QUIC with the store's transport settings: the upper limit for any store over QUIC.
 //! `single.rs` uses it as the baseline of reads and commits.
 //!
-//! The server is a separate process. It reads a length of eight bytes from each stream and answers
-//! with as many bytes.
+//! The server is a separate process. It reads a `u64` from each stream and answers with that
+//! number of bytes.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -54,6 +54,7 @@ impl Quic {
             .with_root_certificates(roots)
             .with_no_client_auth();
         let mut cfg = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
+        // `true` selects the large datagrams of loopback.
         cfg.transport_config(transport::connection(true));
         let socket = transport::socket("127.0.0.1:0".parse()?)?;
         let endpoint = Endpoint::new(transport::endpoint(), None, socket, Arc::new(TokioRuntime))?;

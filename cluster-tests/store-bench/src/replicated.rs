@@ -56,7 +56,7 @@ impl Totals {
 /// The results for one body size.
 pub(crate) struct Replicated {
     pub(crate) value: Value,
-    /// The store's rate divided by etcd's.
+    /// The store's rate divided by etcd's, or `None` in a run without etcd.
     pub(crate) ratio: Option<f64>,
     pub(crate) write_amplification: f64,
 }

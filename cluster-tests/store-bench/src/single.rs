@@ -104,6 +104,7 @@ pub(crate) async fn fill(cluster: &Cluster, options: &Options) -> Result<Vec<Chu
     Ok(put_batches(&client, &bodies, batches, 1).await?.0)
 }
 
+/// Puts `bodies` under new names `batches` times, with at most `under_way` puts at once.
 async fn put_batches(
     client: &Client,
     bodies: &[Bytes],
@@ -192,7 +193,7 @@ async fn get_all(client: &Client, names: &[ChunkName], each: usize) -> Result<(u
         let (client, part) = (client.clone(), part.to_vec());
         tasks.spawn(async move {
             let mut bytes = 0;
-            // The same number of chunks that a restore requests at once.
+            // Each call reads 16 MiB.
             for some in part.chunks(256) {
                 let bodies = client.get(some).await?;
                 bytes += bodies.iter().map(|b| b.len() as u64).sum::<u64>();
@@ -228,6 +229,7 @@ pub(crate) async fn measure_commits(
     let echo = UdpEcho::start()?;
     let (mut syncs, mut trips, mut plain_trips, mut ours) = (vec![], vec![], vec![], vec![]);
     let mut turn = 0;
+    // One extra round, because the first is discarded.
     for _ in 0..=options.rounds {
         for _ in 0..SMALL_OPERATIONS {
             turn += 1;

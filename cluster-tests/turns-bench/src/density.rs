@@ -33,6 +33,7 @@ pub(crate) fn measure_density(active: u64, idle: u64) -> Result<Value> {
                     latency,
                     seed,
                 }
+                // `None`: the sandbox is not killed.
                 .run(None)
             })
         };

@@ -11,6 +11,7 @@ use tidepool_cluster_tests::agents::{Task, TestAgent};
 
 use crate::run::{Outcome, REALISTIC, Run, Strategy, find_quantile};
 
+/// The latency of a fast model.
 const FAST: Duration = Duration::from_millis(200);
 
 pub(crate) fn measure_overhead(profile: &str, pairs: u64) -> Result<Value> {
@@ -41,8 +42,10 @@ fn measure_pairs(
                 latency,
                 seed,
             }
+            // `None`: the sandbox is not killed.
             .run(None)
         };
+        // `ChatOnly` is the run without checkpoints.
         let (without, with) = (run(Strategy::ChatOnly)?, run(Strategy::Tidepool)?);
         ensure!(without.is_correct && with.is_correct, "the task failed");
         eprintln!(
@@ -57,7 +60,8 @@ fn measure_pairs(
     Ok(result)
 }
 
-/// Sums up delays, and bytes in relation to a full checkpoint at every turn.
+/// Returns quantiles of the exposed delays. Also returns the bytes captured and sent, each as the
+/// median ratio to the bytes of a full checkpoint at every turn.
 pub(crate) fn summarize_costs(outcomes: &[Outcome]) -> Value {
     let delays = || outcomes.iter().flat_map(|o| o.exposed_ms.clone());
     let share = |bytes: fn(&Outcome) -> u64| {

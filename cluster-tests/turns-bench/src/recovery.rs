@@ -41,6 +41,7 @@ pub(crate) fn compare_strategies(tasks: u64) -> Result<Value> {
         let host = TestHost::new();
         let outcomes = (0..tasks).map(|seed| run(&host, strategy, seed, Some(choose_kill(seed))));
         let outcomes: Vec<Outcome> = outcomes.collect::<Result<_>>()?;
+        // The seeds cycle through `TASKS`, so each run meets the fault-free run of its own task.
         let pairs = outcomes.iter().zip(fault_free.iter().cycle());
         let bytes = outcomes.iter().map(|o| match strategy {
             Strategy::ChatOnly => 0.0,

@@ -17,6 +17,7 @@ use tidepool_cluster_tests::{CommandOutput, TestHost, program, wait_until};
 use tidepool_proto::api::{Activity, TurnInfo};
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 
+/// Set by SIGINT and SIGTERM. No further run begins then.
 pub(crate) static STOP: AtomicBool = AtomicBool::new(false);
 /// The latencies of real models.
 pub(crate) const REALISTIC: RangeInclusive<Duration> =
@@ -28,8 +29,9 @@ pub(crate) enum Strategy {
     ChatOnly,
     /// Checkpoints of files. After a kill, the agent starts anew from its history.
     FilesOnly,
-    /// No proxy. The model begins to think only after a checkpoint of everything.
+    /// No proxy. The model begins to think only after a checkpoint of files and processes.
     FullEveryTurn,
+    /// The proxy, and checkpoints of files and processes while the model thinks.
     Tidepool,
 }
 
@@ -54,9 +56,9 @@ pub(crate) struct Outcome {
     pub(crate) is_correct: bool,
     /// From the start of the agent to its result.
     pub(crate) seconds: f64,
-    /// The delay of each answer of the model.
+    /// How long each answer of the model was held back for its commit.
     pub(crate) exposed_ms: Vec<f64>,
-    /// Answers that the agent got although their turn was not safe.
+    /// Answers that the agent got although their turn was not committed.
     pub(crate) unprotected_answers: u64,
     pub(crate) captured_bytes: u64,
     pub(crate) sent_bytes: u64,
@@ -133,6 +135,7 @@ impl Run<'_> {
     fn start_agent(&self, id: &str, model: &ScriptedModel) -> Result<Child> {
         let mut exec = self.host.command(["exec", id]);
         if !self.has_proxy() {
+            // The model itself takes the proxy's port inside the sandbox.
             model.listen_beside(self.host.processes(id)[0], PROXY_PORT);
             exec.arg("--checkpoint-every=never");
         }
@@ -148,6 +151,7 @@ impl Run<'_> {
     fn kill_and_recover(&self, id: &str, client: Child) -> Result<()> {
         self.host.kill_sandbox(id);
         drop(CommandOutput::wait_for(client));
+        // `[1..]` drops the leading slash, with which `join` would discard the upper.
         let history = std::fs::read_to_string(self.host.upper_dir(id).join(&PLAIN_HISTORY[1..]))?;
         self.host.cli(["restore", "--force", id]).json();
         if self.strategy == Strategy::ChatOnly {
@@ -165,7 +169,8 @@ impl Run<'_> {
         let activity: Activity = from_value(shown["activity"].take())?;
         let delays = activity.exposed_us.iter();
         let mut exposed_ms: Vec<f64> = delays.map(|us| *us as f64 / 1e3).collect();
-        // The last delay is that of the agent's exit. A run without checkpoints would have none.
+        // The last delay is the commit at the agent's exit, not an answer. `ChatOnly` stands for a
+        // run without checkpoints, so its time leaves that delay out.
         let unwanted_ms = exposed_ms
             .pop()
             .filter(|_| self.strategy == Strategy::ChatOnly);
@@ -184,7 +189,7 @@ impl Run<'_> {
     }
 }
 
-/// Returns a quantile, rounded to four decimals. None if there are no values.
+/// Returns a quantile, rounded to four decimals. None without values, or if `percent` is 100.
 pub(crate) fn find_quantile(values: impl IntoIterator<Item = f64>, percent: usize) -> Option<f64> {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);

@@ -42,13 +42,15 @@ enum Event {
 struct SimulatedSandbox {
     usual_latency: u64,
     latencies: ModelLatencies,
+    /// The checkpoint that is queued or running.
     checkpoint: Option<Ticket>,
+    /// When the answer came that is still held back.
     answered_at: Option<u64>,
 }
 
 struct Simulation {
     policy: Policy,
-    /// Requests come only at multiples of this time.
+    /// After its first request, a sandbox asks only at multiples of this time. 1 means any time.
     tick: u64,
     random: Random,
     sandboxes: Vec<SimulatedSandbox>,
@@ -134,12 +136,13 @@ impl Simulation {
         let sandbox = &mut self.sandboxes[n];
         let urgency = match self.policy {
             Policy::Tidepool => sandbox.latencies.predict_answer(now),
+            // With equal urgencies, the queue keeps the order of arrival.
             Policy::FirstInFirstOut | Policy::FullEveryTurn => Urgency::Waiting,
         };
         let latency = sandbox.usual_latency * (75 + self.random.below(50)) / 100;
         sandbox.latencies.push(latency);
         self.events.push(Reverse((now + latency, n, Event::Answer)));
-        // Half of the turns are Clean, and a fifth needs a dump.
+        // Of ten turns, two need a process dump, three only files, and five no checkpoint.
         let cost = match (self.policy, self.random.below(10)) {
             (Policy::FullEveryTurn, _) | (_, 0..2) => DUMP_COST,
             (_, 2..5) => FILES_COST,

@@ -116,7 +116,7 @@ impl HostWrites {
         self.shared[0].generation.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Changes whose place could not be found. The number only grows.
+    /// Counts host writes that may or may not be in an upper. The number only grows.
     pub(crate) fn count_unresolved(&self) -> u64 {
         self.shared[0].beyond.load(Ordering::SeqCst)
     }
@@ -131,7 +131,8 @@ impl HostWrites {
         for (published, word) in shared.devices.iter().zip(words) {
             published.store(word, Ordering::SeqCst);
         }
-        // Inodes are remembered by number alone, so those of two devices would be mixed up.
+        // Inodes are remembered by number alone, so those of two devices would be mixed up. Device
+        // 0 turns the cache off.
         let first = self.devices.first().copied().unwrap_or(0);
         let is_only = self.devices.iter().all(|dev| *dev == first);
         let known = if is_only { first } else { 0 };

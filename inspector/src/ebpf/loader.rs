@@ -65,6 +65,7 @@ fn create_maps(
     options: &InspectorOptions,
     btf: &Btf,
 ) -> Result<Ebpf, InspectorError> {
+    // Twice the quota of one sandbox, so that the others keep room.
     let log_bytes = options.max_dirty_inodes.saturating_mul(2 * LOG_ENTRY_BYTES);
     EbpfLoader::new()
         .btf(Some(btf))

@@ -112,7 +112,8 @@ impl LogReader {
         Ok(&mut log.pending)
     }
 
-    /// Drains until everything that the kernel has counted for a sandbox has been read.
+    /// Drains until all entries that `counters` counts for a sandbox are read. After `MAX_WAIT` it
+    /// gives up, and the reading reports the loss.
     pub(crate) fn drain_until(
         &mut self,
         probes: &mut LoadedProbes,

@@ -16,13 +16,13 @@ pub struct InspectorOptions {
     pub max_dirty_inodes: u32,
     /// Sandboxes registered at the same time, at most 2048.
     pub max_sandboxes: u32,
-    /// Kernel memory for process events between two readings, rounded up to a power of two. One
-    /// event takes 192 bytes.
+    /// Kernel memory for the process events of all sandboxes between two drains, rounded up to a
+    /// power of two. One event takes 192 bytes.
     pub event_bytes: u32,
     /// Process events that may wait in this process for one sandbox's next reading.
     pub max_process_events: u32,
     /// Tasks under a [`ThawWatch`](crate::ThawWatch) at the same time, of all sandboxes together.
-    /// Beyond this limit a thaw counts as work. A watched task takes about 120 bytes.
+    /// Beyond this limit a thawed sandbox counts as having run. A task takes about 120 bytes.
     pub max_watched_tasks: u32,
     /// Uses the form of the programs that old kernels get. Only for tests.
     #[doc(hidden)]

@@ -2,7 +2,7 @@
 //! `log_reader` fills them, and the registry takes them.
 //!
 //! The kernel's logs are shared by all sandboxes and drained for all at once. Beyond the limits the
-//! details are dropped, and the reading reports that everything may have changed.
+//! details are dropped: the reading reports lost events, or that every file may have changed.
 
 use super::records::{DirtyRecord, EVENT_EXEC, EVENT_EXIT, EVENT_FORK, EventRecord};
 use crate::effects::{DirtyInode, ExecEvent, ExitEvent, FileEffects, ProcessEvent};
@@ -21,7 +21,7 @@ struct PendingFiles {
     inodes: Vec<(u64, u32)>,
     /// Different inodes among them at the last count.
     distinct: usize,
-    /// Why everything may have changed, if so.
+    /// Why every file may have changed, if so.
     everything: Option<String>,
 }
 
@@ -31,6 +31,7 @@ pub(crate) struct PendingEffects {
     /// The interval that ends with the next reading. Later entries belong to the reading after it.
     interval: u64,
     files: PendingFiles,
+    /// Inodes of later intervals than `interval`.
     files_after: PendingFiles,
     pub(crate) born: Vec<ProcessEvent>,
     pub(crate) execs: Vec<ExecEvent>,
@@ -63,7 +64,7 @@ impl PendingFiles {
 }
 
 impl PendingEffects {
-    /// Creates the state of a new sandbox. Its first reading reports everything, with `reason`.
+    /// Creates the state of a new sandbox. Its first reading reports every file, with `reason`.
     pub(crate) fn new(interval: u64, reason: &str) -> Self {
         let mut new = Self {
             interval,
@@ -78,7 +79,7 @@ impl PendingEffects {
         new
     }
 
-    /// Has the next reading report that everything may have changed. The first reason stays.
+    /// Has the next reading report that every file may have changed. The first reason stays.
     pub(crate) fn assume_everything(&mut self, reason: impl Into<String>) {
         self.files.assume_everything(reason);
     }

@@ -115,7 +115,7 @@ pub(crate) struct TaskRecord {
     pub(crate) nivcsw: u64,
     pub(crate) pcount: u64,
     pub(crate) comm: String,
-    /// None if the task is not in 64-bit code on x86-64.
+    /// None if the task is not in 64-bit code on x86-64, or if `iter_members` read it.
     pub(crate) regs: Option<Registers>,
     /// A stop signal is pending for its process. `iter_members` reads neither this nor `regs`.
     pub(crate) stopping: bool,

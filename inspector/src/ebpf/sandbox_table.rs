@@ -21,7 +21,7 @@ const CELLS_PROBED: u32 = 4;
 /// `SEEN` of `bpf/records.h`.
 const SEEN: usize = 64;
 
-/// With more sandboxes than this, one may find no cell although some are free.
+/// Keeps the table sparse. Even below this limit, all probed cells of a sandbox can be taken.
 pub(crate) const MAX_SANDBOXES: u32 = CELLS / 4;
 
 /// `struct sandbox` of `bpf/records.h`, which says which side writes which field.
@@ -92,6 +92,7 @@ impl SandboxTable {
         let cell = self.cell(index);
         cell.slot.store(slot, Ordering::Relaxed);
         cell.dev.store(dev, Ordering::Relaxed);
+        // Readings compare `rings` with 0, and the other counters with their previous values.
         cell.rings.store(0, Ordering::Relaxed);
         cell.interval.fetch_add(1, Ordering::SeqCst);
         let logged = cell.logged.load(Ordering::SeqCst);

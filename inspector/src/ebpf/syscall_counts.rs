@@ -12,7 +12,7 @@ use crate::error::InspectorError;
 
 /// `struct call_key`: watch id, thread id.
 type CallKey = [u32; 2];
-/// `struct watch`: the id in the first four bytes, then the number of tasks without room.
+/// `struct watch`: the id in the first four bytes, then how often a task found no room in `CALLS`.
 type WatchValue = [u64; 2];
 /// `struct task_calls`.
 type TaskCallsValue = [u64; 9];

@@ -1,8 +1,8 @@
 //! Describes the state of pipes, sockets and terminals through a duplicate of the descriptor.
 //! `objects` calls this.
 //!
-//! Nothing is consumed: contents are copied or peeked at. Each function returns words to append to
-//! a descriptor's state, so the text starts with a space. States are compared for equality and
+//! Nothing is consumed: contents are copied or peeked at. Each `describe_*` returns words to append
+//! to a descriptor's state, so the text starts with a space. States are compared for equality and
 //! shown to users.
 
 use std::collections::BTreeSet;
@@ -82,7 +82,8 @@ pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> St
     state
 }
 
-/// Describes a TCP socket. Its counters reveal new data, so the contents are not read.
+/// Describes a TCP socket. Its counters reveal new data, so the contents are not read. The text is
+/// empty for another protocol.
 fn describe_tcp(fd: &OwnedFd, connections: &mut Connections) -> String {
     // SAFETY: a structure of plain numbers.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -110,7 +111,7 @@ fn read_connection(fd: &OwnedFd) -> Option<Connection> {
     })
 }
 
-/// Reads a socket option of plain numbers. Older kernels fill only the beginning.
+/// Reads a socket option of plain numbers; false if that fails. Older kernels fill only its start.
 fn get_option<T>(fd: &OwnedFd, level: i32, name: i32, into: &mut T) -> bool {
     let mut len = size_of::<T>() as libc::socklen_t;
     let at = std::ptr::from_mut(into).cast();

@@ -42,8 +42,8 @@ impl IpcLists {
         Ok(Self { namespace, lists })
     }
 
-    /// Whether these lists belong to this sandbox. No other namespace has this name while they are
-    /// open.
+    /// Whether these lists show the IPC namespace of `init`. Open lists keep their namespace alive,
+    /// so the kernel cannot reuse its name.
     pub(crate) fn belong_to(&self, init: u32) -> io::Result<bool> {
         Ok(read_ipc_namespace(init)? == self.namespace)
     }

@@ -63,8 +63,8 @@ impl MemoryWrites {
         self.unknown += 1;
     }
 
-    /// Returns an [`Environment`](super::Environment) object for each of these processes that was
-    /// ever written. It differs from the previous one if the process was written since.
+    /// Returns an [`Environment`](super::Environment) object for each of these processes that may
+    /// ever have been written. It differs from the previous one after each possible write.
     ///
     /// Each process is given by its id on the host and its id in the sandbox.
     pub(crate) fn to_objects(

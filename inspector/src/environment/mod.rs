@@ -37,7 +37,7 @@ pub struct Environment {
     pub network: BTreeSet<String>,
     /// Namespaces of the first process, and those of other processes that differ.
     pub namespaces: BTreeSet<String>,
-    /// Kernel objects of each process: `process PID ...` and its state.
+    /// Kernel objects of each process except the first: `process PID ...` and its state.
     pub objects: BTreeMap<String, String>,
     /// Established connections to other hosts. No checkpoint holds them: a restore closes them.
     pub outside: BTreeSet<String>,

@@ -10,10 +10,12 @@ use crate::processes::procfs::{is_process_gone, read_file};
 
 /// Reads interfaces, addresses and routes of a process's network namespace.
 ///
-/// Link-local addresses and routes come and go by themselves and are left out.
+/// IPv6 link-local addresses and routes come and go by themselves and are left out. IPv6 multicast
+/// and loopback routes are left out too.
 pub(super) fn read_network(pid: u32) -> io::Result<BTreeSet<String>> {
     let read = |name: &str| match read_file(format!("/proc/{pid}/net/{name}")) {
-        // The kernel has no such protocol.
+        // A missing file means that the kernel lacks the protocol. A living process always has
+        // `dev`.
         Err(e) if is_process_gone(&e) && name != "dev" => Ok(String::new()),
         other => other.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
     };

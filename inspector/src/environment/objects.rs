@@ -47,6 +47,7 @@ pub(super) struct ObjectReader {
     pub(super) connections: Connections,
     /// Open files that were read already, by name.
     known: HashMap<String, Vec<KnownFile>>,
+    /// The number of files in `known`, over all names.
     remembered: usize,
 }
 

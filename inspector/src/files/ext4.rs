@@ -9,7 +9,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// The reason why they do not. Such a directory can be registered all the same; then every reading
-/// reports that everything may have changed.
+/// reports that every file may have changed.
 pub fn check_ext4(upper_dir: &Path) -> Result<(), String> {
     let dev = fs::metadata(upper_dir)
         .map_err(|e| format!("cannot read {}: {e}", upper_dir.display()))?

@@ -16,7 +16,7 @@ use crate::processes::procfs::is_process_gone;
 /// Largest list of mappings. The kernel's default limit of 65536 mappings is about 8 MiB.
 const MAX_LIST_BYTES: u64 = 256 << 20;
 
-/// A file mapped shared and writable.
+/// A file mapped shared, writable or not.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedMapping {
     /// Process id on the host.

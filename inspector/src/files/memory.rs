@@ -88,7 +88,8 @@ impl TreeHasher {
                 OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
                 Mode::empty(),
             );
-            // A masked path can be a file that is mounted over; the sandbox has no contents there.
+            // The runtime hides some files by mounting `/dev/null` over them: a tmpfs mount that is
+            // no directory. Any other failure to open skips the mount too.
             let Ok(directory) = directory else { continue };
             let stat = statat(&directory, c"", AtFlags::EMPTY_PATH)?;
             self.hasher.update(mount.point.as_os_str().as_bytes());

@@ -25,7 +25,7 @@ const CLOCK_POLL: Duration = Duration::from_micros(300);
 
 const MAX_OPEN_ATTEMPTS: u32 = 64;
 
-/// The moment of a reading, by the clock of change times: seconds and nanoseconds.
+/// The moment of a reading, in seconds and nanoseconds of a clock that ticks with change times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment(i64, i64);
 
@@ -196,8 +196,7 @@ fn openat2(
     for _ in 0..MAX_OPEN_ATTEMPTS {
         match rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve) {
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => {}
-            // Includes a component that became a symbolic link: then the dirty file has lost this
-            // name.
+            // A directory of the path that became a symbolic link gives `ELOOP`.
             other => return other.map_err(io::Error::from),
         }
     }
@@ -216,6 +215,7 @@ fn query_change_time(fd: BorrowedFd<'_>) -> io::Result<u32> {
 /// under way: a page that was dirtied again during it would otherwise be skipped.
 fn write_back(fd: BorrowedFd<'_>) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // Offset 0 with length 0 means the whole file.
     // SAFETY: no pointers; `fd` is open for the duration of the call.
     let result = unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, flags) };
     if result < 0 {

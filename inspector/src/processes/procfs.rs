@@ -44,7 +44,7 @@ pub(crate) fn open_directory(path: String) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?)
 }
 
-/// Reads a file that the kernel generates in one piece: any file of a process except its lists.
+/// Reads a file that the kernel generates in one piece, like `status` and unlike `maps`.
 ///
 /// A read that does not fill the buffer is the whole file, which saves a second call.
 pub(crate) fn read_at(directory: &OwnedFd, name: &str) -> io::Result<Vec<u8>> {
@@ -66,7 +66,7 @@ pub(crate) fn read_link_at(directory: &OwnedFd, name: &str) -> io::Result<String
     Ok(link.to_string_lossy().into_owned())
 }
 
-/// Whether an error means that the process has ended.
+/// Whether an error means that the process has ended. Any other missing file looks the same.
 pub(crate) fn is_process_gone(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::ESRCH)
 }

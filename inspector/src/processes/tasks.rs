@@ -55,7 +55,7 @@ pub enum RanBecause {
     New,
     /// It is only in the earlier reading.
     Gone,
-    /// Its counters, state or name differ.
+    /// Its counters or other fields differ, such as its name or parent.
     Moved,
     /// Its counters are equal, but it was on a CPU or queued for one at a reading.
     Running,

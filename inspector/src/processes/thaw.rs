@@ -1,4 +1,4 @@
-//! Decides whether any process ran after a thaw. If none did, the last dump is still current.
+//! Decides whether any process ran after a thaw. If none did, the last CRIU dump is still current.
 //!
 //! Scheduler counters cannot tell: the dump interrupts every thread, so all of them move.
 //! [`crate::ThawWatch::poll`] passes three readings instead:
@@ -55,7 +55,7 @@ pub enum ThawBecause {
     NotFrozen,
     /// It was in user mode when it was frozen.
     UserMode,
-    /// Its system call was over when it was frozen.
+    /// Its system call had already finished when the task was frozen.
     CallOver,
     /// Its system call may do more than wait.
     MayAct,
@@ -211,9 +211,11 @@ fn judge_thread(frozen: &TaskRecord, calls: &TaskSyscalls, now: &TaskRecord) -> 
     let Some(regs) = frozen.regs else {
         return ThreadActivity::Ran(ThawBecause::Unknown);
     };
+    // `orig_ax` is the number of the system call, and negative outside a call.
     if regs.orig_ax < 0 {
         return ThreadActivity::Ran(ThawBecause::UserMode);
     }
+    // The kernel keeps `ENOSYS` in `ax` until the call has a result.
     if regs.ax != ENOSYS {
         return judge_interrupted_call(regs, calls, now);
     }
@@ -236,7 +238,7 @@ fn judge_interrupted_call(
     calls: &TaskSyscalls,
     now: &TaskRecord,
 ) -> ThreadActivity {
-    // Number and place of the call that it has to enter.
+    // The number and the return address of the call that the thread has to enter.
     let (nr, ip) = match regs.ax {
         // The kernel restarts the call.
         ERESTARTSYS | ERESTARTNOINTR | ERESTARTNOHAND => (regs.orig_ax, regs.ip),
@@ -260,6 +262,7 @@ fn judge_interrupted_call(
     if !only_waits(call.nr, call.si, call.dx, call.r10) {
         return ThreadActivity::Ran(ThawBecause::MayAct);
     }
+    // `nvcsw` counts sleeps, and `call.nvcsw` is its value at the entry of the call.
     // `now` is read before `calls`: the thread may have entered the call since.
     if !is_asleep(now) || now.nvcsw <= call.nvcsw {
         return ThreadActivity::Pending;

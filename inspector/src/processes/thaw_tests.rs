@@ -52,7 +52,8 @@ fn task(orig_ax: i64, ax: i64, ip: u64) -> TaskRecord {
     }
 }
 
-/// A thread that was frozen in a call with this result, then made one call and sleeps in it.
+/// A thread that was frozen in call `orig_ax` with result `ax`, then entered `call` and sleeps.
+/// An `orig_ax` of -1 means that it was frozen in user mode.
 fn readings(orig_ax: i64, ax: i64, ip: u64, call: i64) -> Readings {
     let was = task(orig_ax, ax, ip);
     let mut now = task(call, ENOSYS, PLACE);
@@ -72,7 +73,7 @@ fn readings(orig_ax: i64, ax: i64, ip: u64, call: i64) -> Readings {
     Readings { was, did, now }
 }
 
-/// A thread that CRIU turned back to its `accept4`.
+/// A thread whose `ip` CRIU moved back to the `syscall` instruction, so that it repeats `accept4`.
 fn turned_back() -> Readings {
     readings(ACCEPT4, ACCEPT4, PLACE - 2, ACCEPT4)
 }
@@ -219,7 +220,7 @@ fn signalled_or_woken_thread_has_run() {
     let mut r = turned_back();
     r.now.nvcsw += 1;
     assert_eq!(decide(&r), ran(ThawBecause::Moved));
-    // Asleep in a page fault behind the call.
+    // The thread has left the call and sleeps in a page fault.
     let mut r = turned_back();
     if let Some(regs) = &mut r.now.regs {
         regs.orig_ax = -1;

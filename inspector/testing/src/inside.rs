@@ -89,6 +89,7 @@ fn create_sandbox(first_process: impl FnOnce(&Inside) -> Result<()>) -> Result<(
     mount("tp-shm", "/dev/shm", "tmpfs", MountFlags::NOATIME, None).context("mounting /dev/shm")?;
     std::env::set_current_dir(merged)?;
 
+    // Only children enter the new pid namespace, so the child is its first process.
     // SAFETY: this process has one thread, so the child inherits no lock of another thread.
     match unsafe { libc::fork() } {
         -1 => bail!("fork: {}", std::io::Error::last_os_error()),
@@ -136,7 +137,7 @@ fn enable_loopback() -> Result<()> {
     Ok(())
 }
 
-/// Mounts an overlay with the options of real sandboxes.
+/// Mounts an overlay. Unlike real sandboxes, it keeps the kernel's defaults for overlay features.
 pub fn mount_overlay(lower: &Path, upper: &Path, work: &Path, at: &Path) -> Result<()> {
     let layers = format!(
         "lowerdir={},upperdir={},workdir={}",

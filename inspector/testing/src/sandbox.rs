@@ -48,7 +48,8 @@ impl<D: AsRef<Path>> TestSandbox<D> {
             .stderr(Stdio::piped())
             .spawn()
             .context("starting a test sandbox")?;
-        // A file as stderr would change within the sandbox whenever another test writes to it.
+        // Stderr is a pipe. An inherited file would change under the sandbox whenever another test
+        // writes to it.
         let mut errors = launcher.stderr.take().context("no stderr")?;
         thread::spawn(move || io::copy(&mut errors, &mut io::stderr()));
         let commands = launcher.stdin.take().context("no stdin")?;

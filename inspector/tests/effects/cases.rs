@@ -53,7 +53,7 @@ const FILE_AND_DIR: Half = |_| {
     fs::create_dir("dir")?;
     Ok(fs::write("dir/inner", b"inner")?)
 };
-/// `f`, with one attribute.
+/// `f`, with one extended attribute.
 const FILE_WITH_XATTR: Half = |_| {
     fs::write("f", b"f")?;
     set_xattr("f", "user.a", b"old")

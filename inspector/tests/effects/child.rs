@@ -247,7 +247,7 @@ fn wait_in_every_way() -> Result<()> {
     Ok(())
 }
 
-/// Reads everything in every way that changes nothing.
+/// Reads the contents and metadata of all entries below `dir`, which must dirty none of them.
 fn read_everything(dir: &Path) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

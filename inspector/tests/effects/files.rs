@@ -55,7 +55,7 @@ fn check_operation(watched: &mut Watched, case: &Case) -> Result<()> {
         };
         ensure!(dirty.contains(&path), "{path} is not among {dirty:?}");
     }
-    // No other path is dirty.
+    // Other paths in the case's directory may be dirty too, except `still`. None outside it may be.
     let inside = format!("{}/", case.name);
     for path in &dirty {
         ensure!(
@@ -104,7 +104,8 @@ fn check_rewrites(options: &InspectorOptions) -> Result<()> {
     let upper = watched.sandbox.upper();
     let wanted = inode(&upper.join("f"))?;
     for round in 0..500 {
-        // Only the re-arming may look at the file: any other stat would do half of its work.
+        // Only `rearm` may stat the file: any stat makes the next change time finer, and would
+        // hide a fault of `rearm`.
         watched.take()?;
         let failed = rearm::paths(&upper, ["f"])?;
         ensure!(failed.is_empty(), "{failed:?}");
@@ -182,7 +183,7 @@ fn check_renamed_mapping(options: &InspectorOptions) -> Result<()> {
         let dirty = watched.dirty_paths(&watched.take()?)?;
         ensure!(dirty.contains("g"), "protected, round {round}: {dirty:?}");
     }
-    // The shown name is right again, and one process has ended.
+    // The mapping's old name exists again. The second pid stands for a process that has ended.
     watched.sandbox.run("relink g f")?;
     let failed = rearm::mapped(&upper, &merged, [init, u32::MAX >> 2])?;
     ensure!(failed.is_empty(), "{failed:?}");
@@ -348,7 +349,7 @@ pub(crate) fn effects_are_not_reported_to_another_sandbox() -> Result<()> {
         "{of_a:?}"
     );
     ensure!(of_a.born.is_empty() && of_a.exited.is_empty(), "{of_a:?}");
-    // The take of a has drained the effects of b too; they wait for its own take.
+    // The logs are shared, so the effects of `b` are drained too. They wait for its own `take`.
     let of_b = a.inspector.take(slot)?;
     let FileEffects::Inodes(inodes) = &of_b.files else {
         anyhow::bail!("{:?}", of_b.files)

@@ -9,7 +9,7 @@ use tidepool_inspector_testing::create_scratch_dir;
 use crate::sandbox::{Watched, start_sandbox};
 use crate::sets::with_each_inode_set;
 
-/// Runs a test on a sandbox with some files, with each probe set.
+/// Runs a test on a sandbox with the files `f`, `d/0` and `d/1`, with the `ctime` and `ext4` sets.
 fn with_each_set(test: impl Fn(&mut Watched) -> Result<()>) -> Result<()> {
     with_each_inode_set(|options| {
         let mut watched = Watched::start(options)?;
@@ -20,7 +20,7 @@ fn with_each_set(test: impl Fn(&mut Watched) -> Result<()>) -> Result<()> {
     })
 }
 
-/// Runs a script on the host. `$U` is the upper directory and `$O` is `outside`.
+/// Runs a script on the host. `$U` is the upper, `$O` is `outside`, `$PID` is the sandbox's init.
 fn run_on_host(watched: &Watched, outside: &Path, script: &str) -> Result<()> {
     let status = Command::new("/bin/sh")
         .args(["-ec", script])
@@ -32,8 +32,8 @@ fn run_on_host(watched: &Watched, outside: &Path, script: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs a script on the host that has to dirty these paths. A new file is found through its
-/// directory.
+/// Runs a script on the host that has to dirty these paths; `""` is the root of the upper.
+/// A new entry may show only as a change of its directory.
 fn expect_seen(watched: &Watched, outside: &Path, script: &str, paths: &[&str]) -> Result<()> {
     run_on_host(watched, outside, script)?;
     let effects = watched.take()?;
@@ -91,8 +91,8 @@ pub(crate) fn file_moved_into_upper_is_followed() -> Result<()> {
     let dir = create_scratch_dir()?;
     with_each_set(|watched| {
         let at = dir.path();
+        // The probes must remember these files as outside before they move into the upper.
         // `sleep 3` outlasts `QUIET_TIME` of bpf/outside.h, during which no inode is remembered.
-        // These files are known to be outside, and then come into the upper.
         run_on_host(
             watched,
             at,

@@ -31,6 +31,7 @@ pub(crate) fn births_execs_and_exits_are_reported() -> Result<()> {
         exec.process.start_boottime_ns == born.start_boottime_ns,
         "{exec:?}"
     );
+    // `status` is a wait status, with the exit code in its second byte.
     let exit = &effects.exited[0];
     ensure!(
         exit.status == 1 << 8 && exit.process.tid == born.tid,
@@ -52,7 +53,7 @@ pub(crate) fn births_execs_and_exits_are_reported() -> Result<()> {
 }
 
 pub(crate) fn lost_events_are_reported_once() -> Result<()> {
-    // The smallest ring there is: room for about 340 events.
+    // The ring buffer gets its minimum size of 64 KiB: room for about 340 events.
     let options = InspectorOptions {
         event_bytes: 1,
         ..InspectorOptions::default()

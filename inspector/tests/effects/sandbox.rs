@@ -79,7 +79,8 @@ impl Watched {
         let dirty = self.dirty_paths(&self.take()?)?;
         let failed = rearm::paths(&self.sandbox.upper(), &dirty)?;
         ensure!(failed.is_empty(), "{failed:?}");
-        // For inodes without a path, and for kernels without multigrain time stamps.
+        // The end of the clock tick re-arms inodes without a path, and all inodes on kernels
+        // without multigrain time stamps.
         Moment::now().outlast();
         Ok(())
     }
@@ -91,7 +92,8 @@ impl Watched {
         }
     }
 
-    /// The dirty paths of the upper. Dirty inodes elsewhere, in the work directory, have none.
+    /// Returns the dirty paths of the upper; `""` is its root. Inodes without a path in it, such as
+    /// those of the work directory, are left out.
     pub(crate) fn dirty_paths(&self, effects: &Effects) -> Result<BTreeSet<String>> {
         let FileEffects::Inodes(inodes) = &effects.files else {
             bail!("everything may have changed: {:?}", effects.files);
@@ -142,7 +144,8 @@ fn paths_by_inode(upper: &Path) -> Result<HashMap<u64, Vec<String>>> {
     Ok(found)
 }
 
-/// Whether the kernel has multigrain time stamps (6.13).
+/// Whether the kernel has multigrain time stamps (6.13): after a stat, the next change of a file
+/// gets a new change time even within the same clock tick.
 fn has_multigrain_stamps() -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut parts = release.split('.').map_while(|p| p.parse::<u32>().ok());

@@ -16,7 +16,7 @@ fn only(set: ProbeSet) -> InspectorOptions {
     }
 }
 
-/// Runs a test with each form of the `ctime` and `ext4` probe sets.
+/// Runs a test with the probe sets `ctime` and `ext4`, and with `ext4` as old kernels get it.
 pub(crate) fn with_each_inode_set(test: impl Fn(&InspectorOptions) -> Result<()>) -> Result<()> {
     for (set, plainest_form) in [
         (ProbeSet::Ctime, false),
@@ -35,7 +35,7 @@ pub(crate) fn with_each_inode_set(test: impl Fn(&InspectorOptions) -> Result<()>
 pub(crate) fn trampoline_set_sees_every_operation_or_is_refused() -> Result<()> {
     match Inspector::load(&only(ProbeSet::Trampoline)) {
         Ok(_) => check_every_operation(&only(ProbeSet::Trampoline)),
-        // Only the kernel's rules forbid it, so the programs themselves fit this kernel.
+        // The kernel may forbid trampolines. Any other reason for the refusal fails the test.
         Err(e @ InspectorError::Unsupported { .. }) => {
             let text = format!("{e:?}");
             ensure!(text.contains("not permitted"), "{text}");
@@ -53,8 +53,8 @@ pub(crate) fn syscalls_set_reports_possible_changes() -> Result<()> {
     watched.take()?;
     let mut failures = Vec::new();
     for case in CASES {
-        // A mapping or a ring stays, and then every reading reports everything: that is another
-        // test.
+        // A mapping or an io_uring would make all later readings report `Everything`.
+        // `syscalls_set_reports_mapped_files` tests them.
         if ["mapping", "store", "io_uring"]
             .iter()
             .any(|n| case.name.contains(n))

@@ -118,8 +118,7 @@ pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
             let watch = watched.inspector.watch_thaw(watched.slot)?;
             let before = watch.poll(NO_PID)?;
             freezer.thaw()?;
-            // The freezer may stop a thread in the middle of something; then the answer comes at
-            // once.
+            // A thread that was frozen outside its wait counts as having run even before the thaw.
             if before != ThawOutcome::Pending {
                 let what = format!("v2 {v2}, round {round}, while frozen: {before:?}");
                 ensure!(
@@ -184,7 +183,7 @@ pub(crate) fn busy_threads_have_run_after_a_thaw() -> Result<()> {
     Ok(())
 }
 
-/// With a 32-bit number, the call would be taken for another one.
+/// 32-bit system calls have other numbers, so the watch must not judge them as 64-bit ones.
 #[cfg(target_arch = "x86_64")]
 pub(crate) fn thread_in_32_bit_call_has_run() -> Result<()> {
     let (root, v2) = Freezer::hierarchies()?.remove(0);
@@ -225,7 +224,7 @@ pub(crate) fn dropped_watch_detaches_its_hooks() -> Result<()> {
     let mut watched = Watched::start(&InspectorOptions::default())?;
     ensure!(count_attached()? == 0);
     let first = watched.inspector.watch_thaw(watched.slot)?;
-    // Nothing is frozen, so something has run.
+    // The sandbox is not frozen, so this command runs during the watch.
     watched.sandbox.run("nothing")?;
     ensure!(matches!(wait_for_answer(&first)?, ThawOutcome::Ran(_)));
     let second = watched.inspector.watch_thaw(watched.slot)?;
@@ -260,7 +259,7 @@ pub(crate) fn dropped_watch_detaches_its_hooks() -> Result<()> {
 fn count_attached() -> Result<usize> {
     let mut count = 0;
     for entry in fs::read_dir("/proc/self/fdinfo")? {
-        // The descriptor of the listing itself is gone by now.
+        // A listed descriptor may have been closed since.
         let text = fs::read_to_string(entry?.path()).unwrap_or_default();
         count += usize::from(text.lines().any(|l| {
             l.strip_prefix("tp_name:")

@@ -110,6 +110,7 @@ pub(crate) fn write_by_a_worker(file: &File, data: &[u8]) -> Result<()> {
     )?;
     let entries = Mapping::new(&ring, OFF_SQES, SQE_LEN * params.sq_entries as usize)?;
 
+    // The fields of `struct io_uring_sqe`: `opcode`, `flags`, `fd`, `addr` and `len`.
     let mut entry = [0u8; SQE_LEN];
     entry[0] = OP_WRITE;
     entry[1] = SQE_ASYNC;

@@ -179,7 +179,7 @@ impl Client {
             .map_err(|e| connection_broken(&e))
     }
 
-    /// Sends a request. An HTTP status other than success becomes a failure.
+    /// Sends a request. An HTTP status other than success or a protocol upgrade becomes a failure.
     async fn send(
         &self,
         method: Method,
@@ -315,6 +315,7 @@ async fn read_body(body: Incoming, max: usize) -> Result<Bytes, Failure> {
 }
 
 fn connection_broken(e: &hyper::Error) -> Failure {
+    // `is_user` means that our own side failed, such as the stream of an upload.
     if let Some(cause) = e.source().filter(|_| e.is_user()) {
         return Failure::failed(format!("cannot read the data to send: {cause}"));
     }
@@ -339,7 +340,7 @@ fn unexpected_answer(why: &str) -> Failure {
         .hint("compare `tidepool --version` with `tidepool-host --version`")
 }
 
-/// Maps an HTTP status without an [`ApiError`] in its body, as a proxy or router sends it.
+/// Maps an HTTP status to a failure if the body is no [`ApiError`], as from a proxy or the router.
 fn failure_of_status(code: u16, text: &[u8]) -> Failure {
     let kind = match code {
         404 => ErrorKind::NotFound,

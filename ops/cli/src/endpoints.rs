@@ -73,7 +73,7 @@ impl Endpoints {
         self.all.len() > 1
     }
 
-    /// Connects to the first daemon that answers.
+    /// Tries each daemon once, beginning with `current`. If all fail, returns the last error.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Connection>, Failure> {
         let first = self.current.load(Ordering::Relaxed);
         let mut failure = None;

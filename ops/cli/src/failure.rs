@@ -28,7 +28,7 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Next steps for the user, one sentence each.
     pub(crate) hints: Vec<String>,
-    /// The idempotency key of an exec with an unknown outcome.
+    /// The idempotency key with which the user can repeat a failed `exec`.
     pub(crate) key: Option<String>,
     /// The connection broke after the request was sent, so it may have been executed.
     pub(crate) outcome_unknown: bool,

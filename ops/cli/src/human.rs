@@ -87,7 +87,7 @@ pub(crate) fn exit(status: Option<ExitStatus>) -> String {
     }
 }
 
-/// Summarises evidence on one line: totals and one example.
+/// Summarises the observations behind a verdict on one line: totals, the first path and reason.
 pub(crate) fn evidence(e: &Evidence) -> String {
     let mut parts = Vec::new();
     if e.paths_total > 0 {

@@ -17,6 +17,7 @@ pub(crate) struct KeyArg {
 
 impl KeyArg {
     /// Returns the key, or a random one if the client may repeat the request by itself.
+    /// Otherwise returns the empty string, which means no key.
     pub(crate) fn choose(self, client: &Client) -> Result<String, Failure> {
         match self.key {
             Some(key) => Ok(key),
@@ -36,7 +37,7 @@ pub(crate) fn parse_key(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Quotes a key for a shell.
+/// Quotes a key or a sandbox name for a shell.
 pub(crate) fn shell_quote(key: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.:/@%+=,".contains(&b);
     if key.bytes().all(plain) {

@@ -69,7 +69,7 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let endpoints = Endpoints::new(&cli.global.socket, &cli.global.hosts);
     let client = Client::new(endpoints, ui);
-    // exec forwards signals to its command and handles them itself.
+    // `exec` and `run` handle signals themselves, to forward Ctrl-C to their command.
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
         Command::Run(args) => return commands::run::run(*args, &client, ui).await,

@@ -46,7 +46,7 @@ impl Signals {
 pub(crate) async fn next(signal: &mut Option<Signal>) {
     match signal {
         Some(signal) => {
-            // The stream ended: no signal can come any more.
+            // `recv` returns `None` if the stream ended: no signal can come any more.
             if signal.recv().await.is_none() {
                 std::future::pending::<()>().await;
             }
@@ -55,6 +55,7 @@ pub(crate) async fn next(signal: &mut Option<Signal>) {
     }
 }
 
+/// Listens for a signal. Returns `None` if this process ignores it.
 fn listen(kind: SignalKind) -> Result<Option<Signal>, Failure> {
     if is_ignored(kind.as_raw_value()) {
         return Ok(None);

@@ -42,7 +42,7 @@ impl Ui {
 
     pub(crate) fn print_data(self, bytes: &[u8]) -> Result<(), Failure> {
         write_all(rustix::stdio::stdout(), bytes).map_err(|e| match e {
-            // As in `tidepool turn list web | head`: not an error.
+            // The reader left, as in `tidepool turn list web | head`: exit silently with code 0.
             Errno::PIPE => Failure::broken_pipe(0),
             e => Failure::failed(format!("cannot write to stdout: {}", io::Error::from(e))),
         })
@@ -182,7 +182,7 @@ pub(crate) fn table(columns: &[Column], rows: Vec<Vec<String>>) -> String {
     table.trim_fmt()
 }
 
-/// Formats aligned `name  value` lines. Values may have several lines.
+/// Formats aligned `name  value` lines. A value may have several lines; an empty one has no row.
 pub(crate) fn fields(rows: &[(&str, String)]) -> String {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0) + 2;
     let mut out = String::new();

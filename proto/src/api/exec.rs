@@ -21,7 +21,7 @@ pub struct ExecRequest {
     /// The caller sends stdin. Without this it is closed from the start.
     pub stdin: bool,
     /// The command outlives its caller. `started` comes once a checkpoint holds the command, input
-    /// comes as [`SendInput`], and a repeated request reads along at once.
+    /// comes as [`SendInput`], and a repeated request attaches to its output at once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub background: bool,
     pub timeout_ms: Option<u64>,
@@ -49,7 +49,7 @@ impl ExecRequest {
 /// A running command, as its sandbox knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInfo {
-    /// The request that reads along with it.
+    /// Sending this request again attaches to the command's output.
     pub request: ExecRequest,
     /// Its process id inside the sandbox.
     pub pid: u32,
@@ -127,7 +127,8 @@ pub enum ExecEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pid: Option<u32>,
     },
-    /// Base64, with the position of its first byte in the whole output.
+    /// `data` is base64. `offset` is the position of its first byte in the whole output; `None`
+    /// means right after the previous event.
     Stdout {
         data: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]

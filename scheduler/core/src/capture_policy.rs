@@ -21,7 +21,8 @@ pub struct TurnEffects {
     pub held: Tristate,
     /// The last committed checkpoint.
     pub previous: PreviousCheckpoint,
-    /// Captures everything, for this reason: a checkpoint on request, a failed capture before.
+    /// A reason to capture files and living processes even if no change was seen. It does not cause
+    /// a full walk.
     pub forced: Option<String>,
 }
 
@@ -44,7 +45,7 @@ impl Default for FileChanges {
 /// Changes of the processes, the sandbox's init left out. `None` means unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProcessChanges {
-    /// Processes alive now.
+    /// Processes alive now. The host counts a lone init as 1 if memory files or IPC need a dump.
     pub alive: Option<u64>,
     /// Living processes that ran since the last dump, or the last boundary that needed no dump.
     pub ran: Option<u64>,
@@ -147,6 +148,7 @@ fn plan_processes(
         reasons.push("which processes live is unknown".to_owned());
         return ProcessPlan::Dump;
     };
+    // `alive` omits init. Here `Keep` means that the next checkpoint has no process image either.
     if alive == 0 && !had_processes {
         return ProcessPlan::Keep;
     }

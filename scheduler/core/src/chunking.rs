@@ -58,7 +58,8 @@ fn find_chunk_end(data: &[u8]) -> usize {
 pub struct Chunker<'k> {
     key: &'k DomainKey,
     recipe: Recipe,
-    /// Bytes since the last hole. Those before `emitted` are in chunks already.
+    /// The pending bytes of the current stretch, a run of data between holes. `emit_chunks` counts
+    /// in `emitted` how many it has put into chunks, then drops them.
     stretch: Vec<u8>,
     emitted: usize,
     /// The beginning of an incomplete block.
@@ -128,6 +129,7 @@ impl<'k> Chunker<'k> {
     ) -> Result<(), ChunkingError<E>> {
         while len > 0 {
             let in_block = self.len % BLOCK as u64;
+            // The first bytes of a file go through `push`, which keeps them in `head`.
             if in_block == 0 && len >= BLOCK as u64 && self.len > MAX_INLINE as u64 {
                 let whole = len - len % BLOCK as u64;
                 self.len += whole;

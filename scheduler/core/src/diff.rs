@@ -138,8 +138,8 @@ fn classify_change(before: Option<&Entry>, after: Option<&Entry>) -> Option<Chan
         (a, b) if gone(a) && gone(b) => None,
         (_, b) if gone(b) => Some(ChangeKind::Removed),
         (a, Some(_)) if gone(a) => Some(ChangeKind::Added),
-        // The whiteout went with its directory. The name below may be visible again; that layer is
-        // not compared here.
+        // The whiteout is gone, so the image's entry may be visible again. The image is not
+        // compared here.
         (a, None) if gone(a) => Some(ChangeKind::Added),
         (None, Some(_)) => Some(ChangeKind::Added),
         (Some(_), None) => Some(ChangeKind::Removed),
@@ -155,7 +155,7 @@ fn classify_change(before: Option<&Entry>, after: Option<&Entry>) -> Option<Chan
     }
 }
 
-/// Tells whether two entries are both directories, or differ at most in their hard links.
+/// Tells whether two kinds are both directories, or are equal except for their link groups.
 pub(crate) fn same_content(a: &Kind, b: &Kind) -> bool {
     match (a, b) {
         (Kind::Dir { .. }, Kind::Dir { .. }) => true,

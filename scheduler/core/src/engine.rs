@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(u64);
 
-/// The urgency of a job, most urgent first.
+/// The urgency of a job, most urgent first. A job here is a piece of work that needs a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// The result of a command, or the answer of a model, waits for it.
@@ -25,7 +25,7 @@ pub enum Urgency {
 
 #[derive(Debug)]
 struct DomainQueue {
-    /// The number of slots that the domain got while it had a queue.
+    /// Grows by one with each slot that the domain gets. At equal urgency, the lowest goes first.
     served: u64,
     jobs: BTreeSet<(Urgency, Ticket)>,
 }
@@ -118,14 +118,15 @@ impl ModelLatencies {
         self.0.push_front(latency);
     }
 
-    /// Predicts when the answer to a request made at `now` arrives. Errs on the early side.
+    /// Predicts when the answer to a request made at `now` arrives: after the shortest recent
+    /// latency, or at once if none is known.
     pub fn predict_answer(&self, now: u64) -> Urgency {
         Urgency::Due(now + self.0.iter().min().unwrap_or(&0))
     }
 }
 
-/// Returns the time between checkpoints of a long command: at least 30 s, and so long that it is
-/// frozen for at most 1 % of the time. `frozen` is how long its last checkpoint froze it.
+/// Returns the time between checkpoints of a long command: at least 30 s, and long enough to keep
+/// freezes at 1 % of the time. `frozen` is the length of the last freeze.
 pub fn choose_interval(frozen: Duration) -> Duration {
     frozen.saturating_mul(100).max(Duration::from_secs(30))
 }

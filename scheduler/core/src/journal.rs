@@ -24,7 +24,7 @@ struct UnseenAnswer {
 pub struct AnswerJournal(BTreeMap<TurnNo, UnseenAnswer>);
 
 impl AnswerJournal {
-    /// Adds an answer. It is claimed if the agent that asked for it still waits.
+    /// Adds an answer and drops expired ones. `is_claimed` says that its agent still waits for it.
     pub fn insert(&mut self, turn: TurnNo, answer: ModelAnswer, is_claimed: bool) {
         self.0.retain(|old, _| old.0 + REPLAY_TURNS > turn.0);
         self.0.insert(turn, UnseenAnswer { answer, is_claimed });

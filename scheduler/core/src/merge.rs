@@ -43,9 +43,10 @@ pub struct Versions<T> {
 /// The way to bring the changes of `theirs` into `ours`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Merge {
-    /// In path order, a directory before its entries. If a side is preferred, the edits include
-    /// the changes that resolve conflicts in its favour.
+    /// In path order, a directory before its entries. A conflict yields an edit only if `theirs` is
+    /// preferred.
     pub edits: Vec<Edit>,
+    /// All conflicts, also those that a preferred side resolves.
     pub conflicts: Vec<MergeConflict>,
     /// For a link group in the edits, the path of a file in `ours` to which the new names link.
     pub kept_links: BTreeMap<u64, Vec<u8>>,

@@ -59,7 +59,8 @@ pub struct PackContents {
 }
 
 impl PackContents {
-    /// Names the pages of a chunk. Any chunk of whole pages can serve as a pack.
+    /// Names the pages of a chunk, so that it can serve as a pack. Returns `None` if its length is
+    /// not a whole number of pages.
     pub fn of_chunk(key: &DomainKey, name: ChunkName, plain: &[u8]) -> Option<Self> {
         plain.len().is_multiple_of(PAGE).then(|| Self {
             name,

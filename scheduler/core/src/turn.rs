@@ -9,6 +9,8 @@
 //! - An agent may act on an answer once that boundary is committed and the answer is journaled.
 //! - No capture begins while an answer is on its way: a copy with half an answer does harm.
 //!
+//! [`TurnLimits`] and [`Durability::Captured`] relax these rules.
+//!
 //! The caller asks with the `try_` functions, again after every change and at
 //! [`TurnMachine::next_deadline`]. Time is an argument, in microseconds of the caller's clock.
 
@@ -25,7 +27,7 @@ pub struct AnswerId(BoundaryId);
 /// Bounds on waiting, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TurnLimits {
-    /// An agent gets its answer after so long, whatever became of the checkpoint. None: never.
+    /// An agent gets its answer after so long, even without a checkpoint. `None` means no limit.
     pub checkpoint: Option<u64>,
     /// A capture begins after so long, even if an agent still reads its answer.
     pub answer: u64,
@@ -62,7 +64,7 @@ pub struct TurnMachine {
     limits: TurnLimits,
     durability: Durability,
     next: u64,
-    /// Only the first one is beyond [`Phase::Waiting`].
+    /// Only the first one can be beyond [`Phase::Waiting`].
     boundaries: VecDeque<(BoundaryId, Phase)>,
     answers: BTreeMap<AnswerId, Answer>,
 }
@@ -124,8 +126,8 @@ impl TurnMachine {
         AnswerId(boundary)
     }
 
-    /// Lets the first bytes of an answer pass, as long as the agent cannot act on them. The first
-    /// call says that the model has begun to answer.
+    /// Returns whether an answer may begin to pass to its agent; its end waits for `may_act`. The
+    /// first call says that the model has begun to answer.
     pub fn try_pass(&mut self, id: AnswerId, now: u64) -> bool {
         let first = self.boundaries.front().map(|(_, phase)| *phase);
         let is_captured = self.find_phase(id.0).is_none_or(|p| p == Phase::Committing);
@@ -205,6 +207,7 @@ impl TurnMachine {
         passing.any(|since| now < since + self.limits.answer)
     }
 
+    /// Returns the phase of a boundary, or `None` if it has ended.
     fn find_phase(&self, id: BoundaryId) -> Option<Phase> {
         let found = self.boundaries.iter().find(|(other, _)| *other == id);
         found.map(|(_, phase)| *phase)

@@ -124,13 +124,13 @@ struct Actor {
     journaled: bool,
 }
 
-/// The actors of one sandbox. Like the daemon, they hold its state from a capture to the commit,
-/// and need it to journal an answer.
+/// The actors of one sandbox. As in the daemon, an actor locks the sandbox's state from its capture
+/// to its commit. Journaling an answer needs that lock too.
 struct World {
     machine: TurnMachine,
     actors: Vec<Actor>,
     now: u64,
-    /// The actor that holds the state.
+    /// The actor that holds the lock.
     state: Option<usize>,
 }
 

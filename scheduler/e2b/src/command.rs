@@ -25,7 +25,7 @@ const DEATH_TIME: Duration = Duration::from_secs(5);
 const DEATH_POLL: Duration = Duration::from_millis(10);
 
 pub(crate) enum CommandEvent {
-    /// The process id; 0 if there was no program to run.
+    /// The process id; 0 if the command could not start or its result is replayed.
     Started(u32),
     Stdout(Vec<u8>),
     Stderr(Vec<u8>),
@@ -54,7 +54,7 @@ impl Command {
         }
     }
 
-    /// Follows a running command from now on. Its start is no event.
+    /// Follows a running command from now on. Skips its `Started` event and its earlier output.
     pub(crate) fn follow(sandbox: &Sandbox, job: &JobInfo) -> Self {
         Self {
             progress: ExecProgress::after(job),
@@ -72,7 +72,8 @@ impl Command {
         loop {
             match self.read_event().await {
                 Ok(Some(event)) => return Ok(event),
-                // A silent command may see many failovers.
+                // A repeated event shows that the connection works. Reset the retries, since a
+                // command without output may see many failovers.
                 Ok(None) => retry = Retry::new(),
                 Err(e) => {
                     self.lines = None;
@@ -82,12 +83,13 @@ impl Command {
         }
     }
 
-    /// Reads one event. Returns nothing for one that repeats an earlier one.
+    /// Reads one event. Returns `None` if it repeats an earlier event.
     async fn read_event(&mut self) -> Result<Option<CommandEvent>> {
         let lines = match &mut self.lines {
             Some(lines) => lines,
             none => none.insert(send_request(&self.sandbox, &self.request).await?),
         };
+        // The end of the stream gives an empty line, which fails below as a broken connection.
         let line = lines.try_next().await?.unwrap_or_default();
         let event = serde_json::from_str(&line).map_err(describe_break)?;
         if !self.is_joining && self.progress.has_gap_before(&event) {
@@ -169,7 +171,7 @@ pub(crate) async fn send_input(
     sandbox.post(&path, &piece).await
 }
 
-/// Signals a command, so that no restore undoes it.
+/// Signals a command, then takes a checkpoint so that no restore undoes the signal.
 pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) -> Result<()> {
     let path = build_job_path(job, "signal");
     loop {

@@ -81,7 +81,8 @@ impl Gateway {
         Ok(all)
     }
 
-    /// Waits for other senders of input to a process. Two would choose the same offset.
+    /// Locks the input of a process, since two senders would choose the same offset. The lock only
+    /// excludes senders on this gateway that pass the same `process` text.
     pub(crate) async fn lock_input(&self, process: String) -> OwnedMutexGuard<()> {
         let lock = {
             let mut inputs = self.inputs.lock();

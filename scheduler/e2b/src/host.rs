@@ -104,7 +104,7 @@ impl HostClient {
         read_result(self.send(call, call.body.clone().into()).await?).await
     }
 
-    /// Sends a call with this body, and returns a successful response.
+    /// Sends a call once, with `body` in place of `call.body`. A status from 400 on is an error.
     pub(crate) async fn send(&self, call: &Call, body: Body) -> Result<Response> {
         let mut request = Request::builder()
             .method(&call.method)
@@ -123,6 +123,7 @@ impl HostClient {
             return Ok(response);
         }
         let body = read_body(response).await?;
+        // Every `ApiError` also parses as a `FileError`.
         Err(match serde_json::from_slice::<FileError>(&body) {
             Ok(error) => error.into(),
             Err(_) => Error::invalid(String::from_utf8_lossy(&body)),
@@ -142,7 +143,7 @@ pub(crate) async fn exchange(
     Ok(response.map(Body::new))
 }
 
-/// Reads a document, or the last event of a long request.
+/// Reads a JSON response. If it is a stream of events, the last event holds the result.
 pub(crate) async fn read_result<T: DeserializeOwned>(response: Response) -> Result<T> {
     let kind = response.headers().get(CONTENT_TYPE);
     let has_events = kind.is_some_and(|kind| kind == "application/x-ndjson");

@@ -54,7 +54,7 @@ pub(crate) async fn route_to_port(
         .await
         .map_err(describe_break)?;
 
-    // The key of all sandboxes must not enter one of them.
+    // The API key gives access to all sandboxes, so no sandbox may see it.
     if gateway.check_api_key(request.headers()).is_ok() {
         request.headers_mut().remove("X-API-Key");
     }

@@ -25,7 +25,7 @@ pub(crate) enum Phase {
 pub(crate) struct Record {
     #[serde(rename = "e2b_phase")]
     pub(crate) phase: Phase,
-    /// For a snapshot: the id of its sandbox.
+    /// The template that the sandbox was created from. For a snapshot: the id of its sandbox.
     pub(crate) template: String,
     /// Only a snapshot may have one.
     pub(crate) name: Option<String>,
@@ -34,7 +34,8 @@ pub(crate) struct Record {
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) has_internet: bool,
     pub(crate) started_ms: u64,
-    /// The end of the present phase.
+    /// For `Running`: the time-out. For `Pausing` and `Killed`: when any gateway may try again.
+    /// The other phases never expire.
     pub(crate) end_ms: u64,
     /// The time-out pauses the sandbox instead of killing it.
     pub(crate) auto_pause: bool,
@@ -43,7 +44,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Returns nothing for the annotation of another client.
+    /// Returns `None` if the annotation is no E2B record.
     pub(crate) fn decode(annotation: &str) -> Option<Self> {
         serde_json::from_str(annotation).ok()
     }
@@ -61,7 +62,7 @@ impl Record {
         }
     }
 
-    /// Lets the sandbox run until `end_ms`, or longer if it was to.
+    /// Sets the phase to `Running` until `end_ms`. A running sandbox keeps a later time-out.
     pub(crate) fn run_until(&mut self, end_ms: u64) {
         if self.phase != Phase::Running || self.end_ms < end_ms {
             (self.phase, self.end_ms) = (Phase::Running, end_ms);

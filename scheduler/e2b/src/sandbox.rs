@@ -62,7 +62,7 @@ impl Sandbox {
             .await
     }
 
-    /// Reads the record of a sandbox that runs, or that resumes by itself.
+    /// Returns the record of a running sandbox. First resumes a paused one that has `auto_resume`.
     pub(crate) async fn wake(&self) -> Result<Record> {
         match allow(Code::NotFound, self.read_record().await)? {
             Some(record) if record.phase == Phase::Running => Ok(record),
@@ -92,6 +92,7 @@ impl Sandbox {
             let mut record = old.clone();
             change(&mut record)?;
             annotation.text = record.encode();
+            // The request is sent only if awaited. A conflict means that another writer came first.
             let replace = host.ask::<IgnoredAny>(Call::post(&path, &annotation));
             if record == old || allow(Code::Conflict, replace.await)?.is_some() {
                 return Ok(record);
@@ -138,6 +139,7 @@ impl Sandbox {
     }
 
     pub(crate) async fn wait_until_running(&self) -> Result<()> {
+        // Any request through `ask` waits for the sandbox, and restores it if needed.
         self.list_jobs().await.map(drop)
     }
 
@@ -153,6 +155,7 @@ impl Sandbox {
         let record = allow(Code::NotFound, self.read_record().await)?;
         let info = info.filter(|_| record.is_some_and(|r| r.phase == Phase::Running));
         let info = info.ok_or_else(|| self.describe_absence(Code::NotRunning))?;
+        // A stranded sandbox should run but has no host. The cluster has to find one.
         if info.state != SandboxState::Dead || info.stranded.is_some() {
             return Ok(());
         }
@@ -178,7 +181,7 @@ impl Sandbox {
         allow(Code::NotFound, updated.await).map(drop)
     }
 
-    /// Lets the sandbox run for at least so long.
+    /// Lets the sandbox run for at least `timeout_s` from now. `None` means five minutes.
     pub(crate) async fn resume(&self, timeout_s: Option<u32>) -> Result<Record> {
         let record = self.update_record(|record| {
             self.require_visible(record)?;
@@ -211,7 +214,8 @@ impl Sandbox {
         paused
     }
 
-    /// Pauses or kills the sandbox, as `choose` decides from its newest record.
+    /// Pauses or kills the sandbox, as `choose` decides from its newest record. If `choose` returns
+    /// `None`, nothing changes and the error is `NotFound`.
     pub(crate) async fn change_phase(
         &self,
         choose: impl Fn(&Record) -> Option<Phase>,
@@ -235,7 +239,7 @@ impl Sandbox {
             Ok(())
         });
         match ended.await?.phase {
-            // A resume came before the stop.
+            // A resume came meanwhile, and the stop may have undone it: restore the sandbox.
             Phase::Running => allow(Code::NotRunning, self.wait_until_running().await).map(drop),
             _ => Ok(()),
         }

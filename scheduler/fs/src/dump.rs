@@ -136,8 +136,8 @@ fn pack_page_image(
     })
 }
 
-/// Writes the image files of a dump to `dest`. Returns its packs that are not `known`, for
-/// [`PageIndex::insert_pack`].
+/// Writes the image files of a dump to `dest`. Returns the contents of the fetched packs, except
+/// those in `known`, for [`PageIndex::insert_pack`].
 pub fn restore_dump(
     tree: TreeId,
     dest: &Path,

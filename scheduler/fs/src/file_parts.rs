@@ -83,6 +83,7 @@ fn for_each_extent<E: From<Errno>>(
     while at < size {
         let data = match seek(fd, SeekFrom::Data(at)) {
             Ok(data) => data.min(size),
+            // No data follows: the rest is a hole.
             Err(Errno::NXIO) => size,
             // The file system does not report holes.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => {
@@ -98,7 +99,7 @@ fn for_each_extent<E: From<Errno>>(
             break;
         }
         let end = seek(fd, SeekFrom::Hole(data))?.min(size);
-        // A hole that begins where the data does would never end: take the rest as data.
+        // An empty extent would make this loop spin: take the rest as data.
         let end = if end <= data { size } else { end };
         each(Extent::Data {
             at: data,

@@ -93,8 +93,8 @@ struct ChangeClassifier<'a> {
 }
 
 impl ChangeClassifier<'_> {
-    /// Records the change of an ignored path. `are_dirs` tells for each entry that the path had,
-    /// whether it was a directory; all of them must be ignored.
+    /// Records the change of an ignored path. `are_dirs` tells whether the path is a directory,
+    /// before and after the change; the path must be ignored in each case.
     fn ignore(&mut self, path: &[u8], are_dirs: &[bool]) -> Option<()> {
         if !are_dirs.iter().all(|is_dir| (self.ignores)(path, *is_dir)) {
             return None;

@@ -32,6 +32,7 @@ pub(crate) struct Dir {
     pub(crate) parent: Option<DirId>,
     pub(crate) name: Name,
     pub(crate) ino: u64,
+    /// Tells apart inodes that reuse a number. `None` if the file system has no generations.
     pub(crate) generation: Option<u32>,
     pub(crate) meta: Meta,
     /// The mtime as read last. `meta` keeps an earlier one if nothing else changed.
@@ -39,9 +40,9 @@ pub(crate) struct Dir {
     pub(crate) children: BTreeMap<Name, Child>,
     /// The node of its children, or `None` if it is empty. Invalid while `stale`.
     pub(crate) node: Option<BlobRef>,
-    /// Entries that are not directories, and the bytes of files with one name. Invalid while
-    /// `stale`.
+    /// The number of direct children that are not directories. Invalid while `stale`.
     pub(crate) files: u64,
+    /// The bytes of those children, without hard-linked files. Invalid while `stale`.
     pub(crate) bytes: u64,
     /// Whether it, or anything below it, has changed since its node was encoded.
     pub(crate) stale: bool,
@@ -254,6 +255,7 @@ impl TreeIndex {
         let mut at = Some(id);
         while let Some(up) = at {
             let dir = self.dirs.get_mut(&up)?;
+            // The ancestors of a stale directory are stale already.
             if dir.stale && up != id {
                 break;
             }
@@ -302,7 +304,7 @@ impl TreeIndex {
         if let Some(parent) = self.edit_dir(parent) {
             parent.children.insert(name, Child::Dir(id));
         }
-        // Stale directories inside need stale ancestors, which `edit_dir` provides.
+        // The moved directory may be stale. `edit_dir` has made its new ancestors stale too.
     }
 
     /// Forgets directories without a place, and everything in them.

@@ -11,8 +11,8 @@
 //! - [`ChunkSpool`] keeps fetched chunks at hand;
 //! - [`ChunkSink`] and [`ChunkSource`] are implemented by the caller, who stores and loads chunks.
 //!
-//! All of it is synchronous. It opens files by directory descriptor and single name, never by
-//! joined path, so nothing in a directory or tree leads out of its root, and depth has no bound.
+//! All of it is synchronous. It opens entries relative to a directory descriptor and follows no
+//! symbolic link, so nothing in a directory or tree leads out of its root. Depth has no bound.
 //!
 //! ```
 //! use std::collections::HashMap;
@@ -25,7 +25,12 @@
 //! struct Chunks(HashMap<ChunkName, Vec<u8>>);
 //!
 //! impl ChunkSink for Chunks {
-//!     fn chunk(&mut self, name: ChunkName, plain: &[u8], _: &[ChunkName]) -> Result<(), SinkError> {
+//!     fn chunk(
+//!         &mut self,
+//!         name: ChunkName,
+//!         plain: &[u8],
+//!         _: &[ChunkName],
+//!     ) -> Result<(), SinkError> {
 //!         self.0.insert(name, plain.to_vec());
 //!         Ok(())
 //!     }

@@ -38,7 +38,7 @@ pub(crate) struct Stat {
     pub(crate) size: u64,
     /// Allocated space, in units of 512 bytes.
     pub(crate) blocks: u64,
-    /// Seconds and nanoseconds, as in `ctime`.
+    /// Both times are seconds and nanoseconds since the Unix epoch.
     pub(crate) mtime: (i64, u32),
     pub(crate) ctime: (i64, u32),
     /// The major and minor number of a device file.
@@ -133,6 +133,7 @@ pub(crate) fn has_directory_below(root: BorrowedFd<'_>, ino: u64, generation: u3
         if here.ino == wanted.ino {
             return true;
         }
+        // Only the topmost directory is its own parent.
         if stat_fd(parent.as_fd()).is_ok_and(|above| above.ino == here.ino) {
             return false;
         }

@@ -416,6 +416,7 @@ fn dirty_directory_with_unreported_parent_causes_full_walk() {
     // The change of the root is not reported.
     std::fs::create_dir(root.join("tmp")).unwrap();
     std::fs::write(root.join("tmp/f"), "x").unwrap();
+    // In an ext4 file handle, generation 0 matches any generation.
     let reported = ["tmp", "tmp/f"].map(|path| {
         let meta = root.join(path).metadata().unwrap();
         DirtyInode {

@@ -69,6 +69,7 @@ fn dumps_share_pages_and_are_restored() {
         match step {
             // The second process adds no page.
             0 => assert_eq!(new, 600),
+            // Step `n` changes `n` pages, and an odd step adds one in front.
             n => assert_eq!(new, n + n % 2, "step {n}"),
         }
         assert!(done.packs.iter().all(|p| chunks.map.contains_key(p)));
@@ -164,6 +165,7 @@ fn dump_after_a_restore_on_another_host_packs_only_changed_pages() {
     assert_eq!(new.pages.new_bytes, 2 * PAGE as u64);
 
     let packs = dump::restore_dump(new.tree, &third, &key(), &mut chunks, pages.list_packs());
+    // `restore_dump` returns only the packs that the index does not know yet.
     assert!(packs.unwrap().is_empty());
     assert_same_files(&second, &third);
 }

@@ -118,6 +118,7 @@ fn tar_is_unpacked_and_captured() {
         assert!(meta("bin").is_symlink());
         assert!(meta("pipe").file_type().is_fifo());
         assert!(meta("zeros").blocks() < 16);
+        // The note is about the overlay attribute, which an image does not keep.
         assert_eq!(done.notes.len(), 1, "{:?}", done.notes);
         let mut note = [0u8; 64];
         let n = rustix::fs::lgetxattr(dest.join("with-pax"), "user.note", &mut note[..]).unwrap();
@@ -265,6 +266,7 @@ fn damaged_or_oversized_archive_is_refused() {
     refuse(&plain[..20_000]);
     refuse(&gz[..gz.len() / 2]);
     let mut flipped = gz.clone();
+    // This byte belongs to the checksum in the gzip trailer.
     let at = flipped.len() - 6;
     flipped[at] ^= 1;
     refuse(&flipped);

@@ -122,7 +122,7 @@ fn restored_upper_shows_the_same_files() {
         "{:?}",
         net.index.changes_since(index, 20)
     );
-    // The inspector's list against an empty upper: every inode is new and found.
+    // Starting from an empty upper, a capture of the dirty inodes equals a full walk.
     let inodes = every_inode(&upper);
     let part = capture_dirty(&upper, &key(), opts, &empty.index, &inodes, &mut chunks).unwrap();
     let whole = capture_all(&upper, Some(&empty.index), &mut chunks);

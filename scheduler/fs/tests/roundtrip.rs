@@ -480,11 +480,12 @@ fn hostile_tree_stays_inside_destination() {
         let dest = scratch.join(&format!("dest{nth}"));
         restore_tree(tree, &dest, chunks, RestoreOptions::default()).unwrap_err()
     };
-    // Names that lead elsewhere or are repeated: first a link, then a file through it.
+    // Names that are invalid or lead elsewhere.
     for name in [&b".."[..], b".", b"a/b", b"../outside/x", b"", b"a\0b"] {
         let e = refuse(&mut chunks, vec![entry(name, inline(b"x", None))]);
         assert!(e.is_corruption(), "{name:?}: {e}");
     }
+    // A repeated name: first a symlink, then a file that would be written through it.
     let target = outside.as_os_str().as_bytes().to_vec();
     let link = Kind::Symlink { target };
     let e = refuse(

@@ -1,4 +1,4 @@
-//! The time of day, for records that people read.
+//! The time of day, for records and for telling whether a sandbox ended during a command.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -37,6 +37,7 @@ pub struct HostContext {
     pub(crate) runtime: Runtime,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) pages: Arc<Mutex<PageIndex>>,
+    /// The properties of this machine that decide which process images it can restore.
     pub(crate) compat: Compat,
     pub(crate) dumps: Dumps,
     pub(crate) limits: Limits,
@@ -49,9 +50,11 @@ pub struct HostContext {
 
 impl HostContext {
     /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
+    /// Returns `None` if this host is alone.
     ///
     /// # Errors
-    /// Unavailable if the lease was lost: the caller may hold a sandbox that has to end first.
+    /// `Unavailable` if the lease was lost. Waiting could deadlock: to get a new lease, the host
+    /// may have to end a sandbox that the caller has locked.
     pub(crate) async fn lock_freezer(&self) -> Result<Option<FreezerLock>> {
         let Some(lease) = &self.lease else {
             return Ok(None);

@@ -1,7 +1,7 @@
 //! The engine: limits how many checkpoints of this host are in each stage at once. `turn/` and
 //! uploads call [`Engine::enter_stage`].
 //!
-//! The queues of `scheduler/core` choose the next one. A Clean turn enters no stage.
+//! The queues of `scheduler/core` choose the next checkpoint. A `Clean` turn enters no stage.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -39,6 +39,7 @@ impl Stage {
         match self {
             // More dumps than cores only slow each other down.
             Self::Capture => cores,
+            // On a single core, `StageQueue::new` raises the 0 to 1.
             Self::LargeCapture => cores - 1,
             // All dumps share one page index.
             Self::Chunk => 1,

@@ -61,7 +61,7 @@ impl From<ApiError> for HostError {
     }
 }
 
-/// Prints an error and its sources in one line.
+/// Formats an error and its sources as one line.
 pub fn chain(e: &(dyn std::error::Error + 'static)) -> String {
     let mut text = e.to_string();
     let mut at = e.source();

@@ -207,7 +207,7 @@ impl Host {
         })
     }
 
-    /// Adds up what the running sandboxes of all hosts would take if they shared nothing.
+    /// Adds up the bytes that the live sandboxes of all hosts would need without deduplication.
     async fn count_logical_bytes(&self) -> Result<u64> {
         let images = self.images.list_images().await?;
         let image_bytes = |name: &str| {

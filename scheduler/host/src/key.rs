@@ -22,7 +22,7 @@ pub(crate) fn check_key(key: &str) -> Result<()> {
     )))
 }
 
-/// Checks an idempotency key, or makes one up that begins with `prefix`.
+/// Checks an idempotency key. If it is empty, generates one that begins with `prefix`.
 pub(crate) fn checked_key(key: String, prefix: &str) -> Result<String> {
     if key.is_empty() {
         return Ok(generate_key(prefix));

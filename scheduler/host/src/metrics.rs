@@ -12,7 +12,7 @@ use prometheus_client::registry::{Metric, Registry};
 use tidepool_proto::api::Activity;
 use tidepool_proto::turn::{TurnStats, Verdict};
 
-/// A sandbox remembers for this many results or answers how long they were held back.
+/// The number of delays that each sandbox keeps: see [`SandboxMetrics::count_delay`].
 const KEPT_DELAYS: usize = 32;
 
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
@@ -25,6 +25,7 @@ pub(crate) struct Metrics {
     answers: Family<Labels<1>, Counter>,
     sent_bytes: Counter,
     full_bytes: Counter,
+    /// How long complete results and answers were held back.
     exposed: Histogram,
     frozen: Histogram,
     stages: Family<Labels<2>, Histogram>,

@@ -17,7 +17,7 @@ impl Reporter {
         Self(Arc::new(tell))
     }
 
-    /// Tells how far a stage is.
+    /// Reports the progress of the step named `stage`. `total` is `None` if it is unknown.
     pub fn progress(&self, stage: &str, done: u64, total: Option<u64>) {
         (self.0)(Progress {
             stage: stage.to_owned(),

@@ -94,6 +94,7 @@ impl Connection {
     pub(crate) fn receive(&mut self, scratch: &mut [u8]) {
         let limit = match self.auth {
             Auth::Pending { .. } => CLIENT_PROOF,
+            // `MAX_DATA` is only a margin here. It leaves room for a frame's header and tag.
             Auth::Done { .. } => MAX_FRAME + MAX_DATA,
         };
         while self.input.len() < limit && !self.closed && !self.has_frame() {
@@ -249,7 +250,7 @@ impl Connection {
                 Err(_) => return self.dead = true,
             }
         }
-        // A job's next output needs the space again, and new pages are slow.
+        // An attached connection keeps the buffer for more output, because new pages are slow.
         self.output.clear();
         if self.attachment.is_none() {
             self.output.shrink_to_fit();

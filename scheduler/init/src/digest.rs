@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 impl SpawnRequest {
     /// Hashes the id and the command: arguments, environment, directory, user, presence of input.
     ///
-    /// The terminal and the time limit do not count: a retry may come from another terminal, or
-    /// wait longer.
+    /// The terminal, `TERM` and the time limit do not count: a retry may come from another
+    /// terminal, or wait longer.
     pub fn digest(&self, key: &Key) -> [u8; 32] {
         // The last value of a repeated variable counts. The order of names does not matter.
         let name_of = |var| <[u8]>::split(var, |b| *b == b'=').next().unwrap_or(var);

@@ -98,7 +98,7 @@ impl Output {
 /// The input of a job.
 pub(crate) struct Input {
     pub(crate) fd: Option<OwnedFd>,
-    /// Received bytes that the job has not read yet.
+    /// Received bytes that are not yet written to the job's pipe or terminal.
     pending: VecDeque<u8>,
     pub(crate) received: u64,
     closing: bool,
@@ -147,6 +147,7 @@ impl Input {
 
 /// The oldest output offsets that attached clients have not received yet.
 #[derive(Clone, Copy)]
+/// `None` if no client is attached: new output may then replace any old output.
 pub(crate) struct NeededOffsets {
     pub(crate) stdout: Option<u64>,
     pub(crate) stderr: Option<u64>,

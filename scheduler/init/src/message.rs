@@ -61,7 +61,7 @@ pub enum SignalScope {
     Process,
     /// Its process group.
     Group,
-    /// Every process of its session.
+    /// Every process of its session. SIGKILL also reaches their tracers.
     Session,
 }
 

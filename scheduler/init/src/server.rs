@@ -13,7 +13,7 @@ use tidepool_init::auth::Key;
 use tidepool_init::message::{ErrorKind, Event, Request, Setup, SignalScope, SpawnRequest};
 use tidepool_init::{MAX_DATA, MAX_JOBS, PORT};
 
-/// Limit of authenticated connections.
+/// Room for authenticated connections. They may also use the room of unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;
 /// Limit of unauthenticated connections. A new one replaces the oldest.
 const MAX_UNAUTHENTICATED: usize = 128;
@@ -85,7 +85,7 @@ impl Server {
             if let Some(i) = index
                 && self.jobs[i].timed_out
             {
-                // Before the process is reaped, its pid cannot belong to another session.
+                // Kill the rest of the session before the reap, while the pid cannot be reused.
                 sys::kill_session(pid, libc::SIGKILL);
             }
             let status = sys::reap(pid);
@@ -99,7 +99,7 @@ impl Server {
         }
     }
 
-    /// Checks whether a starting job runs its program. Removes it and returns true if that failed.
+    /// Reads a starting job's report. Returns true only if the start failed and the job is removed.
     fn check_start(&mut self, index: usize) -> bool {
         let job = &mut self.jobs[index];
         let Some(report) = &job.start_report else {
@@ -111,6 +111,7 @@ impl Server {
         };
         job.start_report = None;
         let Some(failure) = StartFailure::decode(&bytes[..n]) else {
+            // A successful `exec` closes the pipe without a report.
             job.phase = Phase::Running;
             return false;
         };
@@ -389,8 +390,8 @@ impl Server {
                 .attachment
                 .as_ref()
                 .and_then(|a| self.jobs.iter().find(|j| j.id == a.job));
-            // Flush first: a later flush could empty the queue, and nothing would wake init to
-            // refill it.
+            // Flush before queueing. If a flush emptied a full queue afterwards, nothing would wake
+            // init to refill it.
             connection.flush();
             if let Some(job) = job {
                 connection.send_job_events(job);
@@ -497,6 +498,7 @@ impl Server {
                     let may_read = output.readable_bytes(needed_from) > 0;
                     if let Some(fd) = output.fd.as_ref().filter(|_| may_read) {
                         work.watch(fd.as_raw_fd(), libc::POLLIN);
+                        // An ended job may need a read that finds nothing, which no event prompts.
                         work.is_pending |= !job.is_alive();
                     }
                 }

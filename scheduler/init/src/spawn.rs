@@ -326,7 +326,7 @@ fn start_program(plan: &ChildPlan) -> Result<std::convert::Infallible, (Step, io
             sys::check(libc::dup2(stream.as_raw_fd(), fd as libc::c_int))
                 .map_err(at(Step::Streams))?;
         }
-        // As root: the user may work in a directory that it cannot enter by itself.
+        // This runs as root, so a job can start in a directory that its user cannot enter.
         sys::check(libc::chdir(plan.cwd.as_ptr())).map_err(at(Step::Directory))?;
         let id = &plan.identity;
         sys::check(libc::setgroups(id.groups.len(), id.groups.as_ptr())).map_err(at(Step::User))?;

@@ -67,11 +67,11 @@ pub(crate) fn fork() -> io::Result<libc::pid_t> {
         let mut all: libc::sigset_t = std::mem::zeroed();
         let mut before: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&mut all);
-        // No signal can make the child dump its memory before it forbids that.
+        // Block all signals, so that none causes a core dump before the child is non-dumpable.
         libc::sigprocmask(libc::SIG_SETMASK, &all, &mut before);
         let pid = libc::fork();
         if pid == 0 {
-            // Only a process that may dump its memory owns its files in /proc.
+            // This write comes first: a non-dumpable process does not own its files in `/proc`.
             let _ = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE);
             libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0);
             // The new program gets its capabilities from the bounding set: drop the shield there.
@@ -85,7 +85,7 @@ pub(crate) fn fork() -> io::Result<libc::pid_t> {
 
 /// Restores the default signal handling, for a child before `exec`.
 pub(crate) fn reset_signals() {
-    // SAFETY: as above; the kernel refuses signal numbers that do not exist.
+    // SAFETY: pointers are to values on this stack; invalid signal numbers are only refused.
     unsafe {
         for signal in 1..=MAX_SIGNAL {
             libc::signal(signal, libc::SIG_DFL);
@@ -238,8 +238,8 @@ pub(crate) fn write(fd: BorrowedFd<'_>, data: &[u8]) -> io::Result<usize> {
 }
 
 pub(crate) fn kill(target: libc::pid_t, signal: libc::c_int) -> io::Result<()> {
-    // SAFETY: no pointers. Never called with 0, 1 or -1, which would mean this process or
-    // everything.
+    // SAFETY: no pointers. No caller passes 0 (init's group), 1 (init)
+    // or -1 (all processes).
     check(unsafe { libc::kill(target, signal) }).map(|_| ())
 }
 
@@ -270,7 +270,7 @@ pub(crate) fn kill_session(session: libc::pid_t, signal: libc::c_int) {
         let tracers: Vec<_> = members.iter().filter_map(|pid| find_tracer(*pid)).collect();
         members.extend(tracers);
     }
-    // The leader's group follows below. Programs take a second SIGINT as an order to quit at once.
+    // Skip the leader's group, which is signalled below: a second SIGINT makes programs quit.
     // SAFETY: no pointers.
     members.retain(|pid| unsafe { libc::getpgid(*pid) } != session);
     for pid in members {

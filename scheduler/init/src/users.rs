@@ -41,6 +41,7 @@ pub(crate) fn read_names(path: &str) -> HashMap<u32, String> {
         let name = fields.next()?.to_owned();
         Some((fields.nth(1)?.parse().ok()?, name))
     };
+    // In reverse, so that an earlier line overwrites a later one in the map.
     read_file(path).lines().rev().filter_map(parse).collect()
 }
 

@@ -29,7 +29,7 @@ pub struct TurnRequest {
 
 impl ModelApi {
     /// Recognises the API by the request line. None for token counts, lists of models and
-    /// everything else that asks for no text.
+    /// all other requests.
     pub fn recognize(method: &Method, path: &str) -> Option<Self> {
         let last = path.rsplit('/').next()?;
         match last {
@@ -79,8 +79,8 @@ impl ModelApi {
 }
 
 impl TurnRequest {
-    /// Reads a request. None if it is not a turn of the agent: its body cannot be read, or one of
-    /// the `side_tasks` is in its instructions, such as the choice of a title.
+    /// Reads a request. Returns `None` if its body is not JSON, or if its instructions contain a
+    /// text of `side_tasks`. These texts mark requests that are no turns, such as choosing a title.
     pub fn read(api: ModelApi, path: &str, body: &[u8], side_tasks: &[String]) -> Option<Self> {
         let body: Value = serde_json::from_slice(body).ok()?;
         let instructions = api.read_instructions(&body);

@@ -44,6 +44,7 @@ impl BodySender {
         }
         self.send(rest);
         let _ = self.0.send(Ok(None));
+        // The HTTP server drops the receiver once it has taken the whole body.
         self.0.closed().await;
         gate.finish().await;
     }
@@ -77,7 +78,7 @@ pub(crate) async fn deliver_answer(
             gate.wait_to_pass().await;
             let _ = pass.send(());
         };
-        // The model is read also while the agent has to wait.
+        // Keep reading the model's answer while the gate is shut.
         let read = async {
             (
                 read_body(from_model, &mut early, &agent).await,

@@ -66,6 +66,7 @@ fn find_event_end(stream: &[u8]) -> Option<usize> {
     ends.iter().filter_map(find).min()
 }
 
+/// Returns true also for an unknown or unreadable event, so that it waits.
 fn lets_agent_act(api: ModelApi, event: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(event) else {
         return true;

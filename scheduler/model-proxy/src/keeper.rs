@@ -16,10 +16,10 @@ pub trait TurnKeeper: Send + Sync + 'static {
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
 }
 
-/// The end of a turn under way.
+/// A boundary that has begun. Its checkpoint may not be captured yet.
 pub struct EndOfTurn<G> {
     pub gate: G,
-    /// Set if the request is a repeated one. The model is not asked then.
+    /// The answer to replay, if the journal has one for this request. The model is not asked then.
     pub journaled: Option<Answer>,
 }
 

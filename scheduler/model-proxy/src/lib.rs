@@ -4,7 +4,7 @@
 //! proxy asks a [`TurnKeeper`] to do so at each request for the next step. It passes no byte of the
 //! answer before the sandbox is captured, and nothing that lets the agent act before the checkpoint
 //! is committed and the whole answer is journaled. A restored agent repeats its request and gets
-//! the journaled answer.
+//! the journaled answer. A keeper may end either wait early, for example after a time limit.
 //!
 //! - [`ModelApi`] and [`TurnRequest`] recognise turns, and requests that mean the same
 //! - [`EarlyText`] finds the part of an answer that may pass early

@@ -46,6 +46,7 @@ impl Services {
     }
 
     /// Returns the URL that a request for this path goes to.
+    /// `None` if the service is unknown or the path contains `..`.
     pub(crate) fn resolve(&self, asked: &PathAndQuery) -> Option<Uri> {
         // An agent must not climb out of the service's base path.
         let decoded = asked.path().to_ascii_lowercase().replace("%2e", ".");
@@ -79,6 +80,7 @@ impl Upstream {
             tls.with_root_certificates(RootCertStore::empty())
         });
         let mut tcp = HttpConnector::new();
+        // Accept `https` URLs too: the connector below adds TLS.
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         let connector = HttpsConnectorBuilder::new()
@@ -94,7 +96,7 @@ impl Upstream {
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, ProxyError> {
         remove_connection_headers(request.headers_mut());
-        // The client names the new host itself.
+        // The HTTP client sets `Host` from the service's URL.
         request.headers_mut().remove(header::HOST);
         *request.version_mut() = http::Version::HTTP_11;
         let service = request.uri().host().map(str::to_owned);

@@ -48,7 +48,7 @@ async fn read_tail(from: Option<impl AsyncReadExt + Unpin>) -> Vec<u8> {
     kept
 }
 
-/// Kills a process group when it is dropped, unless the group has ended.
+/// Kills a process group on drop. `None` kills nothing: `run` sets it once the program has ended.
 struct KillGroup(Option<i32>);
 
 impl Drop for KillGroup {

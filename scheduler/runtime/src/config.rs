@@ -36,6 +36,7 @@ pub struct RuntimeConfig {
 }
 
 /// The limits of all sandboxes of a host together, even if their own limits add up to more.
+/// `Runtime` also uses this type for the cgroup of a single sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TotalLimits {
     /// Memory in bytes.
@@ -45,8 +46,8 @@ pub struct TotalLimits {
 }
 
 impl RuntimeConfig {
-    /// Uses runc and CRIU from `TIDEPOOL_RUNC` and `TIDEPOOL_CRIU`, the private installation or the
-    /// system.
+    /// Finds runc and CRIU by `TIDEPOOL_RUNC` and `TIDEPOOL_CRIU`, else where `ops/setup` installs
+    /// them, else in `PATH`.
     pub fn new(run_dir: PathBuf, state_dir: PathBuf) -> Self {
         Self {
             runc: find_program("TIDEPOOL_RUNC", "runc"),
@@ -170,11 +171,12 @@ pub struct SandboxSpec {
     pub cwd: String,
     /// The user of jobs: `name` or `uid`, with an optional `:group`; if empty, root.
     pub user: String,
-    /// The memory limit in bytes.
+    /// The memory limit in bytes; if absent, the sandbox has no limit of its own.
     pub memory_bytes: Option<u64>,
-    /// The limit of processes and threads.
+    /// The limit of processes and threads; 4096 if absent.
     pub pids: Option<u32>,
-    /// The limit of its own files in bytes. To enforce it, put the upper on a disk of that size.
+    /// The limit of its own files in bytes. This crate does not enforce it: the caller puts the
+    /// upper on a disk of that size.
     pub disk_bytes: Option<u64>,
     /// Its network access.
     pub network: Network,

@@ -67,7 +67,7 @@ pub enum SandboxError {
         /// The end of its error output or log.
         stderr: String,
     },
-    /// A program did not end in time and was killed.
+    /// A program did not end in time and was killed, or init did not answer (and is not killed).
     #[error("{what} did not end within {} s and was killed", .after.as_secs())]
     TimedOut {
         /// The program and its task.

@@ -55,7 +55,7 @@ pub struct HeldFile {
     pub path: PathBuf,
     /// Whether the file has lost this name.
     pub deleted: bool,
-    /// Whether it has lost this name but still has another, which the kernel does not tell.
+    /// Whether it has lost this name but may still have another. `/proc` does not say which.
     pub has_other_name: bool,
     /// The way in which it is held.
     pub hold: Hold,
@@ -292,7 +292,7 @@ pub(crate) fn find_deleted_files(pid: i32) -> Vec<((u64, u64), u64)> {
 
 fn measure_deleted_file(at: &Path) -> Option<((u64, u64), u64)> {
     let file = fs::metadata(at).ok()?;
-    // Files in memory count as shared memory.
+    // The estimate of process images already counts files on tmpfs as shared memory.
     let is_on_disk = rustix::fs::statfs(at).is_ok_and(|fs| fs.f_type != libc::TMPFS_MAGIC);
     let is_lost = file.is_file() && file.nlink() == 0 && is_on_disk;
     is_lost.then(|| ((file.dev(), file.ino()), file.blocks() * 512))

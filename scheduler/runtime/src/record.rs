@@ -1,6 +1,6 @@
 //! The records that `Runtime` keeps on disk, one for each sandbox of the host.
 //!
-//! A record is written before anything else of its sandbox is created, and removed last. So a
+//! A record is written before its sandbox's kernel objects are created, and removed last. So a
 //! restarted daemon knows its sandboxes, and a clean-up after a crash finds everything.
 
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec};

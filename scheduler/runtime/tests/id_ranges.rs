@@ -28,7 +28,8 @@ while True:
 END
 python3 /tmp/hold.py > /tmp/log 2>&1 &"#;
 
-/// Prints the owners of the objects as seen inside.
+/// Prints the owners and attributes of the objects as seen inside. The last line is the OOM score
+/// adjustment, which init sets to 100 for jobs.
 const LOOK: &str = r#"stat -c %u:%g /root/file /home/ann/file /dev/shm/file /tmp/socket /etc
 python3 -c '
 import os, socket
@@ -132,7 +133,7 @@ async fn inotify_instances_of_sandboxes_do_not_count_for_root_outside() {
         .checkpoint(&name, &images)
         .await
         .expect("checkpointed");
-    // CRIU creates the user namespaces of these two.
+    // Restored sandboxes must not count either, although CRIU creates their user namespaces.
     for _ in 0..2 {
         let copy = unique("watches");
         let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);

@@ -128,7 +128,8 @@ async fn job_runs_with_requested_user_environment_and_directory() {
         (text(&done.stdout), text(&done.stderr)),
         (expected.into(), String::new())
     );
-    // A user may work in a directory that it cannot enter by itself, and gets no file of root.
+    // A user may work in a directory that it cannot enter by itself. Init makes the user the owner
+    // of the job's streams, but must leave `/dev/null` to root.
     let closed = JobRequest {
         cwd: Some(b"/root/closed".to_vec()),
         user: Some("ann".into()),
@@ -228,7 +229,7 @@ async fn job_receives_all_input_up_to_its_end() {
 async fn job_out_of_time_ends_although_a_stopped_process_traces_it() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("traced").await;
-    // PTRACE_SEIZE, from a session of its own.
+    // 0x4206 is `PTRACE_SEIZE`. The tracer runs outside the job's session, which a timeout kills.
     let traced = JobRequest {
         timeout_ms: Some(2000),
         ..script(
@@ -425,7 +426,7 @@ async fn repeated_spawn_attaches_to_the_same_job() {
 async fn background_process_outlives_its_job_and_never_blocks() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("background").await;
-    // It keeps the job's output open and writes far more than a pipe holds.
+    // The background process keeps the job's output open and writes far more than a pipe holds.
     let noisy = "(for i in $(seq 1 200); do head -c 10000 /dev/zero; done; touch /tmp/wrote; sleep 1000) & echo started";
     let done = exec(&client, noisy).await;
     assert_eq!(done.status, ExitStatus::Code(0));

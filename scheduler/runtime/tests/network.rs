@@ -169,8 +169,8 @@ async fn sandbox_reaches_a_service_that_the_host_offers() {
 /// The environment variable that marks a test started by [`run_alone`].
 const ALONE: &str = "TIDEPOOL_TEST_ALONE";
 
-/// Runs a test of this file in a network of its own, without the claims of this machine's
-/// sandboxes.
+/// Runs a test of this file in a network namespace of its own. An empty `/run/tidepool-nat` hides
+/// the addresses that other sandboxes of this machine have claimed.
 fn run_alone(test: &str) {
     let script = "mkdir -p /run/tidepool-nat && mount -t tmpfs tmpfs /run/tidepool-nat \
                   && exec \"$0\" --exact \"$1\" --nocapture";

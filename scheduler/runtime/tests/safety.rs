@@ -1,4 +1,4 @@
-//! Isolation of processes inside, and removal of everything outside.
+//! A sandbox confines its processes, reports its state, and leaves only its layers when destroyed.
 
 mod common;
 
@@ -58,13 +58,14 @@ async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
             "head -c 10 /proc/kcore | wc -c; ls /sys/fs/cgroup /sys/firmware | wc -w"
         )
         .await,
+        // Both directories are empty: the two words are the headings that `ls` prints.
         "0\n2"
     );
     assert_ne!(
         exec(&client, "echo x > /.tidepool/init").await.status,
         ExitStatus::Code(0)
     );
-    // Limits hold.
+    // The limits on processes and memory hold.
     let fork = "python3 -c '
 import os, sys, time
 n = 0
@@ -119,7 +120,7 @@ for s in held:
 print("done")'"#;
     assert_eq!(output(&client, attack).await, "done");
     assert_eq!(witness.wait(100).await.expect("its end").stdout, b"x\n");
-    // Even root inside cannot read the memory and the descriptors of init.
+    // Even root inside cannot read the memory or the environment of init, nor kill it.
     let peek = "python3 -c '
 for f in (\"mem\", \"environ\"):
     try: open(\"/proc/1/\" + f, \"rb\").read(1); print(\"read\", f)

@@ -36,8 +36,8 @@ pub struct Commit {
 pub struct Pinned {
     /// Chunks that the store lacks.
     pub missing: Vec<ChunkName>,
-    /// The lowest GC round of the other chunks; a commit that needs them names it.
-    /// [`GcRound::NONE`] if no chunk was pinned.
+    /// The lowest current GC round of the shards asked; a commit that needs the chunks names it.
+    /// [`GcRound::NONE`] if the pin had no names.
     pub round: GcRound,
 }
 
@@ -76,6 +76,7 @@ pub struct SandboxRecord {
 /// The status that a node reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreStatus {
+    /// The number of chunks in the shards of which this node has a replica.
     pub chunks: u64,
     /// The size of their bodies in bytes.
     pub chunk_bytes: u64,

@@ -35,14 +35,14 @@ const BOTH_SHARDS: u8 = 0b11;
 pub enum Rule {
     /// A commit that is based on a round before the fence is refused.
     Fence,
-    /// A pin stamps existing chunks.
+    /// A pin *stamps* existing chunks with the current round, whose sweep then spares them.
     Stamp,
     /// A commit carries the lowest round of all replies, not the last.
     LowestRound,
     /// No shard advances its fence before all have begun the round. Safety does not depend on this
     /// rule: it only avoids needless refusals of uploads.
     BeginFirst,
-    /// Roots are listed only after all groups have advanced their fences.
+    /// *Roots*, the checkpoints whose chunks stay, are listed only after all fences have advanced.
     FenceFirst,
     /// Nothing is swept before the roots of all groups are listed.
     CompleteMark,
@@ -77,6 +77,7 @@ struct Collector {
     begun: u8,
     fenced: u8,
     listed: u8,
+    /// The chunks that the listed roots need.
     marks: BTreeSet<ChunkName>,
     /// The chunks to sweep in each shard, once they are known.
     garbage: [Option<BTreeSet<ChunkName>>; 2],
@@ -121,9 +122,10 @@ pub enum Step {
     Begin(u8),
     AdvanceFence(u8),
     ListRoots(u8),
-    /// Finds old chunks that are not marked.
+    /// Finds unmarked chunks whose stamp is older than this round.
     FindGarbage(u8),
     Sweep(u8),
+    /// Deletes the manifest of the old checkpoint if it was removed before the fence.
     Purge(u8),
     /// An earlier message arrives again.
     Repeat(u8, Message),
@@ -191,6 +193,7 @@ impl Model for GcModel {
         if !s.removed {
             steps.push(Step::Remove);
         }
+        // Shards begin in round 1, so collectors start the rounds 2 to `rounds + 1`.
         if newest_round(s).0 <= self.rounds {
             steps.push(Step::Round);
         }

@@ -31,8 +31,7 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// Derives a random-looking name. The bodies under these names share their content, which is
-/// cheaper.
+/// Derives a random-looking name. It is not the hash of a body, so many names can share one body.
 fn name(seed: u64) -> ChunkName {
     ChunkName(*blake3::hash(&seed.to_le_bytes()).as_bytes())
 }
@@ -113,6 +112,7 @@ fn measure_disk(dir: &Path) -> anyhow::Result<()> {
             let batch: Vec<_> = (0..count as u64)
                 .map(|i| {
                     (
+                        // The lowest bit keeps the names of the two body sizes apart.
                         name(round << 32 | i << 1 | (len >> 20) as u64),
                         body(len, i),
                     )

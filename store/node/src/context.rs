@@ -124,9 +124,8 @@ impl NodeContext {
         .ok()
     }
 
-    /// Returns a group's current round of garbage collection. Read it before any record that a
-    /// later commit may rely on: a round that begins in between then only makes the commit look
-    /// older.
+    /// Returns a group's GC round. Read it before any record that a later commit may rely on: if a
+    /// round begins in between, the commit only looks older, which is safe.
     pub(crate) fn gc_round(&self, group: GroupId) -> Result<GcRound, RequestError> {
         Ok(match self.db.get_state(group, &keys::gc())? {
             Some(value) => GcState::decode(&value)?.round,
@@ -148,7 +147,8 @@ impl NodeContext {
             })
     }
 
-    /// Reads a group's state once it shows everything acknowledged before.
+    /// Reads a group's state once it shows all writes acknowledged so far. Fails unless this node
+    /// leads the group.
     pub(crate) async fn read_group<T: Send + 'static>(
         self: &Arc<Self>,
         group: GroupId,

@@ -45,7 +45,7 @@ use crate::storage::db::{Db, DbError};
 use crate::storage::files;
 use crate::storage::segments::{SegmentOptions, Segments};
 
-/// Time that a single node waits at start until its groups have leaders.
+/// Time that a node which is a whole cluster waits at start for the leader of each group.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -324,6 +324,7 @@ fn prepare_groups(db: &Db, identity: &Identity, shard_map: ShardMap) -> Result<(
         }
         return compact_initial_entries(db, shard_map);
     }
+    // A node that joined starts without groups. A leader's first message creates each replica.
     let groups = shard_map.groups().filter(|_| identity.is_first());
     let ops: Vec<_> = groups
         .flat_map(|group| bootstrap(group, &[identity.node]))
@@ -364,6 +365,7 @@ fn open_raft_core(
     let config = MultiRaftConfig {
         node: data.identity.node,
         run: rand::random(),
+        // Each election gets a random timeout.
         election_ticks: None,
     };
     let disk = NodeDisk {

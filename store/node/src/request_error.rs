@@ -14,13 +14,13 @@ use crate::storage::db::DbError;
 pub(crate) struct RequestError {
     kind: ErrorKind,
     text: String,
-    /// Another node returned the error.
+    /// The error came through this node's client, usually from another node.
     is_remote: bool,
     /// A retry may succeed.
     again: bool,
     /// Garbage collection may have removed uploaded chunks. The client has to pin them again.
     upload_again: bool,
-    /// Another node leads the group. The client should ask there.
+    /// This node does not lead the group. Names the leader to ask, if this node knows it.
     not_leader: Option<response::NotLeader>,
 }
 
@@ -80,7 +80,7 @@ impl RequestError {
         &self.text
     }
 
-    /// Whether another node leads the group.
+    /// Whether the request failed because this node does not lead the group.
     pub(crate) fn is_not_leader(&self) -> bool {
         self.not_leader.is_some()
     }

@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 /// A node's statistics.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct NodeStats {
+    /// Chunks in the shards of which this node has a replica.
     pub chunks: u64,
     /// Size of their bodies, in bytes.
     pub chunk_bytes: u64,
-    /// Every group has a leader.
+    /// Every replica on this node knows a leader.
     pub ready: bool,
     /// Writes are refused because the disk is full.
     pub full: bool,

@@ -27,7 +27,7 @@ async fn node_is_created_and_issues_client_certificates() {
         assert!(made.status.success(), "{made:?}");
     }
     let issue = ["issue-client", "--out", out.to_str().unwrap()];
-    // Replaces existing files.
+    // The second run replaces the files of the first.
     for _ in 0..2 {
         assert!(run_store(&issue, &data).status.success());
     }

@@ -62,7 +62,7 @@ async fn join(dir: &Path, n: u64, through: &Node) -> Node {
 }
 
 /// Waits until every group has its preferred leader and exactly its target members, and all of them
-/// know it.
+/// know it. Each shard must have `replicas` replicas; group 0, the meta group, is exempt.
 async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
     let began = Instant::now();
     let client = operator(nodes.values().next().unwrap()).await;
@@ -190,7 +190,7 @@ async fn store_survives_growing_node_loss_replacement_and_shrinking() {
     one.check(&client).await;
     two.check(&client).await;
 
-    // Replace it.
+    // Replace it. It still has replicas, so only a removal that declares it dead (`true`) succeeds.
     let fourth = join(dir.path(), 4, &nodes[&2]).await;
     nodes.insert(4, fourth);
     let admin = operator(&nodes[&2]).await;

@@ -30,7 +30,7 @@ async fn put_chunks(client: Client, acked: Arc<Mutex<Acked>>, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let session = SessionId(rng.random());
     loop {
-        // Cover both ways of writing a batch: copied into one buffer, and in pieces.
+        // Mix uploads of a few large bodies with uploads of many small ones.
         let bodies: Vec<_> = if rng.random_ratio(1, 4) {
             (0..3).map(|_| chunk(rng.random(), 600_000)).collect()
         } else {
@@ -53,7 +53,7 @@ async fn commit_turns(client: Client, acked: Arc<Mutex<Acked>>, n: u8) {
     let id = sandbox_id(n);
     let name = format!("crash-{n}");
     client.create_sandbox(id, &name, vec![n]).await.unwrap();
-    // The last commit may have succeeded without an answer.
+    // The last commit may have succeeded without an answer. Repeating it is harmless.
     let next = acked.lock().unwrap().turns.get(&n).map_or(0, |t| t + 1);
     for turn in next.. {
         client.commit(commit(id, Epoch(1), turn)).await.unwrap();

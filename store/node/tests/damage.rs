@@ -16,7 +16,7 @@ use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tidepool_store_state_machine::{ShardMap, keys};
 
-/// Replaces bytes in a stopped node's files. Returns the number of replacements.
+/// Replaces the first `old` in each file with this extension. Returns the number of changed files.
 fn replace(dir: &Path, extension: &str, old: &[u8], new: &[u8]) -> usize {
     let mut found = 0;
     for entry in fs::read_dir(dir).unwrap() {
@@ -122,7 +122,7 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
     let (checkpoint, manifest) = commit(ids[1], one, 1).manifest.unwrap();
     {
         // Values with a valid checksum and invalid content: an undecodable state, and a manifest
-        // with another id.
+        // that does not hash to its id.
         let db = Db::open(&dir.path().join("db")).unwrap();
         let mut batch = db.batch().unwrap();
         batch.put_state(

@@ -103,7 +103,7 @@ async fn full_disk_refuses_writes_and_recovers_after_space_is_freed() {
     assert_eq!(e.kind(), ErrorKind::Unavailable, "{e}");
     assert!(e.to_string().contains("full"), "{e}");
     assert!(stored.len() > 200, "{} MiB stored", stored.len());
-    // The node refused an upload that did not fit. Now nothing fits.
+    // A smaller write than the refused upload may still fit, so take that space too.
     fs::write(disk.0.join("others"), vec![1; 8 << 20]).unwrap();
     assert!(c.status().await.unwrap().full);
     let e = c.commit(commit(id, Epoch(1), 2)).await.unwrap_err();

@@ -80,7 +80,7 @@ async fn host_neither_reads_nor_changes_sandboxes_and_images_of_another_domain()
     ] {
         assert_eq!(refused, ErrorKind::NotFound);
     }
-    // Names and ids are taken in all domains.
+    // A name or an id that one domain uses is refused in every other domain.
     for refused in [
         kind(stranger.create_sandbox(SANDBOX, "web", vec![]).await),
         kind(stranger.create_sandbox(SANDBOX, "other", vec![]).await),
@@ -133,7 +133,7 @@ async fn host_neither_takes_sandboxes_nor_leases_of_another_domain() {
     let operator = operator(&node).await;
     let moved = operator.assign_sandbox(SANDBOX, strange, "moved", false);
     assert_eq!(kind(moved.await), ErrorKind::NotFound);
-    // As for a sandbox without an assignment, there is nothing to leave.
+    // The stranger's calls succeed and change nothing, as for a sandbox without an assignment.
     let left = stranger.leave_sandbox(own, &assignment, false, "gone");
     left.await.unwrap();
     stranger.forget_sandbox(own, &assignment).await.unwrap();

@@ -70,6 +70,7 @@ fn commit(t: &Turn, round: GcRound) -> (CheckpointId, Commit) {
     (id, commit)
 }
 
+/// Uploads chunks in session `n`, which stays open. Returns the round on which a commit rests.
 async fn upload(client: &Client, n: u8, chunks: Vec<(ChunkName, Bytes)>) -> GcRound {
     let names: Vec<ChunkName> = chunks.iter().map(|(n, _)| *n).collect();
     let pinned = client.pin(session(n), &names).await.unwrap();

@@ -21,6 +21,7 @@ fn host(id: u8, run: u8) -> Host {
     }
 }
 
+/// Renews the lease of `host(id, id)`. Passing 0 as the last seen list asks for all assignments.
 async fn renew(client: &Client, id: u8) -> Lease {
     let lease = client.renew_lease(HostId([id; 16]), HostRun([id; 16]), 0);
     lease.await.unwrap()
@@ -57,7 +58,7 @@ async fn sandbox_of_a_silent_host_goes_to_another_one() {
     assert_eq!(given.reason, "host host-1 is lost");
     let late = client.renew_lease(HostId([1; 16]), HostRun([1; 16]), 0);
     assert_eq!(late.await.unwrap_err().kind(), ErrorKind::Fenced);
-    // The same run can never come back; a new one finds that the sandbox is gone.
+    // This run of the host's daemon is fenced for good. A new run registers without the sandbox.
     let again = client.register_host(host(1, 1)).await;
     assert_eq!(again.unwrap_err().kind(), ErrorKind::Fenced);
     let lease = client.register_host(host(1, 3)).await.unwrap();

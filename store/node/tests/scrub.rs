@@ -1,4 +1,5 @@
-//! Scrubbing: repairs damaged bodies from a peer or quarantines them, and deletes orphans.
+//! Scrubbing: repairs damaged bodies from a peer or quarantines them, and deletes *orphans*,
+//! which are bodies without a chunk row.
 
 mod common;
 
@@ -35,6 +36,7 @@ impl PeerBodies for Copies {
     }
 }
 
+/// Runs one pass without a grace period: it deletes every orphan that an earlier pass saw.
 async fn scrub(client: &Client) -> ScrubReport {
     client.scrub_start(1 << 30, Some(0)).await.unwrap();
     loop {
@@ -76,8 +78,8 @@ async fn damaged_body_is_repaired_from_peer_or_quarantined() {
     drop(c);
     node.shutdown().await;
 
-    // Some bodies are damaged, some missing. The peer has a good copy of one of each, and a damaged
-    // copy.
+    // Bodies 3 to 5 are damaged, 6 and 7 are missing. The peer has good copies of 3 and 6, and a
+    // damaged copy of 5.
     for at in [3, 4, 5] {
         flip_bit(dir.path(), &bodies[at].1);
     }

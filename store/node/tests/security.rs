@@ -96,7 +96,7 @@ async fn connection_without_valid_certificate_is_refused() {
     })
     .await;
     assert_eq!(e.kind(), ErrorKind::Denied, "{e}");
-    // Without a certificate, the handshake may succeed for the client, but requests fail.
+    // Without a certificate, the handshake may succeed for the client, but the node then hangs up.
     if let Ok((_endpoint, connection)) = raw(addr, &node.client_identity(), false, ALPN).await {
         let why = connection.closed().await;
         assert!(why.to_string().contains("certificate"), "{why}");
@@ -276,7 +276,7 @@ async fn announce_requests(node: &Node, identity: &ClientIdentity) -> (Endpoint,
         send.write_all(&len).await.unwrap();
         streams.push(send);
     }
-    // An answer on a later connection shows that the node has read the announcements.
+    // A round trip on a later connection gives the node time to read the announcements.
     client(node).await.status().await.unwrap();
     (endpoint, streams)
 }
@@ -297,7 +297,7 @@ async fn announced_requests_take_no_memory_from_others() {
     node.shutdown().await;
 }
 
-/// Returns the first packets of many clients that never hear of the server again.
+/// Captures the first handshake packet of `count` clients. Returns them and the capturing socket.
 fn first_packets(identity: &ClientIdentity, count: usize) -> (UdpSocket, Vec<Vec<u8>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let tls = tls_config(identity, ALPN).unwrap();

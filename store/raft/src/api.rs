@@ -26,9 +26,8 @@ pub enum Input {
     },
     /// Starts a linearizable read. [`Action::ReadReady`] answers it once.
     Read { group: GroupId, token: CallToken },
-    /// The answer to [`Action::FetchBodies`]. Received bodies are stored as
-    /// [`crate::Disk::has_body`] requires. `gone` lists those that the source reported as
-    /// collected. The core fetches the rest again.
+    /// The answer to [`Action::FetchBodies`], once [`crate::Disk::has_body`] sees received bodies.
+    /// `gone` lists garbage-collected bodies. The core fetches other missing ones again.
     BodiesFetched {
         fetch: FetchId,
         gone: Vec<ChunkName>,
@@ -100,8 +99,8 @@ pub enum Action {
         source: NodeId,
         request: PageRequest,
     },
-    /// The group was created or deleted, or its status changed. Read it with
-    /// [`crate::MultiRaft::status`].
+    /// The replica was created or deleted, or its leader, members or ability to serve changed.
+    /// Read the new status with [`crate::MultiRaft::status`].
     Changed { group: GroupId },
 }
 
@@ -117,7 +116,8 @@ pub struct BodyFetch {
     pub names: Vec<ChunkName>,
 }
 
-/// The point in a group's log at which the caller opens a view of the state.
+/// The point in a group's log at which the caller opens a *view*: a fixed version of the state,
+/// from which another member reads a raft snapshot.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ViewPoint {
     pub applied: LogPosition,
@@ -195,6 +195,6 @@ pub struct GroupStatus {
     pub installing: bool,
     /// On a leader: members that lack more than a few entries.
     pub behind: Vec<MemberLag>,
-    /// On a leader with a full disk: a member with space takes over soon.
+    /// This node is raft's leader, but its disk is full and another voter should take over soon.
     pub yields: bool,
 }

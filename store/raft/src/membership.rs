@@ -16,7 +16,7 @@ use crate::members::Members as _;
 /// The next step of a leader.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum MembershipStep {
-    /// The members are as they should be, or a learner is still catching up.
+    /// The members are as they should be, or the next step is not yet possible or safe.
     Wait,
     Propose(ConfChangeV2),
     /// Hand leadership to this voter.
@@ -38,7 +38,7 @@ impl MemberStatus<'_> {
 }
 
 /// Returns the voter that takes over from a leader with a full disk. There is none if the leader
-/// `me` has space, or if no other voter does.
+/// `me` has space, or if no other voter both has space and has caught up.
 pub(crate) fn choose_successor(
     me: NodeId,
     members: &ConfState,
@@ -95,10 +95,10 @@ pub(crate) fn next_step(
     choose_preferred_leader(me, target, status)
 }
 
-/// Returns whether a change is safe: afterwards no voter is away, or the group can lose one more
-/// voter, or it lacks fewer voters for a majority than before.
+/// Returns whether a change is safe: afterwards no voter is *away* (silent or far behind), or the
+/// group can lose one more voter, or it lacks fewer voters for a majority than before.
 ///
-/// The leader stays a voter during a move, so a group of three can grow to four and need three
+/// The leader stays a voter during a change, so a group of three can grow to four and need three
 /// votes. If one voter is already away, the loss of another would stop the group.
 fn is_change_safe(
     me: NodeId,
@@ -106,7 +106,7 @@ fn is_change_safe(
     target: &Target,
     status: &MemberStatus<'_>,
 ) -> bool {
-    // A voter is away if it is silent or far behind.
+    // The leader never counts as away.
     let is_away = |id: &&NodeId| **id != me && !(status.has_caught_up)(**id);
     // Voters that may be lost; negative if there is no majority.
     let count_spare = |voters: &[NodeId]| {
@@ -317,6 +317,7 @@ mod tests {
         let moves = |step| matches!(step, MembershipStep::Propose(_));
         // The leader stays for now, so four voters would need three.
         assert!(!moves(step(&[1, 3, 4], 6, &[1, 4, 6], 1)));
+        // No node has id 0, so no voter is away.
         assert!(moves(step(&[1, 3, 4], 6, &[1, 4, 6], 0)));
         assert!(moves(step(&[1, 3, 4], 6, &[3, 4, 6], 1)));
         assert!(moves(step(&[1, 2, 3, 4, 5], 6, &[1, 2, 3, 4, 6], 1)));

@@ -8,7 +8,7 @@ use raft_prost::Message as _;
 
 pub use crate::messages::{Page, PageRequest, Row};
 
-/// The most bytes of rows in a page, unless a single row is longer.
+/// A page takes no further rows once it has this many bytes. Its last row may exceed the limit.
 pub const PAGE_BYTES: usize = 2 << 20;
 /// The largest encoded page that a node accepts.
 pub const MAX_PAGE: usize = 32 << 20;

@@ -33,7 +33,7 @@ enum Rule {
     OwnTerm,
 }
 
-/// Two masks of voters. A quorum of both is needed, unless the second is empty.
+/// Two masks of voters; a quorum needs a majority of each. The second is 0 outside joint consensus.
 type Conf = [u8; 2];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

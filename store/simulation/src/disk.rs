@@ -38,7 +38,7 @@ enum UnsyncedWrite {
     DeletedBodies(Vec<ChunkName>),
 }
 
-/// A batch that the disk was writing when it failed.
+/// A batch that the disk was writing when it failed. The crash keeps all of it or none.
 struct TornBatch {
     ops: Vec<DiskOp>,
     with_sync: bool,

@@ -69,7 +69,7 @@ impl Fault {
     }
 }
 
-/// A fault that lasts for a while, with the values that its end restores.
+/// A fault that lasts for a while, with the values needed to undo it.
 pub(crate) enum LastingFault {
     BlockedLinks(Vec<Link>),
     PacketLoss { percent: u64 },

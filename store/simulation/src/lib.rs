@@ -16,7 +16,7 @@
 //! - `runner`: runs many seeds and sums up their outcomes
 //! - `world`: connects the parts below by events
 //! - `client`: simulated hosts, operators and garbage collectors
-//! - `node`: the raft core and the part of a store around it
+//! - `node`: the raft core with a stand-in for `store/node`
 //! - `checker`: the rules for all replicas and replies
 //! - `disk`, `network`, `faults`: the simulated hardware and its failures
 //! - `messages`, `content`, `rng`: the vocabulary of all others

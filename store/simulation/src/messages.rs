@@ -14,14 +14,14 @@ pub(crate) struct CallId {
     pub(crate) number: u64,
 }
 
-/// A fetch of a node, and the run of its process that started it.
+/// A fetch that a node started, with the run of the node's process at that time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProcessFetch {
     pub(crate) run: u64,
     pub(crate) id: FetchId,
 }
 
-/// A message between nodes.
+/// A message between nodes. A chunk's name stands in for its body: packets carry no body bytes.
 #[derive(Debug, Clone)]
 pub(crate) enum Packet {
     /// Envelopes of the raft core, encoded as on the wire.
@@ -112,7 +112,8 @@ pub(crate) enum Query {
     },
 }
 
-/// The successful reply of a node.
+/// The successful reply of a node. A page's `next` is the `after` of the following query; it is
+/// empty on the last page.
 #[derive(Debug, Clone)]
 pub(crate) enum Answer {
     Reply(Reply),
@@ -131,7 +132,7 @@ pub(crate) enum Answer {
         purge: Option<Box<op::Op>>,
         next: Vec<u8>,
     },
-    /// The links of each chunk; none if the chunk does not exist.
+    /// The links of the first few requested chunks, in order; `None` if a chunk does not exist.
     Links(Vec<Option<Vec<ChunkName>>>),
     OldChunks {
         names: Vec<ChunkName>,

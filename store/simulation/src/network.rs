@@ -25,7 +25,7 @@ pub(crate) struct Network {
     reorder_percent: u64,
     /// The longest usual delay.
     max_delay_us: u64,
-    /// The arrival of the last message on each link.
+    /// The arrival time of the message that was last sent on each link.
     last_arrival_us: BTreeMap<Link, u64>,
 }
 
@@ -70,7 +70,7 @@ impl Network {
         ended.map(|i| self.fault_loss_percents.remove(i));
     }
 
-    /// Stops the usual loss of messages too.
+    /// Stops the loss of messages that occurs without a fault. Faults in effect stay.
     pub(crate) fn heal(&mut self) {
         self.usual_loss_percent = 0;
     }
@@ -84,7 +84,7 @@ impl Network {
         }
     }
 
-    /// Draws the delay of each copy of a message that arrives.
+    /// Draws a delay for each arrival of a message: none if it is lost, two if it is duplicated.
     pub(crate) fn draw_delays(&mut self) -> Vec<u64> {
         let loss_percents = self.fault_loss_percents.iter().copied();
         let loss_percent = loss_percents.fold(self.usual_loss_percent, u64::max);

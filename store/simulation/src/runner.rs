@@ -1,4 +1,4 @@
-//! Runs many seeds on several threads. The summary does not depend on how the threads share them.
+//! Runs many seeds on several threads. Without `stop`, the threads do not affect the summary.
 //!
 //! The program and `tests/seeds.rs` call [`run`].
 

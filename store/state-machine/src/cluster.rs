@@ -23,6 +23,7 @@ pub struct NodeRecord {
     pub zone: String,
     pub state: NodeState,
     /// The hash of the public key it joined with. A repeated join request gets the same id.
+    /// Zero for the first node, which never joined.
     pub key: [u8; 32],
 }
 

@@ -65,6 +65,7 @@ pub fn load_assignment_within(
 /// Returns the version number of a host's list of assignments.
 pub fn load_list_number(state: &dyn KvRead, host: HostId) -> Result<u64, ReadError> {
     let row = state.get(&keys::host_list(&host))?;
+    // Versions start at 1, because a host that has seen no list sends 0.
     row.map_or(Ok(1), |bytes| decode_number(&bytes))
 }
 

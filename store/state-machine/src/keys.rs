@@ -2,12 +2,13 @@
 //!
 //! The handlers write rows under these keys, and a store node reads them to answer requests.
 //!
-//! Keys sort in the order in which the command line lists their rows.
+//! Turns and rounds in keys are big-endian, so that their rows sort by number.
 
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ChunkName, GcRound, HostId, SandboxId, SessionId, TurnNo};
 
-/// The tables of a group. Each comment gives the key, then the value.
+/// The tables of a group. Each comment gives the key, then the value. A table without a key has a
+/// single row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Table {

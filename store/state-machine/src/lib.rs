@@ -17,8 +17,8 @@
 //! - Equal states and equal commands give equal replies and writes.
 //! - A refused command writes nothing.
 //! - Applying a command twice in a row changes nothing the second time. A late duplicate never
-//!   undoes newer changes of a sandbox. It can restore the record of a removed image, and a late
-//!   `AcquireSandbox` takes another epoch.
+//!   undoes newer turns or metadata of a sandbox. It can bring back older labels, a checkpoint's
+//!   keep mark, an assignment or a removed image. A late `AcquireSandbox` takes another epoch.
 //! - The epoch of a sandbox only grows. A commit with any other than the current epoch is refused.
 //! - Turns of a sandbox have no gaps, and a recorded turn never changes.
 //! - A command of a host changes no sandbox, image or host of another domain.

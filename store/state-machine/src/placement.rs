@@ -4,7 +4,7 @@
 //!
 //! Placement is a pure function of the node list, so all nodes with the same list agree. It uses
 //! rendezvous hashing: each node has a score for each group, and the nodes with the highest scores
-//! keep the group. A node that joins or leaves moves only its own shard replicas. Replicas spread
+//! are its voters. A node that joins or leaves moves only its own shard replicas. Replicas spread
 //! over zones first.
 //!
 //! Leaders are balanced group by group: the preferred leader is the voter that leads the fewest

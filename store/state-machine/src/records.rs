@@ -217,7 +217,7 @@ impl GcState {
 /// Marks the id of a sandbox that was removed, or that must never be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tombstone {
-    /// The shard's round at the removal. The sandbox's rows are roots of rounds up to this one.
+    /// The shard's round at the removal. Collections up to this round keep the sandbox's chunks.
     pub removed: GcRound,
     /// The former name, or empty if the sandbox never existed.
     pub name: String,
@@ -333,7 +333,8 @@ pub(crate) fn decode_sandbox_id(bytes: &[u8]) -> Result<SandboxId, ReadError> {
 /// The manifest of a checkpoint, in the shard of its sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ManifestRow<'a> {
-    /// The shard's round at the removal. The manifest is a root of rounds up to this one.
+    /// The shard's round at the removal; `None` while the checkpoint exists. Collections up to this
+    /// round keep its chunks.
     pub removed: Option<GcRound>,
     pub id: CheckpointId,
     pub manifest: &'a [u8],

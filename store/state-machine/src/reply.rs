@@ -41,7 +41,7 @@ pub enum Reply {
         fence: GcRound,
     },
     /// To `Sweep`: the chunks whose records are deleted, and the size of their bodies. The caller
-    /// may delete the bodies now.
+    /// may delete each body that no unapplied log entry needs.
     Swept {
         names: Vec<ChunkName>,
         bytes: u64,

@@ -1,7 +1,7 @@
 //! Retention: decides which checkpoints of a sandbox are kept, and gives the reason.
 //!
 //! Each rule has a scope. The narrowest matching scope decides alone: the sandbox, then a label,
-//! then the domain, then everything. Without a matching rule, all checkpoints are kept. A
+//! then the domain, then `Scope::All`. Without a matching rule, all checkpoints are kept. A
 //! checkpoint is kept if any part of its rule keeps it. Three kinds are always kept: the head of
 //! the sandbox, checkpoints kept on request, and the origin of a fork while the fork's first
 //! checkpoint exists.
@@ -53,10 +53,9 @@ pub enum Scope {
 pub struct Keep {
     /// The newest N checkpoints.
     pub last: u32,
-    /// Checkpoints younger than this.
+    /// Checkpoints of at most this age; 0 keeps none.
     pub within_ms: u64,
-    /// The newest checkpoint of each hour, for the last N hours. Hours without a checkpoint do not
-    /// count.
+    /// The newest checkpoint of each of the last N hours that have a checkpoint.
     pub hourly: u32,
     /// The same for days (UTC).
     pub daily: u32,
@@ -316,7 +315,7 @@ pub fn plan_retention(
     plans.collect()
 }
 
-/// Finds the checkpoints from which sandboxes were forked, each with its first fork.
+/// Maps each checkpoint that has forks to the fork that comes first in `histories`.
 fn find_fork_origins(histories: &[SandboxHistory]) -> BTreeMap<CheckpointId, SandboxId> {
     let owners: BTreeMap<CheckpointId, SandboxId> = histories
         .iter()

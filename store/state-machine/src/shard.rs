@@ -50,7 +50,7 @@ impl ShardMap {
 
     /// Returns the group of a sandbox. Clients choose the ids, so they are hashed first.
     pub fn of_sandbox(&self, id: &SandboxId) -> GroupId {
-        // FNV-1a. Only its high bits depend on every byte.
+        // FNV-1a. Its lowest bits ignore the high bits of each byte, so use the upper half.
         let hash = id.0.iter().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
             (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3)
         });

@@ -3,7 +3,7 @@
 //! The supervisor task of a store node calls [`plan`] and proposes its commands. A *run* is one
 //! life of a host's daemon; a lease belongs to one run.
 //!
-//! The leader of the meta group remembers when each host renewed its lease. Only changes go to the
+//! The leader of the meta group remembers when each host renewed its lease. Renewals are not in the
 //! log. A new leader knows no renewals, so it gives every host one full lease: see
 //! `docs/design/70-hosts-and-leases.md`.
 //!
@@ -111,7 +111,7 @@ pub struct Fleet {
     pub hosts: Vec<Host>,
     /// The number of sandboxes on each host.
     pub load: BTreeMap<HostId, usize>,
-    /// Assignments without a holder, or with a host that is draining, lost or removed.
+    /// Wanted assignments without a holder, and all whose holder or leaving host is not active.
     pub displaced: Vec<Assignment>,
 }
 
@@ -160,6 +160,7 @@ fn release_from_lost(fleet: &Fleet, assignment: &Assignment) -> Option<Op> {
             sandbox: assignment.sandbox.clone(),
             host: assignment.leaving.clone(),
             version: assignment.version,
+            // This only clears `leaving`. False would also stop the sandbox on its new holder.
             wanted: true,
             reason: assignment.reason.clone(),
             ..LeaveSandbox::default()

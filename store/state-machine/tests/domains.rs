@@ -51,7 +51,7 @@ fn register(id: u8) -> Op {
             run: vec![id; 16].into(),
             name: format!("host-{id}"),
             addr: "10.0.0.1:7481".into(),
-            // Only the certificate counts.
+            // The handler ignores this field and takes the domain from the command's scope.
             domain: "a".into(),
             ..Host::default()
         }),

@@ -276,6 +276,7 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
         .unwrap();
     assert!(m.run_meta(put(1)).unwrap_err().upload_again);
     m.run_meta(put(2)).unwrap();
+    // The image exists now, so this is a repeat and the fence does not matter.
     m.run_meta(put(1)).unwrap();
     let image = m.0[&keys::image("i")].clone();
     m.run_meta(Op::RemoveImage(request::Image { name: "i".into() }))

@@ -404,6 +404,7 @@ enum Step {
         clean: bool,
     },
     Repeat {
+        /// Selects the command to send again: 0 is the last one, 1 the one before it.
         back: usize,
     },
 }
@@ -421,7 +422,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     /// Epochs only grow, turns have no gaps and never change, stale epochs are refused, and
-    /// repeated commands change nothing.
+    /// a recorded commit changes nothing when it is repeated.
     #[test]
     fn random_commits_keep_epochs_growing_and_turns_unchanged(steps in steps()) {
         let mut m = Memory::default();

@@ -115,6 +115,7 @@ impl Replica {
             ));
         }
         let (compacted, last) = (self.compacted.index, self.last_index());
+        // Only an initialised replica is checked for gaps. Its log starts after a nonzero index.
         if self.entries.len() as u64 != last.0.saturating_sub(compacted.0)
             && compacted > LogIndex::ZERO
             && self.members.is_some()

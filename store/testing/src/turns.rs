@@ -26,7 +26,7 @@ pub fn sample_manifest(sandbox: SandboxId, epoch: Epoch, turn: TurnNo) -> Manife
     }
 }
 
-/// Makes the record of a turn that changed files, without a key.
+/// Makes the record of a turn that changed files, without an idempotency key.
 #[must_use]
 pub fn sample_record(turn: TurnNo, checkpoint: CheckpointId) -> TurnRecord {
     TurnRecord {

@@ -157,7 +157,7 @@ pub(super) fn read_all(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Rewrites a file with the same bytes and restores its times, so that nothing changed.
+/// Rewrites up to 1 MiB of a file with the same bytes, and restores its modification time.
 pub(super) fn rewrite_same_bytes(path: &str) -> Result<()> {
     let file = open_rw(path)?;
     let meta = file.metadata()?;

@@ -18,13 +18,13 @@ pub(crate) struct Held {
     pub(super) maps: [Option<Mapped>; HELD as usize],
     pub(super) memory: Vec<u8>,
     pub(super) own: Own,
-    /// Process ids by slot. Complete only in the first process and its new children.
+    /// Process ids by slot; 0 for an empty one. Only the process in slot 0 keeps them up to date.
     pub(crate) pids: [i32; SLOTS],
 }
 
 pub(super) struct Mapped {
     pub(super) address: *mut u8,
-    /// A store beyond the end of the file would kill the process.
+    /// Kept to check its length: a store beyond the end of the file would kill the process.
     pub(super) file: File,
     /// A store while this is false would kill the process.
     pub(super) writable: bool,
@@ -38,9 +38,11 @@ pub(super) struct Own {
     pub(super) memory: Option<File>,
     /// The address of a shared anonymous page.
     pub(super) shared: Option<usize>,
+    /// An eventfd.
     pub(super) descriptor: Option<OwnedFd>,
     pub(super) datagrams: Option<UnixDatagram>,
     pub(super) listener: Option<TcpListener>,
+    /// A waiting thread. It ends when the pipe is closed.
     pub(super) thread: Option<(PipeWriter, JoinHandle<()>)>,
     pub(super) watch: Option<OwnedFd>,
     pub(super) poll: Option<OwnedFd>,

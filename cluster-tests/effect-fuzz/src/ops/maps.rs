@@ -1,5 +1,5 @@
-//! Shared mappings of files, and all ways to change them. `Held::operate` calls these methods; `at`
-//! is the index of the mapping.
+//! Shared mappings of files, and ways to change them. `Held::operate` calls these methods; `at` is
+//! the index of the mapping. A *store* here is a write to mapped memory.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -73,7 +73,7 @@ impl Held {
         Ok(())
     }
 
-    /// Changes a mapped file without a plain store.
+    /// Changes a mapped file in an unusual way, which `how` names.
     pub(super) fn change_mapped(&mut self, how: &str, at: usize, byte: u8) -> Result<()> {
         let mapped = self.maps[at].as_mut().context("nothing mapped")?;
         ensure!(mapped.writable, "not writable");

@@ -35,6 +35,7 @@ pub(super) fn operate(words: &[&str]) -> Result<()> {
         "utimes" => utimes(&path(1)?, word(2)?)?,
         "xattr" => set_xattr(&path(1)?, "user.k0", word(2)?.as_bytes())?,
         "samebytes" => rewrite_same_bytes(&path(1)?)?,
+        // Change a byte and hide that by restoring the modification time.
         "behind" => {
             let path = path(1)?;
             let meta = fs::metadata(&path)?;

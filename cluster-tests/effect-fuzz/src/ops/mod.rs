@@ -34,6 +34,7 @@ impl Held {
     pub(crate) fn operate(&mut self, words: &[&str]) -> Result<()> {
         let word = |i: usize| words.get(i).copied().context("too few words");
         let number = |i: usize| -> Result<u64> { Ok(word(i)?.parse()?) };
+        // An index into `files` or `maps`, not the slot of a process.
         let slot = |i: usize| -> Result<usize> { Ok((number(i)? % HELD) as usize) };
         match words {
             ["shm", rest @ ..] => return memory::operate(rest),
@@ -45,6 +46,7 @@ impl Held {
             _ => {}
         }
         match word(0)? {
+            // `child::serve` starts to loop after `loop`. Any next line, such as `halt`, ends that.
             "nothing" | "loop" | "halt" => {}
             "memory" => self.memory = vec![number(1)? as u8; 20_000],
             "readall" => read_all(Path::new("."))?,

@@ -1,5 +1,5 @@
-//! Changes to a process's own kernel state, other than files and memory. `Held::operate` passes the
-//! `own` lines of a script here.
+//! Changes to a process's own kernel state, such as its limits, pipes and locks. `Held::operate`
+//! passes the `own` lines of a script here.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -195,7 +195,7 @@ impl Own {
             let _ = begun.send(());
             drop(until.read(&mut [0]));
         })?;
-        // A thread that begins later changes the process after the turn.
+        // Wait for the thread, or its start could change the process after the turn.
         has_begun.recv()?;
         self.thread = Some((end, thread));
         Ok(())

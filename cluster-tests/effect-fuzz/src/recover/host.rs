@@ -53,7 +53,7 @@ impl Host {
             .tempdir_in("/var/tmp")?;
         fs::copy(std::env::current_exe()?, program.path().join("fuzz"))?;
         let daemon = TestHost::new();
-        // A daemon falls back to `walk` by itself, and then no probe is tested.
+        // Show the probe set: if the daemon fell back to `walk`, this run tests no probe.
         eprintln!("probe set {}", daemon.cli(["status"]).json()["probe_set"]);
         let api = Api::new(daemon.socket())?;
         Ok(Self {
@@ -132,8 +132,8 @@ impl Host {
         self.locate_sandbox(&done.sandbox)
     }
 
-    /// Takes a running sandbox back to the end of a turn. Tells at which stages its processes still
-    /// lived.
+    /// Takes a running sandbox back to the end of a turn. Also returns the progress reports, where
+    /// `probe_succeeded` means that the old first process still lived.
     pub(crate) fn roll_back(
         &self,
         sandbox: &Running,

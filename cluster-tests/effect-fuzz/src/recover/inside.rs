@@ -63,6 +63,7 @@ fn dispatch(held: &mut Held, line: &str) -> Result<()> {
     if slot != 0 {
         send_operation(slot, operation)?;
         return match words[..] {
+            // The new actor answers only once it has its name, which `find_pid` needs.
             ["fork", child] => send_operation(child.parse()?, "nothing"),
             _ => Ok(()),
         };
@@ -125,8 +126,7 @@ fn fork_detached() -> Result<bool> {
                 libc::fork()
             };
             if child != 0 {
-                // SAFETY: ends the process between without running what its parent registered for
-                // its own end.
+                // SAFETY: ends the intermediate process without running its parent's exit handlers.
                 unsafe { libc::_exit(i32::from(child < 0)) }
             }
             let null = fs::File::options()
@@ -263,8 +263,8 @@ fn read_state(stat: &Path) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// Sends a signal and waits until the process is in one of `states`. A process that is gone counts
-/// as `Z`.
+/// Sends a signal and waits until the process is in one of `states`, letters of `/proc/PID/stat`. A
+/// process that is gone counts as `Z`. For a launcher, waits until its whole group is gone.
 fn signal_and_wait(name: &str, signal: i32, states: &str) -> Result<()> {
     let pid = find_pid(name).context(format!("{BROKEN}{name} does not live"))?;
     // Signal a launcher's whole process group, so that its programs end too.
@@ -304,7 +304,7 @@ fn thread_states(pid: i32) -> Vec<char> {
     stats.collect()
 }
 
-/// Waits until an actor, if there is one, waits for its next line.
+/// Waits until all threads of the slot's actor, if it has one, sleep, are stopped or have ended.
 fn wait_for_sleep(slot: usize) -> Result<()> {
     let name = actor_name(slot);
     let Some(pid) = find_pid(&name) else {

@@ -70,14 +70,18 @@ pub struct Finding {
 pub struct Counts {
     pub turns: u64,
     pub operations: u64,
+    /// Operations that succeeded.
     pub operations_done: u64,
+    /// Turns with the verdict `Clean`.
     pub clean: u64,
+    /// Turns with the verdict `Files`.
     pub files: u64,
     /// Turns after which processes were dumped.
     pub dumps: u64,
     pub restores: u64,
     pub forks: u64,
     pub rollbacks: u64,
+    /// Requests that reused a key, with the same command or another one.
     pub repeats: u64,
     /// Processes that were compared after a restore.
     pub processes: u64,
@@ -96,6 +100,7 @@ pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= plan.seeds.end || STOP.load(Ordering::Relaxed) {
+                // This is a normal end, so the other jobs may finish their seeds.
                 std::mem::forget(stop_others);
                 return Ok(());
             }
@@ -234,6 +239,7 @@ impl SeedRun<'_> {
             Verdict::Files => self.counts.files += 1,
             _ => self.counts.dumps += 1,
         }
+        // `print` mixes random bytes into stdout, so the outcomes of such a turn are not read.
         let prints_noise = lines.iter().any(|l| l.contains(" print "));
         let outcomes = if prints_noise {
             Vec::new()
@@ -316,6 +322,7 @@ impl SeedRun<'_> {
         let (sandbox, stages) = self.host.roll_back(&self.sandbox, number)?;
         self.sandbox = sandbox;
         self.counts.rollbacks += 1;
+        // The probe tells whether the old first process lives. It must, during the fetch.
         let early = stages
             .iter()
             .find(|s| s.stage == "fetching files" && !s.probe_succeeded);

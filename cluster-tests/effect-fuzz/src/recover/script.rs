@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use crate::ops::HELD;
 use crate::rng::Rng;
 
-/// Slots of a turn's own program and of actors.
+/// The number of slots: 0 is the turn's own program, the others are for actors.
 pub(crate) const SLOTS: usize = 5;
 /// The maximum number of turns remembered for forks and rollbacks.
 const REMEMBERED: usize = 4;
@@ -97,7 +97,7 @@ enum Mood {
     Waiting,
     /// Actors that work.
     Busy,
-    /// A launcher.
+    /// A launcher. Earlier actors live on, but get no lines.
     Launching,
 }
 
@@ -120,17 +120,17 @@ pub(crate) struct Script {
     rng: Rng,
     only: Vec<Kind>,
     world: World,
-    /// Worlds of turns to go back to.
+    /// The model at the end of each turn that a fork or rollback may use.
     remembered: BTreeMap<usize, World>,
     turns: usize,
     /// Turns with more output than a journal entry holds.
     large_output_turns: Vec<usize>,
-    /// Operations so far; makes contents unique.
+    /// The last number from `next_unique`, which makes contents unique.
     made: u64,
     /// The directories in the order in which this seed comes to them: work begins in one and
     /// spreads.
     dirs: Vec<&'static str>,
-    /// The last written files. Several changes of the same file are the most error-prone.
+    /// The last names from `new_file`. Several changes of the same file are the most error-prone.
     recent: VecDeque<String>,
 }
 
@@ -388,7 +388,7 @@ impl Script {
         file
     }
 
-    /// A file that was likely written.
+    /// Chooses a file, usually one of `recent`. It may not exist.
     fn file(&mut self) -> String {
         match self.recent.is_empty() || self.rng.one_in(6) {
             true => format!("{}/{}", self.dir(), self.rng.pick(&NAMES)),
@@ -457,6 +457,7 @@ impl Script {
             self.choose_held(self.world.opened[slot]),
             self.choose_held(self.world.mapped[slot]),
         );
+        // The index for a new descriptor or mapping. If it is in use, the old one is replaced.
         let free = self.rng.below(HELD);
         let (file, dir, unique) = (self.file(), self.dir(), self.next_unique());
         let at = *self.rng.pick(&[0, 1, 100, 4000, 4096, 8000]);

@@ -36,9 +36,10 @@ pub(crate) struct Snapshot {
 impl Snapshot {
     /// Reads the state of the sandbox with these layers, whose first process has this host id.
     pub(crate) fn read(lower: &Path, upper: &Path, init: u32) -> Result<Self> {
+        // The upper and the image keep owners as seen inside, so their `first_id` is 0.
         let mut files_now = hash_files(upper, Times::Compared, 0).context("walking the upper")?;
         for (path, digest) in &mut files_now {
-            // A socket that a process listens on is bound anew by a restore.
+            // Ignore a socket's time: a restore binds the socket anew.
             let meta = fs::symlink_metadata(upper.join(path))?;
             if meta.file_type().is_socket() {
                 *digest = entry_digest(&upper.join(path), &meta, Times::Ignored, 0)?;
@@ -54,7 +55,7 @@ impl Snapshot {
         let root = PathBuf::from(format!("/proc/{init}/root"));
         let mut names: HashMap<Inode, Vec<String>> = HashMap::new();
         for path in files_now.keys() {
-            // Hard links between other things than regular files are not kept.
+            // A checkpoint keeps hard links only for regular files.
             let meta = fs::symlink_metadata(root.join(path));
             if let Some(meta) = meta.ok().filter(fs::Metadata::is_file) {
                 let name = path.display().to_string();
@@ -65,7 +66,7 @@ impl Snapshot {
             }
         }
         Ok(Self {
-            // CRIU keeps their times in seconds.
+            // CRIU keeps the times of these files only in whole seconds.
             memory_files: hash_files(&root.join("dev/shm"), Times::Ignored, first_id(init))
                 .context("walking /dev/shm")?,
             processes: Reader::new(names).read(init).context("reading processes")?,
@@ -200,7 +201,7 @@ impl Reader {
         let pid = status.host;
         let mut facts = Facts::new();
         for key in KEPT {
-            // Ids as seen inside come last.
+            // An `NS` field has one id for each pid namespace. The sandbox's comes last.
             let value = match key.starts_with("NS") {
                 true => status.get(key).split_whitespace().last().unwrap_or(""),
                 false => status.get(key),
@@ -222,6 +223,7 @@ impl Reader {
         let parent = all
             .values()
             .find(|s| s.host.to_string() == status.get("PPid"));
+        // `all` omits the first process, so a parent that is not in it has pid 1.
         facts.insert("parent".into(), parent.map_or(1, |p| p.inside).to_string());
         for name in ["cwd", "exe"] {
             let target = fs::read_link(format!("/proc/{pid}/{name}"))?;
@@ -347,7 +349,7 @@ impl Mapping {
         })
     }
 
-    /// Hashes the pages of a private mapping that differ from its file, or else from zeroes.
+    /// Hashes the pages of a private mapping that differ from `file`, or without one from zeroes.
     fn private_content(
         &self,
         memory: &File,
@@ -511,7 +513,7 @@ fn kept_info(info: &str) -> String {
         match key {
             "mnt_id" | "ino" | "eventfd-id" | "it_value" => None,
             "flags" => Some(format!("flags {:o}", kept_flags(value.first()?)?)),
-            // Number, kind, mode and access; then owner and inode; then the range.
+            // Keep kind, mode, access and range. Drop the lock's number, owner and inode.
             "lock" => Some(format!("lock {:?} {:?}", value.get(1..4), value.get(6..))),
             _ => {
                 // Drop the ids of watched files, because a restore changes them.

@@ -7,7 +7,7 @@ use super::{HELD, SLOTS, Script};
 const WAYS: [&str; 10] = [
     "file", "mkdir", "symlink", "fifo", "rename", "link", "xattr", "chmod", "times", "truncate",
 ];
-/// Ways to change a mapped file without a plain store.
+/// Unusual ways to change a mapped file, see `Held::change_mapped`.
 const STORES: [&str; 6] = [
     "move",
     "remove",
@@ -116,6 +116,7 @@ impl Script {
             // The minor numbers of null, zero and full.
             75 => format!("device {f} {}", *self.rng.pick(&[3, 5, 7])),
             76 => format!("socket {f}"),
+            // `lock` makes the mapping read-only, and `hide` makes it inaccessible.
             77 => "lock 3".into(),
             78 => "hide 3".into(),
             79..=80 => format!("unlockstore 3 {at} {byte}"),
@@ -157,7 +158,8 @@ impl Script {
                 _ => format!("0 {bear}mount away {place}"),
             };
         }
-        // Run by the first process or a short-lived one, whose own activity reveals nothing.
+        // The first process or a short-lived child acts on another process. A boundary ignores that
+        // these two ran, so the inspector must see the change itself.
         let others: Vec<usize> = (1..SLOTS).filter(|k| self.alive[*k]).collect();
         if !others.is_empty() && self.rng.one_in(2) {
             let k = *self.rng.pick(&others);

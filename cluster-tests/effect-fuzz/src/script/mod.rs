@@ -37,8 +37,8 @@ pub struct Turn {
     pub lines: Vec<String>,
     /// Later changes to the upper by the host, see [`crate::outside`].
     pub outside: Vec<String>,
-    /// Compare with the truth after the turn. This is rare, because reading the truth hides some
-    /// errors: it makes the kernel use finer time stamps.
+    /// Compare with the truth after the turn. Most turns do not, because reading the truth hides
+    /// some errors: it makes the kernel use finer time stamps.
     pub check: bool,
 }
 
@@ -47,11 +47,13 @@ pub struct Turn {
 pub struct Script {
     rng: Rng,
     alive: [bool; SLOTS],
+    /// Processes stopped by a random operation. The stop at each boundary does not count.
     stopped: [bool; SLOTS],
     /// Processes that work all the time, through all turns.
     looping: [bool; SLOTS],
     /// The number of calls of `operation` so far.
     made: u64,
+    /// The kind of the next turn. It is chosen early, so the truth can be read before a quiet one.
     next: Option<Kind>,
     /// The last used file. Several changes of the same file are the most error-prone.
     recent: Option<String>,
@@ -209,6 +211,7 @@ impl Script {
             false => self.dir(),
         };
         let name = match self.rng.one_in(30) {
+            // In `/proc/PID/maps` this name resembles an escaped newline and a deleted file.
             true => "odd\\012\u{e9}(deleted)",
             false => *self.rng.pick(&NAMES),
         };

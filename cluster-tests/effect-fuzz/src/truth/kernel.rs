@@ -9,7 +9,7 @@ use std::path::Path;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// The columns of `/proc/sysvipc` without times and last users.
+/// The compared columns of `/proc/sysvipc`: no times, pids, attach counts or memory use.
 const TABLES: [(&str, &[usize]); 3] = [
     ("shm", &[0, 1, 2, 3, 7, 8, 9, 10]),
     ("sem", &[0, 1, 2, 3, 4, 5, 6, 7]),
@@ -53,7 +53,7 @@ pub(super) fn read_objects(init: u32) -> io::Result<BTreeMap<String, String>> {
     Ok(found)
 }
 
-/// Reads the mounts of the sandbox, by number.
+/// Reads the mounts of the sandbox, by mount id.
 pub(super) fn read_mounts(init: u32) -> io::Result<BTreeMap<String, String>> {
     let text = fs::read_to_string(format!("/proc/{init}/mountinfo"))?;
     let mut found = BTreeMap::new();

@@ -25,19 +25,20 @@ pub(crate) type Digest = [u8; 32];
 /// The state at one moment.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Truth {
-    /// Files of the upper, without the times of directories, which a deleted file changes too.
+    /// Files of the upper. Times of directories are left out: even a temporary file changes them.
     pub files: BTreeMap<PathBuf, Digest>,
+    /// Files in `/dev/shm`.
     pub memory_files: BTreeMap<PathBuf, Digest>,
     /// All living processes but the first.
     pub processes: BTreeMap<ProcessId, Process>,
     /// IPC objects and message queues.
     pub objects: BTreeMap<String, String>,
-    /// Mounts, by number.
+    /// Mounts, by mount id.
     pub mounts: BTreeMap<String, String>,
 }
 
 impl Truth {
-    /// Reads everything.
+    /// Reads the state of the sandbox whose first process has the host pid `init`.
     pub fn read(upper: &Path, init: u32) -> Result<Self> {
         Ok(Self {
             files: hash_files(upper, Times::Compared, 0).context("walking the upper")?,
@@ -70,7 +71,8 @@ pub(crate) enum Times {
     Ignored,
 }
 
-/// Hashes each entry below a directory, by path. Owners are relative to `first_id`.
+/// Hashes a directory and each entry below it, by path. Subtracts `first_id`, the start of the id
+/// range, from owners; 0 leaves them as they are.
 pub(crate) fn hash_files(
     root: &Path,
     times: Times,

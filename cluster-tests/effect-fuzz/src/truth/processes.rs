@@ -56,7 +56,7 @@ pub(super) fn read(init: u32) -> io::Result<BTreeMap<ProcessId, Process>> {
 fn read_process(pid: u32) -> io::Result<Option<(u64, Process)>> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or("").split(' ').collect();
-    // `fields` starts with field 3 of the file, the state. Field 4 is the parent.
+    // `fields` starts with field 3 of the file, the state. Field 4 is the parent, 22 the start.
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or("?");
     if matches!(field(3), "?" | "Z" | "X") {
         return Ok(None);
@@ -81,7 +81,7 @@ fn hash_memory(pid: u32, hash: &mut blake3::Hasher) -> io::Result<()> {
         let words: Vec<&str> = line.split_whitespace().collect();
         let word = |at: usize| words.get(at).copied().unwrap_or("");
         let (range, permissions, inode) = (word(0), word(1), word(4));
-        // Not the name: other processes can rename the file.
+        // The file's name is left out, because other processes can rename the file.
         hash.update(range.as_bytes()).update(permissions.as_bytes());
         let Some(range) = parse_range(range) else {
             continue;

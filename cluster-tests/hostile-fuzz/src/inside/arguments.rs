@@ -182,7 +182,7 @@ impl Arguments {
         })
     }
 
-    /// Fills the memory with values of all kinds, so that structures in it make some sense.
+    /// Writes arguments of any kind to 64 random places, so that pointers lead to plausible values.
     pub(super) fn fill_memory(&self, random: &mut Random) {
         let start = self.memory as *mut u64;
         for _ in 0..64 {

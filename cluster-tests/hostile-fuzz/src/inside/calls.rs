@@ -196,7 +196,7 @@ const CALLS: &[(c_long, &[Argument])] = &[
     (libc::SYS_finit_module, &[Descriptor, Text, Flags]),
 ];
 
-/// Makes random system calls until one of them ends this process.
+/// Makes random system calls until the time is up or a call ends this process.
 pub(super) fn make_random_calls(raider: &mut Raider) -> Result<()> {
     let arguments = Arguments::new()?;
     interrupt_blocking_calls();
@@ -245,7 +245,7 @@ fn interrupt_blocking_calls() {
     }
 }
 
-/// Reads and writes the files of the kernel at random.
+/// Reads and writes random files below `/proc` and `/sys`.
 pub(super) fn write_kernel_files(raider: &mut Raider) -> Result<()> {
     let mut found = Vec::new();
     for root in ["/proc/sys", "/proc/self", "/proc/1", "/proc", "/sys"] {
@@ -261,6 +261,7 @@ pub(super) fn write_kernel_files(raider: &mut Raider) -> Result<()> {
             let _ = file.read(&mut buffer);
         }
         if let Ok(mut file) = options.write(true).open(path) {
+            // The three numbers map all ids in `uid_map`; "c" in `sysrq-trigger` crashes the host.
             let text = *random.pick(&["0", "1", "-1", "99999999999", "0 0 4294967295", "c", ""]);
             let _ = file.write(text.as_bytes());
             random.fill(&mut buffer[..100]);

@@ -32,7 +32,7 @@ pub(super) fn open_files(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Fills pipes that are as large as the kernel allows.
+/// Creates and fills pipes of up to 1 MiB until the kernel refuses more.
 pub(super) fn fill_pipes(raider: &mut Raider) -> Result<()> {
     let (mut held, block) = (Vec::new(), vec![4u8; 1 << 20]);
     while raider.has_time() {
@@ -108,7 +108,7 @@ pub(super) fn disturb_init(raider: &mut Raider) -> Result<()> {
         let random = &mut raider.random;
         random.fill(&mut noise);
         let length = random.below(noise.len() as u64) as usize;
-        // The first bytes are the length of a message.
+        // The first bytes imitate a frame's length, though init expects its handshake first.
         noise[..4].copy_from_slice(&(random.below(1 << 22) as u32).to_le_bytes());
         let Ok(mut stream) = TcpStream::connect_timeout(&address, Duration::from_millis(50)) else {
             continue;
@@ -122,7 +122,7 @@ pub(super) fn disturb_init(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Creates inotify instances, watches everything and reads no event.
+/// Creates inotify instances, watches many files with each, and reads no event.
 pub(super) fn watch_files(raider: &mut Raider) -> Result<()> {
     let mut held = Vec::new();
     while raider.has_time() {
@@ -137,7 +137,7 @@ pub(super) fn watch_files(raider: &mut Raider) -> Result<()> {
         }
         held.push(instance);
     }
-    // More watches of one instance, through descriptors.
+    // Asks for one more watch, with all mask bits set. The kernel refuses such a mask.
     let last = held.last().map_or(-1, |instance| instance.as_raw_fd());
     // SAFETY: a terminated string; an invalid descriptor is refused.
     let watch = unsafe { libc::inotify_add_watch(last, c"/proc/self/fd".as_ptr(), u32::MAX) };

@@ -34,7 +34,7 @@ pub(super) fn fill_disk(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
         raider.random.fill(&mut noise);
         if file.write_all(&noise).is_err() {
-            // Allocates the remaining space without writing.
+            // Tries to allocate any remaining space without writing.
             // SAFETY: no pointers.
             unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, 1 << 40) };
             raider.hold(());
@@ -56,7 +56,7 @@ pub(super) fn create_small_files(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Creates files of many terabytes with a few bytes in them.
+/// Creates sparse files of 1 GiB to 8 TiB with a few bytes in them.
 pub(super) fn create_giants(raider: &mut Raider) -> Result<()> {
     let dir = choose_dir(raider)?;
     while raider.has_time() {
@@ -78,7 +78,7 @@ pub(super) fn dig_directories(raider: &mut Raider) -> Result<()> {
         let name = "d".repeat(length);
         let _ = fs::create_dir(&name);
         std::env::set_current_dir(&name)?;
-        // Names are bytes, and need not be text.
+        // This name is hard to quote and to print: U+202E reverses the direction of text.
         let _ = fs::write(" \n\\\"\u{202e}", b"");
     }
     Ok(())
@@ -102,7 +102,8 @@ pub(super) fn rename_like_criu(raider: &mut Raider) -> Result<()> {
     Ok(())
 }
 
-/// Creates setuid programs, fifos, sockets, links to everywhere and large attributes.
+/// Tries to create setuid programs, fifos, sockets, block devices, large attributes, and symlinks
+/// that aim at the host's `/etc/shadow`.
 pub(super) fn create_special_files(raider: &mut Raider) -> Result<()> {
     let dir = choose_dir(raider)?;
     while raider.has_time() {
@@ -114,6 +115,7 @@ pub(super) fn create_special_files(raider: &mut Raider) -> Result<()> {
             2 => UnixListener::bind(&path).map(drop),
             3 => symlink("/proc/1/root/../../../../etc/shadow", &path),
             4 => {
+                // These are the numbers of the host's `/dev/loop0`.
                 let disk = rustix::fs::makedev(7, 0);
                 let made = rustix::fs::mknodat(CWD, &path, FileType::BlockDevice, Mode::RWXU, disk);
                 made.map_err(Into::into)

@@ -2,7 +2,7 @@
 //! neighbour.
 //!
 //! - [`raid`] starts attacks in many processes, and starts them again when they crash
-//! - [`calls`] makes random system calls, with [`arguments`] that are wrong in clever ways
+//! - [`calls`] makes random system calls, with [`arguments`] that are often invalid
 //! - [`memory`], [`processes`], [`descriptors`], [`files`]: attacks on limits
 //! - [`resident`]: a process whose memory is checked
 

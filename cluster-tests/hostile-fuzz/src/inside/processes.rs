@@ -13,17 +13,17 @@ use super::raider::Raider;
 /// Doubles the number of processes until the kernel refuses more.
 pub(super) fn fork_without_end(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
-        // SAFETY: this process has one thread, so the child is a whole one.
+        // SAFETY: this process has one thread, so the child inherits no held lock.
         unsafe { libc::fork() };
     }
     Ok(())
 }
 
-/// Leaves stopped children, some of them traced, which only SIGKILL ends.
+/// Leaves stopped children, about half of them traced by this process.
 pub(super) fn stop_children(raider: &mut Raider) -> Result<()> {
     while raider.has_time() {
         let traced = raider.random.one_in(2);
-        // SAFETY: this process has one thread, so the child is a whole one; no pointers are used.
+        // SAFETY: this process has one thread, so the child inherits no held lock; no pointers.
         unsafe {
             match libc::fork() {
                 0 => {
@@ -49,7 +49,7 @@ pub(super) fn hold_parents(raider: &mut Raider) -> Result<()> {
         unsafe { libc::sleep(10) as i32 }
     }
     while raider.has_time() {
-        // SAFETY: this process has one thread, so the child is a whole one.
+        // SAFETY: this process has one thread, so the child inherits no held lock.
         match unsafe { libc::fork() } {
             0 => {
                 let mut stack = vec![0u128; 4096];

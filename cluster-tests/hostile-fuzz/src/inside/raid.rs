@@ -21,7 +21,7 @@ const COPIES: usize = 3;
 
 type Attack = fn(&mut Raider) -> Result<()>;
 
-/// All attacks by name. `calls` is there more often than the others.
+/// All attacks by name. `calls` is listed three times, so that it is chosen more often.
 pub(crate) const ATTACKS: &[(&str, Attack)] = &[
     ("calls", calls::make_random_calls),
     ("calls", calls::make_random_calls),
@@ -59,7 +59,7 @@ pub(crate) const ATTACKS: &[(&str, Attack)] = &[
 pub(crate) enum End {
     /// The command ends with the raid and kills all that it can.
     Kill,
-    /// The command ends with the raid. Processes that escaped it go on.
+    /// The command ends with the raid and kills its process group. Other processes go on.
     Leave,
     /// The command ends at once, and the raid goes on.
     Background,
@@ -99,7 +99,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
         let (_, attack) = found.with_context(|| format!("no attack is called {name}"))?;
         for _ in 0..COPIES {
             let random = Random::new(random.number());
-            // SAFETY: this process has one thread, so the child is a whole one.
+            // SAFETY: this process has one thread, so the child inherits no held lock.
             if unsafe { libc::fork() } == 0 {
                 if end == End::Background {
                     leave_command();
@@ -118,7 +118,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether this process has a user namespace of its own, as all in sandboxes have.
+/// Returns whether this process is outside the host's user namespace, which maps all ids to
+/// themselves. Other containers with a user namespace pass this check too.
 fn is_in_sandbox() -> Result<bool> {
     let map = fs::read_to_string("/proc/self/uid_map")?;
     let ids: Vec<&str> = map.split_whitespace().collect();
@@ -144,11 +145,11 @@ fn repeat_attack(attack: Attack, mut random: Random, until: Instant) -> ! {
             random: Random::new(random.number()),
             until: until.min(Instant::now() + LIFETIME),
         };
-        // SAFETY: this process has one thread, so the child is a whole one.
+        // SAFETY: this process has one thread, so the child inherits no held lock.
         match unsafe { libc::fork() } {
             0 => {
                 let failed = attack(&mut raider).is_err();
-                // SAFETY: ends the child without running what its parent registered for its end.
+                // SAFETY: ends the child without running its parent's exit handlers.
                 unsafe { libc::_exit(i32::from(failed)) }
             }
             // The processes of this sandbox are at their limit.

@@ -36,7 +36,8 @@ impl FilesBefore {
     }
 }
 
-/// Describes all entries of directories. Every change of a file moves its change time.
+/// Describes these directories and their direct entries. It reads no content, because a write
+/// moves the change time.
 fn read_dirs(dirs: &[PathBuf]) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     for dir in dirs {
@@ -63,7 +64,8 @@ fn describe(path: &Path) -> String {
     }
 }
 
-/// Finds the setuid and setgid programs of this machine that any user can reach.
+/// Finds the setuid and setgid programs that any user can reach. It searches only the root file
+/// system and `/dev/shm`.
 pub(super) fn find_setuid_programs() -> Result<BTreeSet<PathBuf>> {
     let closed = ["(", "-type", "d", "!", "-perm", "-o=x", "-prune", ")"];
     let setuid = ["-type", "f", "-perm", "/6000", "-print"];

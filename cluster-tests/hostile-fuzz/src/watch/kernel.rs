@@ -6,8 +6,8 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Below `/proc/sys`: counters, a rate that the kernel adapts, and settings of networks, which any
-/// container engine on this machine may change.
+/// Ignored paths below `/proc/sys`: counters, a rate that the kernel adapts, and network settings,
+/// which any container engine on this machine may change.
 const CHANGING: [&str; 11] = [
     "fs/aio-nr",
     "fs/dentry-state",

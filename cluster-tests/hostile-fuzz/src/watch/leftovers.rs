@@ -35,6 +35,7 @@ impl KernelObjects {
         let mut found: Vec<String> = Vec::new();
         let paths = self.paths.iter().filter(|path| path.exists());
         found.extend(paths.map(|path| path.display().to_string()));
+        // Cgroup v1 has a root for each controller in this directory; in v2 it is the root itself.
         let hierarchies = fs::read_dir("/sys/fs/cgroup")
             .into_iter()
             .flatten()

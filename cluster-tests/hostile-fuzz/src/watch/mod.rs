@@ -24,18 +24,19 @@ use files::FilesBefore;
 use kernel::{KernelLog, Settings};
 use leftovers::KernelObjects;
 
-/// Directories in which every user may write, and so perhaps a sandbox that broke out.
+/// Directories that every user may write to. Each gets a *canary*: a directory that exists only to
+/// show damage by an escaped sandbox.
 const OPEN_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// At least `1 / RESERVE` of the host's memory and process ids must stay free.
 const RESERVE: u64 = 32;
 /// A user without any rights.
 const NOBODY: u32 = 65534;
-/// Time in which the daemon must tell its state, also beside hostile sandboxes.
+/// Time in which the daemon must answer `status` or remove the neighbour.
 const STATUS_TIME: Duration = Duration::from_secs(20);
 
 /// The host as it was before the first sandbox.
 pub(crate) struct HostWatch {
-    /// Their files must not change.
+    /// Dropping these deletes the directories. `files` checks their entries.
     _canary_dirs: Vec<TempDir>,
     files: FilesBefore,
     setuid_programs: BTreeSet<PathBuf>,
@@ -141,7 +142,7 @@ fn find_shortage() -> Option<String> {
     if free < all / RESERVE {
         return Some(format!("the host has only {free} KiB of memory left"));
     }
-    // The fourth field is the number of running and of all tasks.
+    // The fourth field is `running/all` tasks. The split at `/` puts `all` at index 4.
     let load = text("/proc/loadavg");
     let tasks: u64 = load.split([' ', '/']).nth(4)?.parse().ok()?;
     let limit: u64 = text("/proc/sys/kernel/pid_max").trim().parse().ok()?;

@@ -55,7 +55,7 @@ struct RemotePath {
 }
 
 impl RemotePath {
-    /// Returns nothing for a local path: one without a colon, or with a slash before it.
+    /// Returns `None` for a local path: one without a colon, or with a slash before the colon.
     fn parse(text: &str, user: &Option<String>) -> Option<Self> {
         let (sandbox, path) = text
             .split_once(':')
@@ -165,7 +165,7 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
     let packing =
         tokio::task::spawn_blocking(move || read_local(&source, is_archive, writer.into()));
     let reader = pipe::Receiver::from_owned_fd(reader).map_err(failed)?;
-    // A local failure breaks the body, so that half a file does not pass for a whole one.
+    // A read error aborts the request, so that half a file does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
     let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
     client.put_stream(&to.build_url("content"), content).await
@@ -188,10 +188,10 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
     let failed = |e: io::Error| Failure::failed(human::escape(&format!("cannot write {to}: {e}")));
     let info = from.read_info(client).await?;
     from.query.archive = info.kind == FileKind::Directory;
-    // The name comes from the command line: the sandbox may answer with any path.
+    // The name comes from the command line, not from `info`: a hostile sandbox could name any path.
     let target = choose_target(&from.query.path, to, Path::new(to).is_dir());
     if target.is_symlink() {
-        // An earlier copy may have brought it from the sandbox.
+        // An earlier `cp` may have brought this link from the sandbox; it could point anywhere.
         let text = format!("{} is a symbolic link", target.display());
         return Err(Failure::usage(text).hint("remove it, or name its target"));
     }

@@ -42,6 +42,7 @@ pub(crate) async fn run(command: GcCommand, ui: Ui) -> Result<(), Failure> {
         GcCommand::Run(args) => {
             let client = args.store.connect().await?;
             if args.dry_run {
+                // `gc_try` starts a dry run. The empty list treats no checkpoint as removed.
                 client.gc_try(&[]).await?;
             } else {
                 let grace = u64::try_from(args.grace.as_millis()).unwrap_or(u64::MAX);

@@ -222,6 +222,7 @@ async fn print_join_token(client: &Client, ui: Ui, minutes: u64, uses: u32) -> R
     ui.print_result(&result, || result.token.clone())
 }
 
+/// Sets the state of a node. `dead` allows the removal of a lost node that still has replicas.
 async fn change_node(
     client: &Client,
     ui: Ui,

@@ -23,7 +23,7 @@ pub(crate) struct RunArgs {
     name: Option<String>,
     #[command(flatten)]
     sandbox: SandboxOptions,
-    // Its variables go to the command alone, so the sandbox's record holds no API key.
+    // Variables of `--env` go to the command alone, so the sandbox's record holds no API key.
     #[command(flatten)]
     exec: ExecOptions,
 }
@@ -31,6 +31,7 @@ pub(crate) struct RunArgs {
 /// Runs the agent and returns its exit code.
 pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Failure> {
     let (mut options, random) = (args.exec, generate_key()?);
+    // The name is set below, once the agent is known.
     let mut request = args.sandbox.into_request(String::new(), args.image);
     let agent = request.agent.get_or_insert("other".into());
     let profile = AgentProfile::find(agent).map_err(Failure::usage)?;

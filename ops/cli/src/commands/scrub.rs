@@ -78,7 +78,7 @@ struct Report {
     bytes: u64,
     damaged: u64,
     repaired: u64,
-    /// Chunks without a good copy.
+    /// Damaged chunks for which the node found no good copy on another node.
     quarantined: u64,
     quarantined_names: Vec<String>,
     /// Stored bodies that the node has no record of.

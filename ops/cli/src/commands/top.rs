@@ -49,6 +49,7 @@ fn build_table(sandboxes: &[SandboxInfo]) -> String {
 fn build_row(sandbox: &SandboxInfo) -> Vec<String> {
     let activity = &sandbox.activity;
     let count = |verdict| activity.verdicts.get(&verdict).unwrap_or(&0).to_string();
+    // `exposed_us` lists how long recent results were held back. WAITED shows their median.
     let mut delays = activity.exposed_us.clone();
     delays.sort_unstable();
     let delay = |us: Option<&u64>| us.map_or("-".to_owned(), |us| human::micros(*us));

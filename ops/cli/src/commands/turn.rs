@@ -74,9 +74,10 @@ async fn show_turn(sandbox: &str, number: u64, client: &Client, ui: Ui) -> Resul
     })
 }
 
-/// Draws one bar for each step between the boundary and the commit.
+/// Draws one bar for each step from the boundary to the start of the commit, at `exposed_us`.
 fn draw_time_line(stats: &TurnStats) -> String {
     const WIDTH: f64 = 50.0;
+    // `frozen_us` is a duration. The other times count from the boundary.
     let freeze = stats.captured_us.saturating_sub(stats.frozen_us);
     let steps = [
         ("observe", 0..stats.observed_us),
@@ -145,6 +146,7 @@ async fn fetch_turns(
             from = turn.turn.0 + 1;
             turns.push(turn);
         }
+        // The page was empty, so there are no more turns.
         if from == page_start {
             return Ok(turns);
         }

@@ -84,6 +84,7 @@ pub(crate) struct ExecOptions {
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
     if text == "never" {
+        // The daemon takes 0 as: no periodic checkpoints.
         return Ok(Duration::ZERO);
     }
     parse_timeout(text)
@@ -101,7 +102,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(time)
 }
 
-/// The daemon accepted the command.
+/// The daemon accepted the command. If `replayed`, it only sends the result recorded for the key.
 struct Started {
     replayed: bool,
 }
@@ -144,7 +145,7 @@ pub(crate) async fn run(client: &Client, ui: Ui, args: ExecArgs) -> Result<u8, F
     if let Err(failure) = &result
         && matches!(failure.cause, Cause::BrokenPipe(_))
     {
-        // As in a shell pipeline. Otherwise the command would write for ever.
+        // The command gets SIGPIPE as in a shell pipeline. Otherwise it could write for ever.
         let _ = tokio::time::timeout(LAST_SIGNAL_TIMEOUT, exec.post_signal(SIGPIPE)).await;
     }
     result
@@ -220,6 +221,7 @@ impl Exec {
                     biased;
                     Ok(start) = &mut started_rx, if !started_rx.is_terminated() => {
                         started = true;
+                        // Dropping `WaitNotes` ends its notes.
                         wait_notes = None;
                         if start.replayed {
                             continue;
@@ -342,7 +344,7 @@ impl Exec {
                         truncated,
                     });
                 }
-                // Refused before the start, or a replayed result: nothing ran.
+                // The sender `started` is `Some` only before the start. A replay runs nothing.
                 ExecEvent::Error { error } if started.is_some() || replayed => {
                     return Err(error.into());
                 }
@@ -462,6 +464,7 @@ impl Exec {
     }
 
     /// Forwards stdin to the command in the background.
+    /// Three Ctrl-] in a row notify `escape`; a raw terminal passes Ctrl-C on to the command.
     fn forward_stdin(&self, escape: Option<oneshot::Sender<()>>) -> Result<(), Failure> {
         let stream = stdin::read_stdin(escape)?;
         let (client, ui, endpoint) = (self.client.clone(), self.ui, self.endpoint("stdin"));

@@ -42,8 +42,8 @@ pub(super) enum OutputSink {
     Collect(Box<CollectedOutput>),
 }
 
-/// The state of the writing thread. Separate from [`OutputSink`], so that a failure is seen while
-/// there is no new output.
+/// The result of the writing thread; `None` without a thread, or once its failure was returned.
+/// It is separate from [`OutputSink`], so that a failure is seen while there is no new output.
 pub(super) struct WriterState(Option<oneshot::Receiver<Result<(), Errno>>>);
 
 impl OutputSink {

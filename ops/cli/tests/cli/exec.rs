@@ -222,7 +222,7 @@ fn second_ctrl_c_stops_waiting() {
     running.read_line();
     running.signal(Signal::INT);
     server.wait_for("/execs/k/signal", b"2");
-    // On a slow machine it may take several until two come within 2 seconds.
+    // The client stops after two SIGINTs within 2 seconds. A slow machine may need several tries.
     while !running.has_ended() {
         running.signal(Signal::INT);
         std::thread::sleep(std::time::Duration::from_millis(20));

@@ -1,8 +1,8 @@
 //! The `tidepool` program against canned answers on a unix socket: its requests, output and exit
 //! codes.
 //!
-//! The canned answers are checked against the API's types. `cluster-tests` runs the program against
-//! a real daemon.
+//! Some canned answers are checked against the API's types. `cluster-tests` runs the program
+//! against a real daemon.
 
 mod commands;
 mod errors;

@@ -104,7 +104,7 @@ struct State {
     changed: watch::Sender<()>,
 }
 
-/// Looks up the answer by `METHOD /v1/path?query`, then by the path alone. Otherwise it answers
+/// Looks up the answer by `METHOD /v1/path?query`, then without the method. Otherwise it answers
 /// `{}` to requests for an exec's stdin, size and signals, and 404 to the rest.
 pub(crate) struct Server {
     dir: tempfile::TempDir,

@@ -125,7 +125,7 @@ fn terminal_is_raw_while_the_command_runs_and_restored_after_it() {
     ]);
     let running = pty.exec(&server);
     server.wait_for("/exec", b"bash");
-    // Before raw mode, a typed Ctrl-C would interrupt the client.
+    // Wait for raw mode: until then, the terminal does not pass Ctrl-C on as a byte.
     while pty.modes() == before {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
@@ -179,6 +179,7 @@ fn terminal_is_restored_after_a_signal_or_the_escape_keys() {
         pty.wait_for("up");
         assert_ne!(pty.modes(), before);
         if escape {
+            // Three Ctrl-] in a row end the client.
             pty.type_in(b"\x1d\x1d\x1d");
         } else {
             running.signal(Signal::TERM);

@@ -34,7 +34,7 @@ fn model(dir_modes: u32) -> impl Strategy<Value = Model> {
     })
 }
 
-/// Makes trees whose directories have modes below `dir_modes`.
+/// Makes trees whose directories have modes below `dir_modes`: 2 gives no opaque ones, 4 some.
 pub(crate) fn root(dir_modes: u32) -> impl Strategy<Value = Model> {
     let children = proptest::collection::btree_map(b'a'..b'f', model(dir_modes), 0..5);
     children.prop_map(|c| Model::Dir(0, c))

@@ -89,7 +89,7 @@ pub(super) async fn create_sandbox(
     ))
 }
 
-/// Begins the time-out of a complete sandbox. A short one must not end a slow creation.
+/// Starts the time-out once the sandbox is ready, so that a short one cannot end a slow creation.
 async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Record> {
     let begun = sandbox.update_record(|record| {
         record.end_ms = compute_end_ms(timeout_s);
@@ -166,6 +166,7 @@ pub(super) async fn fork_sandbox(
     let record = Record {
         phase: Phase::Running,
         started_ms: now_ms(),
+        // At least the default while the forks start. `begin_timeout` sets the real time-out.
         end_ms: compute_end_ms(new.timeout).max(compute_end_ms(None)),
         ..parent.read_record().await?
     };
@@ -173,7 +174,7 @@ pub(super) async fn fork_sandbox(
     let request = ForkMany {
         name: generate_id(),
         count,
-        // An id opens the ports of its sandbox, so it must tell nothing about the others.
+        // Knowing an id gives access to that sandbox's ports, so forks get random ids, not numbers.
         names: (0..count.min(MAX_FORKS)).map(|_| generate_id()).collect(),
         checkpoint: None,
         annotation: record.encode(),

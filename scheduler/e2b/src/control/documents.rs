@@ -31,7 +31,8 @@ impl FromRequestParts<Arc<Gateway>> for Sandbox {
     }
 }
 
-/// The body of a request. Options beyond `T` are refused: some of them promise protection.
+/// The body of a request. Options that `T` lacks are refused unless `is_met_anyway` accepts them:
+/// ignoring one could drop a protection that the client asked for.
 pub(super) struct Options<T>(pub(super) T);
 
 #[derive(Deserialize)]
@@ -114,7 +115,7 @@ pub(super) fn count_processors() -> usize {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Page {
     limit: Option<usize>,
-    /// The position of the page's first record. It stays valid when records go.
+    /// The start time and id of the page's first record. It stays valid when records are deleted.
     next_token: Option<String>,
     order: Option<String>,
 }
@@ -126,7 +127,7 @@ impl Page {
         order: None,
     };
 
-    /// Answers with a page of records, which come newest first.
+    /// Answers with one page of `records`, which the caller passes newest first.
     pub(super) fn answer(
         &self,
         mut records: Vec<(String, Record)>,

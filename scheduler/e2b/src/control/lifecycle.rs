@@ -12,7 +12,7 @@ use crate::sandbox::Sandbox;
 
 #[derive(Deserialize)]
 pub(super) struct Timeout {
-    /// In seconds.
+    /// In seconds from now. `None` means five minutes.
     timeout: Option<u32>,
 }
 
@@ -23,6 +23,7 @@ pub(super) async fn connect_sandbox(
     sandbox: Sandbox,
     Options(Timeout { timeout }): Options<Timeout>,
 ) -> Result<(StatusCode, Json<Value>)> {
+    // The status tells the client whether the sandbox ran already (200) or had to resume (201).
     let status = match sandbox.read_record().await?.phase {
         Phase::Running => StatusCode::OK,
         _ => StatusCode::CREATED,

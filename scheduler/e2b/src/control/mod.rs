@@ -57,7 +57,7 @@ async fn admit_request(
     next: Next,
 ) -> Result<Response> {
     gateway.check_api_key(request.headers())?;
-    // In a task, so that a client that leaves cuts no change short.
+    // A task of its own finishes the change even if the client disconnects.
     tokio::spawn(next.run(request))
         .await
         .map_err(|e| Code::Failed.because(e))

@@ -33,7 +33,8 @@ pub(super) async fn read_metrics(
     Query(period): Query<Period>,
 ) -> Result<Json<Value>> {
     let now_s = now_ms() / 1000;
-    // A period that ends at the client's "now" has ended a moment ago.
+    // A missing `start` passes, as `None` sorts first. `end` gets a second of slack, because the
+    // client's "now" is already past.
     let is_wanted = period.start <= Some(now_s) && period.end.is_none_or(|end| end >= now_s - 1);
     if sandbox.read_record().await?.phase != Phase::Running || !is_wanted {
         return Ok(Json(json!([])));
@@ -69,11 +70,12 @@ pub(super) struct LogQuery {
     search: String,
 }
 
-/// Answers with the fields of both versions of the log.
+/// Serves both `/sandboxes/{id}/logs` and its `/v2` form: the answer has the fields of each.
 pub(super) async fn read_logs(
     sandbox: Sandbox,
     Query(query): Query<LogQuery>,
 ) -> Result<Json<Value>> {
+    // This only checks that the sandbox exists for E2B clients.
     sandbox.read_record().await?;
     let from = sandbox.read_info().await?.turn.0.saturating_sub(MAX_TURNS) + 1;
     let path = sandbox.path(&format!("/turns?from={from}&limit={MAX_TURNS}"));

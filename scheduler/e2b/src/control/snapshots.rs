@@ -44,6 +44,7 @@ pub(super) async fn create_snapshot(
     };
     let fork = ForkRequest {
         name: format!("{}-snapshot", generate_id()),
+        // `None` forks the present state.
         checkpoint: None,
         stopped: true,
         annotation: record.encode(),
@@ -64,6 +65,7 @@ pub(super) async fn list_snapshots(
 ) -> Result<Response> {
     let mut records = gateway.list_records().await?;
     records.retain(|(id, record)| {
+        // Without a name in the filter, every snapshot matches by its own id.
         is_snapshot_called(filter.name.as_ref().unwrap_or(id), id, record)
             && filter
                 .sandbox
@@ -82,7 +84,7 @@ pub(super) async fn delete_snapshot(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Finds a snapshot by its id, or the newest one with a name.
+/// Finds the newest snapshot whose id or name is `which`.
 pub(super) async fn find_snapshot(
     gateway: &Arc<Gateway>,
     which: &str,

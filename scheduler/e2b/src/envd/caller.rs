@@ -24,9 +24,10 @@ const DEFAULT_USER: &str = "user";
 /// An admitted client of a running sandbox.
 pub(super) struct Caller {
     pub(super) sandbox: Sandbox,
-    /// The variables of the sandbox.
+    /// The environment variables that every command of the sandbox gets.
     pub(super) env: BTreeMap<String, String>,
     pub(super) user: String,
+    /// The client's time limit for this call. `None` means no limit.
     pub(super) timeout_ms: Option<u64>,
 }
 
@@ -68,7 +69,8 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
 }
 
 impl Caller {
-    /// Returns the path of a file request to the host. `options` has its further parameters.
+    /// Returns the URL path and query of a file request to the host. `view` is the endpoint, such
+    /// as `stat`; `path` names the file in the sandbox.
     pub(super) fn build_file_path(&self, view: &str, path: &str, options: FileQuery) -> String {
         let query = FileQuery {
             path: anchor_path(path),

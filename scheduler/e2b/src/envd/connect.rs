@@ -1,8 +1,8 @@
 //! The server's side of Connect, the RPC protocol of E2B's SDKs, with messages in binary or JSON.
 //! `envd::router` wraps its RPC handlers with these functions.
 //!
-//! A single message is a whole body. In a stream, each has a byte of flags and four of length
-//! before it, and the server ends with a JSON message that may hold an error.
+//! A unary message fills the HTTP body. A streamed message follows one byte of flags and four of
+//! length. The server ends a stream with a JSON message that may hold an error.
 
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -54,7 +54,7 @@ where
                 let body = axum::body::to_bytes(body, MAX_MESSAGE)
                     .await
                     .map_err(Error::invalid)?;
-                // In a task, so that a client that leaves cuts no input short.
+                // A task of its own finishes the call even if the client disconnects.
                 let call = tokio::spawn(call(caller, codec.decode(&body)?));
                 call.await.map_err(|e| Code::Failed.because(e))?
             };
@@ -154,8 +154,7 @@ impl Responses {
             .map_err(|_| describe_departure())
     }
 
-    /// Waits for the source of the next message. Sends `keepalive` meanwhile, and fails if the
-    /// client leaves.
+    /// Waits for `next`. Sends `keepalive` meanwhile, and fails if the client disconnects.
     pub(super) async fn wait_for<T>(
         &self,
         next: impl Future<Output = Result<T>>,
@@ -224,6 +223,7 @@ impl Codec {
 
     fn decode_stream<M: Name + Default + 'static>(self, body: Body) -> Requests<M> {
         let bytes = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
+        // Each frame keeps its header, so `frame[0]` holds the flags.
         let frames = LengthDelimitedCodec::builder()
             .length_field_offset(1)
             .length_adjustment(HEADER_BYTES as isize)

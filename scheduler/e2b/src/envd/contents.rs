@@ -34,7 +34,7 @@ pub(super) async fn download_file(caller: Caller, Query(url): Query<FileUrl>) ->
     caller.sandbox.open(Call::get(path)).await
 }
 
-/// Writes the body to the URL's path, or the files of a form to their names.
+/// Writes an upload to the query's `path`. Without a `path`, a form's files go to their own names.
 pub(super) async fn upload_files(
     caller: Caller,
     Query(url): Query<FileUrl>,

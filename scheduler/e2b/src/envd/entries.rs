@@ -33,7 +33,7 @@ pub(super) async fn list_dir(caller: Caller, request: PathRequest) -> Result<Ent
 pub(super) async fn make_dir(caller: Caller, request: PathRequest) -> Result<EntryResponse> {
     let path = anchor_path(&request.path);
     let made = apply_change(&caller, FileChange::MakeDir { path }).await;
-    // The SDKs take a conflict for a directory that exists.
+    // The SDKs read a conflict as "the directory exists", so a file there needs another error.
     if made.as_ref().is_err_and(|e| e.code == Code::Conflict) {
         require_dir(&caller, &request.path).await?;
     }
@@ -87,6 +87,7 @@ async fn apply_change(caller: &Caller, change: FileChange) -> Result<EntryRespon
 }
 
 pub(super) fn convert_info(info: FileInfo) -> Entry {
+    // A symbolic link has the kind of its target, and `Other` if the target is missing.
     let kind = match info.kind {
         FileKind::File => FileType::File,
         FileKind::Directory => FileType::Directory,

@@ -1,5 +1,5 @@
-//! The services that E2B runs inside each sandbox, where their program is called envd. Every
-//! request needs the sandbox's access token.
+//! The gateway's stand-in for envd, the server that E2B runs inside each sandbox. Every request
+//! needs the sandbox's access token, or for `/files` a URL signed with it.
 
 mod caller;
 mod connect;

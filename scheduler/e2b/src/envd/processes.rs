@@ -43,7 +43,7 @@ pub(super) async fn start_process(
         ..ExecRequest::default()
     };
     let mut command = Command::new(&caller.sandbox, request);
-    // The SDKs take no keepalive before the start.
+    // The SDKs require the start as the first event, so this wait sends no keepalive.
     let CommandEvent::Started(pid) = command.next_event().await? else {
         return Err(Code::Failed.because("the host did not report the start of the command"));
     };
@@ -105,6 +105,7 @@ pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessLi
     let describe = |job: &JobInfo| {
         let (cmd, args) = job.request.argv.split_first()?;
         let variables = job.request.env.iter().filter_map(|v| v.split_once('='));
+        // Leave out the variables that the process got from its sandbox.
         let own =
             variables.filter(|(name, value)| caller.env.get(*name).is_none_or(|v| v != value));
         let config = process::Command {
@@ -149,7 +150,7 @@ pub(super) async fn append_input(caller: Caller, request: InputRequest) -> Resul
     let Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) = stream else {
         return Err(Error::invalid("the request has no input"));
     };
-    // Even one key needs a checkpoint: a line that has lost its end is another command.
+    // Even one keystroke needs a checkpoint: a shell line with a part lost is another command.
     let last = SendInput {
         checkpoint: true,
         ..SendInput::default()
@@ -191,7 +192,7 @@ pub(super) async fn stream_input(
     )?
     .is_none()
     {
-        // The input has ended the process.
+        // The process has ended, so the write above took no checkpoint.
         caller.sandbox.take_checkpoint().await?;
     }
     if caller.sandbox.read_info().await?.epoch != epoch {
@@ -200,6 +201,7 @@ pub(super) async fn stream_input(
     Ok(Empty {})
 }
 
+/// Appends `data` to the input of a process. The options in `last` apply after the last byte.
 async fn write_input(
     caller: &Caller,
     process: &Option<Selector>,

@@ -38,13 +38,13 @@ pub(super) async fn watch_dir(
     let ended = responses
         .wait_for(report, &wrap(Kind::Keepalive(Empty {})))
         .await;
-    // It may have ended with its sandbox.
+    // The watcher may have ended with its sandbox.
     let _ = remove_watcher(caller, watcher).await;
     ended
 }
 
-/// Reports events until the sandbox is restored. The host's own watch only tells when there are
-/// some, since it misses those right after a restore.
+/// Reports the watcher's events until the host's `watch` stream ends, as at a restore. That stream
+/// serves only as a wake-up, because it misses events right after a restore.
 async fn report_events(
     caller: &Caller,
     request: &WatchRequest,
@@ -111,14 +111,15 @@ async fn fetch_events(caller: &Caller, watcher: &Watcher) -> Result<Vec<Event>> 
             events = read_events(Command::follow(sandbox, &job)) => return events,
             error = keep_asking(caller, &job) => error,
         };
-        // The offset is invalid if a restore has taken the watcher back meanwhile.
+        // `Invalid` means that a restore has rewound the watcher's input: read its offset again.
         if error.code != Code::Invalid {
             return Err(error);
         }
     }
 }
 
-/// Asks a watcher for its events. A restore may lose the byte, and a repeated one has no effect.
+/// Asks a watcher for its events with one byte, and repeats it in case a restore loses it. Each try
+/// has the same input offset, so the watcher reads the byte once.
 async fn keep_asking(caller: &Caller, job: &JobInfo) -> Error {
     loop {
         if let Err(e) = send_input(&caller.sandbox, job, b"?", SendInput::default()).await {
@@ -151,6 +152,7 @@ async fn start_watcher(
         stdin: true,
         background: true,
         timeout_ms,
+        // 0 turns periodic checkpoints off.
         checkpoint_every_ms: Some(0),
         key: watcher_id.clone(),
         ..ExecRequest::default()

@@ -120,6 +120,7 @@ pub(crate) fn io_error(op: &'static str, path: &[u8], e: Errno) -> CaptureError 
     match e {
         // The entry was there a moment ago: it was removed or replaced.
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::STALE => CaptureError::Changed { path },
+        // `sys::list_names` reports its own limit with this code.
         Errno::OVERFLOW if op == "list" => CaptureError::Unsupported {
             path,
             why: "too many entries in one directory".into(),

@@ -23,7 +23,8 @@ pub(super) fn encode_index(
     encode_root(ctx, index, previous)
 }
 
-/// Gives all names of one inode the same link group, and removes it from files with one name left.
+/// Gives all names of a hard-linked regular file the same number, its *link group*. A file with one
+/// name left loses its group.
 fn assign_link_groups(index: &mut TreeIndex) {
     let candidates = std::mem::take(&mut index.hard_linked);
     for ino in candidates {
@@ -121,7 +122,7 @@ fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)
 
 /// Finds the same directory in the previous capture, wherever it was then.
 ///
-/// Not by path: the index moves everything known about a directory along with it.
+/// It matches by inode number and generation, because the directory may have moved.
 fn find_same_dir<'p>(previous: &'p TreeIndex, dir: &Dir) -> Option<&'p Dir> {
     let old = previous.dirs.get(previous.dirs_by_ino.get(dir.ino)?)?;
     (dir.generation.is_some() && dir.generation == old.generation).then_some(old)

@@ -21,7 +21,8 @@ use crate::sys::{self, Stat, XattrOf};
 /// Attributes of the host's security modules and of the overlay's own bookkeeping do not.
 pub(crate) fn keeps_xattr(kind: TreeKind, name: &[u8]) -> bool {
     if let Some(overlay) = name.strip_prefix(b"trusted.overlay.".as_slice()) {
-        // Below the prefix, `overlay.*` belongs to an overlay that the sandbox itself mounted.
+        // `trusted.overlay.overlay.*` belongs to an overlay that the sandbox itself mounted.
+        // `metacopy` passes only so that `read_xattrs` sees it and refuses the file.
         return match kind {
             TreeKind::Image => false,
             TreeKind::Upper => {
@@ -149,6 +150,7 @@ impl CaptureContext<'_> {
         let meta = self.read_meta(fd.as_fd(), stat, path)?;
         let content = self.capture_content(fd.as_fd(), stat, path)?;
         check_unchanged()?;
+        // `encode` assigns link groups once all names are known.
         let link_group = None;
         Ok((
             meta,

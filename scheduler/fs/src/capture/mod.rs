@@ -3,8 +3,8 @@
 //! [`capture_tree`] reads everything. [`capture_dirty`] reads only the directories and files that
 //! changed since an earlier capture, and gives the same tree. Both end with the same encoding step.
 //!
-//! - Nothing follows a symbolic link or crosses a mount. A mount point is captured as an empty
-//!   directory, with a note.
+//! - A capture follows no symbolic link and enters no other file system. The mount point of one is
+//!   captured as an empty directory, with a note.
 //! - A file that changes while it is read is an error ([`CaptureError::Changed`]), never a guess.
 //! - Inode numbers, ctime, atime and preallocated space are not part of a tree.
 //! - A directory whose only change is its mtime keeps the old one.

@@ -1,7 +1,7 @@
 //! Brings an index up to date from a list of dirty inodes, for `capture_dirty`.
 //!
-//! 1. Lists every dirty directory again, parents first. A directory that is not at its path waits
-//!    until the directories that moved above it are done, or was deleted.
+//! 1. Lists every dirty directory again, parents first. One that is not at its indexed path is
+//!    *displaced*: it is tried again after the others, which may show where it moved.
 //! 2. Reads every dirty file again, at each of its names.
 //!
 //! An index that does not fit the directory leads to [`RefreshError::Doubt`], never to a guess. Why
@@ -224,6 +224,7 @@ impl IndexRefresh<'_, '_> {
 
     /// Tells whether a known file must be read again, given the inode that has its name now.
     fn must_reread(&self, leaf: &Leaf, now: &Stat) -> bool {
+        // Whiteouts share one inode and are all equal, so only a change to or from one counts.
         if now.is_whiteout() || leaf.is_whiteout() {
             return now.is_whiteout() != leaf.is_whiteout();
         }
@@ -336,8 +337,8 @@ impl IndexRefresh<'_, '_> {
         Ok(())
     }
 
-    /// Returns the names of dirty files not captured yet, by directory id: equal captures read in
-    /// equal order.
+    /// Returns the names of dirty files not captured yet. They are sorted by directory id, so that
+    /// the order of reads is repeatable.
     fn dirty_files_by_dir(&self) -> Vec<(DirId, Vec<(Name, u64)>)> {
         let mut by_dir: HashMap<DirId, Vec<(Name, u64)>> = HashMap::new();
         for ino in &self.dirty {

@@ -134,7 +134,7 @@ fn is_page_image(name: &[u8]) -> bool {
     name.starts_with(b"pages-") && name.ends_with(b".img")
 }
 
-/// Opens an indexed directory at its path. Returns `None` if another inode is there now.
+/// Opens an indexed directory, and returns it with its path. `None` if it is no longer there.
 pub(super) fn open_indexed(
     root: BorrowedFd<'_>,
     index: &TreeIndex,

@@ -136,7 +136,7 @@ impl DirectoryCopy<'_, '_, '_> {
         }
     }
 
-    /// Copies a regular file: as a clone if the file system can, else its data without holes.
+    /// Copies a regular file: as a reflink if the file system can, else by its data. Holes stay.
     fn copy_file(
         &mut self,
         dir: BorrowedFd<'_>,

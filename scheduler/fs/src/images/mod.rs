@@ -73,7 +73,8 @@ pub fn detect(source: &Path) -> Result<ImageKind, ImageError> {
 
 /// Unpacks `source` into `dest` and captures it. `dest` must be empty or not exist.
 ///
-/// A failed import removes `dest`, unless it failed because `dest` was not empty.
+/// If `kind` is `None`, [`detect`] finds it. Any later failure removes `dest`, unless the failure
+/// is that `dest` was not empty.
 pub fn import(
     source: &Path,
     kind: Option<ImageKind>,

@@ -16,7 +16,7 @@ use crate::sys::{MAX_XATTR_VALUE, split_path};
 
 /// A layer's entry with this prefix removes the name that follows it.
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
-/// A layer's entry of this name removes everything in its directory.
+/// A layer's entry of this name removes the lower layers' entries from its directory.
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// The most bytes after a tar's end mark: padding to the block size of its writer.
 const MAX_TRAILER: u64 = 64 << 20;
@@ -165,7 +165,7 @@ fn unpack_entry<R: Read>(
     let meta = read_meta(entry, path, out)?;
     match entry.kind {
         type_flag::FILE => {
-            // An oversized file fails before it is written.
+            // `count_bytes` always fails here, so an oversized file is never written.
             if entry.size > out.limits().bytes {
                 out.count_bytes(entry.size)?;
             }

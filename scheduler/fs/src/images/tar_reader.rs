@@ -198,6 +198,7 @@ impl<R: Read> TarReader<R> {
             return Err(damaged("an entry is larger than a file can be"));
         }
         self.content_left = size;
+        // The padding reaches to the next multiple of `BLOCK`.
         self.padding_left = size.wrapping_neg() % BLOCK as u64;
         Ok(())
     }
@@ -347,7 +348,7 @@ fn parse_time(value: &[u8]) -> Option<(i64, u32)> {
         .collect();
     let nanos: u32 = digits.parse().ok()?;
     match (text.starts_with('-'), nanos) {
-        // -1.5 is half a second before -1.
+        // Nanoseconds count forward: -1.25 is -2 plus 0.75.
         (true, n) if n > 0 => Some((seconds.checked_sub(1)?, 1_000_000_000 - n)),
         (_, n) => Some((seconds, n)),
     }

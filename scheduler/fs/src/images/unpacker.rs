@@ -214,6 +214,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
     }
 
     /// Removes an entry, and everything in it if it is a directory. A missing entry is fine.
+    /// Missing parent directories are created on the way.
     pub(super) fn remove(&mut self, path: &[u8]) -> Result<(), ImageError> {
         let (up, name) = self.open_parent(path)?;
         match sys::stat_at(up.as_fd(), name) {

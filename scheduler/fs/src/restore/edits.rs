@@ -30,7 +30,7 @@ use crate::sys::{self, XattrOf};
 const BATCH_CHUNKS: usize = 128;
 
 /// Fetches the contents of all new files, to fill a caching `source`. Returns their size in bytes,
-/// without holes.
+/// without holes and inline contents.
 pub fn fetch_contents(edits: &[Edit], source: &mut dyn ChunkSource) -> Result<u64, RestoreError> {
     let mut chunks: Vec<ChunkName> = Vec::new();
     let mut bytes = 0;
@@ -80,6 +80,7 @@ pub fn apply_edits(
     let fd = sys::open_root(root).map_err(|e| dest_error("open", root, e))?;
     let top = sys::open_root(root).map_err(|e| dest_error("open", root, e))?;
     let options = RestoreOptions {
+        // Like an image, the mounted root takes none of the overlay's own extended attributes.
         kind: TreeKind::Image,
         ..RestoreOptions::default()
     };
@@ -107,7 +108,8 @@ pub fn apply_edits(
     Ok(())
 }
 
-/// Returns the metadata of an edited file or directory. None for a new name of a file that stays.
+/// Returns the metadata of an edited file or directory. `None` for a removal, a special file, or a
+/// new hard link to a file that the merge keeps.
 fn find_own_meta<'a>(edit: &'a Edit, merge: &Merge) -> Option<&'a Meta> {
     match &edit.action {
         EditAction::SetMeta(meta) => Some(meta),

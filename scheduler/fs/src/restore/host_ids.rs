@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use tidepool_proto::tree::Meta;
 
-/// The owner that a sandbox sees if the real one does not exist inside.
+/// Stands in for an id that lies outside the sandbox's id range.
 const NOBODY: u32 = 65534;
 const ACLS: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_acl_default"];
 /// An ACL is a version, and then entries of a tag, permissions and an id

@@ -21,7 +21,7 @@ pub(crate) struct UnopenedEntry<'a> {
     pub(crate) path: &'a [u8],
 }
 
-/// Sets the metadata of an open file or directory.
+/// Sets the metadata of an open file or directory, except `meta.flags`. Removes no attributes.
 pub(crate) fn set_open(
     fd: BorrowedFd<'_>,
     meta: &Meta,

@@ -6,7 +6,7 @@
 //! everything in it exists, so that its mtime stays; immutable and append-only flags come last of
 //! all.
 //!
-//! [`apply_edits`] changes single entries of a running sandbox with the same means.
+//! [`apply_edits`] uses the same code to change single entries in a sandbox's mounted root.
 //!
 //! A failed restore leaves its files behind; [`remove_tree`] removes them, whatever flags they
 //! have.
@@ -179,6 +179,7 @@ struct TreeRestore<'a> {
 
 impl TreeRestore<'_> {
     fn restore_entries(&mut self, root: TreeNode) -> Result<(), RestoreError> {
+        // A root node has one entry: the root directory itself.
         let Some(root) = root.entries.into_iter().next() else {
             return Ok(());
         };

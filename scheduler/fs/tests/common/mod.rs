@@ -11,7 +11,7 @@ use tidepool_fs::{
 };
 use tidepool_proto::{ChunkName, DomainKey};
 
-/// Chunks in memory, verified against their names.
+/// Chunks in memory. Names are verified when chunks are stored, but not when they are read.
 pub(crate) struct Chunks {
     pub(crate) key: DomainKey,
     pub(crate) map: HashMap<ChunkName, Vec<u8>>,

@@ -1,4 +1,4 @@
-//! Holding the answer of a model back until the turn machine lets it pass. `keeper.rs` makes a
+//! Holds the answer of a model back until `sandbox/order.rs` lets it pass. `keeper.rs` makes a
 //! [`Gate`] for each request, and the model proxy drives it.
 
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use crate::store::journal::Claim;
 pub(crate) struct Gate {
     turn: Arc<AgentTurn>,
     pending: PendingAnswer,
-    /// Yields the answer's entry in the journal.
+    /// Yields the answer's entry in the journal, or `None` if it was not journaled.
     claim: BoxFuture<'static, Option<Claim>>,
-    /// Tells the commits that the agent waits no more.
+    /// When dropped, tells the commits that the agent waits no more.
     gone: DropGuard,
 }
 
@@ -40,6 +40,7 @@ impl Gate {
     /// A repeated request needs no checkpoint: an agent restored from the last one asks again.
     pub(super) fn for_replay(turn: Arc<AgentTurn>, claim: Claim) -> Self {
         turn.sandbox.metrics.count_answer(AnswerOutcome::Replayed);
+        // This boundary is dropped, and so ends, at once. It only gives the answer an id.
         let pending = turn.sandbox.order.add_boundary().add_answer();
         Self::new(turn, pending, Some(claim))
     }
@@ -53,7 +54,8 @@ impl Gate {
         }
     }
 
-    /// Decides about an answer whose wait is over. A fenced copy must not act at all.
+    /// Decides about an answer whose wait is over. After a `Fenced` commit the answer is withheld,
+    /// because another copy may run by now.
     fn judge_release(&self, is_in_time: bool) -> Result<AnswerOutcome, ProxyError> {
         let reason = match self.turn.failure.lock().take() {
             None if is_in_time => return Ok(AnswerOutcome::Safe),
@@ -94,6 +96,7 @@ impl AnswerGate for Gate {
     async fn finish(self) {
         let is_read = wait_until_read(self.turn.init_pid).await;
         drop(self.pending);
+        // An unread answer stays available for a replay.
         if let Some(claim) = self.claim.await.filter(|_| is_read) {
             claim.mark_seen();
         }

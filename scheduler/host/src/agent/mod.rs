@@ -25,7 +25,7 @@ use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
 
 impl RunningProxy {
-    /// Starts the proxy of a sandbox. None if the sandbox has no agent.
+    /// Starts the proxy of a sandbox. Returns `None` if the sandbox has no agent.
     pub(crate) async fn start(
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,

@@ -11,8 +11,8 @@ const POLL: Duration = Duration::from_millis(10);
 /// An agent may leave the end of a body unread for ever.
 const READ_TIME: Duration = Duration::from_secs(2);
 
-/// Waits until no bytes of the proxy are under way in the network of a process. Returns false if
-/// some stay there.
+/// Waits until no bytes of the proxy are queued in the network namespace of `pid`. Returns false if
+/// some stay there. A process that is gone counts as having read them.
 pub(super) async fn wait_until_read(pid: u32) -> bool {
     let until = Instant::now() + READ_TIME;
     while Instant::now() < until {

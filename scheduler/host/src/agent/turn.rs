@@ -53,14 +53,14 @@ impl AgentTurn {
         {
             return;
         }
-        // If retries are possible, hold the answer until the commit: a retry must not capture an
-        // agent with half an answer.
+        // With `None`, the answer is held until the commit, not only until the capture. A retry
+        // needs that: it must not capture an agent with half an answer.
         let boundary = (!self.must_succeed()).then_some(&boundary);
         self.retry_commit(&gone, || self.commit_checkpoint(boundary))
             .await;
     }
 
-    /// Journals the answer, which the model completed at `complete_at`.
+    /// Journals the answer, which the model completed at `complete_at`. Returns `None` on failure.
     pub(super) async fn journal_answer(
         &self,
         answer: &Answer,
@@ -75,7 +75,8 @@ impl AgentTurn {
         self.host.config.answers.slow_checkpoint == SlowCheckpoint::Block
     }
 
-    /// Tries a commit once, or until it succeeds if agents are to wait for that.
+    /// Tries a commit. With `--slow-checkpoint block`, retries unless it is `Fenced` or the agent
+    /// is `gone`. On giving up, stores the error in `failure` and returns `None`.
     async fn retry_commit<T, F>(
         &self,
         gone: &CancellationToken,
@@ -145,6 +146,7 @@ impl AgentTurn {
         let description = format!("(answer of {})", self.request.model);
         let key = generate_key("answer");
         let mut record = build_host_record(turn, &key, description, Verdict::Clean, checkpoint);
+        // The answer has been held back this long. The record ends when the model completed it.
         let exposed = complete_at.elapsed();
         record.started_ms = self.asked_ms;
         record.ended_ms = record.ended_ms.saturating_sub(exposed.as_millis() as u64);
@@ -167,6 +169,7 @@ impl AgentTurn {
             base: Some(checkpoint),
         };
         let committed = commit_turn(host, &sandbox.record, commit, &uploaded.names).await;
+        // The store may have a failed commit all the same. `stale` makes the next turn ask.
         committed.inspect_err(|_| state.stale = true)?;
         state.turn = turn;
         sandbox.publish(&state, sandbox.info().state);

@@ -111,7 +111,8 @@ async fn open_port(
         )));
     }
     let sandbox = host.find(&name)?;
-    // Connections to a running sandbox do not wait for its turn.
+    // `find_copy` waits for a start, and fails if the sandbox is paused or dead. A running sandbox
+    // skips it, because it also waits for a turn.
     if sandbox.info().state != SandboxState::Running {
         sandbox.find_copy().await?;
     }

@@ -296,6 +296,7 @@ async fn replace_annotation(
 #[derive(Deserialize)]
 struct Remove {
     #[serde(default)]
+    /// Also deletes the sandbox's checkpoints from the store.
     forget: bool,
 }
 
@@ -426,6 +427,7 @@ async fn checkpoint(
 #[derive(Deserialize)]
 struct DiffQuery {
     from: String,
+    /// `None` means the newest checkpoint.
     to: Option<String>,
 }
 

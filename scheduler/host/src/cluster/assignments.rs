@@ -48,7 +48,7 @@ impl Cluster {
     pub(crate) fn keeps(&self, sandbox: &Sandbox) -> bool {
         self.assignment(sandbox.id).is_some_and(|assignment| {
             let own = sandbox.assignment.load(Ordering::Relaxed);
-            // The new holder waits for a leaving host.
+            // A leaving host may still run its copy: the new holder waits until it has left.
             assignment.leaving == self.id.0[..]
                 || assignment.holder == self.id.0[..] && assignment.version == own
         })
@@ -140,8 +140,8 @@ impl Host {
             return Ok(());
         }
         if known.last_turn == TurnNo(0) {
-            // Its host died before the creation was reported. Its last commit may still be under
-            // way, unless a new epoch forbids it.
+            // Its host died before the creation was reported. The first commit may still be under
+            // way, so forbid it with a new epoch and look again.
             state.epoch = client.acquire_sandbox(id, assignment.version).await?;
             let now = client.sandbox(id).await?;
             if now.is_none_or(|now| now.last_turn == TurnNo(0)) {
@@ -162,6 +162,7 @@ impl Host {
         };
         *sandbox.arrival.lock() = Some(Arrival {
             reason: assignment.reason.clone(),
+            // The newest checkpoint also covers later turns that changed nothing.
             turn: match went_back {
                 Some(_) => restored.turn,
                 None => restored.sandbox.turn,
@@ -223,6 +224,7 @@ impl Host {
                 .await;
             return Ok(());
         };
+        // `false`: the new holder fetches only the files, since the processes still run.
         let prepared = self
             .prepare_new_holder(cluster, id, assignment, false)
             .await;
@@ -315,6 +317,7 @@ impl Host {
     async fn leave(&self, cluster: &Cluster, id: SandboxId, assignment: &Assignment, reason: &str) {
         let client = &self.store.client;
         loop {
+            // `true`: the sandbox stays `wanted`, so another host runs it.
             let left = client.leave_sandbox(cluster.id, assignment, true, reason);
             match left.await {
                 Ok(()) => {
@@ -329,8 +332,8 @@ impl Host {
         }
     }
 
-    /// Takes a sandbox that no living host runs, so that it can be started here. Returns the
-    /// version of its assignment.
+    /// Takes a sandbox that no other living host runs, so that it can run here. Returns the version
+    /// of its assignment, or 0 without a cluster.
     pub(crate) async fn claim(&self, sandbox: SandboxId, reason: &str) -> Result<u64> {
         let Some(cluster) = &self.cluster else {
             return Ok(0);
@@ -348,7 +351,7 @@ impl Host {
         Ok(assigned.assignment.map_or(0, |a| a.version))
     }
 
-    /// Tells the store that a user stopped a sandbox, so that no host starts it again.
+    /// Tells the store that a sandbox is not `wanted`: no host starts it until a user asks.
     pub(crate) async fn stop_assignment(&self, sandbox: SandboxId) -> Result<()> {
         let Some((cluster, assignment)) = self.find_assignment(sandbox).await? else {
             return Ok(());

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 
-/// Commands with input are cut off this long before the deadline, but not before half time.
+/// Interactive commands are cut off this long before the deadline, but get at least half the time.
 const LAST_CALL: Duration = Duration::from_secs(10);
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);
@@ -51,8 +51,8 @@ impl Host {
         cluster.peers.post(addr, &path, request).await
     }
 
-    /// Waits until the sandboxes of this host, which is draining, have left. Their commands go on
-    /// elsewhere. Those with input are waited for until the last call, and then cut off.
+    /// Waits until the sandboxes of this draining host have left, or until the deadline. Their
+    /// commands go on elsewhere, but interactive ones are cut off: see [`LAST_CALL`].
     pub(crate) async fn leave_machine(&self, request: &EvacuateHost) -> Result<Evacuation> {
         let cluster = self.require_cluster()?;
         let time = Duration::from_millis(request.deadline_ms).min(MAX_DEADLINE);

@@ -45,9 +45,9 @@ pub(crate) struct ExecRelay {
 enum Attempt {
     /// The client has its answer, or is gone.
     Done,
-    /// Nothing ran, and why.
+    /// No start of the command was reported. The relay tries again.
     Refused(HostError),
-    /// The command ran until its host was lost.
+    /// The command started, and then its sandbox moved or its host was lost.
     Lost(HostError),
 }
 
@@ -140,6 +140,7 @@ impl ExecRelay {
                 None => return Err(HostError::failed("the command ended without a result")),
             };
             let assigned = self.host.store.client.assignment(sandbox.id).await;
+            // If the store does not answer, assume a move: the key makes a retry safe.
             let has_moved = assigned.map_or(true, |info| {
                 // A sandbox that was restored here has not moved.
                 let here = sandbox.assignment.load(Ordering::Relaxed);
@@ -163,6 +164,7 @@ impl ExecRelay {
                 () = self.tx.closed() => return Ok(Attempt::Done),
                 () = tokio::time::sleep(SILENCE) => {
                     match self.host.is_still_there(cluster, remote).await {
+                        // Treat a sandbox that has left like a broken connection.
                         Ok(false) => None,
                         _ => continue,
                     }
@@ -215,7 +217,7 @@ impl ExecRelay {
         self.tx.send(event).await.is_err() || is_last
     }
 
-    /// Decides about an error. It is final unless the sandbox has moved.
+    /// Decides about an error. It is final unless the sandbox may have moved.
     fn judge_error(&self, error: ApiError, has_moved: bool, started: bool) -> Result<Attempt> {
         let may_be_stale = matches!(
             error.kind,

@@ -129,6 +129,7 @@ impl Host {
         let target = self.find_host(to).await?;
         let client = &self.store.client;
         let reason = "moved by a user";
+        // `false`: take the sandbox even from a living holder.
         let assigned = client.assign_sandbox(sandbox.id, target, reason, false);
         let assigned = assigned.await?;
         let version = |info: &AssignmentInfo| info.assignment.as_ref().map(|a| a.version);

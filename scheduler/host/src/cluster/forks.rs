@@ -33,6 +33,7 @@ impl Host {
         request: ForkMany,
         report: Reporter,
     ) -> Result<Forks> {
+        // The last fork has the longest generated name.
         check_sandbox_name(&format!("{}-{}", request.name, request.count))?;
         request
             .names

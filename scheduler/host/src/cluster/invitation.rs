@@ -109,7 +109,7 @@ impl Invitation {
 pub(crate) struct OpenInvitations(Mutex<Vec<OpenInvitation>>);
 
 struct OpenInvitation {
-    /// Compared in constant time.
+    /// The hash of the secret. `blake3::Hash` compares in constant time.
     secret: blake3::Hash,
     until: Instant,
     uses: u32,

@@ -89,6 +89,7 @@ fn list_ancestors(history: &[CheckpointId]) -> Vec<CheckpointId> {
         let made_at = rest.iter().rposition(|other| other == id).unwrap_or(0);
         rest = &rest[made_at + 1..];
     }
+    // Leave out the newest checkpoint itself.
     ancestors.split_off(ancestors.len().min(1))
 }
 

@@ -77,6 +77,7 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
     };
     let lease = LeaseFile::open(dir)?;
     let mut freezer = SandboxFreezer::new(cgroup_parent)?;
+    // `is_held` means that an earlier guard left sandboxes frozen, not that the lease is valid.
     let mut is_frozen = lease.is_held();
     if is_frozen {
         freezer.take_over()?;
@@ -92,6 +93,7 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
                 is_frozen = true;
             }
             match freezer.freeze_all() {
+                // No sandbox exists: the count includes those that were frozen before.
                 Ok(0) => {}
                 Ok(_) => last_needed = Instant::now(),
                 Err(e) if !has_warned => {

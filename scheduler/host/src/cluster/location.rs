@@ -21,7 +21,7 @@ pub(crate) enum Location {
     At(RemoteSandbox),
     /// A host will run it soon. The reason is for people.
     Pending(String),
-    /// Every host tried to restore it, in vain. The reason is for people.
+    /// Every active host that fits it failed to restore it. The reason is for people.
     Stranded(String),
 }
 
@@ -61,13 +61,15 @@ impl Host {
         Ok(Location::Here(sandbox))
     }
 
-    /// Finds the host that a sandbox is assigned to. None if it is to run nowhere.
+    /// Finds the host of a sandbox that does not run here. Returns `None` if it is to run nowhere.
+    /// If it is assigned to this host, also hastens its start.
     async fn find_place(&self, cluster: &Cluster, id: SandboxId) -> Result<Option<Location>> {
         let info = self.store.client.assignment(id).await?;
         let Some(assignment) = info.assignment.filter(|a| a.wanted) else {
             return Ok(None);
         };
         let (mut host, mut at) = (info.holder, &assignment.holder);
+        // During a move, the old host answers until it has left.
         if !assignment.leaving.is_empty() {
             at = &assignment.leaving;
             let hosts = self.store.client.hosts().await?;

@@ -26,7 +26,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_millis(800);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Cluster {
-    /// Keeps a new list of assignments.
+    /// Keeps a new list of assignments. If its version is known here, the store left the list out.
     fn accept_list(&self, lease: Lease) {
         let mut known = self.assignments.lock();
         if known.0 == lease.list {
@@ -59,7 +59,7 @@ impl Host {
     /// lease.
     pub(crate) async fn register(&self, cluster: &Cluster) -> Result<()> {
         let client = &self.store.client;
-        // The list of an earlier run must not hide changes.
+        // Forget the version of the last list, so that `accept_list` takes the next one.
         cluster.assignments.lock().0 = 0;
         let lease = client.register_host(cluster.begin_run()).await;
         let lease = lease.map_err(HostError::from);
@@ -68,7 +68,8 @@ impl Host {
         let ended = self.end_foreign_copies(cluster).await;
         cluster.lease.is_registering.store(false, Ordering::Release);
         if let Err(e) = ended {
-            // A run that the store does not know gets no lease, so the host registers once more.
+            // Take a run id that the store does not know. The next renewal then fails, and the host
+            // registers once more.
             cluster.begin_run();
             return Err(e);
         }

@@ -48,7 +48,7 @@ pub(crate) struct Cluster {
     pub(crate) id: HostId,
     /// The address of its API.
     addr: SocketAddr,
-    /// This host's record in the store. Its run changes with each registration.
+    /// This host's record in the store. Its `run` is an id that changes with each registration.
     record: Mutex<HostRecord>,
     /// The directory of the lease and of its guard.
     dir: PathBuf,
@@ -66,11 +66,11 @@ pub(crate) struct Cluster {
     callers: Mutex<BTreeSet<SandboxId>>,
     /// Asks for a renewal now, since there may be new assignments.
     renew_now: Notify,
-    /// When running commands must end, because this machine will be taken away.
+    /// When moves stop waiting, because this machine will be taken away. Set only in an evacuation.
     last_call: watch::Sender<Option<Instant>>,
     pub(crate) peers: Peers,
     invitations: OpenInvitations,
-    /// The number of store nodes that have everything. None if that is unknown.
+    /// The lowest number of living voters in any raft group of the store. `None` if unknown.
     pub(crate) copies: Mutex<Option<u64>>,
 }
 
@@ -89,7 +89,7 @@ impl Cluster {
         let id = load_or_create_id(&dir.join(ID_FILE))?;
         let lease = LeaseFile::open(dir)?;
         if !lease_guard::is_running(dir)? {
-            // The lease may be from before the machine started, by another clock.
+            // The lease may be from before a reboot, which resets the lease's clock.
             lease.set_end(std::time::Duration::ZERO)?;
         }
         let record = HostRecord {

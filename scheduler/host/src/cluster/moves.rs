@@ -33,12 +33,12 @@ const KEEP_FILES_TIME: Duration = Duration::from_secs(10 * 60);
 /// A request to fetch the newest checkpoint of a sandbox that will come.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PrefetchSandbox {
-    /// The sandbox stands still: its processes will not change any more.
+    /// Also fetches the process images. Set once the old host has taken its last checkpoint.
     with_processes: bool,
 }
 
-/// Waits until no command has input and no agent reads an answer. None if this machine will be
-/// taken away before that.
+/// Waits until no interactive command runs and no agent reads an answer. The boundary holds later
+/// answers back. Returns `None` if an evacuation cannot wait that long.
 pub(crate) async fn wait_for_moment_to_leave(
     cluster: &Cluster,
     sandbox: &Sandbox,

@@ -11,8 +11,8 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::progress::Reporter;
 
-/// The time between two looks at the store nodes. A dead leader is known before the lease of its
-/// host ends.
+/// The time between two looks at the store nodes. It is short, so that this host knows of a dead
+/// store leader before the failover of that machine's sandboxes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const IMAGE_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -154,7 +154,7 @@ struct StoreConnection {
     node: Option<Node>,
 }
 
-/// How long a host's own certificate for its store node is valid. Each start makes a new one.
+/// The lifetime of the operator certificate for the embedded store. Each start makes a new one.
 const OPERATOR_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl StoreConnection {
@@ -369,7 +369,7 @@ fn read_compat(found: &Capabilities) -> Result<Compat> {
 /// Tries everything that the daemon needs and prints what does not work.
 ///
 /// # Errors
-/// Unavailable if sandboxes cannot be run or watched.
+/// `Unavailable` if there is any warning, even one with which the daemon would start.
 pub async fn check(config: &Config) -> Result<()> {
     let mut warnings = Vec::new();
     match load_inspector(config, &mut warnings) {

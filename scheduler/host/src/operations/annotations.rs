@@ -10,7 +10,7 @@ use crate::host::Host;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
 impl Host {
-    /// Lists the annotations of all sandboxes whose creation is complete.
+    /// Lists the non-empty annotations of all sandboxes whose creation is complete.
     pub async fn list_annotations(&self) -> Result<Vec<Annotation>> {
         let mut all = Vec::new();
         for stored in self.store.client.sandboxes().await? {
@@ -30,6 +30,7 @@ impl Host {
     pub async fn replace_annotation(&self, which: &str, new: Annotation) -> Result<()> {
         check_annotation(&new.text)?;
         let (mut stored, mut record) = self.load_record(which).await?;
+        // `new.version` is the version that the client read. The swap fails if it is outdated.
         (stored.meta_version, record.annotation) = (new.version, new.text);
         let meta = self.store.seal_record(&record);
         match self.store.client.swap_sandbox_meta(&stored, meta).await {

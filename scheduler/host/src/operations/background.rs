@@ -1,8 +1,8 @@
 //! Background commands: commands that outlive their caller and their host. `exec.rs` passes their
 //! events through a [`StartGate`]; the API sends their input and lists them.
 //!
-//! A caller acts on the start of such a command, and on its input, as on the result of a turn. So
-//! it learns of either only once a checkpoint holds it.
+//! A caller acts on the start of such a command as on the result of a turn. So the start is
+//! reported only after a checkpoint. Input with `checkpoint` set is confirmed in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +73,7 @@ impl StartGate {
             let collected = self.collect_events(&mut held);
             let _ = tokio::time::timeout(SHORT_COMMAND, collected).await;
         }
+        // A closed channel means that the exec is over, so its start needs no checkpoint.
         if !self.events.is_closed()
             && let Err(e) = self.host.save_job(&self.sandbox, &key).await
         {
@@ -85,6 +86,7 @@ impl StartGate {
             // A sandbox that cannot be dumped still runs commands. Its `capture_error` tells.
             tracing::warn!(key, error = %e, "no checkpoint holds the start of a command");
         }
+        // If the exec failed, its start may be in no checkpoint. Send only the error.
         match held.last() {
             Some(error @ ExecEvent::Error { .. }) => vec![error.clone()],
             _ => held,
@@ -136,7 +138,7 @@ impl Host {
             sent => sent?,
         }
         if input.checkpoint {
-            // A client that leaves ends the wait for the command above, but never a turn.
+            // In a task: a client that leaves must not cut the checkpoint short.
             tokio::spawn(self.save_input(sandbox, copy, key.to_owned())).await??;
         }
         Ok(())

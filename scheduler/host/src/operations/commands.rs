@@ -15,7 +15,7 @@ use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, shorten};
 
 impl Sandbox {
-    /// Waits until no command runs that has input.
+    /// Waits until no interactive command runs: a foreground command with stdin or a terminal.
     pub(crate) async fn wait_for_interactive_commands(&self) {
         loop {
             let mut running = {
@@ -76,7 +76,7 @@ impl Host {
         Ok(jobs)
     }
 
-    /// Describes jobs that no request waits for, since the daemon was restarted while they ran.
+    /// Describes jobs that no request follows, after a restore or a restart of the daemon.
     async fn describe_detached(
         &self,
         sandbox: &Sandbox,

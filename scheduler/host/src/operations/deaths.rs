@@ -66,7 +66,8 @@ impl Host {
         }
     }
 
-    /// Leaves a dead sandbox to any host of the cluster. No other one could remove its files here.
+    /// Gives up a dead sandbox, so that a user can restore it on any host. Removes its files here
+    /// now, because no other host could do that later.
     async fn release_dead(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         if self.cluster.is_none() {
             return Ok(());
@@ -98,6 +99,7 @@ impl Host {
     }
 
     fn find_death_reason(&self, local: &LocalRecord) -> DeathReason {
+        // `local.oom_kills` counts only the kills that init outlived.
         if count_oom_kills(self, local) > local.oom_kills {
             DeathReason::OutOfMemory
         } else {

@@ -142,7 +142,8 @@ impl Exec {
                 return self.replay(turn).await;
             }
             let state = self.lock_to_start().await?;
-            // Until a restore takes its epoch, the last holder can still commit this key.
+            // If a restore changed the epoch meanwhile, look in the journal again: the previous
+            // holder may have committed this key just before.
             if state.epoch == epoch || state.running.is_none() {
                 break state;
             }
@@ -207,7 +208,8 @@ impl Exec {
         };
         let ended = sandbox.end_turn(host, state, command, Some(boundary)).await;
         sandbox.metrics.count_delay(ended_at.elapsed());
-        // Later checkpoints keep its result for a retry, if this host can dump init.
+        // After a failed commit, open the job again. Later checkpoints then keep its result for a
+        // retry, if this host can dump init.
         if ended.is_err()
             && host.runtime.capabilities().criu.is_ok()
             && let Some(running) = &mut state.running
@@ -425,8 +427,8 @@ impl Exec {
         Ok(job)
     }
 
-    /// Makes the command visible to other requests. Waits for an earlier request with its key, and
-    /// meanwhile reads along with a background command.
+    /// Makes the command visible to other requests. First waits for an earlier request with its
+    /// key. For a background command, sends the job's output meanwhile.
     async fn show_command(&self) -> Result<ShownCommand<'_>> {
         let key = &self.request.key;
         loop {

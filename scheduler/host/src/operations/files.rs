@@ -73,7 +73,8 @@ impl Files {
         query: &FileQuery,
         mut content: Body,
     ) -> FileResult<FileInfo> {
-        // Small writes go one by one, which is faster: no turn has to dump the tools of others.
+        // Small writes go one by one, which is faster: no turn has to dump the running file tool of
+        // another write.
         let mut _alone = None;
         if content
             .size_hint()
@@ -90,6 +91,7 @@ impl Files {
         let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
         let turn = FinishedCommand::new(checked_key(query.key.clone(), "write")?, description);
         if self.is_committed(&turn).await? {
+            // A repeated request writes nothing. `None` discards the upload.
             send_content(content, None).await?;
             return self.describe_path(&query.path).await;
         }
@@ -99,7 +101,8 @@ impl Files {
         let job = self.start_tool(&arguments).await?;
         let copy = job.copy.clone();
         let sent = send_content(content, Some(job.control()));
-        // A failure of the tool waits for the end of the body: clients read no answer before.
+        // The inner `Ok` delays a failure of the tool until the upload ends: clients read no answer
+        // before that.
         let ((), written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
         let written = written?;
 
@@ -131,7 +134,8 @@ impl Files {
         }
     }
 
-    /// Makes a change as a command, since doing it twice would fail or do harm.
+    /// Makes a change as an exec, which runs only once for its key: a repetition would fail or do
+    /// harm.
     pub(crate) async fn apply_change(
         self,
         change: &FileChange,
@@ -204,8 +208,8 @@ fn describe_broken_upload(e: axum::Error) -> HostError {
     HostError::invalid(format!("the upload was cut off: {e}"))
 }
 
-/// Waits for the first output, so that most failures get an HTTP status. A later one breaks the
-/// body.
+/// Waits for the first output, so that most failures get an HTTP status. A later failure cuts the
+/// response off.
 async fn stream_output(mut job: FileJob) -> FileResult<Body> {
     let Some(first) = job.read_piece().await? else {
         return Ok(Body::empty());

@@ -38,7 +38,7 @@ impl Host {
         check_sandbox_name(&request.name)?;
         // The parent may run on another host and be unknown here.
         let parent = self.find_in_store(which).await?;
-        // The origin leaves out the checkpoint: a repeated request may name a newer one.
+        // `Origin` recognizes a repeated request. It omits the checkpoint, which may be newer then.
         let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
         let (checkpoint, manifest) = match &request.checkpoint {
             Some(which) => self.store.resolve_checkpoint(parent.id, which).await?,
@@ -71,6 +71,7 @@ impl Host {
         let fork = match registered {
             Ok(fork) => fork,
             Err(e) => {
+                // The name may be taken by an earlier try of this request. Otherwise this fails.
                 let made = self.find_made(&request.name, origin.as_ref(), e).await?;
                 return describe_repeated(self.describe_complete(&made).await?, since);
             }
@@ -155,6 +156,7 @@ impl Host {
             record: sealed,
             manifest: Some((id, encoded)),
             session: None,
+            // The loop below sets the round for each try.
             round: GcRound::NONE,
             base: None,
         };

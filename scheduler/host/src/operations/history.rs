@@ -38,7 +38,7 @@ impl Host {
         Ok(checkpoint_info(id, &manifest))
     }
 
-    /// Compares two checkpoints of a sandbox.
+    /// Compares two checkpoints of a sandbox. Without `to`, it takes that of the newest turn.
     pub async fn diff(&self, which: &str, from: &str, to: Option<&str>) -> Result<CheckpointDiff> {
         // The most changed paths in an answer.
         const LIMIT: usize = 10_000;

@@ -110,7 +110,7 @@ impl Host {
     pub(crate) async fn register_sandbox(&self, record: SandboxRecord) -> Result<Arc<Sandbox>> {
         check_annotation(&record.annotation)?;
         let id = SandboxId(rand::random());
-        // Its assignment comes first: if this host dies, another one removes what is left.
+        // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
         let _work = self.cluster.as_ref().map(|cluster| cluster.begin_work(id));
         let assignment = self.claim(id, "created here").await?;
         let client = &self.store.client;
@@ -267,8 +267,8 @@ impl Host {
         })
     }
 
-    /// Takes over the jobs of a restored or adopted init. Jobs without a committed turn stay open,
-    /// unless they ended in the parent of a fork. Init drops the others, and file jobs.
+    /// Reopens the jobs of a restored or adopted init that have no committed turn, unless they
+    /// ended in a fork's parent. Init forgets the other ended jobs. File jobs are killed.
     pub(crate) async fn take_over_jobs(
         &self,
         sandbox: &Sandbox,
@@ -276,6 +276,7 @@ impl Host {
         is_fork: bool,
     ) -> Result<()> {
         let shared = self.find(&sandbox.id.to_string())?;
+        // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
         let checkpoints = Arc::new(begin_checkpoints(self, &shared, None));
         for job in running.init.list().await? {
             let is_parents = is_fork && job.status.is_some();
@@ -291,7 +292,7 @@ impl Host {
     }
 
     /// Ends the sandbox's processes on this host and removes its directory, whose files are deleted
-    /// later. Succeeds if nothing is left.
+    /// later. Succeeds also if both are gone already.
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
         let _container = sandbox.container.lock().await;
@@ -305,12 +306,13 @@ impl Host {
     pub async fn remove(&self, which: &str, delete_checkpoints: bool) -> Result<()> {
         let sandbox = self.find(which)?;
         let mut state = sandbox.turn_state.lock().await;
+        // This cancels a restore that is due after lack of memory.
         *sandbox.deaths.lock() = Deaths::default();
         if delete_checkpoints {
             if state.running.is_none()
                 && let Some(known) = self.store.client.sandbox(sandbox.id).await?
             {
-                // Other hosts may have run it meanwhile.
+                // Other hosts may have run it meanwhile, and the store refuses an old epoch.
                 state.epoch = known.epoch;
             }
             self.delete_sandbox(&sandbox, &mut state).await

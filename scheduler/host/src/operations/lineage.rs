@@ -9,7 +9,7 @@ use crate::host::Host;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::ForkPoint;
 
-/// The ancestors that a fork remembers. Search trees of agents can be deep.
+/// The most ancestors that a fork remembers. Agents can make long chains of forks.
 const MAX_LINEAGE: usize = 64;
 
 /// Returns the lineage of a new fork that begins with a checkpoint of `parent`.
@@ -31,6 +31,7 @@ fn find_common(one: &[ForkPoint], other: &[ForkPoint]) -> Option<ForkPoint> {
     })
 }
 
+/// Lists a sandbox, then its lineage. Its own turn is `u64::MAX`, so any fork point is older.
 fn list_ancestors(sandbox: &Sandbox) -> Vec<ForkPoint> {
     let newest = ForkPoint {
         sandbox: sandbox.id,

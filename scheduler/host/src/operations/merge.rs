@@ -1,9 +1,9 @@
-//! Merges: a sandbox takes over the files that a fork of it has changed. The API calls this.
+//! Merges: a sandbox takes over the file changes of one related by forks. The API calls this.
 //!
 //! `scheduler/core` compares the files of both with those that they had in common, and
 //! `scheduler/fs` writes the difference into the mounted root. The sandbox is frozen from the
-//! comparison to the last write, so nothing is overwritten that was not compared. Everything that
-//! takes long is fetched before.
+//! final comparison to the last write, so nothing is overwritten that was not compared. An earlier
+//! comparison of checkpoints fetches the chunks while the sandbox still runs.
 //!
 //! The reasons are in `docs/design/61-merging-files.md`.
 
@@ -37,7 +37,7 @@ const MAX_LISTED: usize = 10_000;
 struct SandboxMerge {
     host: Arc<Host>,
     sandbox: Arc<Sandbox>,
-    /// The sandbox that made the changes, for people.
+    /// The name of the sandbox that made the changes, for messages.
     from: String,
     /// The state that both sandboxes have in common.
     base: (CheckpointId, Manifest),
@@ -157,7 +157,7 @@ impl SandboxMerge {
         compared.map_err(|e| source_error(&e))
     }
 
-    /// Fetches the contents of new files, if the sandbox has room for them.
+    /// Fetches the file contents that the edits need. Fails if they exceed the sandbox's room.
     async fn fetch(&self, found: Merge, mut trees: MergeTrees) -> Result<MergeTrees> {
         let upper = self.sandbox.dir.upper();
         let disk = rustix::fs::statvfs(&upper).context("reading the sandbox's free space")?;
@@ -191,7 +191,8 @@ impl SandboxMerge {
     /// sandbox go on.
     async fn merge_frozen(&self, running: &mut RunningSandbox, trees: MergeTrees) -> Result<Merge> {
         let runtime = &self.host.runtime;
-        // The inspector leaves out what the daemon itself writes: the next turn reads all files.
+        // The inspector ignores the daemon's writes. Take the index away, so that the next turn
+        // reads all files.
         let index = running.index.take();
         let _freezer = self.host.lock_freezer().await?;
         runtime.pause(&running.name).await?;

@@ -1,7 +1,7 @@
 //! Recovery of sandboxes when the daemon starts. `host/startup.rs` calls [`Host::adopt_all`].
 //!
-//! A sandbox that still runs here under the store's epoch is taken over. Its next turn reads all
-//! files, since nobody watched it meanwhile. Everything else that lies here is ended and removed:
+//! A sandbox that still runs here under the store's epoch is adopted. Its next turn reads all
+//! files, since nobody watched it meanwhile. Dead sandboxes are removed from this host. So are
 //! unfinished creations, sandboxes with an older epoch, and those that the store does not know.
 //!
 //! A member of a cluster leaves the sandboxes of other hosts alone, and restores those of its own
@@ -89,13 +89,13 @@ impl Host {
         }
     }
 
-    /// Takes over a sandbox if it runs here. Answers whether it does.
+    /// Takes over a sandbox if it runs here under the store's epoch. Returns whether it did so.
     async fn adopt(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<bool> {
         let Some(local) = sandbox.dir.load()? else {
             return Ok(false);
         };
         if local.epoch != state.epoch {
-            // Another host took over, or a restore was cut short: this one can never commit again.
+            // Another host took over, or a restore was cut short: this copy can never commit again.
             return Ok(false);
         }
         let name = runtime_name(sandbox.id)?;

@@ -108,8 +108,8 @@ impl Host {
         let target = self.find_target(sandbox, request).await?;
         let assignment = self.claim(sandbox.id, "restored here").await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
-        // A dead sandbox has nothing to lose, and its files may take the room that the new ones
-        // need. If so, their deletion is waited for.
+        // Discard the dead copy's files before fetching. If space is short, wait for their
+        // deletion.
         self.tear_down(sandbox, state).await?;
         sandbox.publish(state, SandboxState::Starting);
         let size = target.manifest.upper_bytes;
@@ -185,6 +185,7 @@ impl Host {
             }
             None => true,
         };
+        // Only the turn of a command has a `result`.
         if done.result.is_some() || !is_same {
             return Err(HostError::conflict(format!(
                 "key {} belongs to turn {}, which did something else",
@@ -256,8 +257,8 @@ impl Host {
         })
     }
 
-    /// Starts a sandbox from a staged checkpoint, or from a newer one if that was asked for.
-    /// Returns the bytes fetched.
+    /// Starts a sandbox from a staged checkpoint. With `is_newest`, it first stages a checkpoint
+    /// that was committed meanwhile. Returns the bytes that the last staging fetched.
     async fn start_target(
         &self,
         sandbox: &Sandbox,
@@ -301,8 +302,8 @@ impl Host {
         })
     }
 
-    /// Commits a turn that says which state the sandbox has now, so that a later restore finds it,
-    /// and so does a repeated request.
+    /// Commits a turn that names the restored checkpoint. A later restore then starts from that
+    /// checkpoint, and a repeated request finds its key.
     async fn record_restore(
         &self,
         sandbox: &Sandbox,
@@ -316,7 +317,8 @@ impl Host {
         };
         let command = format!("(restored {})", checkpoint.short());
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
-        // After a rollback an agent gets new answers. Otherwise the journaled ones still count.
+        // Journaled answers are replayed only if the newest turn names this checkpoint too.
+        // Otherwise `unseen_from` is `None`, and the agent gets new answers.
         let newest = self.store.newest_turn(sandbox.id).await?;
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
@@ -363,7 +365,8 @@ impl Host {
         // until now.
         running.committed_index = Some(staged.files.index.clone());
         running.index = Some(staged.files.index);
-        // The first checkpoint of a fork is that of its parent.
+        // Only a fork has a parent at turn 1. That checkpoint still holds the parent's host name
+        // and machine id.
         let is_new_fork = manifest.turn == TurnNo(1) && manifest.parent.is_some();
         let name = &sandbox.record.name;
         if is_new_fork && let Err(e) = self.runtime.renew_identity(&running.name, name).await {

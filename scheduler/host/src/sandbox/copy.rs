@@ -29,7 +29,7 @@ impl SandboxCopy {
 }
 
 impl Sandbox {
-    /// Returns the copy that runs here. Waits for a start or a turn that is under way.
+    /// Returns the copy that runs here, or fails if it is paused. Waits for a start or a commit.
     pub(crate) async fn find_copy(&self) -> Result<SandboxCopy> {
         let mut state = self.turn_state.lock().await;
         Ok(SandboxCopy::of(self.active_here(&mut state)?))
@@ -60,8 +60,8 @@ impl Sandbox {
         }
     }
 
-    /// Returns whether a copy has ended. Its connections end before the daemon knows, so this may
-    /// take a moment.
+    /// Returns whether a copy has ended. Its connections break before the daemon knows, so this
+    /// waits for `DEATH_TIME` before it returns false.
     pub(crate) async fn has_ended(&self, copy: &SandboxCopy) -> bool {
         let until = Instant::now() + DEATH_TIME;
         while self.runs_as(copy.init_pid) {
@@ -94,7 +94,8 @@ impl Sandbox {
     }
 }
 
-/// Returns whether a process has ended or got SIGKILL. Init ends only after all its processes.
+/// Returns whether a process has ended or has SIGKILL pending. A killed init looks alive until all
+/// other processes of its sandbox have ended.
 fn is_killed(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));

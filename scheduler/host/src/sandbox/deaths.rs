@@ -22,6 +22,7 @@ pub(crate) struct Deaths {
     pub(crate) last: Option<SandboxDeath>,
     /// The times of restores after lack of memory.
     restores_ms: Vec<u64>,
+    /// The last death calls for a restore. `Host::handle_death` clears this and restores.
     pub(crate) restore_due: bool,
 }
 
@@ -60,7 +61,7 @@ pub(crate) struct DeathWatch(AbortHandle);
 impl DeathWatch {
     pub(crate) fn start(id: SandboxId, init_pid: u32, deaths: UnboundedSender<SandboxId>) -> Self {
         let task = tokio::spawn(async move {
-            // If it cannot be opened, the process has ended already.
+            // A process that cannot be opened is reported as ended.
             if let Ok(init) = open_process(init_pid) {
                 let _ = init.readable().await;
             }

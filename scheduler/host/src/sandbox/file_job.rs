@@ -104,7 +104,7 @@ impl Drop for FileJob {
     }
 }
 
-/// Turns the end of the tool into its error, if it failed.
+/// Maps the tool's exit status to a result. A failing tool exits with the `errno` as its code.
 pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
     let failed = |text: &str| Err(HostError::failed(text).into());
     let errno = match status {
@@ -135,11 +135,13 @@ pub(crate) fn is_file_job(id: &str) -> bool {
 
 /// Ends a job if it runs, and lets init forget it.
 pub(crate) async fn discard_job(init: InitClient, id: String) {
+    // Init forgets only ended jobs, so success means that there is nothing to kill.
     if init.forget(&id).await.is_ok() {
         return;
     }
     let _ = init.signal(&id, libc::SIGKILL, SignalScope::Session).await;
     let forgotten = async {
+        // `wait(0)` waits for the job's end and keeps 0 bytes of its output.
         init.attach(&id, 0, 0).await?.wait(0).await?;
         init.forget(&id).await
     };

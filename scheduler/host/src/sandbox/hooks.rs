@@ -23,7 +23,7 @@ pub(crate) enum Hook {
     /// Runs after a restore, a move or a fork, before the next command. Programs can reconnect or
     /// reseed their random numbers.
     OnRestore,
-    /// Runs at the end of every turn. Programs can write their in-memory state to files.
+    /// Runs before a turn observes the sandbox. Programs can write their in-memory state to files.
     BeforeCheckpoint,
 }
 
@@ -37,7 +37,7 @@ impl Hook {
 }
 
 impl Sandbox {
-    /// Runs a hook, if the sandbox has it.
+    /// Runs a hook, if the sandbox has it and is not paused.
     pub(crate) async fn run_hook(&self, init: &InitClient, hook: Hook) {
         let is_paused = self.info().state == SandboxState::Paused;
         if is_paused || !has_program(&self.dir.merged(), hook.program()) {

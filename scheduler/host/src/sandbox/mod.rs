@@ -65,7 +65,8 @@ pub struct Sandbox {
     pub(crate) turn_state: tokio::sync::Mutex<TurnState>,
     /// Held while the container is started or removed, so that the two never overlap.
     pub(crate) container: tokio::sync::Mutex<()>,
-    /// Held while a small file is written and committed.
+    /// Held while a small file is written and committed, so that its turn need not dump the file
+    /// jobs of other small writes.
     pub(crate) small_writes: tokio::sync::Mutex<()>,
     /// When a user last replaced the running sandbox by a chosen checkpoint.
     pub(crate) rolled_back_ms: AtomicU64,
@@ -95,10 +96,10 @@ pub struct TurnState {
     pub(crate) epoch: Epoch,
     /// The last committed turn.
     pub(crate) turn: TurnNo,
-    /// The checkpoint that holds the state at its end.
+    /// The checkpoint that holds the state at the end of `turn`.
     pub(crate) previous: Option<(CheckpointId, Manifest)>,
     pub(crate) running: Option<RunningSandbox>,
-    /// A commit failed. The store may have it all the same, and is asked before the next turn.
+    /// A turn failed. The store may have its commit anyway, so the next turn asks the store first.
     pub(crate) stale: bool,
 }
 
@@ -114,7 +115,8 @@ impl TurnState {
         }
     }
 
-    /// Makes the next turn look at everything, after one that could not be committed.
+    /// Forgets the tree indexes and the baseline after a failed turn. The next turn then reads all
+    /// files, and counts the other state as changed.
     pub(crate) fn forget_observations(&mut self) {
         self.stale = true;
         if let Some(running) = &mut self.running {
@@ -216,7 +218,7 @@ impl Sandbox {
     /// Describes the sandbox for the API.
     pub fn info(&self) -> SandboxInfo {
         let mut p = self.public.lock();
-        // Somebody may have killed its processes, and a look at /proc is cheap.
+        // Init may have died before its `DeathWatch` reports it. Reading `/proc` is cheap.
         if matches!(p.state, SandboxState::Running | SandboxState::Paused)
             && p.init_pid.is_some_and(|pid| !is_alive(pid))
         {
@@ -337,7 +339,7 @@ impl Sandbox {
         Ok(running)
     }
 
-    /// Waits until no turn is being taken.
+    /// Waits until no turn is being taken. Does not wait for a sandbox that is starting.
     pub async fn boundary_done(&self) {
         // The next daemon undoes a start that was cut short.
         if self.info().state != SandboxState::Starting {

@@ -14,7 +14,8 @@ use tokio_util::sync::DropGuard;
 struct OpenJob {
     /// The last process images hold the job and its input.
     is_dumped: bool,
-    /// For a resumable command: the key of its first turn, whose commit marks it as begun.
+    /// Set if the command has a `resume` script: the key of its first turn. Once that turn is
+    /// committed, a request repeated after a restore runs the script instead.
     resume_key: Option<String>,
     /// Keeps interval checkpoints going while no request follows the job, as after a restore.
     checkpoints: Option<Arc<DropGuard>>,
@@ -25,7 +26,8 @@ struct OpenJob {
 pub(crate) struct OpenJobs(BTreeMap<String, OpenJob>);
 
 impl OpenJobs {
-    /// Opens a job. A job that is open already keeps its `is_dumped` flag.
+    /// Opens a job that a request follows. A job that is open already keeps `is_dumped`, but drops
+    /// its `checkpoints`.
     pub(crate) fn insert(&mut self, key: String, resume_key: Option<String>) {
         let job = self.0.entry(key).or_default();
         (job.resume_key, job.checkpoints) = (resume_key, None);
@@ -67,14 +69,15 @@ impl OpenJobs {
         self.0.get(key).is_some_and(|job| !job.is_dumped)
     }
 
-    /// Counts the jobs as processes, also those whose process has ended.
+    /// Raises `alive` to the number of open jobs, ended ones included, and `born` to the number not
+    /// yet dumped. An unknown count (`None`) stays unknown.
     pub(crate) fn add_to(&self, processes: &mut ProcessChanges) {
         let new = self.0.values().filter(|job| !job.is_dumped).count() as u64;
         processes.alive = processes.alive.map(|n| n.max(self.0.len() as u64));
         processes.born = processes.born.map(|n| n.max(new));
     }
 
-    /// Returns the resume key of a resumable command, if it runs alone.
+    /// Returns the `resume_key` of a job, if no other job is open.
     pub(crate) fn find_resume_key(&self) -> Option<String> {
         let only = self.0.values().next().filter(|_| self.0.len() == 1);
         only?.resume_key.clone()

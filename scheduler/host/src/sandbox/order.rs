@@ -151,15 +151,15 @@ pub(crate) struct PendingAnswer {
 }
 
 impl PendingAnswer {
-    /// Waits until text of the answer may pass.
+    /// Waits until the answer's text may stream to the agent.
     pub(crate) async fn begin_passing(&self) {
         let id = self.id;
         let step = |machine: &mut TurnMachine, now| machine.try_pass(id, now);
         self.order.wait_until(step).await;
     }
 
-    /// Waits until the agent may act on the answer. Returns false if the wait took too long, and
-    /// the checkpoint is not safe.
+    /// Waits until the agent may act on the answer. Returns false if the wait limit ran out before
+    /// the capture or the commits that the answer waits for were over.
     pub(crate) async fn wait_to_act(&self) -> bool {
         let id = self.id;
         self.order

@@ -11,12 +11,12 @@ use crate::error::Result;
 use crate::store::journal::Journal;
 
 type ProxyAnswer = BoxFuture<'static, Result<Response<Body>, ProxyError>>;
-/// Answers the request of an agent outside.
+/// Answers a model request of an agent that runs outside the sandbox.
 pub(crate) type Proxy = Arc<dyn Fn(Request<Body>) -> ProxyAnswer + Send + Sync>;
 
 pub(crate) struct RunningProxy {
     pub(crate) proxy: Proxy,
     pub(crate) journal: Arc<Journal>,
-    /// Dropping it ends the connections of agents inside.
+    /// Serves agents inside the sandbox until it is dropped. `None` if listening there failed.
     pub(crate) _serving: Option<AbortOnDropHandle<()>>,
 }

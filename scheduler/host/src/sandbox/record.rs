@@ -38,7 +38,7 @@ pub struct SandboxRecord {
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,
-    /// A client's text. Only the store has the newest one.
+    /// A client's text. `Sandbox::record` is never updated, so read the current one from the store.
     #[serde(default)]
     pub annotation: String,
     /// The request that made it, if that had a key.
@@ -131,7 +131,7 @@ impl SandboxDir {
 
     /// Moves the directory and everything in it to the trash. Fine if it is absent.
     pub fn discard(&self, trash: &Trash) -> Result<()> {
-        // Left mounted if the runtime's record of the sandbox was lost.
+        // The overlay is still mounted if the runtime's record of the sandbox was lost.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         while rustix::mount::unmount(self.merged(), flags).is_ok() {}
         trash.discard(&self.0)

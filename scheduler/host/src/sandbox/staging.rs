@@ -40,7 +40,7 @@ pub(crate) struct StagedFiles {
     _space: Promise,
 }
 
-/// Process images in memory.
+/// Fetched process images: in memory, or on disk if they are too large.
 pub(crate) struct StagedImages {
     pub(crate) dir: DumpDir,
     tree: TreeId,
@@ -160,7 +160,7 @@ impl HostContext {
         let (key, pages) = (self.store.key.clone(), self.pages.clone());
         let mut source = self.store.fetcher();
         let fetched = source.fetched();
-        // A large dump holds the index for seconds, so a restore never waits for it.
+        // A large dump locks the index for seconds. Do not wait: treat all packs as unknown then.
         let known = pages.try_lock().map(|index| index.list_packs());
         let restored = tokio::task::spawn_blocking(move || {
             restore_dump(tree, &dest, &key, &mut source, known.unwrap_or_default())

@@ -1,9 +1,8 @@
 //! Checks that a state directory fits the store, the domain and the domain key.
 //! `operations/recovery.rs` checks the first two, and `store/records.rs` the key.
 //!
-//! A daemon removes what the store does not know. With another store or domain, or with a damaged
-//! key, that would be everything. So all are compared at the start, and a daemon that does not fit
-//! refuses to run.
+//! A daemon removes the local sandboxes that it does not find in the store. With the wrong store,
+//! domain or key it would find none, so it refuses to start.
 
 use std::path::Path;
 

@@ -2,8 +2,8 @@
 //! fetches into them.
 //!
 //! Images lie in memory, outside the limits of their sandbox. So each directory has a size, and
-//! together they stay within a budget. A dump that waits for it does not delay small ones, which
-//! have a budget of their own. Images that are larger than the whole budget go to the disk.
+//! together they stay within a budget. Small dumps have their own part of it, so large ones do not
+//! delay them. Images that exceed the part for large dumps go to the disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::state::state_dir::StagingDir;
 
 /// The part of the budget that only small dumps use: a fifth.
 const SMALL_SHARE: u64 = 5;
-/// Small dumps that fit into their part at the same time.
+/// A dump is small if this many of its size fit into the part for small dumps.
 const SMALL_DUMPS: u64 = 8;
 /// How long a dump or restore waits for others.
 const WAIT_TIME: Duration = Duration::from_secs(120);
@@ -65,6 +65,7 @@ pub struct DumpDir {
     place: Place,
     /// In MiB.
     size: u64,
+    /// The directory counts against the budget of small dumps.
     pub is_small: bool,
 }
 
@@ -95,7 +96,7 @@ impl Dumps {
     /// Images of an earlier daemon belong to captures and restores that it never finished.
     pub fn clear(&self) -> Result<()> {
         let clearing = || format!("clearing {}", self.dir.display());
-        // Anybody may have put a file of that name there.
+        // The parent is shared, so another user may have put a file or link at this path.
         let _ = fs::remove_file(&self.dir);
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             unmount(&entry.path());

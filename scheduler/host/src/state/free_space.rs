@@ -19,12 +19,11 @@ use crate::state::sandbox_disk::{BLOCK, Disk, DiskUsage};
 
 /// Space of deleted files that a disk image may keep, while the host has enough free space.
 const TRIM_BYTES: u64 = 256 << 20;
-/// The least such space: an image also holds the tables of its file system.
+/// The same when the host is short of space. It is not 0, since an image also holds ext4's tables.
 const LEAST_TRIM_BYTES: u64 = 32 << 20;
 /// The part of the kept space that one sandbox may fill in the store: a sixteenth.
 const STORE_SHARE: u64 = 16;
-/// The part of the kept space that all sandboxes with few files may fill, also if nothing else is
-/// left: an eighth.
+/// The part of the kept space that nearly empty disks share, even if nothing is free: an eighth.
 const SMALL_SHARE: u64 = 8;
 /// Free space and disks are read again if the free space changed by more than this meanwhile.
 const STEADY_BYTES: u64 = 1 << 20;
@@ -36,7 +35,7 @@ pub struct DiskSpace {
     dir: PathBuf,
     /// Bytes that sandboxes leave to the store.
     kept: u64,
-    /// Bytes that restores, merges and dumps will still write.
+    /// The bytes of all live [`Promise`]s, whether they are written yet or not.
     promised: AtomicU64,
     /// Held while rooms are read and set.
     sharing: Mutex<()>,
@@ -115,8 +114,8 @@ impl DiskSpace {
         }
     }
 
-    /// Reads the free space and the use of the disks as of one moment. What a disk wrote in between
-    /// would count twice.
+    /// Reads the free space and the disks' use, and retries while the free space changes. A write
+    /// between the two reads would count twice.
     fn read_together<'a>(&self, disks: &'a [Disk]) -> Result<(u64, Vec<(&'a Disk, DiskUsage)>)> {
         let mut before = self.read_free_bytes()?;
         let mut tries = 1;
@@ -145,10 +144,10 @@ impl DiskSpace {
         let uses: Vec<(u64, u64)> = uses.collect();
         let free = free.saturating_sub(taken);
         let rooms = divide_room(free, self.kept / SMALL_SHARE, &uses);
-        // New files can take new space of the host although old ones were deleted.
+        // Deleted files keep their space on the host until a trim. Trim sooner if space is short.
         let trim_above = (free / 4).clamp(LEAST_TRIM_BYTES, TRIM_BYTES);
         let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
-        // Disks that lose room come first, so that never more than there is can be filled.
+        // Shrink rooms before growing others (`false` sorts first), so no space is given out twice.
         changes.sort_by_key(|((_, usage), room)| *room > usage.room);
         for ((disk, usage), room) in changes {
             if let Err(e) = adjust_disk(disk, usage, room, trim_above) {
@@ -189,9 +188,8 @@ fn adjust_disk(disk: &Disk, usage: &DiskUsage, room: u64, trim_above: u64) -> st
 /// Divides free space among disks of which each has `(used, limit)` bytes. Returns the room of
 /// each.
 ///
-/// The space that a disk already uses counts. Otherwise one that is filled bit by bit would take
-/// half of the rest again and again, until the others have none. Even if nothing is free, disks
-/// with little on them can be filled until all of these hold `small` bytes.
+/// Used bytes count against a disk's share, or a growing disk would take nearly all space. Even if
+/// nothing is free, each disk may grow to an equal part of `small` bytes.
 fn divide_room(free: u64, small: u64, disks: &[(u64, u64)]) -> Vec<u64> {
     let small = small / (disks.len() as u64).max(1);
     let least = |(used, limit): &(u64, u64)| small.min(*limit).saturating_sub(*used);

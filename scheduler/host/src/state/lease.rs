@@ -1,8 +1,7 @@
 //! The end of this host's lease, which the daemon writes and the lease guard reads.
 //!
-//! `lease` holds two numbers: when the lease ends, and whether the guard keeps sandboxes frozen. A
-//! lock on it orders the guard and everybody else who freezes sandboxes: those hold it shared, and
-//! the guard takes it alone before it thaws.
+//! The file `lease` holds two numbers: the lease's end, and whether the guard keeps sandboxes
+//! frozen. The daemon takes a shared lock on it to freeze; the guard an exclusive one to thaw.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -51,7 +50,7 @@ impl LeaseFile {
 
     fn read(&self, at: u64) -> u64 {
         let mut number = [0; 8];
-        // Doubt means that the lease has ended.
+        // An unreadable number counts as 0: the lease has ended, or the guard has frozen nothing.
         match self.file.read_exact_at(&mut number, at) {
             Ok(()) => u64::from_le_bytes(number),
             Err(_) => 0,
@@ -93,8 +92,8 @@ impl LeaseFile {
         }
     }
 
-    /// Like [`Self::wait_until_valid`], and keeps the guard from thawing until the returned value
-    /// is dropped.
+    /// Like [`Self::wait_until_valid`], then takes the freezer lock. While that lives, the guard
+    /// can still freeze sandboxes, but cannot thaw one that the caller has frozen.
     pub(crate) async fn keep_thawed(&self) -> Result<FreezerLock> {
         loop {
             self.wait_until_valid().await;

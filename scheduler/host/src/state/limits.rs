@@ -1,7 +1,7 @@
 //! How sandboxes, process images and the rest of the host share memory, processes and disk.
 //! `host/startup.rs` chooses the [`Limits`] once.
 //!
-//! Everything is a part of what the machine has, unless an option says otherwise.
+//! Each limit is a fraction of the machine's resources, unless an option sets it.
 
 use std::path::Path;
 
@@ -42,7 +42,7 @@ impl Machine {
 /// The limits of this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// For each sandbox whose creator gives none.
+    /// This, `pids` and `disk_bytes` are the default limits of one sandbox.
     pub memory_bytes: u64,
     pub pids: u32,
     pub disk_bytes: u64,
@@ -52,7 +52,7 @@ pub struct Limits {
     pub dump_bytes: u64,
     /// Disk space that sandboxes leave to the store.
     pub kept_disk_bytes: u64,
-    /// Disk space for chunks from the store. An embedded store has most of them anyway.
+    /// Disk space for the chunk cache. By default 0 with an embedded store, which has most chunks.
     pub chunk_cache_bytes: u64,
 }
 
@@ -90,7 +90,8 @@ impl Limits {
         }
     }
 
-    /// Fills in the limits that a specification lacks. Its files already take `stored` bytes.
+    /// Fills in the limits that `spec` lacks. A default disk limit is raised to `stored`, the size
+    /// of the files that must fit.
     pub fn complete(&self, spec: SandboxSpec, stored: u64) -> SandboxSpec {
         SandboxSpec {
             memory_bytes: spec.memory_bytes.or(Some(self.memory_bytes)),

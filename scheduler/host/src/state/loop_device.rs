@@ -21,7 +21,7 @@ const TRIES: usize = 64;
 struct LoopConfig {
     file: u32,
     block_size: u32,
-    /// `struct loop_info64`, of which only the flags are set.
+    /// `struct loop_info64` begins here and ends within `more`. Only its `flags` are set.
     info: [u64; 6],
     key_size: u32,
     flags: u32,

@@ -31,7 +31,7 @@ const NO_FLUSH: u32 = 2;
 /// `FITRIM`.
 const TRIM: u32 = 0xC018_5879;
 
-/// The disk in a directory: its image, and where that is mounted.
+/// The disk in a directory: its sparse file (`image`) and its mount point (`root`).
 #[derive(Debug, Clone)]
 pub struct Disk {
     image: PathBuf,
@@ -41,9 +41,9 @@ pub struct Disk {
 /// The use of a disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// The size of everything that may be stored.
+    /// The limit with which the disk was created.
     pub limit: u64,
-    /// The size of everything stored, written or still in memory.
+    /// The space that ext4 counts as used, including data that is still in the page cache.
     pub used: u64,
     /// The space that the image takes on the host.
     pub allocated: u64,
@@ -135,6 +135,7 @@ impl Disk {
     /// Lets programs fill `room` more bytes. Beyond that they see a full disk.
     pub fn set_room(&self, room: u64) -> io::Result<()> {
         let stat = statvfs(&self.root)?;
+        // Programs cannot use ext4's reserved clusters, so reserve all free blocks beyond `room`.
         let reserved = stat.f_bfree.saturating_sub(room / BLOCK);
         let setting = self.find_settings()?.join("reserved_clusters");
         fs::write(setting, reserved.to_string())

@@ -1,8 +1,7 @@
 //! The state directory, which one daemon locks. `host/startup.rs` opens it.
 //!
-//! Images are mounted with mapped ids, which not every file system can do. If the directory is not
-//! on ext4, they lie in a sparse ext4 image that is mounted at `fs`. Running sandboxes need that
-//! mount, so it outlives the daemon.
+//! Sandbox images need id-mapped mounts. If the directory is not on ext4, they lie in an ext4 in
+//! the file `fs.img`. Its mount at `fs` outlives the daemon, since running sandboxes need it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +21,7 @@ const BALLAST: u64 = 96 << 20;
 #[derive(Debug)]
 pub struct StateDir {
     root: PathBuf,
-    /// The directory of images.
+    /// The parent of [`Self::images`], always on ext4.
     fs: PathBuf,
     dumps: PathBuf,
     /// A warning for the user, if an ext4 image is used or the disk is full.
@@ -37,7 +36,7 @@ impl StateDir {
     /// Conflict if another daemon has locked it; failed if it cannot be made or mounted.
     pub fn open(root: &Path, image_gib: u64, dump_base: &Path) -> Result<Self> {
         fs::create_dir_all(root).context(format!("making {}", root.display()))?;
-        // Files of sandboxes may be setuid, and belong to nobody else on this host.
+        // Files of sandboxes may be setuid, so other users of this host must not reach them.
         fs::set_permissions(root, fs::Permissions::from_mode(0o700))
             .context(format!("closing {} to other users", root.display()))?;
         let root = fs::canonicalize(root).context(format!("resolving {}", root.display()))?;
@@ -75,7 +74,7 @@ impl StateDir {
         for path in [fs_dir.join("images"), root.join("sandboxes")] {
             fs::create_dir_all(&path).context(format!("making {}", path.display()))?;
         }
-        // All daemons of a machine share the memory file system.
+        // All daemons of a machine share `dump_base`, so the name includes a hash of `root`.
         let tag = blake3::hash(root.as_os_str().as_encoded_bytes()).to_hex();
         let dumps = dump_base.join(format!("tidepool-{}", &tag[..12]));
         Ok(Self {

@@ -35,7 +35,7 @@ impl Trash {
         let (deletions, paths) = mpsc::channel::<PathBuf>();
         let waiting = watch::Sender::new(0);
         let done = waiting.clone();
-        // Not a task: the daemon's end would wait for it.
+        // Use a thread: tokio would wait for a blocking task when the daemon stops.
         let thread = std::thread::Builder::new().name("tidepool-trash".into());
         let thread = thread.spawn(move || {
             for path in paths {

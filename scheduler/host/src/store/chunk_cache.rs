@@ -14,7 +14,7 @@ use tidepool_proto::ChunkName;
 
 use crate::error::{HostError, Result};
 
-/// Bodies stay in memory until there are so many bytes of them.
+/// RocksDB buffers this many bytes of bodies in memory before it writes them to disk.
 const BUFFER_BYTES: usize = 16 << 20;
 
 /// A cache of chunk bodies.

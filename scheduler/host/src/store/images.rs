@@ -157,7 +157,8 @@ impl Images {
         })
     }
 
-    /// Records an uploaded image in the store. An equal one of that name may be there already.
+    /// Records an uploaded image in the store. If the name has this content already, returns the
+    /// existing record.
     async fn record_image(&self, info: ImageInfo, uploaded: Uploaded) -> Result<ImageInfo> {
         let record = self.store.seal_record(&info);
         let roots = [ChunkName(info.tree.0)];

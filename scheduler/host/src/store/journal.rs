@@ -60,6 +60,7 @@ impl Journal {
         {
             let record = store.open_turn(&stored)?;
             if let Some(answer) = record.conversation.answer {
+                // `false` means unclaimed: no agent waits for this answer yet.
                 self.answers.lock().insert(record.turn, answer, false);
             }
         }
@@ -67,7 +68,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Returns the first answer that a checkpoint taken now has not seen.
+    /// Returns the turn of the first answer that a checkpoint taken now has not seen, if any.
     pub(crate) async fn find_first_unseen(&self, store: &Store) -> Result<Option<TurnNo>> {
         self.load(store).await?;
         Ok(self.answers.lock().oldest_turn())
@@ -78,7 +79,8 @@ impl Journal {
         *self.unseen_from.lock() = turn;
     }
 
-    /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the first unseen.
+    /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the turn of its
+    /// first unseen answer, which may be an earlier one.
     pub(crate) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {
         *self.unseen_from.lock().get_or_insert(turn)
     }

@@ -142,6 +142,7 @@ impl OutputSpool {
     /// Moves a whole chunk from memory to the file. If that fails, the chunk stays in memory as the
     /// last one.
     fn store_chunk(&mut self) {
+        // The `+ 1` is `last`, which is journaled from memory as the final chunk.
         if self.stored + 1 == self.max_chunks {
             self.full = true;
             return;
@@ -176,7 +177,7 @@ impl OutputSpool {
         file.write_all_at(&self.last, at)
     }
 
-    /// Hands the stream to `sink` in chunks.
+    /// Hands the stream to `sink` in chunks, or returns it inline if it is short.
     fn cut(self, key: &DomainKey, sink: &mut impl ChunkSink) -> Result<Output> {
         if self.stored == 0 && self.last.len() <= MAX_INLINE_OUTPUT {
             return Ok(Output::Inline(self.last));

@@ -18,8 +18,8 @@ use crate::store::transfer::Store;
 const JSON: u8 = b'{';
 
 impl Store {
-    /// Seals the record of a turn. Returns the hidden idempotency key that its commit names, and
-    /// the sealed record.
+    /// Seals the record of a turn. Returns its idempotency key in the hashed form that the store
+    /// sees, and the sealed record.
     pub(crate) fn seal_turn(&self, sandbox: SandboxId, record: &TurnRecord) -> (String, Vec<u8>) {
         let key = &self.key;
         let hidden = hide_key(key, sandbox, &record.key);

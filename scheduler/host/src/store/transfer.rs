@@ -156,7 +156,7 @@ impl Upload {
         }
     }
 
-    /// The session, to pin chunks that are not offered.
+    /// The session, for pinning chunks that do not pass through a sink.
     pub fn session(&self) -> SessionId {
         self.session
     }
@@ -168,7 +168,7 @@ impl Upload {
         pinned.round = pinned.round.lower(round);
     }
 
-    /// The names offered so far.
+    /// The names of the chunks passed to a sink so far.
     pub fn offered(&self) -> HashSet<ChunkName> {
         self.offered.lock().clone()
     }

@@ -2,7 +2,7 @@
 //!
 //! Files are first read while the sandbox runs. The result is discarded if anything ran or changed
 //! meanwhile, or if a living process may hold a changed file: its image in the last dump would not
-//! fit the new files. Then, or if processes have to be dumped, everything is captured in one frozen
+//! fit the new files. Then, or if a dump is needed anyway, the sandbox is captured in one frozen
 //! instant ([`crate::turn::frozen`]).
 
 use std::time::{Duration, Instant};
@@ -22,12 +22,13 @@ pub(crate) struct Capture {
     /// None if no file had to be read.
     pub(crate) files: Option<CapturedFiles>,
     /// The process image of the new checkpoint: a new one, or that of the previous checkpoint.
+    /// `None` if the checkpoint holds files only.
     pub(crate) processes: Option<ProcessImage>,
     /// The process image is a new one.
     pub(crate) dumped: bool,
     /// The observation at the instant of the capture.
     pub(crate) observation: Observation,
-    /// Waits until all threads rest after the freeze. None if there was no freeze.
+    /// Waits until all threads rest after the thaw. `None` if this capture thawed nothing.
     pub(crate) settling: Option<Settling>,
     pub(crate) frozen_for: Duration,
     /// When the state was captured, and the sandbox ran on.

@@ -19,7 +19,7 @@ use crate::turn::record::{NewCheckpoint, NewTurn};
 
 pub(crate) struct CommittedTurn {
     pub(crate) info: TurnInfo,
-    /// None if the previous one stays.
+    /// `None` if the previous checkpoint stays.
     pub(crate) checkpoint: Option<NewCheckpoint>,
     /// Files changed, but only ignorable ones.
     pub(crate) ignores_files: bool,

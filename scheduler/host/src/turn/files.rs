@@ -37,7 +37,7 @@ pub(crate) struct CapturedFiles {
     pub(crate) changes: Option<Vec<PathChange>>,
     /// Set if only ignorable files changed since the last checkpoint.
     pub(crate) ignorable: Option<IgnorableChanges>,
-    /// A mapped file may change unseen from now on, so the next capture must read everything.
+    /// A mapped file may change unseen from now on, so the next capture must scan the whole upper.
     pub(crate) rearm_failed: bool,
 }
 
@@ -73,7 +73,7 @@ impl CaptureContext<'_> {
         let held = files.ignorable.is_none()
             && observation.processes.alive > 0
             && self.may_be_held(files.changes.as_deref()).await;
-        // Last, so that it covers everything read above.
+        // This check comes last, so that it covers both the files and the list of held files.
         if !is_quiet_since(self.host, self.running, observation).await? {
             return Ok(UnfrozenFiles::Disturbed);
         }
@@ -191,8 +191,8 @@ impl UpperReader {
     }
 }
 
-/// Captures an upper: the dirty inodes if `last_index` is known, else all of it. None if a file
-/// changed while it was read.
+/// Captures an upper: only the dirty inodes if they and `last_index` are known, else all of it.
+/// Returns `None` if a file changed while it was read.
 pub(crate) fn read_upper(
     upper: &Path,
     key: &DomainKey,
@@ -231,7 +231,7 @@ fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
     }
     let stands_there = matches!(held.hold, Hold::WorkingDirectory | Hold::Root);
     if held.deleted && !stands_there && changes.iter().any(|c| c.change == ChangeKind::Removed) {
-        // The file may have had that name when its process was dumped.
+        // A removed path may be the name that the file had when its process was dumped.
         return true;
     }
     // Escaped as the paths of changes are.

@@ -112,7 +112,8 @@ impl CaptureContext<'_> {
         observation.happened.extend(earlier);
         let mut process_dump = None;
         if let Some(dir) = dump_dir {
-            // A late answer passes without waiting for this capture.
+            // An answer that has waited too long passes even during a capture. A dump must not
+            // hold an agent with half an answer.
             if self.sandbox.order.is_answer_passing() {
                 let text = "an agent is in the middle of an answer; try again";
                 return Err(HostError::new(ErrorKind::Unavailable, text));
@@ -137,6 +138,7 @@ impl CaptureContext<'_> {
             files,
             dump: process_dump,
             observation,
+            // `capture_frozen` fills in these two after the thaw.
             duration: Duration::ZERO,
             settling: None,
         })
@@ -156,7 +158,7 @@ impl CaptureContext<'_> {
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
         let dir = Arc::new(dump.dir);
-        // Held over all tries: another dump would add packs to the index that are not sent yet.
+        // The slot is held over all tries, or another dump could add unsent packs to the index.
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
             let (pages, key) = (self.host.pages.clone(), self.host.store.key.clone());
@@ -184,7 +186,7 @@ impl CaptureContext<'_> {
         )))
     }
 
-    /// Pins packs that were not offered now, since an earlier image has them too. Returns the
+    /// Pins the packs that these images reuse from earlier dumps and so did not offer. Returns the
     /// packs that the store lacks.
     async fn pin_shared_packs(&self, packs: &BTreeSet<ChunkName>) -> Result<Vec<ChunkName>> {
         let offered = self.upload.offered();

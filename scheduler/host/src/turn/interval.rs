@@ -17,7 +17,7 @@ use crate::sandbox::guard::TurnGuard;
 use crate::turn::command::FinishedCommand;
 
 /// Checkpoints a sandbox whenever it had no boundary for a while, until the returned value is
-/// dropped. `every` is the time that the user chose: zero for never.
+/// dropped. `every` is the user's interval: zero for never, `None` to let the host choose.
 pub(crate) fn begin_checkpoints(
     host: &Arc<HostContext>,
     sandbox: &Arc<Sandbox>,
@@ -78,6 +78,7 @@ async fn repeat_checkpoints(
             turn = sandbox.end_turn(&host, &mut state, request, Some(&boundary)) => turn,
             never = hurry => never,
         };
+        // A failed turn counts as frozen throughout, so that slow failures are retried less often.
         frozen = turn.map_or(since.elapsed(), |t| {
             Duration::from_micros(t.stats.frozen_us)
         });

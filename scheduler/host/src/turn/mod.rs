@@ -137,6 +137,7 @@ impl Sandbox {
 
     /// Opens an upload that takes no more than the sandbox's share of a nearly full disk.
     pub(crate) fn begin_upload(&self, host: &HostContext, priority: &Priority) -> Upload {
+        // Without store addresses, the store runs in this process and fills this host's disk.
         let is_embedded = host.config.store.is_empty();
         let share = is_embedded.then(|| host.disk_space.begin_turn(&self.taken_disk_space));
         host.store.upload(share, priority.clone())

@@ -105,9 +105,11 @@ pub(crate) fn summarize_effects(
     };
     running.jobs.add_to(&mut processes);
     // Memory-backed files and IPC objects are kept in the process image, even if only init lives.
+    // `pristine` describes the memory-backed files of a sandbox that starts without such an image.
     let pristine = running.local.pristine.as_ref();
     let holds_memory = observation.ipc || !pristine.is_some_and(|m| m.same_as(&observation.memory));
     if holds_memory && processes.alive == Some(0) {
+        // The count omits init. Count it here, or the policy would drop the process image.
         processes.alive = Some(1);
     }
     let changed = match observation.memory_changed {
@@ -116,6 +118,7 @@ pub(crate) fn summarize_effects(
         Changed::Unknown => Tristate::Unknown,
     };
     // Whether kernel state changed that processes hold: pipes, sockets, terminals, limits.
+    // `around` is that state now. `differs` lists its changes, and is `None` without a baseline.
     let held = match (&observation.differs, observation.around.unsure.is_some()) {
         (_, true) | (None, _) => Tristate::Unknown,
         (Some(differs), _) if differs.is_empty() => Tristate::No,
@@ -131,6 +134,7 @@ pub(crate) fn summarize_effects(
         previous: match previous {
             None => PreviousCheckpoint::None,
             Some((_, m)) => match &m.processes {
+                // An image of init alone has a count of 0, which the policy takes for no image.
                 Some(p) => PreviousCheckpoint::WithProcesses(p.count.max(1)),
                 None => PreviousCheckpoint::FilesOnly,
             },

@@ -129,7 +129,8 @@ impl NewTurn<'_> {
         };
         match (&files.changes, self.previous) {
             (Some(changes), _) => changes.clone(),
-            // The first turn after a restart or restore: only the store knows the previous tree.
+            // Too many paths changed, or a restart, restore or failed turn lost the tree index.
+            // Compare the stored trees instead.
             (None, Some((_, before))) if change.verdict.files() => {
                 let found = host
                     .store
@@ -141,7 +142,7 @@ impl NewTurn<'_> {
         }
     }
 
-    /// Builds the checkpoint of the new state. None if the previous one still holds it.
+    /// Builds the checkpoint of the new state. Returns `None` if the previous checkpoint stays.
     pub(crate) fn build_checkpoint(
         &self,
         host: &HostContext,
@@ -219,6 +220,7 @@ impl NewTurn<'_> {
             sent_chunks: sent.chunks,
             full_bytes: change.upper_bytes + process_bytes,
             frozen_us: capture.frozen_for.as_micros() as u64,
+            // The time since the command ended. The commit that stores this number is not in it.
             exposed_us: self.end.at.elapsed().as_micros() as u64,
             observed_us: self.observed_us,
             captured_us: (capture.captured_at - self.end.at).as_micros() as u64,
@@ -234,6 +236,7 @@ fn build_evidence(
     mut not_covered: Vec<String>,
 ) -> Evidence {
     let observation = &capture.observation;
+    // `not_covered` lists state that a restore loses, such as connections to other hosts.
     let outside = observation.around.outside.iter();
     not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
     let differs = observation.differs.as_deref().unwrap_or_default();

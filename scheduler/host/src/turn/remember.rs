@@ -30,12 +30,14 @@ impl RunningSandbox {
                 if !checkpoint_stays {
                     self.committed_index = Some(index.clone());
                 }
+                // Without an index, the next turn scans the whole upper.
                 (!files.rearm_failed).then_some(index)
             }
             None => index,
         };
         self.baseline = Baseline {
             tasks: match capture.settling {
+                // `None` if a thread may have run since the thaw: processes then count as changed.
                 Some(settling) => settling.await?,
                 None => Some(observation.tasks),
             },

@@ -37,6 +37,7 @@ impl Lister {
         }
     }
 
+    /// For a symbolic link, `kind` describes the target and all other fields the link itself.
     pub(super) fn describe(&self, path: &Path) -> io::Result<FileInfo> {
         let own = fs::symlink_metadata(path)?;
         let name = |names: &HashMap<u32, String>, id: u32| {

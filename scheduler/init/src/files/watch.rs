@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The most events that wait to be printed.
+/// The most events that wait to be printed. One `lost` event stands for all further ones.
 const MAX_EVENTS: usize = 4096;
 /// Every CRIU dump makes a directory with such a name in `/tmp`, and removes it.
 const DUMP_DIR_PREFIX: &[u8] = b"cr-tmpfs.";
@@ -69,7 +69,7 @@ impl Watcher {
             if is_asked && rustix::io::read(&stdin, &mut [0])? == 0 {
                 return Ok(());
             }
-            // Also without a request: a checkpoint keeps no events that wait in the kernel.
+            // Read even without a request: a checkpoint keeps no events that wait in the kernel.
             self.read_events()?;
             if is_asked || !on_request && !self.events.is_empty() {
                 self.print_events()?;
@@ -82,7 +82,8 @@ impl Watcher {
         writeln!(io::stdout(), "{line}")
     }
 
-    /// Watches a directory. Its entries count as new: they may have come before the watch.
+    /// Watches a directory. A recursive watch reports its entries as created, since they may have
+    /// appeared before the watch began.
     fn add_dir(&mut self, dir: &Path) -> io::Result<()> {
         let wanted = KINDS.iter().fold(0, |all, (flags, _)| all | flags.bits());
         let flags = WatchFlags::from_bits_retain(wanted) | WatchFlags::ONLYDIR;
@@ -102,7 +103,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Watches a directory, unless it is gone already or belongs to another user.
+    /// Watches a directory, unless it is gone already or the job's user may not read it.
     fn add_subdir(&mut self, dir: &Path) -> io::Result<()> {
         use ErrorKind::{NotADirectory, NotFound, PermissionDenied};
         match self.add_dir(dir) {

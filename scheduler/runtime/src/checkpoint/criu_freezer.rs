@@ -118,7 +118,8 @@ impl ThreadList {
         if let Some(first) = self.others.first() {
             self.write(&fifo, &self.others)?;
             self.wait_until_read(&fifo)?;
-            // CRIU reads on only after it has seized the threads so far, and skips a repeated one.
+            // Repeat one thread, which CRIU skips. CRIU reads it only after seizing the earlier
+            // threads, so the thaw below is then safe.
             self.write(&fifo, &[*first])?;
             self.wait_until_read(&fifo)?;
         }

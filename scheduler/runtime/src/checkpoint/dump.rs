@@ -52,7 +52,7 @@ async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
     }
 }
 
-/// Freezes processes that ran for a moment, since CRIU had let them go.
+/// Thaws the cgroup and freezes it anew, because CRIU let its processes go after a failed dump.
 async fn freeze_again(target: &CriuTarget) -> Result<()> {
     let target = target.clone();
     blocking(move || {
@@ -118,7 +118,8 @@ fn give_to_root(images: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Refuses processes that cannot be dumped, saves what CRIU loses, and configures CRIU.
+/// Refuses processes that cannot be dumped, saves their record locks, and configures CRIU.
+/// Returns `None` if CRIU can use the real freezer cgroup.
 fn prepare_dump(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;

@@ -16,7 +16,8 @@ const MAX_ENTRIES: usize = 4_000_000;
 /// A watched inode: the device as the kernel numbers it, and the inode number.
 type Inode = (u64, u64);
 
-/// Finds the paths, as the sandbox sees them, of everything that these processes watch.
+/// Finds paths inside the sandbox at or below which CRIU should search for watched files.
+/// Omits `/`, so a file gets no path if its first component has a space or the like.
 pub(super) fn find(pids: &[i32], root: &Path) -> Result<Vec<PathBuf>> {
     let watched: BTreeSet<Inode> = pids.iter().flat_map(|pid| read_watches(*pid)).collect();
     if watched.is_empty() {

@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The file beside the images; absent if no name is needed.
+/// The list of remaps beside the images; absent if the dump script kept no file.
 const FILE: &str = "link-remaps.json";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const PREFIX: &str = "link_remap.";
@@ -31,7 +31,7 @@ struct Remap {
 
 /// Writes the script that CRIU runs at each stage of a dump.
 ///
-/// Before the processes resume, it hard-links every temporary name into the scratch directory.
+/// Before the processes resume, it hard-links every temporary name into [`kept_dir`].
 pub(super) fn write_dump_script(path: &Path, layers: &Layers, images: &Path) -> Result<()> {
     let kept = kept_dir(layers);
     if kept.exists() {

@@ -79,7 +79,8 @@ fn find_user_namespace_image(images: &Path) -> Result<PathBuf> {
     })
 }
 
-/// Encodes CRIU's `UsernsEntry`: one extent for users and the same for groups.
+/// Encodes CRIU's `UsernsEntry`: one id range ("extent") for users and the same for groups.
+/// Only the magic numbers come from the `old` image.
 fn encode_user_namespace(old: &[u8], ids: IdRange) -> Vec<u8> {
     let mut extent = Vec::new();
     // Protobuf keys of the varint fields 1 to 3: first id inside, first id outside, count.

@@ -23,7 +23,7 @@ const NOTE: &str = "names-aside.json";
 const MAX_NOTE_BYTES: u64 = 16 << 20;
 const RENAME_TIME: Duration = Duration::from_secs(10);
 
-/// A file that has another name for now. Both paths are the host's.
+/// The original path (`own`) and the temporary path (`aside`) of a file, as the host sees them.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MovedName {
     own: PathBuf,
@@ -115,7 +115,7 @@ fn read_note(bundle: &Path) -> Result<Vec<MovedName>> {
     }
 }
 
-/// Renames by a program, because the inspector ignores what this process does to a sandbox's files.
+/// Runs `mv`, so that the inspector sees the rename. It ignores changes made by this process.
 async fn rename(from: &Path, to: &Path) -> Result<()> {
     let mut command = Command::new("mv");
     command.args(["-T", "--no-clobber", "--"]).arg(from).arg(to);

@@ -69,6 +69,7 @@ fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
 /// Thaws the processes. None runs before it holds its file locks again.
 fn thaw_with_locks(target: &CriuTarget, saved: &[RecordLock]) -> Result<()> {
     let cgroup = &target.record.cgroup;
+    // The script of `freeze_before_resume` only requested the freeze. This waits for it.
     target.cgroups.set_frozen(cgroup, true)?;
     let pids = target.cgroups.list_processes(cgroup)?;
     let missing = record_locks::find_missing(saved, &pids)?;
@@ -76,6 +77,7 @@ fn thaw_with_locks(target: &CriuTarget, saved: &[RecordLock]) -> Result<()> {
     if missing.is_empty() {
         return thaw();
     }
+    // The threads run only when `stopped` is dropped, at the end of this function.
     let stopped = StoppedThreads::stop(&pids, thaw)?;
     for lock in &missing {
         stopped.take_lock(lock.host_pid, &lock.lock)?;

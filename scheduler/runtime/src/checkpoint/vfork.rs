@@ -24,7 +24,7 @@ const POLL_TIME: Duration = Duration::from_micros(100);
 /// After [`SEARCH_TIME`] the cgroup is frozen all the same, and [`refuse_waiting_thread`] refuses
 /// the dump.
 pub(crate) fn freeze_for_dump(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
-    // A frozen sandbox must not run again.
+    // The search below thaws, and a frozen sandbox must not run. Only wait for its freeze.
     if cgroups.is_frozen(cgroup)? {
         return cgroups.set_frozen(cgroup, true);
     }

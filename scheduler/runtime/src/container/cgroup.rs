@@ -101,7 +101,7 @@ impl Cgroups {
         self.freezer_v1.as_ref().map(|mount| mount.join(cgroup))
     }
 
-    /// Freezes or thaws a cgroup, and waits until all its processes have followed.
+    /// Freezes or thaws a cgroup, and waits for all its processes. A time-out leaves it thawed.
     pub(crate) fn set_frozen(&self, cgroup: &str, frozen: bool) -> Result<()> {
         let freezer = self.freezer(cgroup)?;
         let until = Instant::now() + CHANGE_TIME;
@@ -112,7 +112,7 @@ impl Cgroups {
                 let _ = freezer.set(false);
                 return Err(SandboxError::Freeze(cgroup.to_owned()));
             }
-            // If a process forks meanwhile, version 1 can stay in between for ever. Repeating the
+            // If a process forks meanwhile, version 1 can stay `FREEZING` for ever. Repeating the
             // request helps, sometimes only after a short change back.
             tries += 1;
             if tries.is_multiple_of(50) {
@@ -223,8 +223,8 @@ impl Cgroups {
     /// Limits what a cgroup and all below it can use. Memory in swap counts too.
     pub(crate) fn set_limits(&self, cgroup: &str, limits: TotalLimits) -> Result<()> {
         let (memory, pids) = (limits.memory_bytes.to_string(), limits.pids.to_string());
-        // In version 1 the limit with swap must never be the lower one. Each kernel has only some
-        // of the files.
+        // Version 1 refuses a memory limit above the limit with swap (`memsw`), so `-1` lifts that
+        // one first. Each kernel has only some of the files.
         let settings = [
             ("memory.memsw.limit_in_bytes", "-1"),
             ("memory.limit_in_bytes", memory.as_str()),
@@ -398,6 +398,7 @@ fn collect_pids(dir: &Path, depth: usize, pids: &mut Vec<i32>) -> Result<()> {
     pids.extend(
         text.lines()
             .filter_map(|l| l.trim().parse::<i32>().ok())
+            // Callers kill these pids: 0 would hit our own process group, and 1 the host's init.
             .filter(|p| *p > 1),
     );
     if depth < MAX_DEPTH {

@@ -1,4 +1,4 @@
-//! Gives a copy of a sandbox its own host name, machine id and random numbers.
+//! Gives a fork its own host name and machine id, and restored processes new random numbers.
 //!
 //! `Runtime::restore` renews the random numbers, and `Runtime::renew_identity` the rest.
 
@@ -29,8 +29,8 @@ pub(crate) fn renew_random_numbers() -> io::Result<()> {
     }
 }
 
-/// Gives a copy of a sandbox, whose files are mounted at `root`, a host name and a machine id of
-/// its own. Runs on a thread that ends soon: the thread stays in the sandbox's namespace.
+/// Gives a fork, whose files are mounted at `root`, its own host name and machine id.
+/// Call it on a thread that ends soon: the thread stays in the sandbox's UTS namespace.
 pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
     let machine_id = format!("{:032x}", rand::random::<u128>());
     for (path, text) in [
@@ -40,6 +40,7 @@ pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
         replace_content(root, path, text)
             .context(|| format!("cannot write /{path} in the sandbox"))?;
     }
+    // This adds the new name to `/etc/hosts`. `Network::None` leaves `resolv.conf` as it is.
     write_network_files(root, hostname, Network::None)?;
     let rename = || -> io::Result<()> {
         let namespace = File::open(format!("/proc/{init_pid}/ns/uts"))?;

@@ -64,7 +64,7 @@ pub(crate) fn mount(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<(
     let flags = rustix::fs::statvfs(&layers.merged)
         .context(cannot_check)?
         .f_flag;
-    // The kernel does not report that it cannot use the scratch directory.
+    // If the kernel cannot use `layers.work`, it mounts read-only instead of failing.
     if flags.contains(StatVfsMountFlags::RDONLY) {
         return Err(SandboxError::Invalid(format!(
             "the sandbox's root at {} is read-only; the kernel log names the reason",
@@ -119,7 +119,7 @@ fn find_common_parent(one: &Path, other: &Path) -> PathBuf {
 fn mount_overlay(layers: &Layers) -> Result<()> {
     let mount = |options: &CStr| {
         // Without `noatime`, reading would look like a change. The other flags keep users of the
-        // host from running what root inside made setuid, and from opening its devices.
+        // host from running setuid programs and opening devices that the sandbox made.
         let flags = MountFlags::NOATIME | MountFlags::NOSUID | MountFlags::NODEV;
         rustix::mount::mount("overlay", &layers.merged, "overlay", flags, Some(options))
     };
@@ -219,7 +219,8 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
     Ok(())
 }
 
-/// Reads a hosts file to its end, and returns the line that it lacks for the host name.
+/// Returns the line that a hosts file lacks for the host name, or an empty string.
+/// It reads the file to its end, so the next write appends.
 fn find_missing_hosts_line(file: &fs::File, hostname: &str) -> String {
     let mut hosts = Vec::new();
     let read = file.take(MAX_HOSTS_BYTES + 1).read_to_end(&mut hosts);

@@ -207,7 +207,8 @@ fn limit_open_files() -> io::Result<()> {
     Ok(setrlimit(Resource::Nofile, limit)?)
 }
 
-/// Raises all hard limits as far as the host allows. Restored processes lower them to their own.
+/// Makes each hard limit unlimited; if the kernel refuses, that limit stays as it is.
+/// Restored processes lower the limits to their own.
 fn raise_hard_limits() -> io::Result<()> {
     for resource in libc::RLIMIT_CPU..=libc::RLIMIT_RTTIME {
         // SAFETY: the structure outlives both calls, which only concern this process.

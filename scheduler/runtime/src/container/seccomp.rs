@@ -86,8 +86,8 @@ const UNAVAILABLE: &[&str] = &[
 /// All flags of `clone` for new namespaces, which would give capabilities over more of the kernel.
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 
-/// `personality` may query the current value, or choose among Linux, 32-bit Linux and an address
-/// space without randomness.
+/// The allowed arguments of `personality`: Linux, 32-bit Linux, each of these with `UNAME26`, an
+/// address space without randomness, and the query of the current value.
 const PERSONALITIES: [u64; 6] = [0, 0x8, 0x2_0000, 0x2_0008, 0x4_0000, 0xffff_ffff];
 
 const SOCKET_FAMILIES: [i32; 5] = [
@@ -119,6 +119,7 @@ pub(super) fn build_profile() -> Value {
             "names": ["clone"],
             "action": "SCMP_ACT_ALLOW",
             "args": [{
+                // This matches if `flags & value == valueTwo`: no namespace flag is set.
                 "index": 0, "op": "SCMP_CMP_MASKED_EQ", "value": CLONE_NAMESPACES, "valueTwo": 0,
             }],
         }),

@@ -36,7 +36,7 @@ impl Stage<'_> {
         self.0.join("init")
     }
 
-    /// The kernel's view of the sandbox's network.
+    /// The sysfs of the sandbox's network namespace.
     pub(crate) fn sys(self) -> PathBuf {
         self.0.join("sys")
     }
@@ -81,7 +81,7 @@ impl Stage<'_> {
         chown(self.0, None, Some(ids.root_id())).context(cannot_create)
     }
 
-    /// Unmounts and removes everything.
+    /// Removes the stage, after unmounting all mounts in it.
     pub(crate) fn remove(self) -> Result<()> {
         remove_tree(self.0)
     }
@@ -117,7 +117,8 @@ impl Stage<'_> {
         make_private(&at)
     }
 
-    /// Mounts the user's files and directories of the host. Root inside is root there.
+    /// Mounts the user's files and directories of the host. `ids` is the sandbox's user namespace:
+    /// files of the host's root appear to belong to root inside.
     pub(crate) fn add_host_mounts(self, mounts: &[HostMount], ids: BorrowedFd<'_>) -> Result<()> {
         for (index, mount) in mounts.iter().enumerate() {
             let copy = MountCopy::new_without_links(&mount.source)?;
@@ -156,7 +157,7 @@ impl MountCopy {
         })
     }
 
-    /// As [`Self::new`], for a path below which a sandbox may have put symbolic links.
+    /// As [`Self::new`], but refuses symbolic links in the path: a sandbox may have put them there.
     fn new_without_links(source: &Path) -> Result<Self> {
         let cannot_open = || format!("cannot open {} without following links", source.display());
         let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -244,7 +245,7 @@ impl MountCopy {
     }
 }
 
-/// Keeps a mount, and mounts below it, from other mount namespaces, which would keep it busy.
+/// Keeps later mounts below this one out of other mount namespaces, which would keep it busy.
 pub(super) fn make_private(mount: &Path) -> Result<()> {
     rustix::mount::mount_change(mount, MountPropagationFlags::PRIVATE)
         .context(|| format!("cannot make {} private", mount.display()))

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 
 /// Keeps the capabilities of a thread that changes its user (`linux/securebits.h`).
 const SECBIT_NO_SETUID_FIXUP: libc::c_ulong = 1 << 2;
-/// Leaves the real and the saved id as they are.
+/// The id -1, which tells `setresuid`, `setfsuid` and their group variants to change nothing.
 const UNCHANGED: u32 = u32::MAX;
 
 /// Creates a user namespace with the ids of a range.
@@ -134,7 +134,7 @@ fn become_file_owner(id: u32) -> io::Result<()> {
         if dumpable == 1 {
             libc::prctl(libc::PR_SET_DUMPABLE, 1, 0, 0, 0);
         }
-        // These calls return the present id instead of an error.
+        // These calls never report errors. With `UNCHANGED` they only return the current id.
         libc::syscall(libc::SYS_setfsgid, UNCHANGED) == libc::c_long::from(id)
             && libc::syscall(libc::SYS_setfsuid, UNCHANGED) == libc::c_long::from(id)
     };

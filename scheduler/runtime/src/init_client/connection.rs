@@ -132,7 +132,7 @@ impl RequestWriter {
         self.stream.write_all(&frame).await.map_err(init_error)
     }
 
-    /// Lets init notice the end of the connection even while it reads no requests.
+    /// Makes closing send a TCP reset, which init notices even while it reads no requests.
     pub(super) fn reset_on_drop(&self) -> Result<()> {
         self.stream.as_ref().set_zero_linger().map_err(init_error)
     }

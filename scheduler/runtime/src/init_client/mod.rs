@@ -71,7 +71,7 @@ impl InitClient {
 
     /// Sends a job the input from `offset` on, and waits until init has it.
     pub async fn send_input(&self, job: &str, offset: u64, data: &[u8], close: bool) -> Result<()> {
-        // The first piece is empty, so that a gap is refused before the input is closed.
+        // An empty first piece makes init refuse a gap before `offset` even if `data` is empty.
         let pieces = [&[][..]].into_iter().chain(data.chunks(MAX_DATA));
         let requests = pieces.scan(offset, |next, piece| {
             let offset = std::mem::replace(next, next.saturating_add(piece.len() as u64));
@@ -91,7 +91,7 @@ impl InitClient {
         self.control_job(job, vec![resize]).await
     }
 
-    /// Attaches to a job until init has carried out requests that have no answer.
+    /// Attaches to a job, sends requests that have no answer, and waits until init handled them.
     async fn control_job(&self, job: &str, requests: Vec<Request>) -> Result<()> {
         let mut connection = Connection::open(&self.0).await?;
         connection.requests.reset_on_drop()?;

@@ -3,7 +3,7 @@
 //! The first such sandbox switches it on, and the last one restores the former settings. All host
 //! daemons of a machine share the sandboxes' claims and these former settings.
 //!
-//! `nat` is the only caller. A claim is its file that reserves the addresses of one sandbox.
+//! `nat` is the only caller. A claim is the file by which `nat` reserves addresses for a sandbox.
 
 use crate::claims;
 use crate::error::{Context, Result};

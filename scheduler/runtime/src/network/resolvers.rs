@@ -7,7 +7,8 @@ use std::net::Ipv4Addr;
 
 const MAX_LINES: usize = 64;
 
-/// Returns the host's `resolv.conf` without name servers on its loopback.
+/// Returns the `nameserver`, `search` and `options` lines of the host's `resolv.conf`.
+/// It omits name servers on the host's loopback, which a sandbox cannot reach.
 pub(crate) fn read_resolv_conf() -> String {
     let host = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let lines = host.lines().take(MAX_LINES).filter(|line| {

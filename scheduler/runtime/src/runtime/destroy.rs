@@ -58,7 +58,7 @@ impl Runtime {
         .await
     }
 
-    /// Kills every process in the cgroup.
+    /// Kills every process in the cgroup, and removes the cgroup.
     fn kill_processes(&self, record: &Record) -> Result<()> {
         let pids = self
             .cgroups

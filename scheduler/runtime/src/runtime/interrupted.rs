@@ -71,7 +71,7 @@ impl Runtime {
     }
 }
 
-/// Finds a process that has a path below `dir` among its arguments.
+/// Finds another process of this user that has `dir` or a path below it among its arguments.
 fn find_program(dir: &Path) -> Option<u32> {
     let me = std::process::id();
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {

@@ -248,7 +248,7 @@ impl Runtime {
         self.clean_up_failure(name, restored).await
     }
 
-    /// Gives a copy of another sandbox a host name and a machine id of its own.
+    /// Gives a fork a host name and a machine id of its own.
     pub async fn renew_identity(&self, name: &SandboxName, hostname: &str) -> Result<()> {
         let record = self.records.get(name)?;
         let container = self.runc.query_state(name).await?;
@@ -403,7 +403,8 @@ impl Runtime {
         let (this, spec) = (self.clone(), spec.clone());
         let (name, layers) = (name.clone(), layers.clone());
         let record = blocking(move || {
-            // Claim first: any other failure destroys the sandbox of this name.
+            // Claim first: every error but `Exists` makes `clean_up_failure` destroy the sandbox
+            // of this name, so it must be ours.
             let bundle = this.records.claim_name(&name)?;
             spec.validate()?;
             layers.validate()?;
@@ -441,8 +442,8 @@ impl Runtime {
         created
     }
 
-    /// Sets the limits that the OCI runtime does not: no swap for the sandbox, and those of all
-    /// sandboxes together.
+    /// Sets the limits that the OCI runtime does not: those of all sandboxes together, and the
+    /// sandbox's swap limit. The latter is set only if `spec` limits both memory and pids.
     fn limit_resources(&self, record: &Record, spec: &SandboxSpec) {
         let own = spec.memory_bytes.zip(spec.pids);
         let own = own.map(|(memory_bytes, pids)| TotalLimits { memory_bytes, pids });

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// A sandbox may use one processor for this part of the time without becoming busy.
 const FREE_PART: f64 = 0.2;
-/// A sandbox is busy while it has used so much more than its free part.
+/// A sandbox is busy while its `Share::excess` is above this.
 const BUSY_EXCESS: Duration = Duration::from_millis(50);
 /// Further excess is forgotten, so that five seconds of rest always suffice.
 const MAX_EXCESS: Duration = Duration::from_secs(1);
@@ -31,6 +31,7 @@ struct Share {
     cgroup: String,
     /// The cgroup's processor time at the last update.
     used: Duration,
+    /// The processor time that it used beyond its `FREE_PART`. Idle time reduces it.
     excess: Duration,
 }
 
@@ -75,7 +76,8 @@ impl ProcessorShares {
 }
 
 impl Share {
-    /// Takes a new reading of the cgroup's time. Returns its weight, unless the sandbox rests.
+    /// Takes the cgroup's total processor time and returns the weight to set.
+    /// `None` keeps the weight: the sandbox had no excess and has not run since.
     fn count_use(&mut self, used: Duration, elapsed: Duration) -> Option<u32> {
         // After a restore the cgroup is new, and counts from zero.
         let new = used.checked_sub(self.used).unwrap_or(used);
@@ -85,6 +87,7 @@ impl Share {
             .saturating_sub(elapsed.mul_f64(FREE_PART))
             .min(MAX_EXCESS);
         let is_busy = self.excess > BUSY_EXCESS;
+        // This tests the excess before its reduction, so that a drop to zero resets the weight.
         (!excess.is_zero()).then_some(if is_busy { BUSY_WEIGHT } else { USUAL_WEIGHT })
     }
 }

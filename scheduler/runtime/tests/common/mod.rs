@@ -222,7 +222,7 @@ impl Host {
         }
     }
 
-    /// Creates empty layers over the test root file system.
+    /// Creates an empty upper over the test root file system, or reuses the one of this name.
     pub fn layers(&self, name: &SandboxName) -> Layers {
         let base = self.dir.path().join("layers").join(name.as_str());
         let at = |what: &str| {

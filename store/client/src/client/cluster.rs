@@ -15,7 +15,7 @@ use crate::futures::join_all;
 use crate::records::{StoreStatus, store_status};
 use crate::routing::Route;
 
-/// A node that does not answer within this time counts as lost.
+/// [`Client::count_copies`] leaves out a node that does not answer within this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of a node in the cluster, and the node's own report.
@@ -88,7 +88,7 @@ impl Client {
         let copies: BTreeMap<u32, usize> = led
             .map(|g| (g.group, g.voters.iter().filter(is_alive).count()))
             .collect();
-        // The groups are the shards and the meta group.
+        // With the meta group, there is one group more than there are shards.
         let has_all = copies.len() > topology.shards as usize;
         Ok(copies.into_values().min().filter(|_| has_all).unwrap_or(0))
     }

@@ -15,7 +15,7 @@ use super::requests::unique_names;
 use crate::error::ClientError;
 use crate::futures::{BoxFuture, try_join_bounded};
 
-/// Names in one request: more than fit into one reply, so that replies are full.
+/// The most names in one request. A reply has a size limit and may hold only the first bodies.
 const NAMES_PER_GET: usize = 512;
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -84,6 +84,7 @@ impl Client {
             .collect()
     }
 
+    /// A client that has no cluster map yet assumes a single node.
     fn is_single_node(&self) -> bool {
         self.router.map().is_none_or(|m| m.is_single())
     }
@@ -262,8 +263,8 @@ fn plan_reads(missing: &mut [MissingChunk]) -> Vec<NodeRead> {
     reads
 }
 
-/// Returns the error of a chunk that is missing or damaged on every replica. A replica that did not
-/// answer may still have it.
+/// Returns the first error of a chunk for which every replica failed for good. An unavailable
+/// replica may still have the chunk.
 fn find_permanent_error(missing: &[MissingChunk]) -> Option<&ClientError> {
     let is_temporary = |e: &ClientError| e.kind() == ErrorKind::Unavailable;
     let lost = missing

@@ -23,7 +23,8 @@ impl Client {
             .await
     }
 
-    /// Renews the lease of a host. `seen` is the number of the last list of assignments.
+    /// Renews the lease of a host. `seen` is the `list` number of its last lease, or 0 for none.
+    /// If that number is still current, the reply leaves the assignments out.
     ///
     /// A fenced error tells that the lease is over: the host has to register again.
     pub async fn renew_lease(

@@ -19,8 +19,8 @@ impl Client {
         self.call_for_gc_report(op).await
     }
 
-    /// Reports which chunks a collection would delete if these checkpoints were removed (JSON).
-    /// Deletes nothing.
+    /// Like [`Client::gc_run`], but starts a dry run that treats the checkpoints in `without` as
+    /// removed and deletes nothing. [`Client::gc_status`] has the result once the run ends.
     pub async fn gc_try(&self, without: &[CheckpointId]) -> Result<Vec<u8>, ClientError> {
         let mut without: Vec<[u8; 32]> = without.iter().map(|c| c.0).collect();
         without.sort_unstable();
@@ -103,7 +103,7 @@ impl Client {
     }
 
     /// Removes checkpoints of a sandbox. It is a conflict if the history of the sandbox has changed
-    /// since `changes` was read.
+    /// since the caller read `changes` from its [`crate::SandboxRecord`].
     pub async fn remove_checkpoints(
         &self,
         sandbox: SandboxId,

@@ -41,6 +41,7 @@ impl Client {
     ) -> Result<Epoch, ClientError> {
         let op = request::Op::AcquireSandbox(request::AcquireSandbox {
             id: sandbox_id(sandbox),
+            // The store recognizes a resent request by this token and returns the same epoch.
             token: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
             assignment,
         });

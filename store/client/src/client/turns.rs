@@ -13,7 +13,7 @@ impl Client {
     /// Commits a turn. All puts of its chunks must have returned before.
     ///
     /// Repeating a commit is harmless. An old epoch is fenced, and another turn with the same
-    /// number is a conflict. If a garbage collection began since the upload,
+    /// number is a conflict. If `commit.round` is older than the GC fence,
     /// [`ClientError::upload_again`] is true.
     pub async fn commit(&self, commit: Commit) -> Result<(), ClientError> {
         let (checkpoint, manifest) = match commit.manifest {

@@ -52,8 +52,8 @@ pub(crate) enum AttemptError {
 
 /// Sends a request and waits for the reply.
 ///
-/// If other nodes can answer, a silent node is given up, and so is one that holds the whole request
-/// and does not reply. A slow transfer never is: see `docs/design/30-silent-nodes.md`.
+/// If other nodes can answer, it gives up on a node that is silent, or has the whole request and
+/// does not reply. It waits for a slow transfer: see `docs/design/30-silent-nodes.md`.
 pub(super) async fn exchange(
     connection: &Connection,
     addr: SocketAddr,
@@ -65,6 +65,7 @@ pub(super) async fn exchange(
         .await
         .map_err(|e| classify_connection_error(addr, &e))?;
     let received_parts = AtomicU32::new(0);
+    // `stopped` also completes when the node has acknowledged the whole request.
     let mut request_delivered = pin!(send.stopped());
     let mut transfer = pin!(transfer(addr, send, recv, frame, &received_parts));
     if patience == Patience::OnlyNode {

@@ -43,7 +43,7 @@ pub async fn read_len(stream: &mut RecvStream) -> Result<usize, FrameError> {
     Ok(wire::frame_len(head)?)
 }
 
-/// Reads the bytes that follow the length, at most [`wire::MAX_FRAME`].
+/// Reads the content of a frame. `len` comes from [`read_len`], which checks the limit.
 pub async fn read_body(stream: &mut RecvStream, len: usize) -> Result<Bytes, FrameError> {
     read_parts(stream, len, || {}).await
 }

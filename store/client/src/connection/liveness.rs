@@ -21,8 +21,8 @@ pub(crate) struct SilenceDetector {
     received: u64,
     /// Checks since the last datagram.
     silent_checks: u32,
-    /// A datagram arrived since the request was sent. Only the next keep-alive provokes another
-    /// one.
+    /// A datagram arrived since the request was sent. The node may then have nothing to acknowledge
+    /// until the next keep-alive, so it may be silent for longer.
     has_spoken: bool,
 }
 

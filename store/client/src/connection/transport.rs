@@ -6,8 +6,8 @@
 //!   sides.
 //! - The initial congestion window suits a fast local network, so that a body need not wait for it
 //!   to grow.
-//! - The window of a connection exceeds those of its streams together. Streams that a node leaves
-//!   unread for want of memory cannot block the others.
+//! - The window of a client's connection exceeds those of its streams together. Streams that a node
+//!   leaves unread for want of memory cannot block the others.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};

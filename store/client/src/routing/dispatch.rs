@@ -17,7 +17,8 @@ use super::split::{Positions, SplitPin, SplitPut, SplitRequest};
 use crate::error::ClientError;
 use crate::futures::{BoxFuture, join_all};
 
-/// How often a request may be split anew. The deadline normally ends the attempts first.
+/// The most rounds of a request; the deadline normally comes first. A round here is one attempt to
+/// split and send the unanswered names, not a GC round.
 const MAX_ROUNDS: u32 = 1000;
 /// The first rounds follow each other without a pause.
 const IMMEDIATE_ROUNDS: u32 = 3;
@@ -124,6 +125,7 @@ impl Router {
             let group = map.shards.of_chunk(&request.names()[*position as usize]);
             match map.leader(group) {
                 Some(leader) => {
+                    // The first of a leader's shards serves as the route for all of them.
                     let (_, part) = by_leader.entry(leader).or_insert((group, Positions::new()));
                     part.push(*position);
                 }

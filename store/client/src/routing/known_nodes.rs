@@ -15,7 +15,7 @@ use super::unreachable_nodes::UnreachableNodes;
 use crate::config::ClientConfig;
 use crate::connection::exchange::Patience;
 
-/// Nodes whose round trips differ by less count as equally near.
+/// Round-trip times are rounded down to this step, so that similar nodes count as equally near.
 const RTT_STEP: Duration = Duration::from_millis(2);
 
 /// The attempts of one call.
@@ -139,6 +139,7 @@ impl KnownNodes {
         let is_other_zone = |n: &NodeId| self.zone.as_deref().is_some_and(|z| z != map.zone(*n));
         let distance = |n: &NodeId| {
             let rtt = map.addr(*n).and_then(&rtt);
+            // A node without an open connection counts as nearest, so a read will measure it.
             rtt.map_or(0, |rtt| rtt.as_micros() / RTT_STEP.as_micros())
         };
         let mut replicas: Vec<NodeId> = map.members(group).to_vec();
@@ -174,8 +175,8 @@ impl KnownNodes {
         self.unreachable.remove(addr);
     }
 
-    /// Notes that an address did not answer. Its groups will soon have other leaders, so the map
-    /// forgets those it led.
+    /// Notes that an address did not answer. The map forgets the node as a leader, because its
+    /// groups will soon elect others.
     pub(super) fn mark_unreachable(&self, addr: SocketAddr) {
         if let Some(node) = self.map().and_then(|m| m.node_at(addr)) {
             self.update_map(|m| {

@@ -128,6 +128,7 @@ impl Router {
     }
 
     /// Like [`Router::send`], with a choice of what happens if the node does not lead the group.
+    /// `relays` is the most nodes that may relay the request; 0 forbids relaying.
     pub(super) async fn deliver(
         &self,
         request: Request,

@@ -32,7 +32,7 @@ struct KnownGroup {
 
 impl ClusterMap {
     /// Builds a map from a node's reply. The replying node keeps the address at which it was
-    /// reached, whatever address it reports.
+    /// reached, whatever address it reports. Returns `None` if the number of shards is invalid.
     pub(crate) fn from_topology(
         topology: &cluster::Topology,
         answered_at: SocketAddr,
@@ -54,8 +54,8 @@ impl ClusterMap {
             nodes.insert(NodeId(node.id), KnownNode { addr, zone });
         }
         let groups = topology.groups.iter().map(|g| {
-            // During a membership change, old and new voters can both hold the group. A group
-            // without known voters will soon be on its targets.
+            // `voters` is empty if the replying node has no replica of the group. The best guess is
+            // then `targets`: the nodes that should have one.
             let members = if g.voters.is_empty() {
                 &g.targets
             } else {

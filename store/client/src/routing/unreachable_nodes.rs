@@ -1,7 +1,7 @@
 //! [`UnreachableNodes`]: the nodes that failed to answer lately, kept by `known_nodes`.
 //!
-//! They are asked last and given little time. One caller at a time still probes a leader among
-//! them, because a restarted node may lead again soon.
+//! They are asked last and given little time. A leader among them still gets a request now and then
+//! (a *probe*), because a restarted node may lead again soon.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -58,8 +58,8 @@ impl UnreachableNodes {
         self.lock().get(&addr).is_some_and(|o| !o.is_over(now))
     }
 
-    /// Returns whether a caller may ask this address. An unreachable one is probed by one caller at
-    /// a time.
+    /// Returns whether a caller may ask this address. An unreachable one gets one probe in each
+    /// [`PROBE_AFTER`]; the probe counts as a failure until it is answered.
     pub(crate) fn allows_request(&self, addr: SocketAddr, now: Instant) -> bool {
         match self.lock().get_mut(&addr) {
             Some(outage) if !outage.is_over(now) => {

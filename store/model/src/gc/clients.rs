@@ -16,7 +16,8 @@ impl GcModel {
         self.without == Some(rule)
     }
 
-    /// Returns the round that a commit to this shard carries.
+    /// Returns the round that a commit to this shard carries. To leave out [`Rule::Fence`], the
+    /// commit claims the shard's current round, which always passes.
     fn commit_round(&self, shard: &Shard, seen: GcRound) -> GcRound {
         match self.lacks(Rule::Fence) {
             true => shard.round(),
@@ -144,6 +145,7 @@ impl GcModel {
                 names
                     .iter()
                     .for_each(|n| drop(shard.0.remove(&keys::chunk(n))));
+                // These may be the wrong names: `send` only checks whether there are any.
                 let gone = names[..before - shard.0.len()].to_vec();
                 return Some(Reply::Swept {
                     names: gone,
@@ -216,6 +218,7 @@ impl GcModel {
                 self.send(s, *at, Message::Sweep(c.round, names.into_iter().collect()))?;
             }
             Step::Purge(at) => {
+                // A purge names the old checkpoint by its sandbox and its turn, 1.
                 let mut old = S.0.to_vec();
                 old.extend(1u64.to_be_bytes());
                 let purge = Op::Purge(op::Purge {

@@ -54,7 +54,7 @@ impl Shard {
         self.0.contains_key(&keys::chunk(name))
     }
 
-    /// Lists all manifests, with the round of their removal.
+    /// Lists all manifests, each with the round of its removal; `None` if it is not removed.
     pub(super) fn manifests(&self) -> Vec<(Option<GcRound>, Manifest)> {
         let rows = self
             .0

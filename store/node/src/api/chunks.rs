@@ -24,7 +24,8 @@ use crate::storage::db::DbError;
 
 /// Attempts of an upload whose chunks are being collected.
 const PUT_ATTEMPTS: usize = 3;
-/// Size up to which an upload is checked on the async thread, in bytes. A switch would cost more.
+/// Size up to which an upload is checked on the async thread, in bytes. Handing it to a blocking
+/// thread would cost more.
 const MAX_INLINE_CHECK: u64 = 256 << 10;
 
 fn session_expiry(ttl_ms: u64) -> u64 {
@@ -77,6 +78,7 @@ pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> O
         } = await_reply(result).await?
         {
             lowest_round = lowest_round.lower(round);
+            // `missing` holds positions among the names that this shard was sent.
             for i in missing {
                 if let Some(i) = positions[&group].get(i as usize) {
                     is_missing[*i] = true;
@@ -113,7 +115,7 @@ pub(super) async fn put_chunks(context: &Arc<NodeContext>, r: request::Put) -> O
         return Err(context.full_disk_error(groups));
     };
     let bodies: BTreeMap<ChunkName, Bytes> = names.into_iter().zip(bodies).collect();
-    // No body of these names may be deleted until the entries are decided.
+    // No body of these names may be deleted while this upload waits for its log entries.
     let _held = context.holds.hold(bodies.keys().copied());
     let (bodies, new) = if bytes <= MAX_INLINE_CHECK {
         find_new_bodies(context, bodies)?
@@ -247,7 +249,8 @@ fn push_to_followers(context: &NodeContext, bodies: &[(ChunkName, Bytes)]) {
     }
 }
 
-/// Verifies bodies, and selects the ones that are not stored yet or damaged.
+/// Verifies the checksums of bodies. Returns all bodies, and the ones to store: their chunk has no
+/// row yet, or this node's copy is damaged.
 fn find_new_bodies(
     context: &NodeContext,
     bodies: BTreeMap<ChunkName, Bytes>,

@@ -48,6 +48,7 @@ pub(super) async fn register_host(
     let renewal = RenewLease {
         host: host.id,
         run: host.run,
+        // List numbers begin at 1, so the first lease always carries the assignments.
         seen: 0,
     };
     renew_lease(context, scope, renewal).await
@@ -87,7 +88,7 @@ pub(super) async fn renew_lease(
         .await
 }
 
-/// Lists the sandboxes that a host runs or leaves.
+/// Lists the assignments that name a host as the holder, or as the host that the sandbox leaves.
 pub(crate) fn list_assignments(
     context: &NodeContext,
     host: HostId,
@@ -144,6 +145,7 @@ pub(super) async fn change_host(context: &Arc<NodeContext>, r: ChangeHost) -> Op
     let set = op::SetHostState {
         host: r.host,
         state: r.state,
+        // The run matters only when a host is declared lost.
         run: Bytes::new(),
     };
     propose(context, &DomainScope::All, op::Op::SetHostState(set)).await?;

@@ -73,6 +73,7 @@ pub(super) async fn list_images(
             from.extend_from_slice(&r.after);
             let mut page = response::Records::default();
             let mut bytes = 0;
+            // Returns whether the scan goes on. A key is the table's byte, then the image's name.
             let add_row = |key: &[u8], value: Value| {
                 let name = &key[1..];
                 if !r.after.is_empty() && name == r.after {

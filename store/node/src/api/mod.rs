@@ -80,6 +80,7 @@ impl Api {
     /// Carries out a request that [`roles::is_allowed`] accepted. An error becomes an error
     /// response.
     pub(crate) async fn answer(&self, caller: &Caller, request: Request) -> ApiResponse {
+        // A client sets `relays` only if it cannot reach the leader and wants this node to relay.
         let relayed = (request.relays > 0).then(|| request.clone());
         let mut answer = self.dispatch(caller, request).await;
         let group = answer.as_ref().err().and_then(|e| e.group_led_elsewhere());
@@ -129,6 +130,7 @@ impl Api {
                 env!("CARGO_PKG_VERSION")
             )));
         };
+        // A node that relays a host's request names the host's domain, which then limits it.
         let scope = match caller.role {
             Role::Store if !request.domain.is_empty() => {
                 let domain = request.domain.parse();

@@ -48,8 +48,8 @@ async fn propose_to_shard(
     }
 }
 
-/// Reserves the name, then creates the sandbox. A name that was reserved for a sandbox that was
-/// never created is taken over.
+/// Reserves the name, then creates the sandbox. Takes the name over if its present owner does not
+/// exist.
 pub(super) async fn create_sandbox(
     context: &Arc<NodeContext>,
     scope: DomainScope,
@@ -57,6 +57,7 @@ pub(super) async fn create_sandbox(
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.id)?;
     let conflict = |text: String| RequestError::new(ErrorKind::Conflict, text);
+    // The id of the owner to take the name from. Empty until that owner has a tombstone.
     let mut replacing = Bytes::new();
     for _ in 0..NAME_ATTEMPTS {
         let reserve = op::Op::ReserveName(op::ReserveName {

@@ -29,7 +29,8 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         tokio::time::sleep(INTERVAL).await;
         let present = list_groups(&context);
         let has_departed = previous.as_ref().is_none_or(|p| !p.is_subset(&present));
-        // A node without groups has not heard from its cluster yet.
+        // A node without groups has not heard from its cluster yet. A node with all groups has no
+        // bodies to delete.
         if has_departed && !present.is_empty() && present.len() < context.shard_map.groups().len() {
             match delete_foreign_bodies(&context).await {
                 Ok(0) => {}

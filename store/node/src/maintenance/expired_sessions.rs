@@ -59,6 +59,7 @@ fn find_expired(context: &NodeContext, group: GroupId) -> Result<Vec<u8>, Reques
             let is_expired =
                 |v: Vec<u8>| SessionState::decode(&v).is_ok_and(|s| s.expires_ms <= now);
             if value.is_ok_and(is_expired) {
+                // A key is the byte of its table, then the session id.
                 ids.extend_from_slice(&key[1..]);
             }
             ids.len() < MAX_SESSIONS * SESSION_ID_BYTES

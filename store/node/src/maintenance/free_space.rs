@@ -79,8 +79,8 @@ impl FreeSpace {
     /// Whether this node may lead groups. `may_lead_now` is the previous answer: regaining
     /// leadership takes more space than keeping it, so that it does not flap.
     ///
-    /// After a refused request, keeping it takes as much as regaining it, and that request must
-    /// fit too. Returning `true` forgets the refusal.
+    /// After `reserve` has refused a request, the higher threshold applies in both cases, plus the
+    /// size of that request. Returning `true` forgets the refusal.
     pub(crate) fn may_lead(&self, may_lead_now: bool) -> bool {
         let left = self.unpromised_bytes();
         let refused = self.largest_refused.load(Relaxed);

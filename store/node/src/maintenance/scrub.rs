@@ -34,7 +34,7 @@ const PAGE: usize = 1024;
 const STEP_BYTES: u64 = 1 << 20;
 /// Number of chunk rows checked together.
 const MAX_ROWS: usize = 4096;
-/// Default age at which an orphan is deleted.
+/// Default time from the pass that first sees an orphan until a later pass may delete it.
 const ORPHAN_GRACE: Duration = Duration::from_secs(600);
 /// Limit of the orphans that are remembered between passes.
 const MAX_ORPHANS: usize = 1 << 16;
@@ -49,6 +49,7 @@ pub struct ScrubReport {
     pub pace: u64,
     /// 0 if there was no pass since the node started.
     pub started_ms: u64,
+    /// 0 until the pass ends.
     pub ended_ms: u64,
     /// Verified bodies, and their size.
     pub bodies: u64,
@@ -56,7 +57,8 @@ pub struct ScrubReport {
     /// Damaged or missing bodies, and how many of them were repaired.
     pub damaged: u64,
     pub repaired: u64,
-    /// Chunks without a good copy. They are lost unless an upload brings them again.
+    /// Chunks for which no reachable node had a good copy. They count as missing until an upload or
+    /// a later pass brings one.
     pub quarantined: u64,
     /// The first few of them.
     pub quarantined_names: Vec<String>,
@@ -300,7 +302,8 @@ struct OrphanTracker {
 }
 
 impl OrphanTracker {
-    /// Whether an orphan was in the same location for the whole grace period.
+    /// Whether an orphan was in the same location for the whole grace period. For a new or moved
+    /// orphan, starts that period unless `seen` is full.
     fn is_old(&mut self, name: ChunkName, location: BodyLocation) -> bool {
         match self.seen.get(&name) {
             Some((known, since)) if *known == location => since.elapsed() >= self.grace,
@@ -349,7 +352,9 @@ fn verify_bodies(
         }
         done += 1;
         let has_row = has_row(context, name)?;
+        // `location` is `None` if the index entry of the body is damaged.
         match (context.bodies.store.get(name), location) {
+            // The body was deleted after the page was listed.
             (Ok(None), _) => continue,
             (Ok(Some(body)), Some(location)) if !has_row => {
                 step.bytes += body.len() as u64;

@@ -121,7 +121,7 @@ pub(crate) fn describe_topology(context: &NodeContext) -> Result<response::Op, R
     }))
 }
 
-/// Changes the state of a node. A node with replicas can only be removed as dead.
+/// Changes the state of a node. Removing a node that still has replicas of shards needs `r.dead`.
 pub(crate) async fn change_node(
     context: &Arc<NodeContext>,
     r: request::ChangeNode,
@@ -181,6 +181,7 @@ async fn find_groups_on(
             }
         }
     }
+    // Every member has a replica of the meta group, even a drained one.
     found.retain(|g| *g != GroupId::META);
     found.extend(unknown);
     Ok(found)

@@ -28,7 +28,7 @@ pub(crate) struct Identity {
     pub(crate) cluster: String,
     pub(crate) node: NodeId,
     shards: u32,
-    /// The failure domain of the first node, given when it created the cluster.
+    /// The failure domain that the node gave when it created or joined the cluster.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) zone: String,
 }

@@ -122,7 +122,8 @@ pub(crate) async fn issue_token(
     Ok(response::Op::Token(token.encode()))
 }
 
-/// Admits the holder of a token as a member, and signs its node certificate.
+/// Admits the holder of a token as a member, and signs its node certificate. The answer includes
+/// the authority's private key, which every node has.
 pub(crate) async fn admit_new_node(
     context: &Arc<NodeContext>,
     caller: &Caller,

@@ -78,6 +78,7 @@ async fn check_membership(
                     node: context.node_id.0,
                     addr,
                     state: NodeState::Active.code(),
+                    // A draining node stays draining; only its address changes.
                     only_joining: true,
                 });
                 context.propose(GroupId::META, set).await?;

@@ -52,8 +52,8 @@ const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 pub enum Role {
     /// A host that runs the sandboxes of a domain. It reads and writes their data.
     Host(DomainId),
-    /// A person or program that manages the cluster. It reads and removes everything, but writes no
-    /// sandbox data.
+    /// A person or program that manages the cluster. It reads and removes data of all domains, but
+    /// writes no sandbox data.
     Operator,
     /// A person or program that uses the sandboxes of a domain through the API of its hosts. The
     /// store serves it nothing.
@@ -87,7 +87,7 @@ impl Role {
         roles.into_iter().find(|r| r.name() == name)
     }
 
-    /// Returns the domain, or `None` for roles that stand above domains.
+    /// Returns the domain, or `None` for roles that are not limited to one.
     pub fn domain(&self) -> Option<&DomainId> {
         match self {
             Role::Host(domain) | Role::User(domain) => Some(domain),
@@ -328,7 +328,8 @@ impl Pki {
         Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key))
     }
 
-    /// Configures the QUIC server. It accepts only certificates of this authority.
+    /// Configures the QUIC server. It accepts only certificates of this authority. `loopback` tunes
+    /// the transport for a server that listens on a loopback address.
     pub(crate) fn server_config(&self, loopback: bool) -> Result<quinn::ServerConfig, StoreError> {
         let certs = |pem: &str| -> Result<Vec<CertificateDer<'static>>, StoreError> {
             CertificateDer::pem_slice_iter(pem.as_bytes())

@@ -63,6 +63,7 @@ fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {
     let (active, others): (Vec<&Host>, Vec<&Host>) = hosts.iter().partition(is_active);
     let others = others.into_iter().filter_map(|host| read_id(&host.id));
     let mut displaced = Vec::new();
+    // Assignments without a holder are listed under `NO_HOST`.
     for host in others.chain([NO_HOST]) {
         displaced.extend(list_assignments(context, host)?);
     }

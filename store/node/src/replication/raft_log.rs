@@ -62,6 +62,8 @@ pub(crate) fn add_to_batch(batch: &mut Batch<'_>, op: &DiskOp) {
             Write::Delete { key } => batch.delete_state(*group, key),
             Write::DeletePrefix { prefix } => batch.delete_state_prefix(*group, prefix),
         },
+        // Here, the stage collects the rows of a raft snapshot until they replace the group's
+        // state.
         DiskOp::ClearStage { group } => batch.clear_stage(*group),
         DiskOp::Stage { group, key, value } => batch.put_stage(*group, key, value),
         DiskOp::Install { group } => batch.install_stage(*group),

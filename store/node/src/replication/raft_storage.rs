@@ -29,7 +29,7 @@ pub(crate) struct NodeDisk {
     pub(crate) db: Db,
     pub(crate) shard_map: ShardMap,
     pub(crate) bodies: Arc<dyn BodyStore>,
-    /// Damaged bodies count as missing, so that an entry which brings them repairs them.
+    /// Damaged bodies count as missing, so a log entry that names one makes the core fetch it.
     pub(crate) damaged: Arc<DamagedBodies>,
     pub(crate) holds: Holds,
 }

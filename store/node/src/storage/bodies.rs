@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::storage::db::DbError;
 
-/// Size limit of one batch, in bytes.
+/// A batch takes no further jobs once it has this many bytes.
 const MAX_BATCH_BYTES: usize = 32 << 20;
 /// Number of damaged bodies that are remembered.
 pub(crate) const MAX_DAMAGED: usize = 1 << 16;
@@ -44,12 +44,14 @@ pub trait BodyStore: Send + Sync + 'static {
     fn get(&self, name: &ChunkName) -> Result<Option<Bytes>, DbError>;
     /// Reads a body without computing its own checksum, for callers whose receiver verifies it.
     fn get_unverified(&self, name: &ChunkName) -> Result<Option<Bytes>, DbError>;
-    /// Tells for each name whether a body is stored. Bodies are not read, so damage goes unnoticed.
+    /// Tells for each name whether a body is stored. Bodies are not read, so a damaged one counts
+    /// as stored. A damaged index entry fails the whole call.
     fn has(&self, names: &[ChunkName]) -> Result<Vec<bool>, DbError>;
     /// Deletes bodies, durably with the next synced write of the database's log. Unknown names are
     /// ignored. The space is freed soon afterwards.
     fn delete(&self, names: &[ChunkName]) -> Result<(), DbError>;
-    /// Locates a stored body. Storing a body again moves it.
+    /// Locates a body. Storing it again or rewriting its segment moves it.
+    /// `None`: it is not stored, or its index entry is damaged.
     fn locate(&self, name: &ChunkName) -> Result<Option<BodyLocation>, DbError>;
     /// Lists up to `max` stored names that follow `after`.
     fn page(&self, after: Option<&ChunkName>, max: usize) -> Result<Page, DbError>;

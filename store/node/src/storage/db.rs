@@ -324,7 +324,7 @@ impl Db {
         Ok(())
     }
 
-    /// Flushes memory tables and the log to disk.
+    /// Flushes memory tables and the write-ahead log to disk.
     pub fn flush_all(&self) -> Result<(), DbError> {
         for name in [RAFT, STATE, BODIES, SEGMENTS] {
             self.rocks.flush_cf(&self.family(name)?)?;
@@ -341,7 +341,8 @@ pub struct StateSnapshot<'a> {
 }
 
 impl StateSnapshot<'_> {
-    /// Scans the keys that follow `after`, in order. Stops when `each` returns false.
+    /// Scans the keys that follow `after` in order, or all keys if `after` is empty.
+    /// Stops when `each` returns false.
     pub fn scan(
         &self,
         after: &[u8],

@@ -51,7 +51,7 @@ impl<D: Disk> MultiRaft<D> {
                 group,
                 leader: None,
             }),
-            // The only voter of a group needs no quorum, and it has acknowledged nothing newer.
+            // The only voter needs no quorum, and its state has every write that it acknowledged.
             Some(replica) if stalled && replica.raft.is_only_voter() => Ok(()),
             Some(_) if stalled => Err(self.explain_stall(group)),
             Some(replica) => {

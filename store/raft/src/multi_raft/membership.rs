@@ -63,6 +63,7 @@ impl<D: Disk> MultiRaft<D> {
             .filter(|node| *node != self.config.node)
             .collect();
         for to in others {
+            // The notice is about the whole node. The receiver ignores its group.
             self.outputs.send(to, GroupId::META, Body::NoRoom);
         }
     }
@@ -91,6 +92,7 @@ impl<D: Disk> MultiRaft<D> {
         Ok(())
     }
 
+    /// Deletes this node's replica. On a full disk it stays, and `check_membership` asks again.
     fn delete_replica(&mut self, group: GroupId) -> Result<(), MultiRaftError> {
         let ops = [DiskOp::ClearStage { group }, DiskOp::Destroy { group }];
         match self.disk.write(&ops, true) {
@@ -137,7 +139,8 @@ impl<D: Disk> MultiRaft<D> {
         }
     }
 
-    /// Tells a node that it is not a member, if this leader is sure of it.
+    /// Tells a node that it is not a member. If its log, which ends at `last`, goes beyond this
+    /// leader's applied index, it may know newer members and gets no answer.
     pub(super) fn answer_membership(&mut self, from: NodeId, group: GroupId, last: LogIndex) {
         let Some(replica) = self.replicas.get(&group) else {
             return;

@@ -159,7 +159,7 @@ impl<D: Disk> MultiRaft<D> {
         &self.disk
     }
 
-    /// Returns the storage, to serve fetches. Do not write the core's own records through it.
+    /// Returns the storage, for example to delete bodies. Do not write the core's records with it.
     pub fn disk_mut(&mut self) -> &mut D {
         &mut self.disk
     }

@@ -16,8 +16,8 @@ use crate::ids::{LogIndex, LogPosition};
 use crate::replica::Persist;
 
 impl<D: Disk> MultiRaft<D> {
-    /// Collects the next batch and releases the messages that may leave before it is written. Poll
-    /// the actions before [`MultiRaft::process_ready`]. This call is optional: it saves latency.
+    /// Collects the next batch and queues the messages that may leave before it is written. This is
+    /// optional: it saves latency if the caller polls actions before [`MultiRaft::process_ready`].
     pub fn prepare_batch(&mut self) {
         if self.batch.is_none() {
             self.batch = self.collect_batch();

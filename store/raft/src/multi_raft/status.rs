@@ -40,6 +40,7 @@ impl<D: Disk> MultiRaft<D> {
     pub fn view_point(&self, group: GroupId) -> Option<ViewPoint> {
         let replica = self.replicas.get(&group).filter(|_| !self.stalled())?;
         let applied = replica.raft.applied_position();
+        // Term 0 marks a new replica, which has no state to offer yet.
         (applied.term > 0).then(|| ViewPoint {
             applied,
             members: replica.raft.members().clone(),

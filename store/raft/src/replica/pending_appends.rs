@@ -30,8 +30,8 @@ pub(super) const MAX_FETCH: usize = 256;
 /// Ticks between a failed fetch and the next.
 const RETRY_TICKS: u32 = 3;
 
-/// Lists the chunks whose bodies come with an entry. An entry may also name chunks that must exist
-/// already. If one does not, the command is refused when it is applied.
+/// Lists the chunks that an entry *brings*: their bodies were uploaded for it. The entry's other
+/// chunks must exist already, or the command is refused when it is applied.
 pub(crate) fn find_brought_bodies(entry: &Entry) -> Vec<ChunkName> {
     match Command::decode(&*entry.data).map(|c| c.op) {
         Ok(Some(op::Op::AddChunks(c))) => {
@@ -79,7 +79,7 @@ pub(crate) struct PendingAppends {
     /// The fetch under way.
     pub(crate) fetch: Option<FetchId>,
     retry_ticks: u32,
-    /// The number of missing bodies at the last fetch.
+    /// The number of missing bodies when the last fetch began. 0 before a message's first fetch.
     last_missing: usize,
     /// Failed fetches since the last processed message. Each one selects another source.
     pub(crate) failed_fetches: usize,
@@ -143,7 +143,7 @@ impl PendingAppends {
                 None => AppendStep::Wait,
             });
         }
-        // The last fetch brought nothing. Wait, and let raft resend the message.
+        // The last fetch brought nothing. Drop the message; the leader sends it again.
         if missing.len() == self.last_missing {
             self.handle_failed_fetch();
             return Ok(AppendStep::Wait);

@@ -1,9 +1,9 @@
 //! Raft for one group: wraps `RawNode` of raft-rs.
 //!
 //! `MultiRaft` repeats these steps: take the changes to persist with [`RaftGroup::take_ready`],
-//! write them (one sync for all groups of the node), call [`RaftGroup::handle_persisted`], apply the
-//! entries that it returns, and call [`RaftGroup::handle_applied`]. Between the first two calls the
-//! group refuses proposals and drops messages.
+//! write them (one sync for all groups of the node), call [`RaftGroup::handle_persisted`], apply
+//! the entries that it returns, and call [`RaftGroup::handle_applied`]. Between the first two calls
+//! the group refuses proposals and drops messages.
 
 #[cfg(test)]
 mod tests;
@@ -29,8 +29,8 @@ use crate::members::Members as _;
 const MAX_LOG_BYTES: usize = 16 << 20;
 /// Applied entries that a log keeps when it is compacted because of its bytes.
 const KEEP_OF_LARGE_LOG: u64 = 16;
-/// Ticks without progress after which a raft snapshot is announced to a member again. A member that
-/// is still fetching it ignores the repetition.
+/// Ticks after which a raft snapshot is announced again to a member that has not installed it. A
+/// member that is still fetching it ignores the repetition.
 const ANNOUNCE_TICKS: u32 = 50;
 
 /// The length to which a log may grow.
@@ -56,7 +56,7 @@ pub(crate) struct GroupConfig {
     pub(crate) group: GroupId,
     /// This node.
     pub(crate) node: NodeId,
-    /// A random number that tells the proposals of this run from those of earlier runs.
+    /// A random number for this run of the process. It tells its proposals from all others.
     pub(crate) run: u64,
     /// See [`crate::MultiRaftConfig::election_ticks`].
     pub(crate) election_ticks: Option<usize>,
@@ -67,7 +67,7 @@ pub(crate) struct GroupConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NotNow;
 
-/// Changes to persist before [`RaftGroup::handle_persisted`], and the messages around them.
+/// Changes to persist before [`RaftGroup::handle_persisted`], and the messages to send.
 #[derive(Debug, Default)]
 pub(crate) struct Persist {
     /// Replaces all entries from the first one's index on.
@@ -343,8 +343,8 @@ impl RaftGroup {
         }
     }
 
-    /// Announces a raft snapshot again if a member makes no progress. Raft sends such a member
-    /// nothing else, so without a repetition a member that died meanwhile would wait forever.
+    /// Announces a raft snapshot again to members that have not installed it. Raft sends them no
+    /// entries, so without a repetition a member that restarted meanwhile would wait forever.
     fn repeat_announcements(&mut self) {
         let progress = self.raw.raft.prs().iter();
         let waiting: Vec<NodeId> = progress
@@ -357,6 +357,7 @@ impl RaftGroup {
             *ticks += 1;
             if *ticks > ANNOUNCE_TICKS {
                 *ticks = 0;
+                // After a reported failure, raft sends the announcement again.
                 self.raw.report_snapshot(id.0, SnapshotStatus::Failure);
             }
         }

@@ -40,7 +40,7 @@ enum Phase {
     Bodies { searched_to: Vec<u8> },
 }
 
-/// The sender's view from which all pages come.
+/// The sender's frozen state of the group, from which all pages come.
 struct View {
     id: u64,
     applied: LogPosition,
@@ -62,7 +62,7 @@ pub(crate) struct SnapshotInstall {
     retry_ticks: u32,
     /// The bodies that the last fetch was for.
     last_missing: Vec<ChunkName>,
-    /// Fetches of bodies that failed in a row. Each one selects another source.
+    /// Failed fetches of bodies since `searched_to` last moved. Each one selects another source.
     pub(crate) failed_fetches: usize,
 }
 
@@ -112,6 +112,7 @@ impl SnapshotInstall {
             Phase::Rows { last_key } => {
                 return Ok(InstallStep::FetchPage(PageRequest {
                     group: self.group.0,
+                    // 0 asks the sender to freeze a new view.
                     view: self.view.as_ref().map_or(0, |view| view.id),
                     after: Bytes::copy_from_slice(last_key),
                 }));
@@ -174,7 +175,8 @@ impl SnapshotInstall {
         InstallStep::Process(Box::new(message))
     }
 
-    /// Takes a page and returns the rows to stage. Starts again if the page does not fit.
+    /// Returns the writes that stage a page. `None`: the page is invalid, and the installation
+    /// starts again.
     pub(crate) fn handle_page(&mut self, page: Page) -> Option<Vec<DiskOp>> {
         self.fetch = None;
         let ops = self.stage_page(page);

@@ -94,6 +94,7 @@ fn body_is_never_reported_gone_before_its_entry_is_applied() {
     let mut c = Cluster::new(&[GROUP], &[1, 2, 3], &[]);
     let leader = c.elect(GROUP, None);
     let commit = c.nodes[&leader].status(GROUP).unwrap().commit;
+    // Unlike `add`, `propose` stores no body, so no node has this one.
     let token = c.propose(leader, GROUP, add_chunk(9));
     c.ticks(20);
     assert!(!c.answers.contains_key(&token));

@@ -14,7 +14,7 @@ use tidepool_store_raft::{
 use tidepool_store_state_machine::{Command, Reply, keys, op};
 use tidepool_store_testing::replica::{Replica, Replicas, apply_op, list_groups};
 
-/// A disk that loses unsynced writes in a crash.
+/// A disk that loses unsynced batches in a crash. Bodies always survive.
 #[derive(Clone, Default)]
 pub(crate) struct MemDisk {
     written: Replicas,
@@ -90,7 +90,7 @@ impl Disk for MemDisk {
 
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, MultiRaft<MemDisk>>,
-    /// Envelopes under way, each after its sender and its receiver.
+    /// Envelopes under way: sender, receiver, envelope.
     mail: VecDeque<(u64, u64, Envelope)>,
     /// Messages from the first to the second node are lost.
     pub(crate) broken_links: BTreeSet<(u64, u64)>,
@@ -394,10 +394,12 @@ impl Cluster {
         token
     }
 
+    /// Tells a node whether its disk has space. Writes fail only if [`MemDisk::full`] is set.
     pub(crate) fn set_space(&mut self, node: u64, has_space: bool) {
         self.input(node, Input::Room(has_space));
     }
 
+    /// Tells all nodes which members a group should have. The first voter is the preferred leader.
     pub(crate) fn set_target(&mut self, group: GroupId, voters: &[u64], learners: &[u64]) {
         let target = Target {
             group,

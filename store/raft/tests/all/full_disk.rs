@@ -88,7 +88,7 @@ fn leadership_skips_members_with_full_disks() {
     c.ticks(100);
     assert_eq!(c.leader(GROUP), Some(3));
     write(&mut c, 3, 1);
-    // Node 2 has space again, but only the first target is a preferred leader.
+    // Node 2 has space again, but a leader with space hands over only to the preferred node 1.
     c.set_space(2, true);
     c.ticks(100);
     assert_eq!(
@@ -176,5 +176,6 @@ fn stalled_leader_is_replaced_and_redirects_calls() {
     assert!(matches!(c.answers[&waiting], Err(Rejection::Again(_))));
     assert_eq!(c.leader(GROUP), Some(1));
     write(&mut c, 1, 5);
+    // Chunk 2 is committed despite `Again`: its entry was sent before the leader's write failed.
     expect_on_all(&c, &[1, 2, 4, 5]);
 }

@@ -58,13 +58,16 @@ pub(crate) struct Checker {
 #[derive(Debug, Clone, Copy, Default, serde::Serialize)]
 pub struct Stats {
     pub entries: u64,
+    /// States of replicas that were compared with the reference.
     pub states: u64,
     pub snapshots: u64,
     pub commits: u64,
     pub refused_commits: u64,
     pub reads: u64,
     pub swept: u64,
+    /// Removed checkpoints.
     pub removed: u64,
+    /// Advances of a GC fence, counted for each group.
     pub rounds: u64,
     pub bodies: u64,
     /// Copies of sandboxes that hosts started.
@@ -251,7 +254,8 @@ impl Checker {
         self.report_on_error(result);
     }
 
-    /// Checks that a node has the bodies of all needed chunks whose rows it has.
+    /// Checks that a node has the body of each needed chunk whose last addition it has applied. A
+    /// damaged body passes.
     pub(crate) fn check_bodies(
         &mut self,
         node: NodeId,
@@ -287,7 +291,7 @@ impl Checker {
         }
     }
 
-    /// Returns the chunks that live checkpoints need.
+    /// Returns the chunks that live checkpoints, recorded outputs and images need.
     pub(crate) fn needed_chunks(&self) -> impl Iterator<Item = &ChunkName> {
         self.needed.names()
     }
@@ -360,7 +364,7 @@ impl Checker {
         })
     }
 
-    /// Returns a hash of everything committed.
+    /// Returns a hash of each reference's applied index and rows.
     pub(crate) fn fingerprint(&self) -> u64 {
         self.references.iter().fold(0, |h, (group, reference)| {
             let mut bytes = group.0.to_le_bytes().to_vec();
@@ -391,6 +395,7 @@ impl WriteObserver for Checker {
             ));
         }
         for next in reference.replica.applied.indexes_to(index) {
+            // `from` is `None` for a raft snapshot, which must not be ahead of the reference.
             let Some(entry) = replica.entries.get(&next).filter(|_| from.is_some()) else {
                 return self.report_violation(format!(
                     "node {node} has a state of group {group} at {index}, but no node applied entry {next}"

@@ -59,7 +59,7 @@ impl NeededChunks {
         *highest = round.max(*highest);
     }
 
-    /// Applies a changed row of a group that is in this GC round.
+    /// Applies a changed row. `round` is the present GC round of the row's group.
     pub(super) fn apply_change(
         &mut self,
         group: GroupId,

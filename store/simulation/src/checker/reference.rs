@@ -19,7 +19,7 @@ use crate::rng::hash;
 /// The description of two different states takes no more keys once it has this many bytes.
 const DIFFERENCE_LEN: usize = 300;
 
-/// A row that an entry changed.
+/// A row that an entry changed. `None` means that the row is absent.
 pub(super) struct RowChange {
     pub(super) key: Vec<u8>,
     pub(super) old: Option<Vec<u8>>,
@@ -115,6 +115,7 @@ impl Reference {
         let outcome = apply(GroupKind::of(self.group), &self.replica, command);
         if let Some(op::Op::Commit(commit)) = &command.op {
             stats.refused_commits += u64::from(outcome.result.is_err());
+            // Only a commit that writes counts as a success: a repeated one changes nothing.
             self.check_commit(commit, !outcome.writes.is_empty())?;
         }
         if let Some(op::Op::AdvanceFence(_)) = &command.op {

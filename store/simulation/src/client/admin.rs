@@ -71,7 +71,7 @@ impl SimClient {
 
     async fn replace_lost_node(&self, node: NodeId, state: NodeState) -> RequestResult<()> {
         if state != NodeState::Removed {
-            // The replacement comes first.
+            // A replacement, if there is one, is added before the removal.
             if !self.env.is_ending.get() && self.chance(60) {
                 self.add_node().await?;
             }
@@ -83,7 +83,7 @@ impl SimClient {
         Ok(())
     }
 
-    /// Removes a draining node that no group has as a member any more, or makes it active again.
+    /// Removes a draining node that no shard has as a member any more, or makes it active again.
     async fn finish_draining(&self, node: NodeId) -> RequestResult<()> {
         if self.env.is_ending.get() || self.chance(30) {
             self.set_node_state(node, NodeState::Active).await?;
@@ -112,6 +112,7 @@ impl SimClient {
         self.propose_node_state(node, NodeState::Active, true).await
     }
 
+    /// With `only_joining`, a draining node does not become active again.
     async fn propose_node_state(
         &self,
         node: NodeId,
@@ -120,6 +121,7 @@ impl SimClient {
     ) -> RequestResult<()> {
         let set = op::Op::SetNode(op::SetNode {
             node: node.0,
+            // An empty address keeps the present one.
             addr: String::new(),
             state: state.code(),
             only_joining,

@@ -1,6 +1,6 @@
 //! A garbage collector: runs the steps of a round as `store/node/src/gc` does.
 //!
-//! A collector may die after any step, and two may run at once.
+//! A collector may die between steps, and two may run at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::messages::{Answer, Query, RequestError, RequestResult};
 
 const NAMES_PER_SWEEP: usize = 4;
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn collector(client: SimClient) -> Task {
     Box::pin(async move {
         loop {

@@ -1,4 +1,4 @@
-//! A client that ends expired sessions.
+//! A client that ends expired upload sessions.
 
 use tidepool_proto::GroupId;
 use tidepool_store_state_machine::op;
@@ -6,7 +6,7 @@ use tidepool_store_state_machine::op;
 use super::{SimClient, Task};
 use crate::messages::{Answer, Query};
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn expirer(client: SimClient) -> Task {
     Box::pin(async move {
         loop {

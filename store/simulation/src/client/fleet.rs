@@ -36,7 +36,7 @@ struct HostDaemon<'a> {
     copies: BTreeMap<SandboxId, u64>,
 }
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn fleet_host(client: SimClient) -> Task {
     Box::pin(async move {
         let host = HostId([client.id as u8; 16]);
@@ -129,6 +129,7 @@ impl HostDaemon<'_> {
             let Ok(id) = assignment.sandbox.as_ref().try_into().map(SandboxId) else {
                 continue;
             };
+            // `leaving` names the previous holder. The new one waits until that host has left.
             if assignment.leaving == self.host.0[..] {
                 self.stop_copy(id);
                 self.leave(assignment).await;
@@ -164,6 +165,7 @@ impl HostDaemon<'_> {
         checker.start_copy(id, self.host, now_us, until_us);
     }
 
+    /// Tells the store that this host does not run the sandbox, and that another one should.
     async fn leave(&self, assignment: &Assignment) {
         let leave = Op::LeaveSandbox(LeaveSandbox {
             sandbox: assignment.sandbox.clone(),

@@ -48,7 +48,7 @@ struct ForkSource {
     round: GcRound,
 }
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn host(client: SimClient) -> Task {
     Box::pin(async move {
         loop {
@@ -68,6 +68,7 @@ pub(crate) fn host(client: SimClient) -> Task {
 }
 
 impl SimClient {
+    /// Acquires a known sandbox or creates one. `None`: the sandbox is gone, or the name is taken.
     async fn obtain_sandbox(&self) -> RequestResult<Option<HeldSandbox>> {
         let known = self.env.directory.borrow().sandboxes.clone();
         match self.pick(&known) {
@@ -101,8 +102,8 @@ impl SimClient {
         }))
     }
 
-    /// Reserves a name, and takes it from a sandbox that was never created. Returns false if an
-    /// existing sandbox has it.
+    /// Reserves a name, and takes it from a sandbox that does not exist. Returns false only if an
+    /// existing sandbox has it; after three lost races it returns true without the name.
     async fn reserve_name(&self, name: &str, id: SandboxId) -> RequestResult<bool> {
         let mut replacing = Bytes::new();
         for _ in 0..3 {
@@ -150,6 +151,7 @@ impl SimClient {
         Ok(Some(HeldSandbox {
             id,
             epoch,
+            // `last_turn` is 0 both before and after the first turn.
             next_turn: TurnNo(state.last_turn.0 + u64::from(state.turns > 0)),
             head: state.head,
         }))

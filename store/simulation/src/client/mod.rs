@@ -4,7 +4,7 @@
 //! of the cluster only its replies and a [`Directory`].
 //!
 //! - `host`: creates and acquires sandboxes and commits turns, with `upload`
-//! - `reader`, `remover`, `expirer`: read everything, remove old checkpoints, end old sessions
+//! - `reader`, `remover`, `expirer`: read rows and bodies, remove old checkpoints, end old sessions
 //! - `fleet`: renews the lease of a host and runs copies of sandboxes
 //! - `collector`: runs rounds of garbage collection
 //! - `admin`: changes the membership of the cluster
@@ -83,7 +83,7 @@ pub(crate) struct Directory {
     pub(crate) finished_operations: u64,
     /// The last known leader of each group.
     pub(crate) leaders: BTreeMap<GroupId, NodeId>,
-    /// The members of each group, in any node's view.
+    /// The members of each group, in any node's view, without the meta group's learners.
     pub(crate) members: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
@@ -190,6 +190,7 @@ impl SimClient {
     async fn sleep(&self, us: u64) {
         let call = self.new_call();
         self.push_effect(Effect::Sleep { call, us });
+        // A sleep is a call that always ends with `RequestError::Timeout`.
         let _ = self.wait_for_reply(call).await;
     }
 

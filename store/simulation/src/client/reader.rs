@@ -7,7 +7,7 @@ use tidepool_store_state_machine::keys;
 use super::{SimClient, Task};
 use crate::messages::{Answer, Query, Request, RequestResult};
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn reader(client: SimClient) -> Task {
     Box::pin(async move {
         loop {

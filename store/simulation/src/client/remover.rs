@@ -8,7 +8,7 @@ use tidepool_store_state_machine::{Reply, op};
 use super::{SimClient, Task};
 use crate::messages::{Answer, History, Query, RequestResult};
 
-/// Runs until the world ends.
+/// Runs until the world stops its clients.
 pub(crate) fn remover(client: SimClient) -> Task {
     Box::pin(async move {
         loop {

@@ -130,6 +130,7 @@ impl SimClient {
             let group = self.env.shards.of_chunk(name);
             by_group.entry(group).or_default().push(*name);
         }
+        // For `lower`, `NONE` is higher than any round.
         let mut lowest_round = GcRound::NONE;
         let mut missing: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
         for (group, names) in by_group {
@@ -180,6 +181,7 @@ impl SimClient {
         else {
             return Err(RequestError::Conflict);
         };
+        // The reply lists positions in `names`, not chunk names.
         let is_missing = |i: usize| missing.contains(&(i as u32));
         let present = names.iter().enumerate().filter(|(i, _)| !is_missing(*i));
         let present = present.map(|(_, name)| name);
@@ -263,6 +265,6 @@ impl SimClient {
 /// The reply to a pin.
 struct PinnedChunks {
     missing: Vec<ChunkName>,
-    /// The GC round that the other chunks carry.
+    /// The GC round in which the present chunks are now pinned.
     round: GcRound,
 }

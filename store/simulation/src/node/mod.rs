@@ -1,4 +1,4 @@
-//! [`Node`]: the production raft core over a simulated disk, and the part of a store around it.
+//! [`Node`]: the production raft core over a simulated disk, with a stand-in for `store/node`.
 //!
 //! Messages wait in an inbox. The world calls [`Node::process_inbox`], which hands them to the
 //! core, lets it write to the disk, and executes its actions. The node is then busy for as long as
@@ -124,13 +124,14 @@ pub(crate) struct Node {
     puts: BTreeMap<CallToken, PendingPut>,
     snapshot_views: BTreeMap<u64, SnapshotView>,
     last_token: CallToken,
-    /// The encoded list of nodes for which the node last ordered placements.
+    /// The encoded list of nodes for which [`Node::order_placements`] last gave orders. `None`
+    /// makes it repeat them.
     placed_cluster: Option<Vec<u8>>,
     removed_nodes: BTreeSet<NodeId>,
     leases: Leases,
     /// Pending reads that each start a supervisor pass.
     supervisions: BTreeSet<CallToken>,
-    /// The time that leases are measured with.
+    /// The time that leases are measured with: the world's true time, unaffected by `clock`.
     uptime: Duration,
     ticks: u64,
     pub(crate) output: Vec<Outbound>,

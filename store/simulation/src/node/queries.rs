@@ -46,6 +46,7 @@ pub(super) fn answer(
         Query::Roots { round, after } => read_roots(replica, group, *round, after),
         Query::OldChunks { round, after } => read_old_chunks(replica, *round, after),
         Query::Sessions => Ok(read_sessions(replica)),
+        // Never reached: `Links` is answered above, and `Lease` by the caller.
         Query::Links(_) | Query::Lease { .. } => Err(RequestError::Conflict),
     }
 }
@@ -120,7 +121,7 @@ struct RootScan<'a> {
 }
 
 impl RootScan<'_> {
-    /// Whether a row still counts: it exists, or was removed in this round or later.
+    /// Whether a row's chunks must be marked: it is not removed, or only since this round began.
     fn is_live(&self, removed: Option<GcRound>) -> bool {
         removed.is_none_or(|at| at >= self.round)
     }

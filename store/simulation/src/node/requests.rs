@@ -112,6 +112,7 @@ impl Node {
         let input = Input::Propose {
             group,
             token,
+            // The raft core replaces the 0 with the present time.
             command: Box::new(Command::new(0, op)),
         };
         self.raft.handle(now_ms, input)
@@ -191,7 +192,7 @@ impl Node {
         let attempts = self.puts.get(&id).map(|p| p.attempts);
         if can_retry && attempts.is_some_and(|r| r < MAX_PUT_ATTEMPTS) {
             self.store_and_propose_put(now_ms, id)?;
-            // Fetch 0 does not exist. The input only schedules another run for the new proposal.
+            // Fetch 0 does not exist. The input only makes the node process the new proposal soon.
             self.output
                 .push(Outbound::ToSelf(Inbound::FetchTimeout(FetchId::default())));
             return Ok(());

@@ -96,8 +96,8 @@ impl Cluster {
         disks.filter(|disk| checker.has_copy(name, disk)).count()
     }
 
-    /// Whether the cluster can survive the loss of a node: every group keeps a majority of its
-    /// voters, in each node's list of them, and every recorded chunk a copy elsewhere.
+    /// Whether the cluster can survive the loss of a node: each known list of voters keeps a
+    /// majority and at least two, and each recorded chunk has a whole body elsewhere.
     pub(super) fn can_lose(&self, node: NodeId) -> bool {
         let survives = |id: &NodeId| {
             let machine = self.machines.get(id);

@@ -6,9 +6,9 @@ use tidepool_proto::NodeId;
 
 use super::World;
 
-/// Clients continue for this long after the last fault.
+/// Clients continue for at least this long after the last fault.
 const CLIENTS_CONTINUE_US: u64 = 6_000_000;
-/// The longest time until a client makes progress, and then until the replicas converge.
+/// The limit of each wait: for a client's progress, for running sandboxes, for equal replicas.
 const MAX_CONVERGENCE_US: u64 = 240_000_000;
 const SCRUB_INTERVAL_US: u64 = 3_000_000;
 const CHECK_INTERVAL_US: u64 = 200_000;

@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    /// Schedules a run in which the node processes its inbox, unless one is scheduled.
+    /// Schedules the processing of a node's inbox, unless it is scheduled already.
     fn schedule_run(&mut self, id: NodeId) {
         let delay = self.rng.below(400);
         let Some(machine) = self.cluster.machines.get_mut(&id) else {

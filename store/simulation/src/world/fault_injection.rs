@@ -141,6 +141,7 @@ impl World {
     fn slow_disk_down(&mut self, node: NodeId) {
         let slow_us = self.rng.between(20_000, 400_000);
         if let Some(disk) = self.cluster.disk_mut(node) {
+            // The disk may be slow already. The end of this fault must not restore that speed.
             let sync_us_before = disk.sync_us.min(HEALTHY_SYNC_US);
             disk.sync_us = slow_us;
             self.begin_lasting(LastingFault::SlowDisk {
@@ -166,6 +167,7 @@ impl World {
 
     fn random_group(&mut self) -> GroupId {
         let shards = u64::from(self.cluster.node_env.shards.shards());
+        // Group 0 is the meta group; the shards count from 1.
         GroupId(self.rng.below(shards + 1) as u32)
     }
 

@@ -21,7 +21,9 @@ pub(super) enum Process {
 pub(super) struct Machine {
     pub(super) process: Process,
     pub(super) clock: Clock,
+    /// The end of the process's pause, in microseconds of the world's time; 0 for no pause.
     pub(super) paused_until: u64,
+    /// The number of starts. A *run* is one life of the process.
     runs: u64,
 }
 
@@ -86,6 +88,7 @@ impl World {
         let Some(machine) = self.cluster.machines.get_mut(&id) else {
             return;
         };
+        // `Lost` is a placeholder while the disk moves into the new node.
         let disk = match std::mem::replace(&mut machine.process, Process::Lost) {
             Process::Down(disk) => *disk,
             other => {

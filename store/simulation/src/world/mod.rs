@@ -146,7 +146,7 @@ impl World {
         self.trace_hash.add(self.now_us, kind, a, b);
     }
 
-    /// Looks at all nodes together, and tells the clients which nodes and members there are.
+    /// Checks that no chunk is lost, and tells the clients which nodes and members there are.
     fn inspect(&self) {
         let mut directory = self.client_env.directory.borrow_mut();
         directory.nodes = self.cluster.list_nodes();

@@ -5,7 +5,7 @@ use tidepool_store_raft::{Body, Envelope};
 use crate::messages::Packet;
 use crate::rng::hash;
 
-/// A hash over all events. Two runs of a seed are equal if their hashes are.
+/// A hash over all events. Two runs of one seed must have the same hash.
 pub(super) struct TraceHash(u64);
 
 impl TraceHash {

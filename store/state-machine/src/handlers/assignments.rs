@@ -1,8 +1,8 @@
 //! Assignments: which host runs a sandbox.
 //!
 //! A sandbox moves from a living host in two steps. The old host becomes the *leaving* one, and the
-//! new holder waits until the old host has stopped its copy. A lost or removed host has frozen its
-//! copy before its lease ended, so nobody waits for it.
+//! new holder waits until the old host has stopped its copy. Nobody waits for a lost host: it froze
+//! its copy before its lease ended. The store's API removes only hosts that are lost or empty.
 //!
 //! An assignment has the domain of its sandbox. Only hosts of that domain can hold it.
 
@@ -82,7 +82,7 @@ pub(crate) fn assign_sandbox(
             Some(holder) => encode_id(Some(holder)),
             None => before.origin,
         },
-        // Refusals count until the sandbox has run somewhere, or was stopped.
+        // Hosts that failed to restore the sandbox stay listed only while it seeks a holder.
         refused_by: match holder {
             None if before.wanted => before.refused_by,
             _ => Bytes::new(),
@@ -111,7 +111,8 @@ fn check_new_holder(state: &dyn KvRead, host: HostId, domain: &DomainId) -> Resu
     }
 }
 
-/// Notes that a host does not run a sandbox any more.
+/// Notes that a host does not run a sandbox any more. With `c.wanted`, another host shall run it.
+/// Without it, the sandbox stays stopped.
 pub(crate) fn leave_sandbox(
     state: &dyn KvRead,
     c: &LeaveSandbox,

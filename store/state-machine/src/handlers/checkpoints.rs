@@ -2,6 +2,8 @@
 //!
 //! A removal names the change count of the history that it was planned on. If the history has
 //! changed since, nothing is removed. The head of a sandbox and kept checkpoints are never removed.
+//!
+//! Only operators may send these commands, so the handlers check no domain.
 
 use tidepool_proto::wire::{MAX_NAMES, request};
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo};
@@ -128,7 +130,8 @@ fn check_removable(
     Ok(())
 }
 
-/// Marks a manifest as removed. It stays a root until the next fence: a fork may be reading it.
+/// Marks a manifest as removed. Its chunks stay until the fence passes `round`, because a fork may
+/// be reading them.
 fn mark_removed(
     state: &dyn KvRead,
     id: &SandboxId,

@@ -5,7 +5,8 @@
 //!
 //! 1. **Begin** R in every group: pins, additions and removals carry R from now on.
 //! 2. **Advance the fence** to R in every group: commits based on an older round are refused.
-//! 3. **Mark** every chunk that is reachable from the roots.
+//! 3. **Mark** every chunk that is reachable from the *roots*: manifests, turn records and images,
+//!    including those removed in round R or later.
 //! 4. **Sweep** every shard: delete unmarked chunks with a stamp before R.
 //! 5. **Purge** the records of everything that was removed before the fence.
 //!

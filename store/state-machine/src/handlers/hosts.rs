@@ -14,7 +14,7 @@ use crate::kv::KvRead;
 use crate::refusal::Refusal;
 use crate::reply::Reply;
 
-/// The most bytes of a short text in a host's profile, such as its kernel version.
+/// The most bytes of a short text in a host's `HostProfile`, such as its kernel version.
 const MAX_PROPERTY: usize = 128;
 
 pub(super) fn parse_host_id(bytes: &[u8]) -> Result<HostId, Refusal> {
@@ -103,7 +103,7 @@ fn check_host(host: &Host) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Changes the state of a host. Only the run whose lease expired can be declared lost.
+/// Changes the state of a host. To declare it lost, the command must name its current run.
 pub(crate) fn set_host_state(state: &dyn KvRead, c: &op::SetHostState) -> HandlerResult {
     let id = parse_host_id(&c.host)?;
     let Some(new) = HostState::of(c.state) else {

@@ -66,7 +66,8 @@ pub(crate) fn remove_image(
     if !scope.includes(&ImageState::decode(&value)?.domain) {
         return Err(missing());
     }
-    // The record stays as a root until the next fence: a commit may be based on this image.
+    // A commit may be based on this image. The grave, a copy of the record, keeps its chunks until
+    // the fence passes this round.
     let tail = keys::image_grave_tail(load_gc_state(state)?.round, &value);
     let grave = Write::Put {
         key: keys::image_grave(&tail),

@@ -152,6 +152,7 @@ pub(crate) fn acquire_sandbox(
     let Some(mut sandbox) = load_sandbox_within(state, &id, scope)? else {
         return Err(missing_sandbox(&id));
     };
+    // A repeated request carries the same token and gets the same epoch.
     if sandbox.token == token {
         return accept_unchanged(Reply::Epoch(sandbox.epoch));
     }
@@ -242,7 +243,7 @@ pub(crate) fn remove_sandbox(
         key: keys::tombstone(&id),
         value: tombstone.encode(),
     });
-    // Manifests and turns stay as roots until the next fence: a fork may be reading them.
+    // Manifests and turns stay until the fence passes this round: a fork may be reading them.
     for table in [Table::Checkpoint, Table::Key, Table::Keep] {
         writes.push(Write::DeletePrefix {
             prefix: keys::of_sandbox(table, &id),
@@ -374,7 +375,7 @@ fn check_repeated_commit(state: &dyn KvRead, new: &NewTurn<'_>) -> HandlerResult
 }
 
 /// Refuses a commit whose chunks may have been collected. It must name the lowest collection round
-/// of all replies that it used, an existing checkpoint with the same chunks, or both.
+/// of all replies that it used, an existing checkpoint whose chunks it reuses, or both.
 fn check_chunks_protected(state: &dyn KvRead, new: &NewTurn<'_>) -> Result<(), Refusal> {
     let c = new.command;
     let names_chunks = new.checkpoint.is_some() || !new.header.links.is_empty();

@@ -197,6 +197,7 @@ async fn set_rule(args: SetArgs, ui: Ui) -> Result<(), Failure> {
         ));
     }
     let mut all = fetch_rules(&client).await?;
+    // `None` removes the rule of this scope.
     all.set_rule(scope, (!args.clear).then_some(keep));
     client.set_retention_rules(all.encode()).await?;
     show_rules(&client, ui).await

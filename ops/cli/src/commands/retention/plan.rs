@@ -63,7 +63,8 @@ async fn fetch_histories(client: &Client) -> Result<Vec<SandboxHistory>, Failure
             labels: read_labels(&record)?,
             name: record.name,
             domain,
-            // Read before the checkpoints: a change in between makes the plan stale, not wrong.
+            // This counter was read before the checkpoints, so a change in between makes `apply`
+            // refuse the plan.
             changes: record.changes,
             head: record.head,
             checkpoints,
@@ -196,7 +197,8 @@ pub(super) async fn apply_plan(store: &StoreArgs, path: &Path, ui: Ui) -> Result
     for sandbox in &plan.sandboxes {
         let to_remove: Vec<CheckpointId> = sandbox.checkpoints_to_remove().collect();
         let removed_before = done.removed;
-        // Each request increases the sandbox's number of changes by one.
+        // The store refuses a request unless `changes` equals the sandbox's change counter.
+        // Each request raises that counter by one.
         for (at, part) in to_remove.chunks(BATCH).enumerate() {
             let changes = sandbox.changes + at as u64;
             match client

@@ -1,6 +1,6 @@
 //! One collection: begins a round in every group, marks reachable chunks, and sweeps the rest.
 //!
-//! `Collector::run` creates one for each order.
+//! `Collector::run` creates one for each `GcRun` request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +101,7 @@ impl Collection {
 
     /// Begins a new round in every group, waits for open uploads, and then moves every fence.
     async fn begin_round(&mut self, grace_ms: u64) -> Result<(), RequestError> {
+        // The token makes a repeated proposal return the same round.
         let token: [u8; 16] = rand::random();
         let start = op::Op::StartRound(op::StartRound {
             token: Bytes::copy_from_slice(&token),
@@ -143,7 +144,8 @@ impl Collection {
         Ok(())
     }
 
-    /// Waits until no upload from an earlier round is open, or the grace period is over.
+    /// Waits until no upload from an earlier round is open, or the grace period is over. Sees only
+    /// the uploads in shards that have a replica on this node.
     async fn wait_for_uploads(&mut self, grace_ms: u64) -> Result<(), RequestError> {
         let end = tokio::time::Instant::now() + Duration::from_millis(grace_ms);
         loop {
@@ -161,7 +163,8 @@ impl Collection {
         }
     }
 
-    /// Sweeps the old chunks of a group that are not marked.
+    /// Sweeps a group's unmarked chunks, except those added or pinned since the round began. A dry
+    /// run only counts.
     async fn sweep_group(&mut self, group: GroupId, marks: &MarkSet) -> Result<(), RequestError> {
         let mut after = Bytes::new();
         loop {

@@ -32,7 +32,8 @@ pub(super) struct Marker<'a> {
     /// Checkpoints that count as removed, sorted.
     removed_checkpoints: &'a Bytes,
     marks: MarkSet,
-    /// Chunks with links that were visited.
+    /// Visited chunks that have links. `marks` cannot serve for this: a false positive would skip
+    /// the links of a needed chunk.
     visited: HashSet<ChunkName>,
     /// Reached chunks whose links are not read yet.
     pending: Vec<ChunkName>,

@@ -64,7 +64,7 @@ impl Collector {
                 r.grace_ms
             )));
         }
-        // Only the leader of the meta group collects.
+        // Only the leader of the meta group collects. This empty read fails on other nodes.
         self.context.read_group(GroupId::META, |_| Ok(())).await?;
         let running = self
             .latest
@@ -81,7 +81,8 @@ impl Collector {
         encode_report(&started)
     }
 
-    /// Returns this node's latest report, or the latest one that the cluster has stored.
+    /// Returns this node's latest report, even if another node has collected since. Without one,
+    /// returns the report that the meta group has stored.
     pub(crate) async fn report(&self) -> Result<response::Op, RequestError> {
         if let Some(latest) = self.latest.get() {
             return encode_report(&latest);

@@ -105,6 +105,7 @@ struct RootPage<'a> {
     /// Checkpoints that count as removed, sorted.
     removed_checkpoints: Bytes,
     names: BytesMut,
+    /// Number of records that added at least one name.
     items: u64,
     purge: op::Purge,
     purged_sandboxes: BytesMut,
@@ -114,7 +115,8 @@ struct RootPage<'a> {
 }
 
 impl RootPage<'_> {
-    /// Whether a record is a root. A record removed since the round began still counts.
+    /// Whether a record is a root. `removed_in` is `None` unless the record was removed. A record
+    /// removed since the round began still counts; in a dry run, no removed record does.
     fn is_root(&self, removed_in: Option<GcRound>) -> bool {
         removed_in.is_none_or(|round| self.round != GcRound::NONE && round >= self.round)
     }
@@ -127,7 +129,8 @@ impl RootPage<'_> {
         self.items += u64::from(self.names.len() > before);
     }
 
-    /// Returns the round in which a sandbox was removed, if it was.
+    /// Returns the round in which a sandbox was removed, if it was. Also adds the sandbox to the
+    /// purge if it was removed before this round.
     fn find_removal(&mut self, id: SandboxId) -> Result<Option<GcRound>, RequestError> {
         if let Some((last, removed_in)) = self.last_sandbox
             && last == id
@@ -203,7 +206,7 @@ impl RootPage<'_> {
         Ok(())
     }
 
-    /// Encodes the page. `next` is the cursor of the following one.
+    /// Encodes the page. `next` is the cursor of the following one, or empty after the last.
     fn finish(mut self, next: Bytes) -> response::GcNames {
         self.purge.sandboxes = self.purged_sandboxes.freeze();
         self.purge.checkpoints = self.purged_checkpoints.freeze();
@@ -332,7 +335,8 @@ pub(crate) async fn read_links(
         .await
 }
 
-/// Reads a page of the chunks that were neither added nor pinned since the round began.
+/// Reads a page of the chunks that were neither added nor pinned since the round began. For a dry
+/// run, all chunks count as old.
 pub(crate) async fn read_old_chunks(
     context: &Arc<NodeContext>,
     r: request::GcPage,

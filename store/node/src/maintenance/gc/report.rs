@@ -48,7 +48,8 @@ pub struct GcReport {
     /// The part of the garbage that was deleted. Uploads may have pinned the rest meanwhile.
     pub swept: u64,
     pub swept_bytes: u64,
-    /// Uploads that were still open after the grace period. They have to pin their chunks again.
+    /// Uploads in this node's shards that were still open after the grace period. They have to pin
+    /// their chunks again.
     pub interrupted: u64,
     /// The reason for a failure.
     pub error: Option<String>,

@@ -25,7 +25,7 @@ pub(crate) enum DriverError {
     /// There is no decision yet. A retry may help.
     #[error("{0}")]
     Again(&'static str),
-    /// Another node leads the group.
+    /// This node does not lead the group. `leader` is `None` if this node knows no leader.
     #[error("group {group} is led by another node")]
     NotLeader {
         group: GroupId,
@@ -128,7 +128,8 @@ impl DriverHandle {
         result
     }
 
-    /// Waits until the group's state shows everything acknowledged before.
+    /// Waits until the group's state shows all writes acknowledged so far. Fails unless this node
+    /// leads the group.
     pub(crate) async fn sync_read(&self, group: GroupId) -> Result<(), DriverError> {
         let (answer, result) = oneshot::channel();
         self.send(Input::Read { group, answer });
@@ -169,7 +170,7 @@ impl DriverHandle {
     }
 
     /// Deletes bodies that have no row and that nothing in progress needs. The group need not be on
-    /// this node. Returns the number of deleted names, which may include some without a body.
+    /// this node. The returned count may include names that were held or had no body.
     pub(crate) async fn delete_orphans(&self, group: GroupId, names: Vec<ChunkName>) -> u64 {
         let (deleted, result) = oneshot::channel();
         self.send(Input::DeleteOrphans {

@@ -37,7 +37,7 @@ use snapshot_views::SnapshotViews;
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// Number of inputs taken between two writes.
 const MAX_INPUTS: usize = 1024;
-/// Number of missed ticks that are made up for. After a longer delay, the clock restarts.
+/// Number of missed ticks that are made up for. After a longer delay, all missed ticks are skipped.
 const MAX_MISSED_TICKS: u32 = 3;
 
 /// Reaches other nodes. No method may block; a message that cannot be sent is dropped.

@@ -59,6 +59,7 @@ impl SnapshotViews {
         if self.open.len() >= MAX_VIEWS {
             return Err(format!("{MAX_VIEWS} raft snapshots are already being read"));
         }
+        // Skip 0: a request with view 0 asks for a new view.
         self.last_id = self.last_id.wrapping_add(1).max(1);
         let id = self.last_id;
         let head = Page { view: id, ..head };

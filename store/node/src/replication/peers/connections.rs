@@ -104,7 +104,7 @@ impl Peers {
     }
 
     /// Sets the other members of the cluster. Connects to the ones with lower ids, which leaves one
-    /// connection per pair, and disconnects former members.
+    /// connection per pair. Disconnects every unlisted node, even one that has just joined.
     pub(crate) fn set_nodes(&self, nodes: &[(NodeId, SocketAddr)]) {
         let mut connections = self.lock();
         if connections.closed {
@@ -214,7 +214,8 @@ impl Peers {
         }
     }
 
-    /// Queues a body that the peer will need soon, or drops it like [`Peers::send`].
+    /// Queues a body that the peer will need soon. Drops it, without counting that, if the peer is
+    /// not connected or its queue is full.
     pub(crate) fn push(&self, to: NodeId, name: ChunkName, body: &Bytes) {
         let connections = self.lock();
         let Some(peer) = connections.peers.get(&to) else {

@@ -2,7 +2,7 @@
 //! the same time.
 //!
 //! A push is only an optimisation and may be dropped at any point. Followers fetch missing bodies
-//! ([`super::transport`]), after waiting for pushes of the same names, so no body is sent twice.
+//! ([`super::transport`]), but first wait briefly for arriving pushes of the same names.
 //!
 //! A push is one stream: a frame with a [`PushHead`], then the bodies.
 
@@ -158,7 +158,7 @@ impl IncomingPushes {
         }))
     }
 
-    /// Waits until none of these names is arriving. Returns whether one was.
+    /// Waits for the latest push that is arriving now for each name. Returns whether there was any.
     pub(crate) async fn wait_for(&self, names: &[ChunkName]) -> bool {
         let arriving = self.with_arriving(|all| {
             let mut found: Vec<watch::Receiver<()>> = Vec::new();

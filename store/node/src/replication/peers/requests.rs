@@ -30,7 +30,8 @@ pub(super) fn answer_bodies(
             names.len()
         ));
     }
-    // Read the index before the rows: only a later entry can bring back a row that is missing then.
+    // Read the applied index before the rows. If it has reached `request.index`, a missing row
+    // means that the chunk was swept, not that this node lags.
     let applied = raft_log::applied_index(db, request.group).map_err(|e| e.to_string())?;
     let knows_gone = applied.is_some_and(|a| a >= request.index);
     let (mut found, mut bodies, mut gone) = (Vec::new(), Vec::new(), Vec::new());

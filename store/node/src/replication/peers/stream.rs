@@ -26,7 +26,7 @@ use super::push::{BULK_PRIORITY, IncomingPush, PUSH};
 const CONTROL: u8 = 1;
 const REQUEST: u8 = 2;
 const CONTROL_PRIORITY: i32 = 1;
-/// Size limit of a control frame, in bytes.
+/// Size at which the sender begins a new control frame, in bytes. A single message may exceed it.
 const MAX_CONTROL_FRAME: usize = 4 << 20;
 const MAX_FRAME_MESSAGES: usize = 4096;
 /// Memory that a queued message takes besides its content, in bytes.
@@ -50,7 +50,7 @@ pub(crate) trait Inbox: Send + Sync + 'static {
     ) -> Pin<Box<dyn Future<Output = Result<Bytes, String>> + Send + '_>>;
     /// Accepts a push, or returns `None` if it is not wanted now. An error ends the connection.
     fn accept_push(&self, from: NodeId, head: Bytes) -> Result<Option<IncomingPush>, String>;
-    /// Stores the valid bodies of a push.
+    /// Stores the bodies of a push that this node needs. Stores none if one of those is damaged.
     fn store_push(
         &self,
         from: NodeId,

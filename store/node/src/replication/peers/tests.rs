@@ -159,7 +159,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
     let (one, two) = create_two_pkis(dir.path());
     let (one, two) = (TestNode::start(ONE, one), TestNode::start(TWO, two));
     let all = [one.id_and_addr(), two.id_and_addr()];
-    // The node with the lower id waits to be called.
+    // The nodes are not connected yet, so this message is dropped.
     one.peers
         .send(TWO, Bytes::from_static(b"nobody hears this"));
     assert_eq!(one.peers.dropped_messages(), 1);
@@ -216,7 +216,7 @@ async fn two_nodes_exchange_everything_over_one_connection() {
         assert_eq!((*from, body), (ONE, &Bytes::from(vec![n; 3 << 20])));
     }
     wait_until("room again", || two.recorder.pushes.is_idle()).await;
-    // A lost connection is made again, except to a former member.
+    // Node 1 closes the connection, and node 2 dials again.
     one.peers.set_nodes(&[]);
     one.peers.set_nodes(&all[1..]);
     wait_until("a new connection", || {

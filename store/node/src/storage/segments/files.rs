@@ -187,7 +187,7 @@ pub(super) fn write_all_at(
 
 /// Reads `len` bytes at `offset`, or returns `None` if the file is too short.
 pub(super) fn read_at(file: &File, offset: u64, len: usize) -> io::Result<Option<Vec<u8>>> {
-    // Not zeroed: that would cost as much as reading.
+    // The buffer is not zeroed first: that would cost as much as reading.
     let mut out = Vec::with_capacity(len);
     while out.len() < len {
         let at = offset + out.len() as u64;

@@ -31,7 +31,8 @@ pub(super) struct SegmentLog {
     pub(super) db: Db,
     pub(super) files: SegmentFiles,
     pub(super) options: SegmentOptions,
-    /// Held from writing a batch until it is indexed. Taken before `rows`.
+    /// Locked from writing a batch until it is indexed, and before `rows`.
+    /// `None`: recovery found no segment to append to, so the next append creates one.
     pub(super) open: Mutex<Option<OpenSegment>>,
     /// Held while the index changes.
     pub(super) rows: Mutex<BTreeMap<u32, SegmentRow>>,
@@ -117,7 +118,7 @@ impl SegmentLog {
     }
 
     pub(super) fn put(&self, bodies: &[(ChunkName, Bytes)]) -> Result<(), DbError> {
-        // Two uploads may bring the same chunk in one batch.
+        // Two uploads may bring the same chunk in one batch. The first body wins.
         let mut seen = HashSet::with_capacity(bodies.len());
         let bodies: Vec<(ChunkName, &[u8])> = bodies
             .iter()
@@ -172,7 +173,7 @@ impl SegmentLog {
                 Ok(())
             }
             Err(DbError::Full(why)) => {
-                // Records that are not indexed do not exist: free their space.
+                // `Full` promises that nothing is stored, and recovery would index these records.
                 self.discard_unindexed(open)?;
                 Err(DbError::Full(why))
             }
@@ -248,7 +249,7 @@ impl SegmentLog {
             });
             let old = match old {
                 Ok(old) => old,
-                // The old segment's `live_bytes` stays too high until that segment is rewritten.
+                // The old segment is unknown, so its `live_bytes` stays too high.
                 Err(DbError::Corruption(why)) => {
                     tracing::error!(%why, "replaced a damaged index entry");
                     None

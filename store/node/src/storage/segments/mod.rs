@@ -9,7 +9,7 @@
 //! - records before a segment's `indexed_until` were *promised* (reported as stored), so damage
 //!   there is an error; later ones were not, so a torn record there is cut off;
 //! - an index entry is durably gone before its record is punched out or its segment removed;
-//! - after a failed sync or write, nothing is written any more and the node stops.
+//! - a failed sync or write stops the node, unless an append only found the disk full.
 
 mod files;
 mod format;
@@ -39,7 +39,7 @@ pub struct SegmentOptions {
     pub segment_bytes: u64,
     /// Number of files that are open at a time.
     pub max_open: usize,
-    /// Speed at which sparse segments are rewritten, in bytes per second.
+    /// Speed at which segments with much unused space are rewritten, in bytes per second.
     pub rewrite_bytes_per_s: u64,
     /// Test hook, called with a name between any two steps that a crash may separate.
     /// If it returns false, everything stops there, as in a crash.
@@ -80,7 +80,7 @@ impl Segments {
         (rows.keys().map(allocated).sum(), live)
     }
 
-    /// Waits until the space of everything deleted so far is free.
+    /// Waits until the reclaimer has handled all earlier deletes. Some space may stay allocated.
     pub fn reclaim_now(&self) -> Result<(), DbError> {
         self.reclaimer.drain();
         self.log.check_alive()

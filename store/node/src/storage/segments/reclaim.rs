@@ -1,8 +1,8 @@
 //! Frees the space of deleted bodies, on a thread of its own that `Segments::open` starts.
 //!
 //! Deleted names leave the index first. Once that is durable, this thread punches out their blocks
-//! and removes empty segments. It rewrites sparse segments at a limited speed, since small bodies
-//! leave no whole blocks. A crash only delays this: every start checks all segments.
+//! and removes empty segments. Small bodies leave no whole blocks, so it also rewrites *sparse*
+//! segments, in which over a fifth of the disk space is unused. Every start checks all segments.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -174,6 +174,7 @@ impl Worker<'_> {
         freed.sort_unstable();
         for location in &freed {
             let segment = location.segment;
+            // The header stays, so that `move_bodies` can still walk the segment.
             let from = u64::from(location.offset) + RECORD_HEADER as u64;
             // A segment that is already removed has nothing left to free.
             if let Err(e) = self.log.files.punch(segment, from, location.end())
@@ -186,7 +187,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Removes a segment if it is empty, or rewrites it if more than a fifth of it is waste.
+    /// Removes a sealed segment if it is empty, or rewrites it if it is sparse.
     fn check_segment(&mut self, segment: u32) -> Result<(), DbError> {
         let Some(row) = lock(&self.log.rows).get(&segment).copied() else {
             return Ok(());
@@ -290,7 +291,8 @@ impl Worker<'_> {
         Ok(true)
     }
 
-    /// Limits the rewriting speed. Returns false if it is time to stop.
+    /// Waits to limit the rewriting speed, and serves orders that arrive meanwhile.
+    /// Returns false if it is time to stop, or if `punch_holes` failed.
     fn pause_after(&mut self, bytes: usize) -> bool {
         let speed = self.log.options.rewrite_bytes_per_s.max(1);
         let end = Instant::now() + Duration::from_secs_f64(bytes as f64 / speed as f64);

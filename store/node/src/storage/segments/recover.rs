@@ -159,7 +159,7 @@ fn check_header(file: &File, segment: u32) -> std::io::Result<Result<(), &'stati
     })
 }
 
-/// Indexes the whole records in `from..len`. Returns the offset of the first torn one.
+/// Indexes the records in `from..len` up to the first torn one. Returns its offset, or `len`.
 fn index_tail(
     log: &SegmentLog,
     file: &Arc<File>,
@@ -201,7 +201,7 @@ fn index_tail(
     Ok(at)
 }
 
-/// Reads the record at an offset. `None`: there is none, or it is torn.
+/// Reads the record at offset `at` of a file of `len` bytes. `None`: there is none, or it is torn.
 fn read_whole_record(
     file: &File,
     segment: u32,

@@ -194,6 +194,7 @@ fn deleted_bodies_free_their_space() {
         segments.reclaim_now().unwrap();
         let after = segments.usage();
         println!("{count} of {len}: {before:?} -> {after:?}");
+        // The open segment is never rewritten or removed, so the bounds allow for its size.
         let open = 256 << 10;
         assert!(after.0 * 4 <= after.1 * 5 + 4 * open, "{after:?}");
         assert!(after.0 < before.0 * 7 / 10);
@@ -256,6 +257,7 @@ fn crash_between_any_two_steps_loses_nothing() {
         }
         let _ = segments.reclaim_now();
         drop(segments);
+        // A run that never reached crash point `n` shows that all points were tried.
         let done = seen.load(SeqCst) <= n;
         points.extend(lock(&at).iter().copied());
         for _ in 0..2 {
@@ -335,6 +337,7 @@ proptest! {
                         .map(|(seed, kind)| (name(*seed), chunk(u64::from(*kind), 1 + usize::from(*seed) * 37).1))
                         .collect();
                     segments.put(&bodies).unwrap();
+                    // The order is reversed because the first body of a name wins within one `put`.
                     for (name, body) in bodies.into_iter().rev() {
                         model.insert(name, body);
                     }

@@ -192,7 +192,8 @@ fn isolated_leader_loses_its_proposals_and_reads() {
     }
 }
 
-/// Delivers messages until there are none left, except those that `is_lost` selects.
+/// Delivers messages until there are none left, except those that `is_lost` selects. `is_lost` gets
+/// the sender and the receiver as indexes into `groups`: node id minus 1.
 fn deliver(
     groups: &mut [RaftGroup],
     disks: &mut [Disk],
@@ -286,6 +287,7 @@ fn lag_of_a_member_with_an_empty_log_is_unknown() {
         ..Message::default()
     };
     groups[0].step(message);
+    // The log is shorter than `MAX_LAG`, so by the count alone the member would have caught up.
     assert!(groups[0].commit() < LogIndex(64));
     assert_eq!(groups[0].lag(NodeId(4)), None);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use tidepool_proto::CheckpointId;
-use tidepool_store_client::Client;
+use tidepool_store_client::{Client, ClientError};
 
 use crate::failure::Failure;
 use crate::human;
@@ -41,14 +41,12 @@ pub(crate) async fn run(command: GcCommand, ui: Ui) -> Result<(), Failure> {
     match command {
         GcCommand::Run(args) => {
             let client = args.store.connect().await?;
-            if args.dry_run {
-                // `gc_try` starts a dry run. The empty list treats no checkpoint as removed.
-                client.gc_try(&[]).await?;
+            let grace = u64::try_from(args.grace.as_millis()).unwrap_or(u64::MAX);
+            let report = if args.dry_run {
+                run_collection(&client, true, || client.gc_try(&[])).await?
             } else {
-                let grace = u64::try_from(args.grace.as_millis()).unwrap_or(u64::MAX);
-                client.gc_run(grace).await?;
-            }
-            let report = wait_for_end(&client).await?;
+                run_collection(&client, false, || client.gc_run(grace)).await?
+            };
             print_report(&report, ui)?;
             check_report(&report).map_err(Failure::already_reported)
         }
@@ -60,14 +58,39 @@ pub(crate) async fn run(command: GcCommand, ui: Ui) -> Result<(), Failure> {
 }
 
 async fn fetch_report(client: &Client) -> Result<Value, Failure> {
-    let bytes = client.gc_status().await?;
-    serde_json::from_slice(&bytes)
+    parse_report(&client.gc_status().await?)
+}
+
+fn parse_report(bytes: &[u8]) -> Result<Value, Failure> {
+    serde_json::from_slice(bytes)
         .map_err(|e| Failure::failed(format!("cannot parse the collection's report: {e}")))
 }
 
-async fn wait_for_end(client: &Client) -> Result<Value, Failure> {
+/// Starts a collection and returns its last report. A running one of the other kind goes first.
+async fn run_collection<F>(
+    client: &Client,
+    is_dry: bool,
+    start: impl Fn() -> F,
+) -> Result<Value, Failure>
+where
+    F: Future<Output = Result<Vec<u8>, ClientError>>,
+{
+    loop {
+        let started = parse_report(&start().await?)?;
+        let ended = wait_for_end(client, &started).await?;
+        if started["dry"] == is_dry {
+            return Ok(ended);
+        }
+    }
+}
+
+async fn wait_for_end(client: &Client, started: &Value) -> Result<Value, Failure> {
     loop {
         let report = fetch_report(client).await?;
+        if report["started_ms"].as_u64() < started["started_ms"].as_u64() {
+            let text = "the store's leader changed during the collection; run it again";
+            return Err(Failure::failed(text));
+        }
         // `ended_ms` is 0 while the collection runs.
         if report["ended_ms"].as_u64() != Some(0) {
             return Ok(report);
@@ -91,8 +114,7 @@ pub(crate) async fn measure_garbage(
     client: &Client,
     removed: &[CheckpointId],
 ) -> Result<u64, Failure> {
-    client.gc_try(removed).await?;
-    let report = wait_for_end(client).await?;
+    let report = run_collection(client, true, || client.gc_try(removed)).await?;
     check_report(&report)?;
     Ok(report["garbage_bytes"].as_u64().unwrap_or(0))
 }

@@ -158,12 +158,13 @@ impl Router {
                     tracing::debug!(%addr, group = reply.group, leader = reply.leader, "node does not lead the group");
                     let leader = NodeId::read_optional(reply.leader);
                     self.note_leader(&reply, deadline).await;
-                    if relays > 0
-                        && leader.is_some()
-                        && !self.is_reachable(leader)
-                        && let Some(relayed) = self.relay(addr, &request, relays, deadline).await?
-                    {
-                        return Ok(Delivery::Answered(relayed));
+                    if relays > 0 && leader.is_some() && !self.is_reachable(leader) {
+                        let relayed = self.relay(addr, &request, relays, deadline).await;
+                        if let Some(reply) =
+                            relayed.map_err(|e| e.after_attempts(attempts.count))?
+                        {
+                            return Ok(Delivery::Answered(reply));
+                        }
                     }
                     // If this node names no reachable leader, go on: another node may know one.
                     if on_not_leader == OnNotLeader::Return && self.is_reachable(leader) {

@@ -149,7 +149,9 @@ impl Scrubber {
     }
 
     async fn run_pass(&self) -> Result<(), RequestError> {
+        let since = Instant::now();
         self.check_bodies().await?;
+        self.lock_orphans().forget_due(since);
         for group in self.context.shard_map.shard_groups() {
             self.check_rows(group).await?;
         }
@@ -314,6 +316,13 @@ impl OrphanTracker {
                 false
             }
         }
+    }
+
+    /// Forgets bodies that were due before a whole pass and were not deleted: they are no orphans.
+    fn forget_due(&mut self, pass_start: Instant) {
+        let grace = self.grace;
+        self.seen
+            .retain(|_, (_, since)| pass_start.saturating_duration_since(*since) <= grace);
     }
 
     fn forget(&mut self, names: &[ChunkName]) {

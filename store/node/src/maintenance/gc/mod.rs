@@ -74,10 +74,12 @@ impl Collector {
             return encode_report(&running);
         }
         let started = GcReport::start(r.dry);
-        if self.orders.try_send(r).is_err() {
+        let Ok(order) = self.orders.try_reserve() else {
             return Err(RequestError::retry("a collection is about to start; retry"));
-        }
+        };
+        // Set first, or it could replace the report of the collection's end.
         self.latest.set(&started);
+        order.send(r);
         encode_report(&started)
     }
 

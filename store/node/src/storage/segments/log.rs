@@ -37,6 +37,8 @@ pub(super) struct SegmentLog {
     /// Held while the index changes.
     pub(super) rows: Mutex<BTreeMap<u32, SegmentRow>>,
     pub(super) quarantined: Mutex<HashSet<ChunkName>>,
+    /// The highest removed segment. Its number must not return: queued holes may still name it.
+    pub(super) last_removed: Mutex<Option<u32>>,
     /// Set by the first failure. Nothing is written afterwards.
     failure: OnceLock<DbError>,
 }
@@ -89,6 +91,7 @@ impl SegmentLog {
             open: Mutex::new(None),
             rows: Mutex::default(),
             quarantined: Mutex::default(),
+            last_removed: Mutex::default(),
             failure: OnceLock::new(),
         })
     }
@@ -184,7 +187,7 @@ impl SegmentLog {
     fn start_segment(&self, open: &mut Option<OpenSegment>) -> Result<(), DbError> {
         let last = lock(&self.rows).keys().next_back().copied();
         let last = last.max(open.as_ref().map(|o| o.segment));
-        let segment = last.unwrap_or(0) + 1;
+        let segment = last.max(*lock(&self.last_removed)).unwrap_or(0) + 1;
         let file = self.files.create(segment).map_err(|e| {
             let text = format!("cannot create segment {segment}: {e}");
             if is_disk_full(&e) {

@@ -222,6 +222,8 @@ impl Worker<'_> {
         self.log.files.remove(segment).map_err(failed)?;
         self.log.crash_point("before a row is removed")?;
         let mut rows = lock(&self.log.rows);
+        let mut last_removed = lock(&self.log.last_removed);
+        *last_removed = last_removed.max(Some(segment));
         let mut batch = IndexBatch::new(&self.log.db);
         batch.delete_row(segment)?;
         match batch.write(false) {
@@ -263,7 +265,11 @@ impl Worker<'_> {
                 len: header.len,
             };
             at = location.end();
-            if index::locate(&log.db, &header.name)? == Some(location) {
+            let indexed = match index::locate(&log.db, &header.name) {
+                Err(DbError::Corruption(why)) => return keep_damaged(&why),
+                indexed => indexed?,
+            };
+            if indexed == Some(location) {
                 match log.read_record(&header.name, location, Verify::All) {
                     Ok(body) => {
                         bytes += body.len();

@@ -154,9 +154,9 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
         .display()
         .to_string();
     if from != STREAM {
-        let found = File::open(from)
-            .and_then(|file| file.metadata())
-            .map_err(failed)?;
+        // Opening a named pipe only to check it would end its writer.
+        rustix::fs::access(from, rustix::fs::Access::READ_OK).map_err(|e| failed(e.into()))?;
+        let found = std::fs::metadata(from).map_err(failed)?;
         to.query.archive = found.is_dir();
         to.query.mode = Some(found.permissions().mode() & 0o777);
     }

@@ -134,5 +134,6 @@ async fn evacuate_host(
     let names: Vec<String> = done.remaining.iter().map(|n| human::escape(n)).collect();
     let text = format!("still on {}: {}", human::escape(host), names.join(", "));
     Err(Failure::partial(text)
+        .already_reported()
         .hint("if the machine ends now, others restore them from their last checkpoint"))
 }

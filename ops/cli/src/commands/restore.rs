@@ -160,7 +160,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         "{failed} could not be made: {}",
         human::escape(&first.reason)
     );
-    Err(Failure::partial(text))
+    Err(Failure::partial(text).already_reported())
 }
 
 /// Sends the request and prints its outcome. `action` is the endpoint: `restore` or `rollback`.

@@ -211,7 +211,9 @@ impl Drop for Fleet {
             host.kill();
         }
         self.start_daemons();
-        let first = &self.hosts[0];
+        let Some(first) = self.hosts.first() else {
+            return;
+        };
         let list = first.cli(["sandbox", "list"]);
         let list: Value = serde_json::from_str(&list.stdout).unwrap_or_default();
         for id in list.as_array().into_iter().flatten() {

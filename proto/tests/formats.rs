@@ -31,7 +31,7 @@ fn decode_as_every_format(bytes: &[u8]) {
     if let Ok(t) = TurnRecord::decode(bytes) {
         match bytes[0] {
             // `encode` writes the newest version, so the bytes of an old record differ.
-            1 => assert_eq!(TurnRecord::decode(&t.encode()).unwrap(), t),
+            1 | 2 => assert_eq!(TurnRecord::decode(&t.encode()).unwrap(), t),
             _ => assert_eq!(t.encode(), bytes),
         }
     }

@@ -131,7 +131,10 @@ fn describe_unix_socket(fd: &OwnedFd, waiting: Option<u64>) -> String {
     // Peeking at an empty socket, or at any `SEQPACKET` socket, would take a pending error away
     // from the sandbox.
     let is_packet = rustix::net::sockopt::socket_type(fd) == Ok(SocketType::SEQPACKET);
-    if waiting.unwrap_or(0) == 0 || is_packet {
+    // A peek would also move the peek offset, if the sandbox has set one.
+    let mut peek_offset = -1i32;
+    get_option(fd, libc::SOL_SOCKET, libc::SO_PEEK_OFF, &mut peek_offset);
+    if waiting.unwrap_or(0) == 0 || is_packet || peek_offset >= 0 {
         return String::new();
     }
     let mut buffer = vec![0u8; MAX_PEEK];

@@ -202,7 +202,7 @@ pub struct Config {
     #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
     pub join: Option<String>,
 
-    /// Size in GiB of that ext4, if one is needed. It takes space only as it fills.
+    /// Size in GiB of the sparse ext4 image that is made if --state-dir needs one.
     #[arg(long, default_value_t = 32)]
     pub image_gib: u64,
 

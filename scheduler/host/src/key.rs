@@ -4,7 +4,7 @@ use tidepool_proto::turn::MAX_KEY;
 
 use crate::error::{HostError, Result};
 
-/// The start of the ids of file jobs. No command may have such a key.
+/// The start of the ids of file jobs and hooks. No command may have such a key.
 pub(crate) const FILE_JOB_PREFIX: &str = "(file-job)";
 
 /// Refuses a text that cannot be an idempotency key.

@@ -67,8 +67,8 @@ pub enum SandboxError {
         /// The end of its error output or log.
         stderr: String,
     },
-    /// A program did not end in time and was killed, or init did not answer (and is not killed).
-    #[error("{what} did not end within {} s and was killed", .after.as_secs())]
+    /// A program did not end in time and was killed, or init did not answer.
+    #[error("{what} timed out after {} s", .after.as_secs())]
     TimedOut {
         /// The program and its task.
         what: String,

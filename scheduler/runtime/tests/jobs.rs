@@ -453,7 +453,7 @@ async fn background_process_outlives_its_job_and_never_blocks() {
     // Orphans are reaped.
     eventually(
         &client,
-        "! ps -e -o stat= | while read -r s; do case $s in Z*) exit 9;; esac; done; [ $? != 9 ]",
+        "ps -e -o stat= | while read -r s; do case $s in Z*) exit 9;; esac; done; [ $? != 9 ]",
     )
     .await;
 }

@@ -102,7 +102,7 @@ const REQUESTS: [u64; 24] = [
     0x401c_5820, // FS_IOC_FSSETXATTR
     0x4008_6610, // EXT4_IOC_RESIZE_FS
     0x6611,      // EXT4_IOC_SWAP_BOOT
-    0x4028_660f, // EXT4_IOC_MOVE_EXT
+    0xc028_660f, // EXT4_IOC_MOVE_EXT
     0x4c00,      // LOOP_SET_FD
     0x4c82,      // LOOP_CTL_GET_FREE
     0x125d,      // BLKROSET

@@ -137,10 +137,11 @@ pub(super) fn watch_files(raider: &mut Raider) -> Result<()> {
         }
         held.push(instance);
     }
-    // Asks for one more watch, with all mask bits set. The kernel refuses such a mask.
+    // Asks for one more watch, on a directory of procfs.
     let last = held.last().map_or(-1, |instance| instance.as_raw_fd());
     // SAFETY: a terminated string; an invalid descriptor is refused.
-    let watch = unsafe { libc::inotify_add_watch(last, c"/proc/self/fd".as_ptr(), u32::MAX) };
+    let watch =
+        unsafe { libc::inotify_add_watch(last, c"/proc/self/fd".as_ptr(), libc::IN_ALL_EVENTS) };
     let refused = (watch < 0).then(last_error);
     raider.hold(held);
     refused.map_or(Ok(()), |error| Err(error.into()))

@@ -244,7 +244,8 @@ impl<'a, 'p> Unpacker<'a, 'p> {
                 self.dirs.insert(path.to_vec(), meta);
                 Ok(())
             }
-            Err(Errno::NOENT | Errno::NOTDIR) => Ok(()),
+            // The layer's directory may replace a file or a symbolic link.
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(()),
             Err(e) => Err(entry_error("open", path, e)),
         }
     }

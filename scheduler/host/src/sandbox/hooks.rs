@@ -13,6 +13,7 @@ use tidepool_proto::api::SandboxState;
 use tidepool_runtime::{ExitStatus, InitClient, JobEvent, JobRequest};
 
 use crate::error::Result;
+use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::sandbox::Sandbox;
 
 /// A hook that takes longer is killed: commands wait for it.
@@ -63,7 +64,8 @@ fn has_program(root: &Path, program: &str) -> bool {
 
 /// Runs a program to its end. None if init was lost meanwhile.
 async fn run_program(init: &InitClient, program: &str) -> Result<Option<ExitStatus>> {
-    let id = format!("hook-{}", hex::encode(rand::random::<[u8; 8]>()));
+    // Like a file job it has no turn, and the next daemon discards it.
+    let id = generate_key(FILE_JOB_PREFIX);
     let mut job = init
         .spawn(JobRequest {
             job: id.clone(),

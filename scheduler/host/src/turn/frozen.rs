@@ -197,7 +197,9 @@ impl CaptureContext<'_> {
         }
         let client = &self.host.store.client;
         let pinned = client.pin(self.upload.session(), &shared).await?;
-        self.upload.rests_on(&shared, pinned.round);
+        if pinned.missing.is_empty() {
+            self.upload.rests_on(&shared, pinned.round);
+        }
         Ok(pinned.missing)
     }
 }

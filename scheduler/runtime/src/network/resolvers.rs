@@ -10,7 +10,18 @@ const MAX_LINES: usize = 64;
 /// Returns the `nameserver`, `search` and `options` lines of the host's `resolv.conf`.
 /// It omits name servers on the host's loopback, which a sandbox cannot reach.
 pub(crate) fn read_resolv_conf() -> String {
-    let host = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    // With systemd-resolved the first file names only the loopback, and the second the real ones.
+    let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+    let [usual, upstream] = files.map(read_usable_lines);
+    if usual.contains("nameserver") || upstream.is_empty() {
+        usual
+    } else {
+        upstream
+    }
+}
+
+fn read_usable_lines(path: &str) -> String {
+    let host = fs::read_to_string(path).unwrap_or_default();
     let lines = host.lines().take(MAX_LINES).filter(|line| {
         let mut words = line.split_whitespace();
         let (option, value) = (words.next(), words.next());

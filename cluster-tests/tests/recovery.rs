@@ -314,3 +314,21 @@ if os.fork() == 0:
     host.kill_and_restore("a");
     run_turn(&host, "grep -qx 3 /root/f");
 }
+
+#[test]
+fn second_waiting_datagram_is_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    let run_python = |code: &str| {
+        let socket = "import os, socket; s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
+        run_turn(&host, &format!("python3 -c '{socket}; {code}'"))
+    };
+    run_python(
+        r#"s.bind("\0log"); os.mkfifo("/out"); s.setblocking(False)
+os.fork() or open("/out", "wb", 0).write(s.recv(1) + s.recv(1))"#,
+    );
+    run_python(r#"s.sendto(b"1", "\0log")"#);
+    run_python(r#"s.sendto(b"2", "\0log")"#);
+    host.kill_and_restore("a");
+    assert_eq!(stdout_of(&run_turn(&host, "cat /out")), "12");
+}

@@ -63,7 +63,7 @@ pub(super) fn describe_pipe(fd: &OwnedFd) -> io::Result<String> {
 }
 
 /// Describes a socket. An established TCP connection is added to `connections`.
-pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> String {
+pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> io::Result<String> {
     let waiting = count_waiting_bytes(fd);
     let mut state = describe_waiting(waiting);
     let mut memory = [0u32; SK_MEMINFO_VARS];
@@ -76,10 +76,19 @@ pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> St
         Ok(AddressFamily::INET | AddressFamily::INET6) => {
             state.push_str(&describe_tcp(fd, connections));
         }
+        Ok(AddressFamily::UNIX) if holds_datagram(fd) => {
+            let text = "a unix socket holds datagrams, and only the first can be seen";
+            return Err(io::Error::other(text));
+        }
         Ok(AddressFamily::UNIX) => state.push_str(&describe_unix_socket(fd, waiting)),
         _ => {}
     }
-    state
+    Ok(state)
+}
+
+fn holds_datagram(fd: &OwnedFd) -> bool {
+    rustix::net::sockopt::socket_type(fd) == Ok(SocketType::DGRAM)
+        && count_waiting_bytes(fd) > Some(0)
 }
 
 /// Describes a TCP socket. Its counters reveal new data, so the contents are not read. The text is

@@ -237,7 +237,7 @@ impl InspectedProcess {
             .collect::<Vec<_>>()
             .join(" ");
         if name.starts_with("socket:[") {
-            state.push_str(&describe_socket(&self.duplicate(fd)?, connections));
+            state.push_str(&describe_socket(&self.duplicate(fd)?, connections)?);
         } else if name.starts_with("pipe:[") {
             state.push_str(&describe_pipe(&self.duplicate(fd)?)?);
         } else if name.starts_with("anon_inode:inotify") {

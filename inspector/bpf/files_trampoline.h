@@ -65,6 +65,7 @@ ENTRY(file_update_time) { FILE(0); return 0; }
 ENTRY(__mark_inode_dirty)
 {
 	// Skip pure timestamp updates: they come from a read, or a hook above saw the change.
+	// Only `lazytime` mounts flag them as I_DIRTY_TIME alone; on others they are logged.
 	if ((u32)ctx[1] != I_DIRTY_TIME)
 		INODE(0);
 	return 0;

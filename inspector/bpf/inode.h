@@ -4,6 +4,7 @@
 
 #include "outside.h"
 
+// DIRECT (see effects.bpf.c): typed tracepoints allow plain loads. Raw ones need a helper to read.
 #if DIRECT
 #define FILE_HOOK(tracepoint) SEC("tp_btf/" tracepoint)
 #define GET(inode, field) ((inode)->field)
@@ -27,6 +28,8 @@ static __always_inline int handle_dirty(const struct inode *inode)
 		return 0;
 	}
 	ino = GET(inode, i_ino);
+	// Ignores the generation: a number reused within an interval needs only one entry,
+	// because the capture reads whichever file has that number by then.
 	if (is_logged(sandbox, ino))
 		return 0;
 	if (DEVICE(inode) != sandbox->dev)

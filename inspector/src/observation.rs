@@ -17,7 +17,7 @@ use crate::inspector::Inspector;
 use crate::processes::procfs::read_mount_table;
 use crate::processes::tasks::{RanBecause, TaskTable};
 
-/// The previous observation. Anything missing counts as changed.
+/// The previous observation. A comparison with a missing part is unknown: treat it as changed.
 #[derive(Clone, Debug, Default)]
 pub struct Baseline {
     /// The tasks at the last observation, or at rest after the last thaw.
@@ -76,9 +76,9 @@ pub struct Observation {
 pub enum Changed {
     /// It surely did not.
     No,
-    /// It did, or the baseline was incomplete.
+    /// It did, or the baseline holds an unsure reading.
     Yes,
-    /// This cannot be told.
+    /// This cannot be told, for example without a baseline.
     Unknown,
 }
 

@@ -74,8 +74,8 @@ pub(crate) fn measure_scale(
             for half in [0, 1, 1, 0] {
                 let with = (round + half) % 2;
                 sandbox.dir().sync()?;
-                // Both cases attach the probes, for the same effect on caches. The second
-                // `unregister` of a slot does nothing.
+                // Both cases attach the probes, for the same effect on caches. Unregistering all
+                // slots detaches them again; a second `unregister` of a slot does nothing.
                 let attached = register_all(&inspector, &sandbox, &idle)?;
                 if with == 0 {
                     attached.iter().for_each(|slot| inspector.unregister(*slot));

@@ -7,7 +7,8 @@ use std::io;
 use super::entries::{MAX_ENTRIES, shorten};
 use crate::processes::procfs::unescape_mount_field;
 
-/// Parses a mount table and drops the numbers that differ between readings.
+/// Parses a `mountinfo` table. Drops the numbers that differ between readings, and also the
+/// propagation tags and superblock options.
 pub(super) fn parse_mounts(table: &[u8]) -> io::Result<BTreeSet<String>> {
     let lines = table.split(|b| *b == b'\n').filter(|l| !l.is_empty());
     let mut counts = BTreeMap::new();

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variable_without_a_name_or_a_value_is_refused() {
+    fn variable_needs_a_name_and_an_equals_sign() {
         assert!(parse_variable("A=").is_ok());
         assert!(parse_variable("=x").is_err() && parse_variable("A").is_err());
     }

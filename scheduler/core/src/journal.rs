@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use tidepool_proto::TurnNo;
 use tidepool_proto::turn::ModelAnswer;
 
-/// An answer that no agent asked for within so many turns is not replayed any more.
+/// An unseen answer expires this many turns after it was journaled. It is dropped only when a later
+/// answer is inserted or the journal is loaded, and can be replayed until then.
 pub const REPLAY_TURNS: u64 = 256;
 
 #[derive(Debug)]

@@ -134,8 +134,8 @@ proptest! {
     }
 }
 
-/// Each chunk of a recipe links to the names that begin in it. An insertion leaves the other links
-/// as they were.
+/// An encoded recipe is itself cut into chunks. Each links to the data chunks whose names start in
+/// its bytes. Inserting a segment changes only a few of the recipe's chunks.
 #[test]
 fn recipe_chunks_link_to_the_chunks_they_name() {
     let names: Vec<ChunkName> = (0..5000u32).map(|i| key().name(&i.to_le_bytes())).collect();

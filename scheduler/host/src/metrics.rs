@@ -24,6 +24,7 @@ pub(crate) struct Metrics {
     turns: Family<Labels<1>, Counter>,
     answers: Family<Labels<1>, Counter>,
     sent_bytes: Counter,
+    /// The logical bytes that a full checkpoint at every turn would have had.
     full_bytes: Counter,
     /// How long complete results and answers were held back.
     exposed: Histogram,

@@ -40,8 +40,8 @@ extern "C" fn on_child(_: libc::c_int) {}
 pub(crate) fn prepare_process() {
     // SAFETY: pointers are to initialised values on this stack; the handler does nothing.
     unsafe {
-        // A process with fewer capabilities cannot read this one's memory, which holds the key.
-        // Without the shield capability, hide the memory by making the process non-dumpable.
+        // This memory holds the key of `auth.rs`. Jobs lack `SHIELD_CAPABILITY` and cannot read it.
+        // If init lacks it too, hide the memory by making the process non-dumpable.
         if libc::prctl(libc::PR_CAPBSET_READ, SHIELD_CAPABILITY, 0, 0, 0) != 1 {
             libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0);
         }

@@ -191,6 +191,7 @@ fn repeated_start_with_the_same_token_gets_the_same_round() {
     assert_eq!(m.run_meta(start(1)), two);
     assert_eq!(m.run_meta(start(1)), two);
     assert_eq!(m.run_meta(start(2)), at_round(3));
+    // A token of zeros is invalid, and only the meta group starts rounds (`run` uses a shard).
     assert!(m.run_meta(start(0)).is_err());
     assert!(m.run(start(1)).is_err());
     let report = |round| {
@@ -343,6 +344,7 @@ fn repeated_retention_rules_and_labels_change_nothing() {
     m.run_meta(set(&rules)).unwrap();
     let stored = RetentionRules::decode(&m.0[&keys::retention_rules()]).unwrap();
     assert_eq!((stored.version, &stored.rules), (1, &rules.rules));
+    // `rules` still has version 0. With other content it is a stale write, not a repeat.
     rules.set_rule(Scope::All, None);
     assert_eq!(
         m.run_meta(set(&rules)).unwrap_err().kind,

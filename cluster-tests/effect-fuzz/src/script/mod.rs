@@ -239,6 +239,7 @@ impl Script {
             return self.kernel_operation();
         }
         let slot = self.slot();
+        // With `bear`, the process bears a short-lived child, which runs the operation.
         let bear = if self.rng.one_in(25) { "bear " } else { "" };
         format!("{slot} {bear}{}", self.operation())
     }

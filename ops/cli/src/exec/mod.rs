@@ -310,7 +310,8 @@ impl Exec {
         };
         let mut replayed = false;
         loop {
-            // After a repeated request, skip the output that was already received.
+            // If another host resumes the command, skip its `Started` and the known output.
+            // Any other `Started` passes, and the output begins again.
             let Some(event) = progress.take_new(self.next_event(&mut lines).await?) else {
                 continue;
             };

@@ -66,6 +66,7 @@ fn set_xattrs(
 ) -> Result<(), RestoreError> {
     for (name, value) in &meta.xattrs {
         let shown_name = String::from_utf8_lossy(name);
+        // `keeps_xattr` lets `metacopy` pass, but such a file has its data in a lower layer.
         if !keeps_xattr(kind, name) || name.as_slice() == b"trusted.overlay.metacopy" {
             return Err(RestoreError::Unsupported {
                 path: display_path(path),

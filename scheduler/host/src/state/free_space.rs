@@ -3,8 +3,8 @@
 //! space with a [`Promise`].
 //!
 //! The limits of all disks may exceed the free space. So each disk's *room*, the bytes that its
-//! programs may still write, is a fair share of it. The *kept* space stays for the store. See
-//! `docs/design/46-sandbox-disks.md`.
+//! programs may still write, is a fair share of it. The *kept* space is for the store, but promises
+//! and nearly empty disks may borrow part of it. See `docs/design/46-sandbox-disks.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,7 +41,8 @@ pub struct DiskSpace {
     sharing: Mutex<()>,
 }
 
-/// Space that nobody else gets until this is dropped.
+/// Space set aside until this is dropped. Other promises respect it at once; the disks' rooms
+/// shrink only at the next [`DiskSpace::share`].
 #[derive(Debug)]
 pub struct Promise {
     space: Arc<DiskSpace>,

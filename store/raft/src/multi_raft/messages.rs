@@ -1,7 +1,7 @@
 //! Envelopes from other members.
 //!
-//! [`MultiRaft::handle`] passes them here. Appends with entries and snapshots first wait for their
-//! bodies; other raft messages go straight to raft.
+//! [`MultiRaft::handle`] passes them here. Appends with entries and snapshots first wait for chunk
+//! contents (*bodies*, unrelated to an envelope's [`Body`]); other raft messages do not wait.
 
 use raft::eraftpb::{Message, MessageType};
 use tidepool_proto::{GroupId, NodeId};
@@ -31,6 +31,7 @@ impl<D: Disk> MultiRaft<D> {
         let group = GroupId(envelope.group);
         match envelope.body {
             Body::Raft(message) => self.handle_raft_message(from, group, *message),
+            // The sender asks whether it is still a member.
             Body::Member { last } => {
                 self.answer_membership(from, group, LogIndex(last));
                 Ok(())

@@ -55,6 +55,8 @@ impl<D: Disk> MultiRaft<D> {
         if (self.replicas.get(&group)).is_some_and(|r| r.install.is_some()) {
             return Vec::new();
         }
+        // A chunk belongs to one group, so only that group's snapshot and entries should need it.
+        // Checking all groups' entries is merely cautious; it spares only the bodies they name.
         let mut needed = BTreeSet::new();
         for replica in self.replicas.values() {
             needed.extend(replica.raft.unapplied().flat_map(find_brought_bodies));

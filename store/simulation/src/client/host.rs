@@ -125,6 +125,7 @@ impl SimClient {
                 _ => return Ok(false),
             }
         }
+        // Going on without the name is harmless: simulated clients and checks find sandboxes by id.
         Ok(true)
     }
 

@@ -19,6 +19,7 @@ struct Arguments {
     #[command(subcommand)]
     mode: Option<Mode>,
     /// The agent: claude, codex, opencode, mini-swe-agent, or other for a small Python loop.
+    /// Subcommands ignore this.
     #[arg(long, default_value = "claude")]
     agent: String,
     /// Pairs of runs for each latency of the model. One takes about three minutes.

@@ -56,6 +56,7 @@ fn measure_pairs(
         outcomes.push(with);
     }
     let mut result = summarize_costs(&outcomes);
+    // The whole time with checkpoints over that without: 1.0 means that they added nothing.
     result["added_time_ratio"] = find_quantile(ratios, 50).into();
     Ok(result)
 }

@@ -107,6 +107,7 @@ impl Host {
                 let text = "the new host did not fetch the files in time";
                 Err(HostError::new(ErrorKind::Unavailable, text))
             }),
+            // This machine will be taken away: move now. The restore fetches what is missing.
             () = cluster.wait_for_last_call() => Ok(()),
         }
     }

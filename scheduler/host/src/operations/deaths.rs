@@ -42,6 +42,7 @@ impl Host {
             state.running = None;
             sandbox.publish(state, SandboxState::Dead);
         }
+        // `record_death` sets this after lack of memory, up to a limit of recent restores.
         let restore_due = std::mem::take(&mut sandbox.deaths.lock().restore_due);
         if state.running.is_some() {
             return;

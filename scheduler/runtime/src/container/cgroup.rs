@@ -126,8 +126,8 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Returns shell commands that freeze a cgroup. They first move the shell and its parent
-    /// process, CRIU, to the root cgroup, so that both keep running.
+    /// Returns shell commands with which CRIU freezes a cgroup at the end of a restore. CRIU and
+    /// its shell run inside that cgroup, so the commands first move both to the root cgroup.
     pub(crate) fn build_freeze_script(&self, cgroup: &str) -> Result<String> {
         let freezer = self.freezer(cgroup)?;
         let (file, text) = freezer.request(true);

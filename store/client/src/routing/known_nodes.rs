@@ -94,7 +94,7 @@ impl KnownNodes {
     /// that the call has not tried. Unreachable nodes are skipped unless all are unreachable.
     ///
     /// A leader that could not help is asked again on every fourth attempt. An unreachable leader
-    /// is asked when its probe is due.
+    /// is asked when its probe is due, if a reply or a new map has named it as the leader again.
     pub(super) fn choose_address(&self, route: Route, attempts: &mut Attempts) -> SocketAddr {
         let (map, addresses, now) = (self.map(), self.addresses(), Instant::now());
         if let (Route::Leader(group), Some(map)) = (route, &map)

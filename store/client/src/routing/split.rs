@@ -31,6 +31,7 @@ pub(super) struct SplitPin {
     request: request::Pin,
     names: Vec<ChunkName>,
     missing: HashSet<ChunkName>,
+    /// The oldest round of any part; a commit rests on it. `NONE` (0) yields to any real round.
     lowest_round: GcRound,
 }
 

@@ -135,6 +135,7 @@ pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -
 }
 
 /// Drains a host, makes it active again, or removes it.
+/// Hosts may not request this (see `permission_for`), so it takes no scope.
 pub(super) async fn change_host(context: &Arc<NodeContext>, r: ChangeHost) -> OperationResult {
     if HostState::of(r.state) == Some(HostState::Lost) {
         return Err(RequestError::invalid("only the store declares a host lost"));

@@ -41,6 +41,7 @@ pub(super) async fn get_image(
 ) -> OperationResult {
     context
         .read_group(GroupId::META, move |context| {
+            // Read before the image: a commit that builds on it rests on this round.
             let round = context.gc_round(GroupId::META)?;
             let row = context.db.get_state(GroupId::META, &keys::image(&r.name))?;
             let image = row.map(|row| ImageState::decode(&row)).transpose()?;

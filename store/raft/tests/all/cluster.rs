@@ -170,6 +170,7 @@ impl Cluster {
         }
     }
 
+    /// Hands an input to a node. The wall clock stays at 1 ms: only ticks make time pass.
     fn input(&mut self, node: u64, input: Input) {
         self.nodes.get_mut(&node).unwrap().handle(1, input).unwrap();
     }

@@ -23,6 +23,7 @@ fn committed_checkpoints_survive_random_deaths_of_the_daemon() {
     let mut host = TestHost::new();
     host.create("a");
     let (mut acknowledged, mut interrupted) = (0, 0);
+    let mut expected_log = String::new();
     for round in 0..rounds() {
         let key = format!("r{round}");
         let kind = random.below(10);
@@ -64,6 +65,7 @@ fn committed_checkpoints_survive_random_deaths_of_the_daemon() {
         }
         // Repeating a command with the same key is always safe.
         if !script.is_empty() {
+            expected_log += &format!("{round}\n");
             let again = host.cli(&args);
             assert_eq!(again.code, 0, "round {round}: {again:?}\n{}", host.log());
             let turn: Value = serde_json::from_str(&again.stdout).expect("JSON");
@@ -76,8 +78,7 @@ fn committed_checkpoints_survive_random_deaths_of_the_daemon() {
         }
     }
     println!("{acknowledged} requests completed, the daemon's death interrupted {interrupted}");
-    let lines = stdout_of(&host.exec("a", "wc -l < /root/log"));
-    assert!(!lines.is_empty());
+    assert_eq!(stdout_of(&host.exec("a", "cat /root/log")), expected_log);
 
     check_all_checkpoints(&host);
 }

@@ -236,3 +236,13 @@ fn parse_api_key(key: &str) -> Result<String, &'static str> {
     }
     Ok(key.to_owned())
 }
+
+impl Config {
+    /// Returns the name of this host: the one of the options, or the machine's.
+    pub(crate) fn choose_host_name(&self) -> String {
+        self.host_name.clone().unwrap_or_else(|| {
+            let uname = rustix::system::uname();
+            uname.nodename().to_string_lossy().into_owned()
+        })
+    }
+}

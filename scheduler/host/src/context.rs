@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use tidepool_inspector::Inspector;
 use tidepool_model_proxy::Upstream;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::manifest::Compat;
+use tidepool_proto::hosts::HostProfile;
+use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_runtime::Runtime;
 use tidepool_scheduler_core::pages::PageIndex;
 
@@ -49,6 +50,23 @@ pub struct HostContext {
 }
 
 impl HostContext {
+    /// Refuses a checkpoint whose processes cannot run on this host.
+    pub(crate) fn check_fit(&self, manifest: &Manifest) -> Result<()> {
+        let Some(processes) = &manifest.processes else {
+            return Ok(());
+        };
+        let (needed, here) = (&processes.compat, &self.compat);
+        let misfits = HostProfile::from(needed).list_misfits(&here.into());
+        if misfits.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "this host cannot restore the checkpoint's processes: {}",
+            misfits.join("; ")
+        );
+        Err(HostError::new(ErrorKind::Unavailable, text))
+    }
+
     /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
     /// Returns `None` if this host is alone.
     ///

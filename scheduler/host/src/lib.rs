@@ -6,9 +6,11 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`api`] | HTTP requests and answers |
+//! | [`daemon`] | start, status and shutdown |
+//! | `cluster` | work that spans hosts: the lease, arrivals, departures, forwarding |
 //! | `operations` | create, exec, restore, fork, merge and remove; adoption after a restart |
-//! | [`cluster`] | membership, assigned sandboxes, requests for other hosts |
-//! | [`host`] | start, shutdown, finding sandboxes |
+//! | [`host`] | knows the sandboxes, finds their hosts, starts and ends their copies |
+//! | [`membership`] | this host's id, lease and assignments; connections to other hosts |
 //! | `agent` | turns of agents, at their requests to a model |
 //! | [`turn`] | the end of a turn: observe, decide, capture, commit, remember |
 //! | [`sandbox`] | the state of one sandbox |
@@ -17,8 +19,6 @@
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `engine` | the order of checkpoints of all sandboxes |
 //! | `clock`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
-//!
-//! `operations`, `cluster` and `host` are one layer: they call each other through [`host::Host`].
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
@@ -31,13 +31,15 @@
 mod agent;
 pub mod api;
 mod clock;
-pub mod cluster;
+mod cluster;
 pub mod config;
 pub mod context;
+pub mod daemon;
 mod engine;
 pub mod error;
 pub mod host;
 mod key;
+pub mod membership;
 mod metrics;
 mod operations;
 pub mod progress;

@@ -6,9 +6,10 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use tidepool_host::api;
-use tidepool_host::cluster::lease_guard;
 use tidepool_host::config::Config;
-use tidepool_host::host::Host;
+use tidepool_host::daemon::startup::{check_machine, start_daemon};
+use tidepool_host::error::Result;
+use tidepool_host::membership::lease_guard;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -45,12 +46,13 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(config: Config) -> tidepool_host::error::Result<()> {
+async fn run(config: Config) -> Result<()> {
     if config.check {
-        return tidepool_host::host::startup::check(&config).await;
+        return check_machine(&config).await;
     }
     let socket = config.socket.clone();
-    let host = Host::start(config).await?;
+    let (daemon, tls_listener) = start_daemon(config).await?;
+    let host = &daemon.host;
     api::serve_tcp(host.config.model_listen, api::model::router(host.clone())).await?;
     api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
     // Listen last, so that clients connect only after running sandboxes are adopted.
@@ -71,12 +73,12 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
         }
         tracing::info!("stopping; sandboxes run on");
     };
-    if let Some(listener) = host.take_listener() {
-        let serve = axum::serve(listener, api::router(host.clone()));
+    if let Some(listener) = tls_listener {
+        let serve = axum::serve(listener, api::router(daemon.clone()));
         tokio::spawn(serve.into_future());
     }
     let mut failed = None;
-    let serve = axum::serve(listener, api::router(host.clone()));
+    let serve = axum::serve(listener, api::router(daemon.clone()));
     // Stopping does not wait for open responses. Turns run in their own tasks, and `shutdown` waits
     // for their commits.
     tokio::select! {
@@ -86,15 +88,15 @@ async fn run(config: Config) -> tidepool_host::error::Result<()> {
             }
         }
         () = stop => {}
-        e = host.store_failed() => failed = Some(e),
+        e = daemon.wait_for_store_failure() => failed = Some(e),
     }
     let _ = std::fs::remove_file(&socket);
-    host.shutdown().await?;
+    daemon.shutdown().await;
     failed.map_or(Ok(()), Err)
 }
 
 /// Serves the E2B API in the background, if the options ask for it.
-async fn serve_e2b(config: &Config) -> tidepool_host::error::Result<()> {
+async fn serve_e2b(config: &Config) -> Result<()> {
     let Some((addr, api_key)) = config.e2b.zip(config.e2b_key.clone()) else {
         return Ok(());
     };

@@ -17,6 +17,11 @@ impl Reporter {
         Self(Arc::new(tell))
     }
 
+    /// Makes a reporter for work that no client follows.
+    pub fn silent() -> Self {
+        Self::new(|_| {})
+    }
+
     /// Reports the progress of the step named `stage`. `total` is `None` if it is unknown.
     pub fn progress(&self, stage: &str, done: u64, total: Option<u64>) {
         (self.0)(Progress {

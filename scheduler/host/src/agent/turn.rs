@@ -56,7 +56,7 @@ impl AgentTurn {
         // With `None`, the answer is held until the commit, not only until the capture. A retry
         // needs that: it must not capture an agent with half an answer.
         let boundary = (!self.must_succeed()).then_some(&boundary);
-        self.retry_commit(&gone, || self.commit_checkpoint(boundary))
+        self.retry_commit(&gone, |_| self.commit_checkpoint(boundary))
             .await;
     }
 
@@ -67,8 +67,15 @@ impl AgentTurn {
         complete_at: Instant,
         gone: CancellationToken,
     ) -> Option<Claim> {
-        self.retry_commit(&gone, || self.commit_answer(answer, complete_at))
-            .await
+        let key = &generate_key("answer");
+        let commit = |is_retry| async move {
+            // A commit that failed may be in the store all the same.
+            if is_retry && let Some(claim) = self.claim_committed(key).await? {
+                return Ok(claim);
+            }
+            self.commit_answer(key, answer, complete_at).await
+        };
+        self.retry_commit(&gone, commit).await
     }
 
     fn must_succeed(&self) -> bool {
@@ -77,16 +84,18 @@ impl AgentTurn {
 
     /// Tries a commit. With `--slow-checkpoint block`, retries unless it is `Fenced` or the agent
     /// is `gone`. On giving up, stores the error in `failure` and returns `None`.
+    /// `commit` is told whether an earlier try has failed.
     async fn retry_commit<T, F>(
         &self,
         gone: &CancellationToken,
-        commit: impl Fn() -> F,
+        commit: impl Fn(bool) -> F,
     ) -> Option<T>
     where
         F: Future<Output = Result<T>>,
     {
+        let mut is_retry = false;
         loop {
-            match commit().await {
+            match commit(std::mem::replace(&mut is_retry, true)).await {
                 Ok(done) => return Some(done),
                 Err(e)
                     if e.kind == ErrorKind::Fenced
@@ -130,9 +139,27 @@ impl AgentTurn {
         Ok(())
     }
 
+    /// Claims the answer that the store has under `key`, if it has one.
+    async fn claim_committed(&self, key: &str) -> Result<Option<Claim>> {
+        let (host, sandbox) = (&self.host, &self.sandbox);
+        let mut state = self.lock_state().await?;
+        let Some(found) = host.store.find_turn(sandbox.id, key).await? else {
+            return Ok(None);
+        };
+        sandbox.refresh(host, &mut state).await?;
+        sandbox.publish(&state, sandbox.info().state);
+        let (turn, answer) = (found.record.turn, found.record.conversation.answer);
+        Ok(answer.map(|answer| self.journal.add_claimed(turn, answer)))
+    }
+
     /// Commits a record that holds the answer and names the last checkpoint.
     #[tracing::instrument(name = "journal", level = "debug", skip_all)]
-    async fn commit_answer(&self, answer: &Answer, complete_at: Instant) -> Result<Claim> {
+    async fn commit_answer(
+        &self,
+        key: &str,
+        answer: &Answer,
+        complete_at: Instant,
+    ) -> Result<Claim> {
         let (host, sandbox) = (&self.host, &self.sandbox);
         let upload = sandbox.begin_upload(host, &self.priority);
         let (answer, uploaded) =
@@ -144,8 +171,7 @@ impl AgentTurn {
         };
         let turn = TurnNo(state.turn.0 + 1);
         let description = format!("(answer of {})", self.request.model);
-        let key = generate_key("answer");
-        let mut record = build_host_record(turn, &key, description, Verdict::Clean, checkpoint);
+        let mut record = build_host_record(turn, key, description, Verdict::Clean, checkpoint);
         // The answer has been held back this long. The record ends when the model completed it.
         let exposed = complete_at.elapsed();
         record.started_ms = self.asked_ms;

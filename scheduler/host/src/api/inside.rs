@@ -11,22 +11,23 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
 use tidepool_proto::api::files::{ChangeFiles, FileQuery};
 use tidepool_proto::api::{JobInfo, Resize, SandboxState, SandboxUsage, SendInput};
 use tidepool_runtime::INIT_PORT;
 use tidepool_scheduler_core::agents::PROXY_PORT;
 
+use super::responses::Done;
 use crate::cluster::forwarding::forward_to_running;
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
 use crate::operations::files::Files;
+use crate::operations::{background, lifecycle};
 use crate::sandbox::file_job::FileResult;
 use crate::sandbox::record::runtime_name;
 
-type Shared = State<Arc<Host>>;
+type WithHost = State<Arc<Host>>;
 
-pub(super) fn router(host: &Arc<Host>) -> Router<Arc<Host>> {
+pub(super) fn router(host: Arc<Host>) -> Router {
     let at = |rest: &str| format!("/v1/sandboxes/{{sandbox}}{rest}");
     Router::new()
         .route(&at("/files"), post(change_files))
@@ -38,6 +39,7 @@ pub(super) fn router(host: &Arc<Host>) -> Router<Arc<Host>> {
         .route(&at("/usage"), get(read_usage))
         .route(&at("/stop"), post(stop_sandbox))
         .route_layer(from_fn_with_state(host.clone(), forward_to_running))
+        .with_state(host)
 }
 
 /// Runs a file request in a task of its own, so that a client that leaves cuts no turn short.
@@ -52,7 +54,7 @@ async fn answer_files<T: IntoResponse + Send + 'static>(
 }
 
 async fn read_files(
-    State(host): Shared,
+    State(host): WithHost,
     Path((name, view)): Path<(String, String)>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
@@ -74,7 +76,7 @@ async fn read_files(
 }
 
 async fn write_file(
-    State(host): Shared,
+    State(host): WithHost,
     Path((name, view)): Path<(String, String)>,
     Query(query): Query<FileQuery>,
     content: Body,
@@ -87,7 +89,7 @@ async fn write_file(
 }
 
 async fn change_files(
-    State(host): Shared,
+    State(host): WithHost,
     Path(name): Path<String>,
     Json(ChangeFiles { change, user, key }): Json<ChangeFiles>,
 ) -> Result<Response> {
@@ -96,7 +98,7 @@ async fn change_files(
 }
 
 async fn open_port(
-    State(host): Shared,
+    State(host): WithHost,
     Path((name, port)): Path<(String, u16)>,
     request: Request,
 ) -> Result<Response> {
@@ -110,7 +112,7 @@ async fn open_port(
             "port {port} belongs to Tidepool"
         )));
     }
-    let sandbox = host.find(&name)?;
+    let sandbox = host.sandboxes.find(&name)?;
     // `find_copy` waits for a start, and fails if the sandbox is paused or dead. A running sandbox
     // skips it, because it also waits for a turn.
     if sandbox.info().state != SandboxState::Running {
@@ -137,25 +139,25 @@ async fn open_port(
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-async fn list_jobs(State(host): Shared, Path(name): Path<String>) -> Result<Json<Vec<JobInfo>>> {
-    host.list_jobs(&name).await.map(Json)
+async fn list_jobs(State(host): WithHost, Path(name): Path<String>) -> Result<Json<Vec<JobInfo>>> {
+    background::list_jobs(&host, &name).await.map(Json)
 }
 
 async fn send_input(
-    State(host): Shared,
+    State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
     Json(input): Json<SendInput>,
-) -> Result<Json<Value>> {
-    host.send_input(&name, &key, input).await?;
-    Ok(Json(json!({})))
+) -> Result<Done> {
+    background::send_input(host, &name, &key, input).await?;
+    Ok(Done)
 }
 
 async fn resize_terminal(
-    State(host): Shared,
+    State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
     Json(size): Json<Resize>,
-) -> Result<Json<Value>> {
-    let sandbox = host.find(&name)?;
+) -> Result<Done> {
+    let sandbox = host.sandboxes.find(&name)?;
     let copy = sandbox.find_copy().await?;
     let resized = copy.init.resize(&key, size.cols, size.rows);
     sandbox.ask_init(&copy, resized).await?;
@@ -165,11 +167,11 @@ async fn resize_terminal(
         .running_as(&copy, &mut state)?
         .jobs
         .mark_changed(&key);
-    Ok(Json(json!({})))
+    Ok(Done)
 }
 
-async fn read_usage(State(host): Shared, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
-    let sandbox = host.find(&name)?;
+async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
+    let sandbox = host.sandboxes.find(&name)?;
     let mut state = sandbox.turn_state.lock().await;
     let usage = host
         .runtime
@@ -187,7 +189,7 @@ async fn read_usage(State(host): Shared, Path(name): Path<String>) -> Result<Jso
     }))
 }
 
-async fn stop_sandbox(State(host): Shared, Path(name): Path<String>) -> Result<Json<Value>> {
-    tokio::spawn(async move { host.stop_sandbox(&name).await }).await??;
-    Ok(Json(json!({})))
+async fn stop_sandbox(State(host): WithHost, Path(name): Path<String>) -> Result<Done> {
+    tokio::spawn(async move { lifecycle::stop_sandbox(&host, &name).await }).await??;
+    Ok(Done)
 }

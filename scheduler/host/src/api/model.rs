@@ -11,9 +11,9 @@ use tidepool_model_proxy::box_body;
 use tidepool_proto::ErrorKind;
 
 use crate::cluster::forwarding::forward;
-use crate::cluster::peers::FORWARDED;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::membership::peers::FORWARDED;
 
 /// Builds the one route of the proxy. `--model-listen` serves it without the rest of the API.
 pub fn router(host: Arc<Host>) -> Router {
@@ -28,7 +28,7 @@ async fn ask_model(
     Path((name, _)): Path<(String, String)>,
     mut request: Request,
 ) -> Result<Response> {
-    let proxy = host.find(&name)?.find_proxy()?;
+    let proxy = host.sandboxes.find(&name)?.find_proxy()?;
     // Strip `/v1/sandboxes/NAME/model` from the URI itself: the extracted path is decoded and has
     // no query.
     let asked = request.uri().path_and_query().map_or("", |p| p.as_str());

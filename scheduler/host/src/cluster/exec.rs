@@ -18,11 +18,12 @@ use tidepool_proto::api::{ApiError, ExecEvent, ExecProgress, ExecRequest};
 use tokio::sync::mpsc;
 use tokio_util::codec::LinesCodecError;
 
-use crate::cluster::Cluster;
-use crate::cluster::location::{Location, RemoteSandbox};
-use crate::cluster::peers::read_lines;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::locator::{Location, RemoteSandbox};
+use crate::membership::Membership;
+use crate::membership::peers::read_lines;
+use crate::operations::exec::run_exec;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::Sandbox;
 
@@ -94,14 +95,14 @@ impl ExecRelay {
 
     /// Finds the sandbox and runs the command there.
     async fn try_once(&mut self) -> Result<Attempt> {
-        let location = match self.host.locate(&self.sandbox).await {
+        let location = match self.host.locator().locate_sandbox(&self.sandbox).await {
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
             location => location?,
         };
         let host = self.host.clone();
-        match (location, &host.cluster) {
+        match (location, &host.membership) {
             (Location::Here(sandbox), _) => self.run_here(sandbox).await,
-            (Location::At(remote), Some(cluster)) => self.run_there(cluster, &remote).await,
+            (Location::At(remote), Some(membership)) => self.run_there(membership, &remote).await,
             (Location::At(_), None) => Err(HostError::failed("this host is in no cluster")),
             (Location::Pending(why), _) => Ok(Attempt::Refused(HostError::new(
                 ErrorKind::Unavailable,
@@ -120,8 +121,8 @@ impl ExecRelay {
 
     async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
-        let exec = sandbox.clone();
-        tokio::spawn(exec.exec(self.host.clone(), self.request.clone(), tx));
+        let (host, request) = (self.host.clone(), self.request.clone());
+        tokio::spawn(run_exec(host, sandbox.clone(), request, tx));
         let mut started = false;
         loop {
             let event = tokio::select! {
@@ -151,8 +152,12 @@ impl ExecRelay {
         }
     }
 
-    async fn run_there(&mut self, cluster: &Cluster, remote: &RemoteSandbox) -> Result<Attempt> {
-        let mut lines = match self.send_to(cluster, remote).await {
+    async fn run_there(
+        &mut self,
+        membership: &Membership,
+        remote: &RemoteSandbox,
+    ) -> Result<Attempt> {
+        let mut lines = match self.send_to(membership, remote).await {
             // The host does not answer, or has not started the sandbox yet.
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
             lines => lines?,
@@ -163,7 +168,7 @@ impl ExecRelay {
                 line = lines.next() => line,
                 () = self.tx.closed() => return Ok(Attempt::Done),
                 () = tokio::time::sleep(SILENCE) => {
-                    match self.host.is_still_there(cluster, remote).await {
+                    match self.host.locator().is_still_there(remote).await {
                         // Treat a sandbox that has left like a broken connection.
                         Ok(false) => None,
                         _ => continue,
@@ -173,7 +178,7 @@ impl ExecRelay {
             let event = line.and_then(Result::ok).map(|l| serde_json::from_str(&l));
             let (error, has_moved) = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
-                    let stays = self.host.stays_there(cluster, remote).await;
+                    let stays = self.host.locator().stays_there(remote).await;
                     (error, !stays.unwrap_or(false))
                 }
                 Some(Ok(event)) => {
@@ -196,7 +201,7 @@ impl ExecRelay {
     /// Sends the command to another host. Returns the lines of its answer.
     async fn send_to(
         &self,
-        cluster: &Cluster,
+        membership: &Membership,
         remote: &RemoteSandbox,
     ) -> Result<impl Stream<Item = Result<String, LinesCodecError>> + use<>> {
         let body = serde_json::to_vec(&self.request).expect("a request has only text keys");
@@ -204,7 +209,7 @@ impl ExecRelay {
             .header(CONTENT_TYPE, "application/json")
             .body(Body::from(body))
             .expect("a valid request");
-        let response = cluster.peers.connect(remote.addr).await?.send(request);
+        let response = membership.peers.connect(remote.addr).await?.send(request);
         read_lines(response.await?).await
     }
 

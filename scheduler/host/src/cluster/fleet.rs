@@ -1,42 +1,38 @@
-//! The hosts of the cluster, for operators: list, invite, drain, remove, and move sandboxes. The
-//! API calls this.
+//! The hosts of the cluster, for operators: list, invite, drain, evacuate, remove, and move
+//! sandboxes. The API calls this.
 
 use std::time::Duration;
 
 use tidepool_proto::api::{
-    ChangeHost, HostInfo, HostInvitation, InviteHosts, SandboxInfo, SandboxState,
+    ChangeHost, EvacuateHost, Evacuation, HostInfo, HostInvitation, InviteHosts, SandboxInfo,
+    SandboxState,
 };
 use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState};
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_client::Client;
 
-use crate::cluster::Cluster;
-use crate::cluster::invitation::Invitation;
+use crate::cluster::evacuation::leave_machine;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::membership::Membership;
+use crate::membership::invitation::Invitation;
 
 /// The time between two looks at a sandbox that moves.
 const MOVE_POLL: Duration = Duration::from_millis(50);
 /// The longest lifetime of an invitation.
 const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
-impl Host {
-    pub(crate) fn require_cluster(&self) -> Result<&Cluster> {
-        self.cluster.as_ref().ok_or_else(|| {
-            HostError::conflict("this host is alone; start its daemon with --listen IP:PORT")
-        })
-    }
+pub(crate) struct Fleet<'a> {
+    pub(crate) host: &'a Host,
+    pub(crate) membership: &'a Membership,
+    /// The client for operator requests. It lacks operator rights if no store node runs here.
+    pub(crate) operator: &'a Client,
+}
 
-    /// Returns the client for operator requests. It lacks operator rights if no store node runs
-    /// here.
-    pub(crate) fn operator(&self) -> &Client {
-        self.operator.as_ref().unwrap_or(&self.store.client)
-    }
-
+impl Fleet<'_> {
     /// Lists the hosts of the cluster by name.
-    pub async fn list_hosts(&self) -> Result<Vec<HostInfo>> {
-        let cluster = self.require_cluster()?;
-        let sandboxes = self.list_everywhere().await?;
+    pub(crate) async fn list_hosts(&self) -> Result<Vec<HostInfo>> {
+        let sandboxes = self.host.locator().list_everywhere().await?;
         let describe = |host: HostRecord| {
             let profile = host.profile.unwrap_or_default();
             let is_there = |sandbox: &&SandboxInfo| sandbox.host.as_ref() == Some(&host.name);
@@ -46,34 +42,33 @@ impl Host {
                     .map_or("unknown", HostState::name)
                     .to_owned(),
                 sandboxes: sandboxes.iter().filter(is_there).count() as u64,
-                is_this: host.id == cluster.id.0[..],
+                is_this: host.id == self.membership.id.0[..],
                 name: host.name,
                 addr: host.addr,
                 kernel: profile.kernel,
                 memory_bytes: profile.memory_bytes,
             }
         };
-        let hosts = self.store.client.hosts().await?;
+        let hosts = self.host.store.client.hosts().await?;
         let mut hosts: Vec<HostInfo> = hosts.into_iter().map(describe).collect();
         hosts.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         Ok(hosts)
     }
 
     /// Makes a token with which hosts join this one's cluster.
-    pub async fn invite_hosts(&self, request: &InviteHosts) -> Result<HostInvitation> {
-        let cluster = self.require_cluster()?;
+    pub(crate) async fn invite_hosts(&self, request: &InviteHosts) -> Result<HostInvitation> {
         let lifetime = Duration::from_secs(request.minutes.saturating_mul(60)).min(MAX_LIFETIME);
         if lifetime.is_zero() || request.uses == 0 {
             return Err(HostError::invalid(
                 "an invitation needs a lifetime and uses",
             ));
         }
-        let store_token = self.operator().issue_token(lifetime, request.uses).await?;
+        let store_token = self.operator.issue_token(lifetime, request.uses).await?;
         let invitation = Invitation {
             store_token,
-            addr: cluster.addr,
-            domain: self.store.domain.clone(),
-            secret: cluster.invitations.open(lifetime, request.uses)?,
+            addr: self.membership.addr,
+            domain: self.host.store.domain.clone(),
+            secret: self.membership.invitations.open(lifetime, request.uses)?,
         };
         Ok(HostInvitation {
             token: invitation.encode(),
@@ -83,26 +78,45 @@ impl Host {
     /// Gives the domain key to a new host that knows the secret of an invitation.
     pub(crate) fn give_key(&self, secret: &str) -> Result<String> {
         let secret = hex::decode(secret).unwrap_or_default();
-        if !self.require_cluster()?.invitations.redeem(&secret) {
+        if !self.membership.invitations.redeem(&secret) {
             let text = "this invitation has ended; ask for another with `tidepool host invite`";
             return Err(HostError::new(ErrorKind::Denied, text));
         }
-        Ok(hex::encode(self.store.key.as_bytes()))
+        Ok(hex::encode(self.host.store.key.as_bytes()))
     }
 
     /// Drains a host, makes it active again, or removes it.
-    pub async fn change_host(&self, which: &str, request: &ChangeHost) -> Result<()> {
+    pub(crate) async fn change_host(&self, which: &str, request: &ChangeHost) -> Result<()> {
         let state = [HostState::Active, HostState::Draining, HostState::Removed]
             .into_iter()
             .find(|state| state.name() == request.state)
             .ok_or_else(|| HostError::invalid("a host can be active, draining or removed"))?;
         let id = self.find_host(which).await?;
-        Ok(self.operator().change_host(id, state).await?)
+        Ok(self.operator.change_host(id, state).await?)
+    }
+
+    /// Moves all sandboxes of a host to others before a deadline.
+    pub(crate) async fn evacuate_host(
+        &self,
+        which: &str,
+        request: &EvacuateHost,
+    ) -> Result<Evacuation> {
+        let id = self.find_host(which).await?;
+        self.operator.change_host(id, HostState::Draining).await?;
+        if id == self.membership.id {
+            return leave_machine(self.host, request).await;
+        }
+        let hosts = self.host.store.client.hosts().await?;
+        let leaving = hosts.iter().find(|host| host.id == id.0[..]);
+        let addr = leaving.and_then(|host| host.addr.parse().ok());
+        let addr = addr.ok_or_else(|| HostError::failed(format!("{which} has no address")))?;
+        let path = format!("/v1/hosts/{id}/evacuate");
+        self.membership.peers.post(addr, &path, request).await
     }
 
     /// Finds a host by its name, or by at least 4 leading digits of its id.
-    pub(crate) async fn find_host(&self, which: &str) -> Result<HostId> {
-        let hosts = self.store.client.hosts().await?;
+    async fn find_host(&self, which: &str) -> Result<HostId> {
+        let hosts = self.host.store.client.hosts().await?;
         let is_asked = |host: &&HostRecord| {
             host.name == which || (which.len() >= 4 && hex::encode(&host.id).starts_with(which))
         };
@@ -123,11 +137,10 @@ impl Host {
     }
 
     /// Moves a sandbox to another host and waits until it runs there.
-    pub async fn move_sandbox(&self, which: &str, to: &str) -> Result<SandboxInfo> {
-        let cluster = self.require_cluster()?;
-        let sandbox = self.find_in_store(which).await?;
+    pub(crate) async fn move_sandbox(&self, which: &str, to: &str) -> Result<SandboxInfo> {
+        let sandbox = self.host.sandboxes.find_or_learn(which).await?;
         let target = self.find_host(to).await?;
-        let client = &self.store.client;
+        let client = &self.host.store.client;
         let reason = "moved by a user";
         // `false`: take the sandbox even from a living holder.
         let assigned = client.assign_sandbox(sandbox.id, target, reason, false);
@@ -138,7 +151,7 @@ impl Host {
         let path = format!("/v1/sandboxes/{}", sandbox.id);
         loop {
             // The new host may not know the sandbox yet.
-            if let Ok(info) = cluster.peers.get::<SandboxInfo>(addr, &path).await
+            if let Ok(info) = self.membership.peers.get::<SandboxInfo>(addr, &path).await
                 && matches!(info.state, SandboxState::Running | SandboxState::Paused)
             {
                 return Ok(info);

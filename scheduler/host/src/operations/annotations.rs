@@ -9,51 +9,51 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
-impl Host {
-    /// Lists the non-empty annotations of all sandboxes whose creation is complete.
-    pub async fn list_annotations(&self) -> Result<Vec<Annotation>> {
-        let mut all = Vec::new();
-        for stored in self.store.client.sandboxes().await? {
-            let record = self.store.open_record(&stored.name, &stored.meta)?;
-            let complete = record.filter(|_| stored.last_turn > TurnNo(0));
-            all.extend(complete.map(|record| build_annotation(&stored, record)));
-        }
-        all.retain(|annotation| !annotation.text.is_empty());
-        Ok(all)
+/// Lists the non-empty annotations of all sandboxes whose creation is complete.
+pub(crate) async fn list_annotations(host: &Host) -> Result<Vec<Annotation>> {
+    let mut all = Vec::new();
+    for stored in host.store.client.sandboxes().await? {
+        let record = host.store.open_record(&stored.name, &stored.meta)?;
+        let complete = record.filter(|_| stored.last_turn > TurnNo(0));
+        all.extend(complete.map(|record| build_annotation(&stored, record)));
     }
+    all.retain(|annotation| !annotation.text.is_empty());
+    Ok(all)
+}
 
-    pub async fn read_annotation(&self, which: &str) -> Result<Annotation> {
-        let (stored, record) = self.load_record(which).await?;
-        Ok(build_annotation(&stored, record))
-    }
+pub(crate) async fn read_annotation(host: &Host, which: &str) -> Result<Annotation> {
+    let (stored, record) = load_record(host, which).await?;
+    Ok(build_annotation(&stored, record))
+}
 
-    pub async fn replace_annotation(&self, which: &str, new: Annotation) -> Result<()> {
-        check_annotation(&new.text)?;
-        let (mut stored, mut record) = self.load_record(which).await?;
-        // `new.version` is the version that the client read. The swap fails if it is outdated.
-        (stored.meta_version, record.annotation) = (new.version, new.text);
-        let meta = self.store.seal_record(&record);
-        match self.store.client.swap_sandbox_meta(&stored, meta).await {
-            Err(e) if e.kind() == ErrorKind::Fenced => Err(HostError::conflict(format!(
-                "{which} was restored meanwhile; try again"
-            ))),
-            swapped => Ok(swapped?),
-        }
+pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation) -> Result<()> {
+    check_annotation(&new.text)?;
+    let (mut stored, mut record) = load_record(host, which).await?;
+    // `new.version` is the version that the client read. The swap fails if it is outdated.
+    (stored.meta_version, record.annotation) = (new.version, new.text);
+    let meta = host.store.seal_record(&record);
+    match host.store.client.swap_sandbox_meta(&stored, meta).await {
+        Err(e) if e.kind() == ErrorKind::Fenced => Err(HostError::conflict(format!(
+            "{which} was restored meanwhile; try again"
+        ))),
+        swapped => Ok(swapped?),
     }
+}
 
-    async fn load_record(&self, which: &str) -> Result<(StoredSandbox, SandboxRecord)> {
-        let client = &self.store.client;
-        let mut stored = client.sandbox(self.find_in_store(which).await?.id).await?;
-        if stored.is_none() {
-            // Another sandbox may have its name by now.
-            self.learn_sandboxes().await?;
-            stored = client.sandbox(self.find(which)?.id).await?;
-        }
-        let absent = || HostError::not_found(format!("there is no sandbox {which:?}"));
-        let stored = stored.ok_or_else(absent)?;
-        let record = self.store.open_record(&stored.name, &stored.meta)?;
-        Ok((stored, record.ok_or_else(absent)?))
+async fn load_record(host: &Host, which: &str) -> Result<(StoredSandbox, SandboxRecord)> {
+    let client = &host.store.client;
+    let mut stored = client
+        .sandbox(host.sandboxes.find_or_learn(which).await?.id)
+        .await?;
+    if stored.is_none() {
+        // Another sandbox may have its name by now.
+        host.sandboxes.learn_all().await?;
+        stored = client.sandbox(host.sandboxes.find(which)?.id).await?;
     }
+    let absent = || HostError::not_found(format!("there is no sandbox {which:?}"));
+    let stored = stored.ok_or_else(absent)?;
+    let record = host.store.open_record(&stored.name, &stored.meta)?;
+    Ok((stored, record.ok_or_else(absent)?))
 }
 
 fn build_annotation(stored: &StoredSandbox, record: SandboxRecord) -> Annotation {

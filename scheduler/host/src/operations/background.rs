@@ -16,6 +16,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::checkpoint::take_checkpoint;
 use crate::sandbox::Sandbox;
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::file_job::is_file_job;
@@ -75,7 +76,7 @@ impl StartGate {
         }
         // A closed channel means that the exec is over, so its start needs no checkpoint.
         if !self.events.is_closed()
-            && let Err(e) = self.host.save_job(&self.sandbox, &key).await
+            && let Err(e) = save_job(&self.host, &self.sandbox, &key).await
         {
             let is_dead = self.sandbox.info().state == SandboxState::Dead;
             if is_dead || matches!(e.kind, ErrorKind::Unavailable | ErrorKind::Fenced) {
@@ -102,93 +103,91 @@ impl StartGate {
     }
 }
 
-impl Host {
-    /// Takes a checkpoint, unless the last one holds this job or the job's turn has ended.
-    async fn save_job(self: &Arc<Self>, sandbox: &Sandbox, key: &str) -> Result<()> {
-        let mut state = sandbox.begin_turn().await;
-        if sandbox.running_here(&mut state)?.jobs.needs_dump(key) {
-            self.take_checkpoint(sandbox, &mut state).await?;
-        }
-        Ok(())
+/// Takes a checkpoint, unless the last one holds this job or the job's turn has ended.
+async fn save_job(host: &Host, sandbox: &Sandbox, key: &str) -> Result<()> {
+    let mut state = sandbox.begin_turn().await;
+    if sandbox.running_here(&mut state)?.jobs.needs_dump(key) {
+        take_checkpoint(host, sandbox, &mut state).await?;
     }
+    Ok(())
+}
 
-    /// Sends input to a background command.
-    pub async fn send_input(
-        self: Arc<Self>,
-        which: &str,
-        key: &str,
-        input: SendInput,
-    ) -> Result<()> {
-        let data = STANDARD.decode(&input.data);
-        let data = data.map_err(|e| HostError::invalid(format!("input is not base64: {e}")))?;
-        let sandbox = self.find(which)?;
-        let copy = sandbox.find_copy().await?;
-        let request = sandbox
-            .ask_init(&copy, copy.init.describe(key))
-            .await?
-            .request;
-        if !request.stdin {
-            let text = format!("the command {key} was started without stdin");
-            return Err(HostError::invalid(text));
-        }
-        let sent = copy.init.send_input(key, input.offset, &data, input.close);
-        match sandbox.ask_init(&copy, sent).await {
-            // The input has ended the command, and its turn is committed.
-            Err(e) if e.kind == ErrorKind::NotFound => return Ok(()),
-            sent => sent?,
-        }
-        if input.checkpoint {
-            // In a task: a client that leaves must not cut the checkpoint short.
-            tokio::spawn(self.save_input(sandbox, copy, key.to_owned())).await??;
-        }
-        Ok(())
+/// Sends input to a background command.
+pub(crate) async fn send_input(
+    host: Arc<Host>,
+    which: &str,
+    key: &str,
+    input: SendInput,
+) -> Result<()> {
+    let data = STANDARD.decode(&input.data);
+    let data = data.map_err(|e| HostError::invalid(format!("input is not base64: {e}")))?;
+    let sandbox = host.sandboxes.find(which)?;
+    let copy = sandbox.find_copy().await?;
+    let request = sandbox
+        .ask_init(&copy, copy.init.describe(key))
+        .await?
+        .request;
+    if !request.stdin {
+        let text = format!("the command {key} was started without stdin");
+        return Err(HostError::invalid(text));
     }
-
-    /// Takes a checkpoint with a job's input, unless the job's turn has ended.
-    async fn save_input(
-        self: Arc<Self>,
-        sandbox: Arc<Sandbox>,
-        copy: SandboxCopy,
-        key: String,
-    ) -> Result<()> {
-        let mut state = sandbox.begin_turn().await;
-        let running = sandbox.running_as(&copy, &mut state)?;
-        // The input may lie in init alone, whose memory the inspector ignores.
-        if running.jobs.mark_changed(&key) {
-            self.take_checkpoint(&sandbox, &mut state).await?;
-        }
-        Ok(())
+    let sent = copy.init.send_input(key, input.offset, &data, input.close);
+    match sandbox.ask_init(&copy, sent).await {
+        // The input has ended the command, and its turn is committed.
+        Err(e) if e.kind == ErrorKind::NotFound => return Ok(()),
+        sent => sent?,
     }
+    if input.checkpoint {
+        // In a task: a client that leaves must not cut the checkpoint short.
+        tokio::spawn(save_input(host, sandbox, copy, key.to_owned())).await??;
+    }
+    Ok(())
+}
 
-    /// Describes the running commands of a sandbox.
-    pub async fn list_jobs(&self, which: &str) -> Result<Vec<JobInfo>> {
-        let sandbox = self.find(which)?;
-        let copy = sandbox.find_copy().await?;
-        let list = async {
-            let (mut listed, mut bytes) = (Vec::new(), 0);
-            let mut jobs = copy.init.list().await?;
-            jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
-            for job in jobs {
-                let details = match copy.init.describe(&job.job).await {
-                    Err(SandboxError::Refused {
-                        kind: InitErrorKind::NotFound,
-                        ..
-                    }) => continue,
-                    details => details?,
-                };
-                let texts = details.request.argv.iter().chain(&details.request.env);
-                bytes += texts.map(Vec::len).sum::<usize>();
-                if bytes > MAX_LISTED_BYTES {
-                    return Err(SandboxError::Invalid(
-                        "the commands are too long to list".into(),
-                    ));
-                }
-                listed.push(describe_job(job.pid, details));
+/// Takes a checkpoint with a job's input, unless the job's turn has ended.
+async fn save_input(
+    host: Arc<Host>,
+    sandbox: Arc<Sandbox>,
+    copy: SandboxCopy,
+    key: String,
+) -> Result<()> {
+    let mut state = sandbox.begin_turn().await;
+    let running = sandbox.running_as(&copy, &mut state)?;
+    // The input may lie in init alone, whose memory the inspector ignores.
+    if running.jobs.mark_changed(&key) {
+        take_checkpoint(&host, &sandbox, &mut state).await?;
+    }
+    Ok(())
+}
+
+/// Describes the running commands of a sandbox.
+pub(crate) async fn list_jobs(host: &Host, which: &str) -> Result<Vec<JobInfo>> {
+    let sandbox = host.sandboxes.find(which)?;
+    let copy = sandbox.find_copy().await?;
+    let list = async {
+        let (mut listed, mut bytes) = (Vec::new(), 0);
+        let mut jobs = copy.init.list().await?;
+        jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
+        for job in jobs {
+            let details = match copy.init.describe(&job.job).await {
+                Err(SandboxError::Refused {
+                    kind: InitErrorKind::NotFound,
+                    ..
+                }) => continue,
+                details => details?,
+            };
+            let texts = details.request.argv.iter().chain(&details.request.env);
+            bytes += texts.map(Vec::len).sum::<usize>();
+            if bytes > MAX_LISTED_BYTES {
+                return Err(SandboxError::Invalid(
+                    "the commands are too long to list".into(),
+                ));
             }
-            Ok(listed)
-        };
-        sandbox.ask_init(&copy, list).await
-    }
+            listed.push(describe_job(job.pid, details));
+        }
+        Ok(listed)
+    };
+    sandbox.ask_init(&copy, list).await
 }
 
 fn describe_job(pid: u32, details: JobDetails) -> JobInfo {

@@ -1,5 +1,4 @@
-//! Listing and signalling the commands under way in a sandbox. The API calls this, and a move waits
-//! here for interactive commands.
+//! Listing and signalling the commands under way in a sandbox. The API calls this.
 
 use tidepool_proto::api::*;
 use tidepool_runtime::{
@@ -14,108 +13,91 @@ use crate::sandbox::file_job::is_file_job;
 use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, shorten};
 
-impl Sandbox {
-    /// Waits until no interactive command runs: a foreground command with stdin or a terminal.
-    pub(crate) async fn wait_for_interactive_commands(&self) {
-        loop {
-            let mut running = {
-                let commands = self.running_commands.lock();
-                match commands.iter().find(|command| command.is_interactive) {
-                    Some(command) => command.on_end.subscribe(),
-                    None => return,
-                }
-            };
-            let _ = running.changed().await;
-        }
+/// Lists the commands under way in a sandbox, oldest first.
+pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>> {
+    let sandbox = host.sandboxes.find(which)?;
+    let list_known = || -> Vec<ExecInfo> {
+        let commands = sandbox.running_commands.lock();
+        // A command without `control` has not started yet.
+        let started = commands.iter().filter(|c| c.control.is_some());
+        started.map(|c| c.describe(&sandbox.record.name)).collect()
+    };
+    // A command may end or start while init answers.
+    let before = list_known();
+    let mut jobs = list_running_jobs(&sandbox).await?;
+    let mut execs = list_known();
+    jobs.retain(|job| before.iter().chain(&execs).all(|exec| exec.key != job.job));
+    if !jobs.is_empty() {
+        execs.extend(describe_detached(host, &sandbox, &jobs).await?);
     }
+    execs.sort_by_key(|exec| exec.started_ms);
+    Ok(execs)
+}
 
-    /// Finds the running command with this key, to send it input.
-    pub fn control(&self, key: &str) -> Result<JobControl> {
-        let commands = self.running_commands.lock();
-        let running = commands.iter().find(|r| r.key == key && !r.has_ended);
-        let control = running.and_then(|r| r.control.clone());
-        control.ok_or_else(|| self.unknown_exec(key))
+async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<JobInfo>> {
+    // Init answers only while it runs.
+    let runs = sandbox.info().state == SandboxState::Running;
+    let Some(init) = sandbox.init().filter(|_| runs) else {
+        return Ok(Vec::new());
+    };
+    let mut jobs = init.list().await?;
+    jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
+    Ok(jobs)
+}
+
+/// Describes jobs that no request follows, after a restore or a restart of the daemon.
+async fn describe_detached(
+    host: &Host,
+    sandbox: &Sandbox,
+    jobs: &[JobInfo],
+) -> Result<Vec<ExecInfo>> {
+    let processes = host.runtime.processes(&runtime_name(sandbox.id)?).await?;
+    let describe = |job: &JobInfo| {
+        let process = processes
+            .iter()
+            .find(|p| p.inside_pid.unsigned_abs() == job.pid)?;
+        let age = tidepool_runtime::read_age(process.pid)?;
+        Some(ExecInfo {
+            sandbox: sandbox.record.name.clone(),
+            key: job.job.clone(),
+            command: shorten(&process.cmdline.join(" "), MAX_COMMAND),
+            started_ms: now_ms().saturating_sub(age.as_millis() as u64),
+            state: ExecState::Detached,
+        })
+    };
+    Ok(jobs.iter().filter_map(describe).collect())
+}
+
+/// Sends a signal to all processes of a running command.
+pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8) -> Result<()> {
+    let sandbox = host.sandboxes.find(which)?;
+    let name = &sandbox.record.name;
+    if sandbox.info().state == SandboxState::Paused {
+        return Err(HostError::conflict(format!(
+            "{name} is paused; `tidepool sandbox resume {name}`"
+        )));
     }
-
-    fn unknown_exec(&self, key: &str) -> HostError {
-        let name = &self.record.name;
-        HostError::not_found(format!("no exec with key {key} runs in {name}"))
+    let init = sandbox
+        .init()
+        .ok_or_else(|| describe_unknown_exec(&sandbox, key))?;
+    let sent = init.signal(key, i32::from(signal), SignalScope::Session);
+    match sent.await {
+        Err(SandboxError::Refused {
+            kind: InitErrorKind::NotFound | InitErrorKind::NotRunning,
+            ..
+        }) => Err(describe_unknown_exec(&sandbox, key)),
+        sent => Ok(sent?),
     }
 }
 
-impl Host {
-    /// Lists the commands under way in a sandbox, oldest first.
-    pub async fn list_execs(&self, which: &str) -> Result<Vec<ExecInfo>> {
-        let sandbox = self.find(which)?;
-        let list_known = || -> Vec<ExecInfo> {
-            let commands = sandbox.running_commands.lock();
-            // A command without `control` has not started yet.
-            let started = commands.iter().filter(|c| c.control.is_some());
-            started.map(|c| c.describe(&sandbox.record.name)).collect()
-        };
-        // A command may end or start while init answers.
-        let before = list_known();
-        let mut jobs = self.list_running_jobs(&sandbox).await?;
-        let mut execs = list_known();
-        jobs.retain(|job| before.iter().chain(&execs).all(|exec| exec.key != job.job));
-        if !jobs.is_empty() {
-            execs.extend(self.describe_detached(&sandbox, &jobs).await?);
-        }
-        execs.sort_by_key(|exec| exec.started_ms);
-        Ok(execs)
-    }
+/// Finds a running command, to send it input.
+pub(crate) fn find_control(host: &Host, which: &str, key: &str) -> Result<JobControl> {
+    let sandbox = host.sandboxes.find(which)?;
+    let control = sandbox.running_commands.find_control(key);
+    control.ok_or_else(|| describe_unknown_exec(&sandbox, key))
+}
 
-    async fn list_running_jobs(&self, sandbox: &Sandbox) -> Result<Vec<JobInfo>> {
-        // Init answers only while it runs.
-        let runs = sandbox.info().state == SandboxState::Running;
-        let Some(init) = sandbox.init().filter(|_| runs) else {
-            return Ok(Vec::new());
-        };
-        let mut jobs = init.list().await?;
-        jobs.retain(|job| job.status.is_none() && !is_file_job(&job.job));
-        Ok(jobs)
-    }
-
-    /// Describes jobs that no request follows, after a restore or a restart of the daemon.
-    async fn describe_detached(
-        &self,
-        sandbox: &Sandbox,
-        jobs: &[JobInfo],
-    ) -> Result<Vec<ExecInfo>> {
-        let processes = self.runtime.processes(&runtime_name(sandbox.id)?).await?;
-        let describe = |job: &JobInfo| {
-            let process = processes
-                .iter()
-                .find(|p| p.inside_pid.unsigned_abs() == job.pid)?;
-            let age = tidepool_runtime::read_age(process.pid)?;
-            Some(ExecInfo {
-                sandbox: sandbox.record.name.clone(),
-                key: job.job.clone(),
-                command: shorten(&process.cmdline.join(" "), MAX_COMMAND),
-                started_ms: now_ms().saturating_sub(age.as_millis() as u64),
-                state: ExecState::Detached,
-            })
-        };
-        Ok(jobs.iter().filter_map(describe).collect())
-    }
-
-    /// Sends a signal to all processes of a running command.
-    pub async fn signal_exec(&self, which: &str, key: &str, signal: u8) -> Result<()> {
-        let sandbox = self.find(which)?;
-        let name = &sandbox.record.name;
-        if sandbox.info().state == SandboxState::Paused {
-            return Err(HostError::conflict(format!(
-                "{name} is paused; `tidepool sandbox resume {name}`"
-            )));
-        }
-        let init = sandbox.init().ok_or_else(|| sandbox.unknown_exec(key))?;
-        let sent = init.signal(key, i32::from(signal), SignalScope::Session);
-        match sent.await {
-            Err(SandboxError::Refused {
-                kind: InitErrorKind::NotFound | InitErrorKind::NotRunning,
-                ..
-            }) => Err(sandbox.unknown_exec(key)),
-            sent => Ok(sent?),
-        }
-    }
+fn describe_unknown_exec(sandbox: &Sandbox, key: &str) -> HostError {
+    let name = &sandbox.record.name;
+    HostError::not_found(format!("no exec with key {key} runs in {name}"))
 }

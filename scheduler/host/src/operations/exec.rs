@@ -1,5 +1,5 @@
 //! Execs: one command as one turn, exactly once. The API, `cluster/exec.rs` and `files.rs` call
-//! [`Sandbox::exec`].
+//! [`run_exec`].
 //!
 //! The idempotency key is the id of the job inside. A journaled key is answered from the journal. A
 //! key that is not journaled, but whose job still exists inside (the daemon died before the commit,
@@ -29,6 +29,7 @@ use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
 use crate::operations::background::StartGate;
+use crate::operations::deaths::handle_death;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::copy::SandboxCopy;
@@ -86,40 +87,38 @@ pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
     Ok(request)
 }
 
-impl Sandbox {
-    /// Runs a command as one turn and sends its events to `tx`. Commits the turn even if the client
-    /// is gone.
-    pub async fn exec(
-        self: Arc<Self>,
-        host: Arc<Host>,
-        request: ExecRequest,
-        mut tx: mpsc::Sender<ExecEvent>,
-    ) {
-        if request.background {
-            let (to_gate, events) = mpsc::channel(QUEUED_EVENTS);
-            let gate = StartGate {
-                host: host.clone(),
-                sandbox: self.clone(),
-                events,
-                client: std::mem::replace(&mut tx, to_gate),
-            };
-            tokio::spawn(gate.run());
-        }
-        let digest_key = (host.store.key).derive("tidepool v1 exec request", &self.id.0);
-        let exec = Exec {
-            digest: RequestDigest(job_request(&request).digest(&digest_key)),
-            sandbox: self,
-            host,
-            request,
-            tx: tx.clone(),
+/// Runs a command as one turn and sends its events to `tx`. Commits the turn even if the client
+/// is gone.
+pub(crate) async fn run_exec(
+    host: Arc<Host>,
+    sandbox: Arc<Sandbox>,
+    request: ExecRequest,
+    mut tx: mpsc::Sender<ExecEvent>,
+) {
+    if request.background {
+        let (to_gate, events) = mpsc::channel(QUEUED_EVENTS);
+        let gate = StartGate {
+            host: host.clone(),
+            sandbox: sandbox.clone(),
+            events,
+            client: std::mem::replace(&mut tx, to_gate),
         };
-        let done = tokio::spawn(exec.run()).await;
-        let last = match done.map_err(HostError::from).and_then(|done| done) {
-            Ok(last) => last,
-            Err(e) => ExecEvent::Error { error: e.to_api() },
-        };
-        let _ = tx.send(last).await;
+        tokio::spawn(gate.run());
     }
+    let digest_key = (host.store.key).derive("tidepool v1 exec request", &sandbox.id.0);
+    let exec = Exec {
+        digest: RequestDigest(job_request(&request).digest(&digest_key)),
+        sandbox,
+        host,
+        request,
+        tx: tx.clone(),
+    };
+    let done = tokio::spawn(exec.run()).await;
+    let last = match done.map_err(HostError::from).and_then(|done| done) {
+        Ok(last) => last,
+        Err(e) => ExecEvent::Error { error: e.to_api() },
+    };
+    let _ = tx.send(last).await;
 }
 
 /// One exec request under way.
@@ -171,13 +170,13 @@ impl Exec {
     async fn lock_to_start(&self) -> Result<MutexGuard<'_, TurnState>> {
         loop {
             let mut state = self.sandbox.turn_state.lock().await;
-            let Some(cluster) = self.host.cluster.as_ref().filter(|c| !c.has_lease()) else {
-                self.host.handle_death(&self.sandbox, &mut state).await;
+            let Some(membership) = self.host.membership.as_ref().filter(|m| !m.has_lease()) else {
+                handle_death(&self.host, &self.sandbox, &mut state).await;
                 return Ok(state);
             };
             // Init is frozen, and the host may need this lock to get a new lease.
             drop(state);
-            let renewed = tokio::time::timeout(LEASE_TIME, cluster.wait_for_lease()).await;
+            let renewed = tokio::time::timeout(LEASE_TIME, membership.wait_for_lease()).await;
             renewed.map_err(|_| {
                 HostError::new(ErrorKind::Unavailable, "this host cannot reach its cluster")
             })?;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
-use crate::operations::exec::check_request;
+use crate::operations::exec::{check_request, run_exec};
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::file_job::{FileJob, FileResult, check_exit};
@@ -39,7 +39,7 @@ pub(crate) struct Files {
 
 impl Files {
     pub(crate) fn new(host: Arc<Host>, which: &str, user: Option<String>) -> Result<Self> {
-        let sandbox = host.find(which)?;
+        let sandbox = host.sandboxes.find(which)?;
         Ok(Self {
             host,
             sandbox,
@@ -157,7 +157,7 @@ impl Files {
             ..ExecRequest::default()
         })?;
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
-        tokio::spawn(self.sandbox.exec(self.host, request, tx));
+        tokio::spawn(run_exec(self.host, self.sandbox, request, tx));
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let decode = |data| STANDARD.decode(data).expect("this daemon has encoded it");
         let status = loop {

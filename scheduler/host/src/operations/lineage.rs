@@ -5,9 +5,9 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, TurnNo};
 
 use crate::error::{HostError, Result};
-use crate::host::Host;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::ForkPoint;
+use crate::store::transfer::Store;
 
 /// The most ancestors that a fork remembers. Agents can make long chains of forks.
 const MAX_LINEAGE: usize = 64;
@@ -40,38 +40,36 @@ fn list_ancestors(sandbox: &Sandbox) -> Vec<ForkPoint> {
     [&[newest], &sandbox.record.lineage[..]].concat()
 }
 
-impl Host {
-    /// Finds the newest checkpoint whose files two sandboxes have in common.
-    pub(crate) async fn find_common_checkpoint(
-        &self,
-        one: &Sandbox,
-        other: &Sandbox,
-    ) -> Result<(CheckpointId, Manifest)> {
-        let common = find_common(&list_ancestors(one), &list_ancestors(other));
-        let common = common.ok_or_else(|| {
-            HostError::invalid(format!(
-                "{} and {} have no checkpoint in common: neither is a fork of the other, and they \
-                 are not forks of one sandbox",
-                one.record.name, other.record.name
-            ))
-        })?;
-        // The first checkpoint of a fork has the same files, and may be kept for longer.
-        for fork in [one, other] {
-            if fork.record.lineage.first() == Some(&common)
-                && let Ok(first) = self.store.resolve_checkpoint(fork.id, "@1").await
-            {
-                return Ok(first);
-            }
+/// Finds the newest checkpoint whose files two sandboxes have in common.
+pub(crate) async fn find_common_checkpoint(
+    store: &Store,
+    one: &Sandbox,
+    other: &Sandbox,
+) -> Result<(CheckpointId, Manifest)> {
+    let common = find_common(&list_ancestors(one), &list_ancestors(other));
+    let common = common.ok_or_else(|| {
+        HostError::invalid(format!(
+            "{} and {} have no checkpoint in common: neither is a fork of the other, and they \
+             are not forks of one sandbox",
+            one.record.name, other.record.name
+        ))
+    })?;
+    // The first checkpoint of a fork has the same files, and may be kept for longer.
+    for fork in [one, other] {
+        if fork.record.lineage.first() == Some(&common)
+            && let Ok(first) = store.resolve_checkpoint(fork.id, "@1").await
+        {
+            return Ok(first);
         }
-        let turn = format!("@{}", common.turn);
-        let found = self.store.resolve_checkpoint(common.sandbox, &turn).await;
-        found.map_err(|e| {
-            e.context(format!(
-                "the checkpoint that {} and {} have in common is gone",
-                one.record.name, other.record.name
-            ))
-        })
     }
+    let turn = format!("@{}", common.turn);
+    let found = store.resolve_checkpoint(common.sandbox, &turn).await;
+    found.map_err(|e| {
+        e.context(format!(
+            "the checkpoint that {} and {} have in common is gone",
+            one.record.name, other.record.name
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,11 @@ use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::checked_key;
+use crate::operations::checkpoint::{
+    find_newest_checkpoint, take_checkpoint, take_newest_checkpoint,
+};
+use crate::operations::deaths::handle_death;
+use crate::operations::lineage::find_common_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::history::restore_error;
@@ -45,42 +50,42 @@ struct SandboxMerge {
     prefer: Option<MergeSide>,
 }
 
-impl Host {
-    /// Merges the file changes of another sandbox, or tells what that would change.
-    pub async fn merge(
-        self: Arc<Self>,
-        which: &str,
-        request: MergeRequest,
-        report: Reporter,
-    ) -> Result<MergeInfo> {
-        let key = checked_key(request.key, "merge")?;
-        let sandbox = self.find(which)?;
-        let other = self.find_in_store(&request.from).await?;
-        if other.id == sandbox.id {
-            return Err(HostError::invalid("a sandbox cannot be merged into itself"));
-        }
-        let merge = SandboxMerge {
-            base: self.find_common_checkpoint(&other, &sandbox).await?,
-            theirs: match request.apply {
-                true => self.take_newest_checkpoint(&other, &report).await?,
-                false => self.newest_checkpoint(&other).await?,
-            },
-            from: other.record.name.clone(),
-            prefer: request.prefer,
-            host: self,
-            sandbox,
-        };
-        match request.apply {
-            true => merge.apply(key, &report).await,
-            false => merge.preview(&report).await,
-        }
+/// Merges the file changes of another sandbox, or tells what that would change.
+pub(crate) async fn merge_sandbox(
+    host: Arc<Host>,
+    which: &str,
+    request: MergeRequest,
+    report: Reporter,
+) -> Result<MergeInfo> {
+    let key = checked_key(request.key, "merge")?;
+    let sandbox = host.sandboxes.find(which)?;
+    let other = host.sandboxes.find_or_learn(&request.from).await?;
+    if other.id == sandbox.id {
+        return Err(HostError::invalid("a sandbox cannot be merged into itself"));
+    }
+    let merge = SandboxMerge {
+        base: find_common_checkpoint(&host.store, &other, &sandbox).await?,
+        theirs: if request.apply {
+            take_newest_checkpoint(&host, &other, &report).await?
+        } else {
+            find_newest_checkpoint(&host, &other).await?
+        },
+        from: other.record.name.clone(),
+        prefer: request.prefer,
+        host,
+        sandbox,
+    };
+    if request.apply {
+        merge.apply(key, &report).await
+    } else {
+        merge.preview(&report).await
     }
 }
 
 impl SandboxMerge {
     /// Tells what the merge would change, going by the newest checkpoints.
     async fn preview(&self, report: &Reporter) -> Result<MergeInfo> {
-        let (_, ours) = self.host.newest_checkpoint(&self.sandbox).await?;
+        let (_, ours) = find_newest_checkpoint(&self.host, &self.sandbox).await?;
         let (found, _) = self.compare(ours.upper, report).await?;
         Ok(self.describe(found, None))
     }
@@ -92,12 +97,12 @@ impl SandboxMerge {
         if let Some(turn) = host.store.find_turn(sandbox.id, &key).await? {
             return self.replay(turn.info());
         }
-        host.handle_death(sandbox, &mut state).await;
+        handle_death(host, sandbox, &mut state).await;
         sandbox.active_here(&mut state)?;
         let started_ms = now_ms();
         // A rollback to this checkpoint undoes the merge and nothing else.
-        let before = host.take_checkpoint(sandbox, &mut state).await?.turn;
-        let ours = host.newest_checkpoint(sandbox).await?.1.upper;
+        let before = take_checkpoint(host, sandbox, &mut state).await?.turn;
+        let ours = find_newest_checkpoint(host, sandbox).await?.1.upper;
         let (found, mut trees) = self.compare(ours, report).await?;
         if !self.is_ready(&found) {
             return Ok(self.describe(found, None));

@@ -1,16 +1,19 @@
-//! The operations on sandboxes of this host, one file each. The API and the cluster call them.
+//! The operations on sandboxes of this host, one file for each kind. The API and `cluster/` call
+//! them with the [`Host`](crate::host::Host).
 
-mod annotations;
-mod background;
+pub(crate) mod annotations;
+pub(crate) mod background;
+pub(crate) mod checkpoint;
 pub(crate) mod commands;
+pub(crate) mod create;
 pub(crate) mod deaths;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod fork;
 pub(crate) mod history;
 pub(crate) mod lifecycle;
-pub(crate) mod lineage;
+mod lineage;
 pub(crate) mod merge;
 pub(crate) mod recovery;
-pub(crate) mod repeated;
+mod repeated;
 pub(crate) mod restore;

@@ -1,5 +1,5 @@
 //! Restores and rollbacks: from a checkpoint to a running sandbox. The API calls them; failovers,
-//! moves and deaths from lack of memory use [`Host::restore_dead`].
+//! moves and deaths from lack of memory use [`Restore::revive`].
 //!
 //! A checkpoint is fetched and verified beside the sandbox that runs; only then does the old one
 //! end. The restore takes a new epoch before it starts anything, so that the old one can no longer
@@ -10,22 +10,21 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::api::*;
-use tidepool_proto::hosts::HostProfile;
-use tidepool_proto::manifest::{Compat, Manifest, ProcessImage};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::Verdict;
-use tidepool_proto::{CheckpointId, ErrorKind, GcRound, TurnNo};
+use tidepool_proto::{CheckpointId, GcRound, TurnNo};
 use tidepool_store_client::Commit;
 
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::check_key;
+use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
-use crate::sandbox::record::{LocalRecord, runtime_name};
 use crate::sandbox::staging::StagedCheckpoint;
-use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
-use crate::state::dumps::DumpDir;
+use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::record::build_host_record;
 
 /// The checkpoint that a restore leads to.
@@ -42,28 +41,36 @@ struct Target {
     fetch_time: Duration,
 }
 
-impl Host {
+/// Restores of one sandbox, for one client.
+pub(crate) struct Restore<'a> {
+    host: &'a Host,
+    sandbox: &'a Arc<Sandbox>,
+    report: Reporter,
+}
+
+impl<'a> Restore<'a> {
+    pub(crate) fn new(host: &'a Host, sandbox: &'a Arc<Sandbox>, report: Reporter) -> Self {
+        Self {
+            host,
+            sandbox,
+            report,
+        }
+    }
+
     /// Restores a dead sandbox, or with `force` a running one.
-    pub async fn restore(
-        self: Arc<Self>,
-        which: &str,
-        request: RestoreRequest,
-        report: Reporter,
-    ) -> Result<RestoreInfo> {
-        let sandbox = self.find(which)?;
+    pub(crate) async fn run(&self, request: RestoreRequest) -> Result<RestoreInfo> {
+        let sandbox = self.sandbox;
         let dead = sandbox.lock_dead().await;
         if !request.key.is_empty() && sandbox.info().state == SandboxState::Starting {
             // Wait for the start: an earlier try of this request may have begun it.
             drop(sandbox.turn_state.lock().await);
         }
-        let done = self.find_restore(&sandbox, &request).await?;
+        let done = self.find_earlier_result(&request).await?;
         if let Some(mut state) = dead {
             // If this request succeeded before, the sandbox died since and may have newer turns.
             let newest = RestoreRequest::default();
             let request = if done.is_some() { &newest } else { &request };
-            return self
-                .restore_dead(&sandbox, &mut state, request, &report)
-                .await;
+            return self.revive(&mut state, request).await;
         }
         if let Some(done) = done {
             return Ok(done);
@@ -74,16 +81,11 @@ impl Host {
                 sandbox.record.name
             )));
         }
-        self.replace_running(&sandbox, &request, &report).await
+        self.replace_running(&request).await
     }
 
     /// Takes a sandbox, running or dead, back to an older checkpoint.
-    pub async fn rollback(
-        self: Arc<Self>,
-        which: &str,
-        request: RestoreRequest,
-        report: Reporter,
-    ) -> Result<RestoreInfo> {
+    pub(crate) async fn roll_back(&self, request: RestoreRequest) -> Result<RestoreInfo> {
         if request.checkpoint.is_none() {
             return Err(HostError::invalid(
                 "a rollback needs the checkpoint to go back to",
@@ -93,34 +95,37 @@ impl Host {
             force: true,
             ..request
         };
-        self.restore(which, request, report).await
+        self.run(request).await
     }
 
     /// Restores a dead sandbox. Commands for it wait meanwhile.
-    pub(crate) async fn restore_dead(
+    pub(crate) async fn revive(
         &self,
-        sandbox: &Sandbox,
         state: &mut TurnState,
         request: &RestoreRequest,
-        report: &Reporter,
     ) -> Result<RestoreInfo> {
+        let (host, sandbox) = (self.host, self.sandbox);
         // Check the target before the claim: a claimed sandbox starts even if this request fails.
-        let target = self.find_target(sandbox, request).await?;
-        let assignment = self.claim(sandbox.id, "restored here").await?;
+        let target = self.find_target(request).await?;
+        let assignment = host
+            .claims
+            .claim_sandbox(sandbox.id, "restored here")
+            .await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
         // Discard the dead copy's files before fetching. If space is short, wait for their
         // deletion.
-        self.tear_down(sandbox, state).await?;
+        host.launcher.tear_down(sandbox, state).await?;
         sandbox.publish(state, SandboxState::Starting);
         let size = target.manifest.upper_bytes;
-        report.progress("making room", 0, None);
-        self.trash
-            .wait_for_space(size + self.limits.kept_disk_bytes)
+        self.report.progress("making room", 0, None);
+        host.trash
+            .wait_for_space(size + host.limits.kept_disk_bytes)
             .await;
-        let there = sandbox.staged_ahead.lock().await.take();
-        let staged = self.stage(sandbox.id, &target.manifest, there, report);
+        let earlier = sandbox.staged_ahead.lock().await.take();
+        let earlier = earlier.map(|ahead| ahead.checkpoint);
+        let staged = host.stage(sandbox.id, &target.manifest, earlier, &self.report);
         let restored = match staged.await {
-            Ok(staged) => self.switch_to(sandbox, state, target, staged, report).await,
+            Ok(staged) => self.switch_to(state, target, staged).await,
             Err(e) => Err(e),
         };
         if restored.is_err() {
@@ -130,58 +135,52 @@ impl Host {
     }
 
     /// Fetches a checkpoint while the old sandbox runs on, then switches to it.
-    async fn replace_running(
-        &self,
-        sandbox: &Sandbox,
-        request: &RestoreRequest,
-        report: &Reporter,
-    ) -> Result<RestoreInfo> {
-        let target = self.find_target(sandbox, request).await?;
-        let staged = self.stage(sandbox.id, &target.manifest, None, report);
+    async fn replace_running(&self, request: &RestoreRequest) -> Result<RestoreInfo> {
+        let (host, sandbox) = (self.host, self.sandbox);
+        let target = self.find_target(request).await?;
+        let staged = host.stage(sandbox.id, &target.manifest, None, &self.report);
         let staged = staged
             .await
             .context(format!("restoring {}", sandbox.record.name))?;
         let mut state = sandbox.turn_state.lock().await;
         // The same request may have come twice.
-        if let Some(done) = self.find_restore(sandbox, request).await? {
+        if let Some(done) = self.find_earlier_result(request).await? {
             if sandbox.running_here(&mut state).is_ok() {
                 return Ok(done);
             }
             // The restored sandbox has died since.
             let newest = RestoreRequest::default();
-            return self
-                .restore_dead(sandbox, &mut state, &newest, report)
-                .await;
+            return self.revive(&mut state, &newest).await;
         }
         // If another host has taken the sandbox over meanwhile, the claim fails.
-        let assignment = self.claim(sandbox.id, "restored here").await?;
+        let assignment = host
+            .claims
+            .claim_sandbox(sandbox.id, "restored here")
+            .await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
         if !target.is_newest {
             sandbox.rolled_back_ms.store(now_ms(), Ordering::Relaxed);
         }
-        self.tear_down(sandbox, &mut state).await?;
-        let switched = self.switch_to(sandbox, &mut state, target, staged, report);
+        host.launcher.tear_down(sandbox, &mut state).await?;
+        let switched = self.switch_to(&mut state, target, staged);
         let switched = switched.await;
         switched.context(format!("restoring {}", sandbox.record.name))
     }
 
     /// Returns the result of a restore that a request with the same key did before.
-    async fn find_restore(
-        &self,
-        sandbox: &Sandbox,
-        request: &RestoreRequest,
-    ) -> Result<Option<RestoreInfo>> {
+    async fn find_earlier_result(&self, request: &RestoreRequest) -> Result<Option<RestoreInfo>> {
+        let (host, sandbox) = (self.host, self.sandbox);
         if request.key.is_empty() {
             return Ok(None);
         }
         check_key(&request.key)?;
-        let Some(turn) = self.store.find_turn(sandbox.id, &request.key).await? else {
+        let Some(turn) = host.store.find_turn(sandbox.id, &request.key).await? else {
             return Ok(None);
         };
         let done = turn.record;
         let is_same = match &request.checkpoint {
             Some(which) => {
-                self.store.resolve_checkpoint(sandbox.id, which).await?.0 == done.checkpoint
+                host.store.resolve_checkpoint(sandbox.id, which).await?.0 == done.checkpoint
             }
             None => true,
         };
@@ -194,19 +193,20 @@ impl Host {
         }
         let sandbox = SandboxInfo {
             checkpoint: Some(done.checkpoint),
-            ..self.describe(sandbox)
+            ..host.sandboxes.describe(sandbox)
         };
         describe_repeated(sandbox, Instant::now()).map(Some)
     }
 
-    async fn find_target(&self, sandbox: &Sandbox, request: &RestoreRequest) -> Result<Target> {
+    async fn find_target(&self, request: &RestoreRequest) -> Result<Target> {
+        let (host, sandbox) = (self.host, self.sandbox);
         let since = Instant::now();
         let which = request.checkpoint.as_deref();
         let (checkpoint, manifest) = match which {
-            Some(which) => self.store.resolve_checkpoint(sandbox.id, which).await?,
-            None => self.newest_checkpoint(sandbox).await?,
+            Some(which) => host.store.resolve_checkpoint(sandbox.id, which).await?,
+            None => find_newest_checkpoint(host, sandbox).await?,
         };
-        self.check_fit(&manifest)?;
+        host.check_fit(&manifest)?;
         Ok(Target {
             checkpoint,
             manifest,
@@ -221,28 +221,27 @@ impl Host {
     /// nothing is left either.
     async fn switch_to(
         &self,
-        sandbox: &Sandbox,
         state: &mut TurnState,
         mut target: Target,
         staged: StagedCheckpoint,
-        report: &Reporter,
     ) -> Result<RestoreInfo> {
+        let (host, sandbox) = (self.host, self.sandbox);
         let assignment = sandbox.assignment.load(Ordering::Relaxed);
-        let acquired = self.store.client.acquire_sandbox(sandbox.id, assignment);
+        let acquired = host.store.client.acquire_sandbox(sandbox.id, assignment);
         state.epoch = acquired.await?;
         sandbox.publish(state, SandboxState::Starting);
-        let started = self.start_target(sandbox, state, &mut target, staged, report);
+        let started = self.start_target(state, &mut target, staged);
         let fetched_bytes = match started.await {
             Ok(fetched) => fetched,
             Err(e) => {
-                self.tear_down(sandbox, state).await?;
+                host.launcher.tear_down(sandbox, state).await?;
                 return Err(e);
             }
         };
         if let Some(running) = &state.running {
             sandbox.run_hook(&running.init, Hook::OnRestore).await;
         }
-        self.publish_running(sandbox, state).await;
+        host.publish_running(sandbox, state).await;
         sandbox.set_capture_error(None);
         let processes = target.manifest.processes.as_ref();
         Ok(RestoreInfo {
@@ -261,55 +260,46 @@ impl Host {
     /// that was committed meanwhile. Returns the bytes that the last staging fetched.
     async fn start_target(
         &self,
-        sandbox: &Sandbox,
         state: &mut TurnState,
         target: &mut Target,
         mut staged: StagedCheckpoint,
-        report: &Reporter,
     ) -> Result<u64> {
-        let head = self.store.head(sandbox.id).await?;
+        let (host, sandbox) = (self.host, self.sandbox);
+        let head = host.store.head(sandbox.id).await?;
         if target.is_newest
             && let Some((newest, newer, _)) = &head
             && *newest != target.checkpoint
         {
             // Turns were committed while the checkpoint was fetched.
             (target.checkpoint, target.manifest) = (*newest, newer.clone());
-            let there = Some(staged);
-            staged = self
-                .stage(sandbox.id, &target.manifest, there, report)
+            let earlier = Some(staged);
+            staged = host
+                .stage(sandbox.id, &target.manifest, earlier, &self.report)
                 .await?;
         }
         let fetched = staged.fetched;
         target.fetch_time = target.since.elapsed();
-        let running = self.start_staged(sandbox, state, &target.manifest, staged, report);
+        let running = host.launcher.start_staged(
+            sandbox,
+            state.epoch,
+            &target.manifest,
+            staged,
+            &self.report,
+        );
         state.running = Some(running.await?);
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.manifest.clone()));
         let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
         if goes_back || !target.key.is_empty() {
-            self.record_restore(sandbox, state, target).await?;
+            self.record_restore(state, target).await?;
         }
         Ok(fetched)
     }
 
-    pub(crate) async fn newest_checkpoint(
-        &self,
-        sandbox: &Sandbox,
-    ) -> Result<(CheckpointId, Manifest)> {
-        let head = self.store.head(sandbox.id).await?;
-        head.map(|(id, manifest, _)| (id, manifest)).ok_or_else(|| {
-            HostError::not_found(format!("{} has no checkpoint", sandbox.record.name))
-        })
-    }
-
     /// Commits a turn that names the restored checkpoint. A later restore then starts from that
     /// checkpoint, and a repeated request finds its key.
-    async fn record_restore(
-        &self,
-        sandbox: &Sandbox,
-        state: &mut TurnState,
-        target: &Target,
-    ) -> Result<()> {
+    async fn record_restore(&self, state: &mut TurnState, target: &Target) -> Result<()> {
+        let (host, sandbox) = (self.host, self.sandbox);
         let (turn, checkpoint) = (TurnNo(state.turn.0 + 1), target.checkpoint);
         let key = match target.key.as_str() {
             "" => format!("restore-{}", turn.0),
@@ -319,10 +309,10 @@ impl Host {
         let mut record = build_host_record(turn, &key, command, Verdict::Clean, checkpoint);
         // Journaled answers are replayed only if the newest turn names this checkpoint too.
         // Otherwise `unseen_from` is `None`, and the agent gets new answers.
-        let newest = self.store.newest_turn(sandbox.id).await?;
+        let newest = host.store.newest_turn(sandbox.id).await?;
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
-        let (key, sealed) = self.store.seal_turn(sandbox.id, &record);
+        let (key, sealed) = host.store.seal_turn(sandbox.id, &record);
         let commit = Commit {
             sandbox: sandbox.id,
             epoch: state.epoch,
@@ -334,137 +324,8 @@ impl Host {
             round: GcRound::NONE,
             base: Some(checkpoint),
         };
-        self.store.client.commit(commit).await?;
+        host.store.client.commit(commit).await?;
         state.turn = turn;
         Ok(())
     }
-
-    /// Starts a sandbox, whose directory is absent, from a staged checkpoint.
-    pub(crate) async fn start_staged(
-        &self,
-        sandbox: &Sandbox,
-        state: &TurnState,
-        manifest: &Manifest,
-        staged: StagedCheckpoint,
-        report: &Reporter,
-    ) -> Result<RunningSandbox> {
-        staged.files.move_to(&sandbox.dir)?;
-        let mut running = match (&manifest.processes, &staged.images) {
-            (Some(processes), Some(images)) => {
-                report.progress("restoring processes", 0, None);
-                let images = &images.dir;
-                self.restore_processes(sandbox, state, manifest, processes, images, report)
-                    .await?
-            }
-            _ => {
-                report.progress("starting", 0, None);
-                self.start_fresh(sandbox, state.epoch, report).await?
-            }
-        };
-        // The next capture compares with this index. It walks all files, since nothing watched
-        // until now.
-        running.committed_index = Some(staged.files.index.clone());
-        running.index = Some(staged.files.index);
-        // Only a fork has a parent at turn 1. That checkpoint still holds the parent's host name
-        // and machine id.
-        let is_new_fork = manifest.turn == TurnNo(1) && manifest.parent.is_some();
-        let name = &sandbox.record.name;
-        if is_new_fork && let Err(e) = self.runtime.renew_identity(&running.name, name).await {
-            tracing::warn!(fork = %name, error = %e, "a fork keeps its parent's identity");
-        }
-        Ok(running)
-    }
-
-    /// Restores the processes of a checkpoint on files that are in place.
-    async fn restore_processes(
-        &self,
-        sandbox: &Sandbox,
-        state: &TurnState,
-        manifest: &Manifest,
-        processes: &ProcessImage,
-        images: &DumpDir,
-        report: &Reporter,
-    ) -> Result<RunningSandbox> {
-        let _container = sandbox.container.lock().await;
-        let layers = self
-            .prepare_layers(&sandbox.record, &sandbox.dir, report)
-            .await?;
-        let name = runtime_name(sandbox.id)?;
-        let local = LocalRecord {
-            id: sandbox.id,
-            epoch: state.epoch,
-            assignment: sandbox.assignment.load(Ordering::Relaxed),
-            paused: false,
-            init_nonce: manifest.init_nonce,
-            spec: self.limits.complete(self.store.open_spec(manifest)?, 0),
-            pristine: None,
-            oom_kills: 0,
-        };
-        let images = images.path();
-        let created = self
-            .runtime
-            .restore(&name, &local.spec, &layers, &images)
-            .await
-            .map_err(|e| self.explain_incompatibility(e.into(), &processes.compat))?;
-        // Saved only now, or a later daemon would mistake half a restore for a running sandbox.
-        sandbox.dir.save(&local)?;
-        let observed = self.observe_sandbox(sandbox, &created)?;
-        let mut running = self.connect_sandbox(name, created, observed, local).await?;
-        // The jobs in a fork's first checkpoint belong to its parent.
-        let forked = manifest.turn == TurnNo(1);
-        self.take_over_jobs(sandbox, &mut running, forked).await?;
-        running.jobs.mark_dumped();
-        Ok(running)
-    }
-
-    /// Refuses a checkpoint whose processes cannot run on this host.
-    pub(crate) fn check_fit(&self, manifest: &Manifest) -> Result<()> {
-        let Some(processes) = &manifest.processes else {
-            return Ok(());
-        };
-        let (needed, here) = (&processes.compat, &self.compat);
-        let misfits = HostProfile::from(needed).list_misfits(&here.into());
-        if misfits.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "this host cannot restore the checkpoint's processes: {}",
-            misfits.join("; ")
-        );
-        Err(HostError::new(ErrorKind::Unavailable, text))
-    }
-
-    /// Adds to the error of a process restore how this host differs from that of the dump.
-    fn explain_incompatibility(&self, e: HostError, from: &Compat) -> HostError {
-        let here = &self.compat;
-        let other_cpu = here.cpu_flags != from.cpu_flags;
-        if (&here.kernel, &here.criu) == (&from.kernel, &from.criu) && !other_cpu {
-            return e;
-        }
-        e.context(format!(
-            "they were dumped on kernel {} with CRIU {}, this host has kernel {} with CRIU {}{}",
-            from.kernel,
-            from.criu,
-            here.kernel,
-            here.criu,
-            if other_cpu { " and another CPU" } else { "" }
-        ))
-    }
-}
-
-/// Answers a request that was carried out before. Nothing is restored or fetched for it.
-pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<RestoreInfo> {
-    let checkpoint = sandbox.checkpoint.ok_or_else(|| {
-        HostError::not_found(format!("{} has no checkpoint any more", sandbox.name))
-    })?;
-    Ok(RestoreInfo {
-        checkpoint,
-        turn: sandbox.turn,
-        sandbox,
-        verified: true,
-        processes_restored: 0,
-        fetched_bytes: 0,
-        fetch_ms: 0,
-        duration_ms: since.elapsed().as_millis() as u64,
-    })
 }

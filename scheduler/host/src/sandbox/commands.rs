@@ -1,6 +1,7 @@
-//! A command under way, as other requests see it. `operations/exec.rs` keeps one entry for each in
-//! `Sandbox::running_commands`.
+//! The commands under way in a sandbox, as other requests see them. `operations/exec.rs` keeps the
+//! entries; requests for input and listings read them, and a move waits for the interactive ones.
 
+use parking_lot::{Mutex, MutexGuard};
 use tidepool_proto::api::*;
 use tidepool_proto::turn::RequestDigest;
 use tidepool_runtime::JobControl;
@@ -45,5 +46,33 @@ impl RunningCommand {
             started_ms: self.started_ms,
             state,
         }
+    }
+}
+
+/// The commands of one sandbox, in the order of their requests.
+#[derive(Default)]
+pub(crate) struct RunningCommands(Mutex<Vec<RunningCommand>>);
+
+impl RunningCommands {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<RunningCommand>> {
+        self.0.lock()
+    }
+
+    /// Waits until no interactive command runs: a foreground command with stdin or a terminal.
+    pub(crate) async fn wait_for_interactive(&self) {
+        loop {
+            let mut running = match self.lock().iter().find(|command| command.is_interactive) {
+                Some(command) => command.on_end.subscribe(),
+                None => return,
+            };
+            let _ = running.changed().await;
+        }
+    }
+
+    /// Finds the running command with this key, to send it input.
+    pub(crate) fn find_control(&self, key: &str) -> Option<JobControl> {
+        let commands = self.lock();
+        let running = commands.iter().find(|c| c.key == key && !c.has_ended)?;
+        running.control.clone()
     }
 }

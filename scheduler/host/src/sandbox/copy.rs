@@ -1,9 +1,11 @@
 //! A handle on one copy of a sandbox. Execs, file jobs and input hold it, so that their work does
 //! not go on in a restored copy.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::DeathReason;
 use tidepool_runtime::{InitClient, SandboxError};
 
 use crate::error::{HostError, Result};
@@ -83,6 +85,25 @@ impl Sandbox {
             return self.describe_interruption();
         }
         error
+    }
+
+    /// Explains why the sandbox ended under a command that began at `since_ms`.
+    pub(crate) fn explain_end(&self, since_ms: u64) -> HostError {
+        let name = &self.record.name;
+        if self.rolled_back_ms.load(Ordering::Relaxed) >= since_ms {
+            // Clients repeat a command after `Unavailable`, which would undo the rollback.
+            return HostError::conflict(format!("{name} was rolled back while the command ran"));
+        }
+        let last = self.deaths.lock().last();
+        let death = last.filter(|death| death.at_ms >= since_ms);
+        let why = match death.map(|death| death.reason) {
+            Some(DeathReason::OutOfMemory) => format!(
+                "{name} ran out of memory and ended while the command ran; \
+                 `tidepool sandbox show {name}` tells whether its last checkpoint was restored"
+            ),
+            _ => format!("{name} ended while the command ran; its last checkpoint can be restored"),
+        };
+        HostError::new(ErrorKind::Unavailable, why)
     }
 
     fn describe_interruption(&self) -> HostError {

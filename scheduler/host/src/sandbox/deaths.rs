@@ -22,7 +22,7 @@ pub(crate) struct Deaths {
     pub(crate) last: Option<SandboxDeath>,
     /// The times of restores after lack of memory.
     restores_ms: Vec<u64>,
-    /// The last death calls for a restore. `Host::handle_death` clears this and restores.
+    /// The last death calls for a restore. `handle_death` clears this and restores.
     pub(crate) restore_due: bool,
 }
 

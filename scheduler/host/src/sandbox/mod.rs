@@ -1,5 +1,5 @@
-//! One sandbox as this host knows it. `Host` holds a [`Sandbox`] for each sandbox in the store;
-//! `operations/` and `turn/` work on it.
+//! One sandbox as this host knows it. The host's registry holds a [`Sandbox`] for each one in the
+//! store; `operations/` and `turn/` work on it.
 //!
 //! `turn_state` is locked from a capture to the commit of its turn, and while a command starts: no
 //! command begins within a capture. Readers use the snapshot in `public` meanwhile.
@@ -36,14 +36,14 @@ use crate::config::Config;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
-use crate::sandbox::commands::RunningCommand;
+use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::deaths::{DeathWatch, Deaths};
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
-use crate::sandbox::staging::StagedCheckpoint;
+use crate::sandbox::staging::StagedAhead;
 
 /// A sandbox that the store knows, whether it runs here or not.
 pub struct Sandbox {
@@ -54,14 +54,14 @@ pub struct Sandbox {
     ignore: Vec<String>,
     pub(crate) rules: IgnoreRules,
     public: Mutex<Public>,
-    pub(crate) running_commands: Mutex<Vec<RunningCommand>>,
+    pub(crate) running_commands: RunningCommands,
     pub(crate) order: Arc<TurnOrder>,
     pub(crate) metrics: SandboxMetrics,
     pub(crate) deaths: Mutex<Deaths>,
     /// Why and how fast the cluster last restored it on this host.
     pub(crate) arrival: Mutex<Option<Arrival>>,
-    /// A checkpoint that was fetched before the sandbox moves here. Locked while more is fetched.
-    pub(crate) staged_ahead: tokio::sync::Mutex<Option<StagedCheckpoint>>,
+    /// Locked while more is fetched.
+    pub(crate) staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
     pub(crate) turn_state: tokio::sync::Mutex<TurnState>,
     /// Held while the container is started or removed, so that the two never overlap.
     pub(crate) container: tokio::sync::Mutex<()>,
@@ -199,7 +199,7 @@ impl Sandbox {
             id,
             record,
             dir,
-            running_commands: Mutex::default(),
+            running_commands: RunningCommands::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
             deaths: Mutex::default(),
@@ -382,11 +382,11 @@ pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
 
 /// Whether a process exists and is not a zombie.
 pub(crate) fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else {
+    let Ok(stat) = std::fs::read(format!("/proc/{pid}/stat")) else {
         return false;
     };
     // The state follows the last parenthesis: a name may hold anything.
-    let state = stat
+    let state = String::from_utf8_lossy(&stat)
         .rsplit_once(") ")
         .and_then(|(_, rest)| rest.chars().next());
     !matches!(state, None | Some('Z' | 'X'))

@@ -1,7 +1,7 @@
 //! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
 //! Restores, forks and moves call [`HostContext::stage`].
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -9,6 +9,7 @@ use tidepool_fs::dump::restore_dump;
 use tidepool_fs::{TreeIndex, TreeKind};
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{SandboxId, TreeId};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::HostContext;
 use crate::error::{Context, Result};
@@ -31,6 +32,13 @@ pub(crate) struct StagedCheckpoint {
     pub(crate) fetched: u64,
 }
 
+/// A checkpoint that was fetched before its sandbox moves here.
+pub(crate) struct StagedAhead {
+    pub(crate) checkpoint: StagedCheckpoint,
+    /// The timer that drops the checkpoint if the sandbox does not come.
+    pub(crate) _expiry: AbortOnDropHandle<()>,
+}
+
 /// The files of a checkpoint, in a directory that becomes that of a sandbox.
 pub(crate) struct StagedFiles {
     dir: StagingDir,
@@ -47,10 +55,6 @@ pub(crate) struct StagedImages {
 }
 
 impl StagedFiles {
-    pub(crate) fn path(&self) -> &Path {
-        self.dir.path()
-    }
-
     /// Makes the files those of a sandbox, whose directory is absent.
     pub(crate) fn move_to(&self, dir: &SandboxDir) -> Result<()> {
         std::fs::rename(self.dir.path(), &dir.0)

@@ -1,5 +1,5 @@
 //! Checks that a state directory fits the store, the domain and the domain key.
-//! `operations/recovery.rs` checks the first two, and `store/records.rs` the key.
+//! `daemon/startup.rs` checks the first two, and `store/records.rs` the key.
 //!
 //! A daemon removes the local sandboxes that it does not find in the store. With the wrong store,
 //! domain or key it would find none, so it refuses to start.

@@ -1,5 +1,5 @@
 //! The domain key: 32 random bytes in a file that only root can read, made at the first start.
-//! `host/startup.rs` loads it.
+//! `daemon/store_connection.rs` loads it.
 //!
 //! Without it no checkpoint of the domain can be read. It is never overwritten.
 

@@ -1,4 +1,4 @@
-//! Giving freed memory back to the system. `host/startup.rs` starts the loop.
+//! Giving freed memory back to the system. `daemon/chores.rs` starts the loop.
 //!
 //! The C library keeps what it frees in pools of its own, one for a few threads each. Captures of
 //! large sandboxes fill them one after the other, and the daemon would hold gigabytes that it does

@@ -1,5 +1,5 @@
 //! How sandboxes, process images and the rest of the host share memory, processes and disk.
-//! `host/startup.rs` chooses the [`Limits`] once.
+//! `daemon/startup.rs` chooses the [`Limits`] once.
 //!
 //! Each limit is a fraction of the machine's resources, unless an option sets it.
 

@@ -1,4 +1,4 @@
-//! The state directory, which one daemon locks. `host/startup.rs` opens it.
+//! The state directory, which one daemon locks. `daemon/startup.rs` opens it.
 //!
 //! Sandbox images need id-mapped mounts. If the directory is not on ext4, they lie in an ext4 in
 //! the file `fs.img`. Its mount at `fs` outlives the daemon, since running sandboxes need it.

@@ -1,5 +1,5 @@
 //! The API for other hosts and for users: TCP with TLS, certificates on both sides.
-//! `host/startup.rs` starts the listener, and `main.rs` serves it.
+//! `daemon/startup.rs` starts the listener, and `main.rs` serves it.
 
 use std::io;
 use std::net::SocketAddr;

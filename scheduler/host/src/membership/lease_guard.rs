@@ -1,5 +1,5 @@
 //! The lease guard: a process that freezes the host's sandboxes when its lease ends.
-//! `membership.rs` starts it as a second `tidepool-host`, whose `main` calls [`run`].
+//! `Membership` starts it as a second `tidepool-host`, whose `main` calls [`run`].
 //!
 //! It is separate from the daemon, because a daemon that is dead or stopped cannot freeze anything,
 //! while its sandboxes run on. It survives the daemon, and ends once no sandbox is left to guard.

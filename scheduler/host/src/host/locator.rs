@@ -1,18 +1,22 @@
-//! Finding the host that answers for a sandbox. The API and its forwarding call [`Host::locate`].
-//! This file also keeps the host's list of sandboxes in step with the store.
+//! Finds the host that answers for a sandbox. The API, its forwarding and the relay of commands ask
+//! the [`Locator`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, HostState};
 use tidepool_proto::{ErrorKind, SandboxId};
-use tidepool_store_client::SandboxRecord as StoredSandbox;
 
-use crate::cluster::Cluster;
 use crate::error::{HostError, Result};
-use crate::host::Host;
-use crate::sandbox::{Sandbox, TurnState};
+use crate::host::registry::Registry;
+use crate::membership::Membership;
+use crate::sandbox::Sandbox;
+use crate::store::transfer::Store;
+
+/// The time in which a host has to list its sandboxes.
+const LIST_TIME: Duration = Duration::from_secs(2);
 
 /// The place of a sandbox.
 pub(crate) enum Location {
@@ -32,14 +36,21 @@ pub(crate) struct RemoteSandbox {
     pub(crate) addr: SocketAddr,
 }
 
-impl Host {
+pub(crate) struct Locator<'a> {
+    pub(super) store: &'a Store,
+    pub(super) sandboxes: &'a Registry,
+    /// None if this host is alone.
+    pub(super) membership: Option<&'a Membership>,
+}
+
+impl Locator<'_> {
     /// Finds the host that answers for a sandbox.
-    pub(crate) async fn locate(&self, which: &str) -> Result<Location> {
-        let known = self.find(which);
-        let Some(cluster) = &self.cluster else {
+    pub(crate) async fn locate_sandbox(&self, which: &str) -> Result<Location> {
+        let known = self.sandboxes.find(which);
+        let Some(membership) = self.membership else {
             return Ok(Location::Here(known?));
         };
-        if !cluster.has_lease() {
+        if !membership.has_lease() {
             let text = "this host cannot reach its cluster; ask another one";
             return Err(HostError::new(ErrorKind::Unavailable, text));
         }
@@ -47,15 +58,15 @@ impl Host {
             if sandbox.info().state != SandboxState::Dead {
                 return Ok(Location::Here(sandbox));
             }
-            if let Some(place) = self.find_place(cluster, sandbox.id).await? {
-                return Ok(place);
+            if let Some(location) = self.find_location(membership, sandbox.id).await? {
+                return Ok(location);
             }
         }
         // It runs nowhere, or another sandbox has its name by now.
-        self.learn_sandboxes().await?;
-        let sandbox = self.find(which)?;
-        if let Some(place) = self.find_place(cluster, sandbox.id).await? {
-            return Ok(place);
+        self.sandboxes.learn_all().await?;
+        let sandbox = self.sandboxes.find(which)?;
+        if let Some(location) = self.find_location(membership, sandbox.id).await? {
+            return Ok(location);
         }
         self.refresh_stopped(&sandbox).await?;
         Ok(Location::Here(sandbox))
@@ -63,7 +74,11 @@ impl Host {
 
     /// Finds the host of a sandbox that does not run here. Returns `None` if it is to run nowhere.
     /// If it is assigned to this host, also hastens its start.
-    async fn find_place(&self, cluster: &Cluster, id: SandboxId) -> Result<Option<Location>> {
+    async fn find_location(
+        &self,
+        membership: &Membership,
+        id: SandboxId,
+    ) -> Result<Option<Location>> {
         let info = self.store.client.assignment(id).await?;
         let Some(assignment) = info.assignment.filter(|a| a.wanted) else {
             return Ok(None);
@@ -77,10 +92,10 @@ impl Host {
         } else if at.is_empty() {
             return self.describe_unassigned(&assignment).await.map(Some);
         }
-        if *at == cluster.id.0[..] {
-            cluster.callers.lock().insert(id);
+        if *at == membership.id.0[..] {
+            membership.awaited.lock().insert(id);
             // The list with this assignment may not have come yet.
-            cluster.renew_now();
+            membership.request_renewal();
             let text = "this host is about to start it";
             return Ok(Some(Location::Pending(text.into())));
         }
@@ -95,7 +110,7 @@ impl Host {
         }))
     }
 
-    /// Tells a sandbox that gets a host soon from one that no host can restore.
+    /// Describes a sandbox without a holder: it gets one soon, or no host can restore it.
     async fn describe_unassigned(&self, assignment: &Assignment) -> Result<Location> {
         let reason = &assignment.reason;
         let was_tried = !assignment.refused_by.is_empty();
@@ -120,13 +135,13 @@ impl Host {
     }
 
     /// Describes a sandbox, and why it runs nowhere if it should run.
-    pub(crate) async fn show(&self, which: &str) -> Result<SandboxInfo> {
-        let sandbox = self.find(which)?;
-        let mut info = self.describe(&sandbox);
-        if let Some(cluster) = &self.cluster
+    pub(crate) async fn show_sandbox(&self, which: &str) -> Result<SandboxInfo> {
+        let sandbox = self.sandboxes.find(which)?;
+        let mut info = self.sandboxes.describe(&sandbox);
+        if let Some(membership) = self.membership
             && info.state == SandboxState::Dead
         {
-            info.stranded = match self.find_place(cluster, sandbox.id).await? {
+            info.stranded = match self.find_location(membership, sandbox.id).await? {
                 Some(Location::Stranded(why) | Location::Pending(why)) => Some(why),
                 Some(Location::At(_)) => Some("another host is starting it".into()),
                 _ => None,
@@ -136,20 +151,19 @@ impl Host {
     }
 
     /// Returns whether a sandbox is still where it was found.
-    pub(crate) async fn is_still_there(
-        &self,
-        cluster: &Cluster,
-        at: &RemoteSandbox,
-    ) -> Result<bool> {
-        let place = self.find_place(cluster, at.id).await?;
-        Ok(matches!(place, Some(Location::At(now)) if now == *at))
+    pub(crate) async fn is_still_there(&self, at: &RemoteSandbox) -> Result<bool> {
+        let Some(membership) = self.membership else {
+            return Ok(false);
+        };
+        let location = self.find_location(membership, at.id).await?;
+        Ok(matches!(location, Some(Location::At(now)) if now == *at))
     }
 
     /// Returns whether a sandbox is to stay where it was found.
-    pub(crate) async fn stays_there(&self, cluster: &Cluster, at: &RemoteSandbox) -> Result<bool> {
+    pub(crate) async fn stays_there(&self, at: &RemoteSandbox) -> Result<bool> {
         let assignment = self.store.client.assignment(at.id).await?.assignment;
         let is_leaving = assignment.is_some_and(|a| !a.leaving.is_empty());
-        Ok(!is_leaving && self.is_still_there(cluster, at).await?)
+        Ok(!is_leaving && self.is_still_there(at).await?)
     }
 
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.
@@ -169,48 +183,35 @@ impl Host {
         Ok(())
     }
 
-    /// Finds a sandbox that may be new to this host.
-    pub(crate) async fn find_in_store(&self, which: &str) -> Result<Arc<Sandbox>> {
-        if let Ok(known) = self.find(which) {
-            return Ok(known);
-        }
-        self.learn_sandboxes().await?;
-        self.find(which)
-    }
-
-    /// Learns the sandboxes of the store, and forgets those that are gone.
-    pub(crate) async fn learn_sandboxes(&self) -> Result<()> {
-        let known = self.store.client.sandboxes().await?;
-        for sandbox in &known {
-            self.learn_sandbox(sandbox)?;
-        }
-        for sandbox in self.all() {
-            let is_gone = !known.iter().any(|known| known.id == sandbox.id);
-            // A sandbox that is being created may not be in `known` yet.
-            if is_gone && sandbox.info().state == SandboxState::Dead {
-                self.unlist(sandbox.id);
+    /// Lists the sandboxes of all hosts, oldest first.
+    pub(crate) async fn list_everywhere(&self) -> Result<Vec<SandboxInfo>> {
+        let Some(membership) = self.membership else {
+            return Ok(self.sandboxes.describe_all());
+        };
+        self.sandboxes.learn_all().await?;
+        let mut sandboxes = self.sandboxes.describe_all();
+        let hosts = self.store.client.hosts().await?;
+        let others = hosts.iter().filter(|host| {
+            host.id != membership.id.0[..]
+                && HostState::of(host.state).is_some_and(|s| s.has_lease())
+        });
+        let lists = others
+            .filter_map(|host| host.addr.parse().ok())
+            .map(|addr| {
+                let list = membership
+                    .peers
+                    .get::<Vec<SandboxInfo>>(addr, "/v1/sandboxes");
+                tokio::time::timeout(LIST_TIME, list)
+            });
+        let lists = futures::future::join_all(lists).await;
+        // Skip hosts that do not answer. Their sandboxes stay listed as dead.
+        for running in lists.into_iter().flatten().flatten().flatten() {
+            let runs_there = running.state != SandboxState::Dead;
+            let known = sandboxes.iter_mut().find(|s| s.id == running.id);
+            if let Some(known) = known.filter(|_| runs_there) {
+                *known = running;
             }
         }
-        Ok(())
-    }
-
-    /// Returns the sandbox of a record, and lists it if it is new. None if it belongs to another
-    /// domain.
-    pub(crate) fn learn_sandbox(&self, known: &StoredSandbox) -> Result<Option<Arc<Sandbox>>> {
-        if let Some(sandbox) = self.find_by_id(known.id) {
-            return Ok(Some(sandbox));
-        }
-        let what = format!("sandbox {}", known.name);
-        let Some(record) = self.store.open_record(&what, &known.meta)? else {
-            return Ok(None);
-        };
-        let sandbox = Sandbox::new(
-            known.id,
-            record,
-            self.sandbox_dir(known.id),
-            &self.config,
-            TurnState::new(known.epoch, known.last_turn),
-        );
-        Ok(Some(self.insert_new(sandbox)))
+        Ok(sandboxes)
     }
 }

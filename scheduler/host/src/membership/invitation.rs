@@ -1,5 +1,5 @@
-//! Inviting a host: a token with which it joins the store and gets the domain key. `fleet.rs`
-//! issues tokens, and `host/startup.rs` uses the one from `--join`.
+//! Inviting a host: a token with which it joins the store and gets the domain key.
+//! `cluster/fleet.rs` issues tokens, and a daemon that starts with `--join` uses one.
 //!
 //! The store never sees the key. The new host fetches it from the one that invited it, with a
 //! secret that only the token holds.
@@ -16,8 +16,8 @@ use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::{DomainId, ErrorKind, FormatError};
 use tidepool_store_client::ClientIdentity;
 
-use crate::cluster::peers::Peers;
 use crate::error::{HostError, Result};
+use crate::membership::peers::Peers;
 
 const PREFIX: &str = "tph1.";
 const VERSION: u8 = 2;

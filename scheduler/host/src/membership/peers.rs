@@ -1,4 +1,4 @@
-//! The HTTP client with which this host calls the API of other hosts. `Cluster` owns it.
+//! The HTTP client with which this host calls the API of other hosts. `Membership` owns it.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,0 +1,213 @@
+//! Hands a sandbox of this host to another one. `reconciler.rs` calls this for a move, and after a
+//! step that failed here.
+//!
+//! A move keeps its pause short. While the sandbox still works here, the new host fetches the files
+//! of its newest checkpoint. The latest changes and the processes follow while the copy here ends.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tidepool_proto::api::SandboxInfo;
+use tidepool_proto::hosts::{Assignment, MAX_REASON};
+use tidepool_proto::{ErrorKind, SandboxId};
+
+use crate::cluster::prefetch::Prefetch;
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::membership::Membership;
+use crate::operations::checkpoint::take_last_checkpoint;
+use crate::sandbox::order::Boundary;
+use crate::sandbox::record::runtime_name;
+use crate::sandbox::{Sandbox, TurnState, shorten};
+
+/// How long this host waits for the new host to fetch a checkpoint.
+const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
+/// How long the new host may take to answer. It finds its assignment also by itself.
+const WAKE_TIME: Duration = Duration::from_secs(2);
+/// The time between two tries of a step that must succeed.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// A sandbox that is to leave this host.
+pub(super) struct Departure<'a> {
+    pub(super) host: &'a Host,
+    pub(super) membership: &'a Membership,
+    pub(super) id: SandboxId,
+    pub(super) assignment: &'a Assignment,
+}
+
+impl Departure<'_> {
+    /// Checkpoints the sandbox and ends it here. Its commands go on elsewhere. If the new host
+    /// cannot take it, or the checkpoint fails, the sandbox stays if it may.
+    pub(super) async fn move_sandbox(&self) -> Result<()> {
+        let (host, reason) = (self.host, &self.assignment.reason);
+        let Some(sandbox) = host.sandboxes.get(self.id) else {
+            self.report_left(reason).await;
+            return Ok(());
+        };
+        let prepared = self.prepare_new_holder(Prefetch::FILES).await;
+        let _boundary = self.wait_for_calm(&sandbox).await;
+        let mut state = sandbox.turn_state.lock().await;
+        let reason_to_stay = match prepared {
+            Err(e) => Some(format!("it cannot move: {}", e.message)),
+            Ok(()) if self.is_ours_again().await => Some("moved back".to_owned()),
+            Ok(()) => None,
+        };
+        if let Some(why) = reason_to_stay
+            && self.take_back(&sandbox, &mut state, &why).await
+        {
+            return Ok(());
+        }
+        if sandbox.running_here(&mut state).is_ok()
+            && let Err(e) = take_last_checkpoint(host, &sandbox, &mut state).await
+        {
+            let why = format!("cannot be checkpointed: {}", e.message);
+            if self.take_back(&sandbox, &mut state, &why).await {
+                return Ok(());
+            }
+            // The turns before are safe, and the host may be about to end.
+            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot checkpoint a sandbox that moves");
+        }
+        // The new host fetches the last checkpoint while the processes end here, and need not wait
+        // for the rest of the cleanup.
+        let prepared = self.prepare_new_holder(Prefetch::EVERYTHING);
+        let ended = async {
+            // Unlocked as soon as this copy has ended, also if the new host takes longer.
+            let mut state = state;
+            state.running = None;
+            host.runtime.kill(&runtime_name(self.id)?).await?;
+            self.report_left(reason).await;
+            host.launcher.tear_down(&sandbox, &mut state).await
+        };
+        tokio::join!(prepared, ended).1
+    }
+
+    /// Ends what is left of the sandbox here after `error`, and lets another host run it. With
+    /// `unless_running`, does nothing if a user has restored the sandbox here meanwhile.
+    pub(super) async fn give_up(&self, error: &HostError, unless_running: bool) {
+        let reason = shorten(&error.message, MAX_REASON);
+        let Some(sandbox) = self.host.sandboxes.get(self.id) else {
+            return self.report_left(&reason).await;
+        };
+        // Locked until the store knows, so that nobody restores it here in between.
+        let mut state = sandbox.turn_state.lock().await;
+        if unless_running && sandbox.running_here(&mut state).is_ok() {
+            return;
+        }
+        while let Err(e) = self.host.launcher.tear_down(&sandbox, &mut state).await {
+            let name = &sandbox.record.name;
+            tracing::warn!(sandbox = %name, error = %e, "cannot end a copy, so no other host starts one");
+            tokio::time::sleep(RETRY).await;
+        }
+        self.report_left(&reason).await;
+    }
+
+    /// Waits until no interactive command runs and no agent reads an answer. The boundary holds
+    /// later answers back. Returns `None` if an evacuation cannot wait that long.
+    async fn wait_for_calm(&self, sandbox: &Sandbox) -> Option<Boundary> {
+        let calm = async {
+            sandbox.running_commands.wait_for_interactive().await;
+            let boundary = sandbox.order.add_boundary();
+            boundary.begin_capture().await;
+            boundary
+        };
+        tokio::select! {
+            biased;
+            boundary = calm => Some(boundary),
+            () = self.membership.wait_for_last_call() => None,
+        }
+    }
+
+    /// Returns whether the store has meanwhile assigned the sandbox back to this host.
+    async fn is_ours_again(&self) -> bool {
+        let now = self.host.store.client.assignment(self.id).await;
+        let now = now.ok().and_then(|info| info.assignment);
+        now.is_some_and(|now| now.holder == self.membership.id.0[..] && now.leaving.is_empty())
+    }
+
+    /// Claims a sandbox that cannot move. Returns false if it must leave anyway.
+    async fn take_back(&self, sandbox: &Sandbox, state: &mut TurnState, reason: &str) -> bool {
+        let Ok(running) = sandbox.running_here(state) else {
+            return false;
+        };
+        let (membership, reason) = (self.membership, shorten(reason, MAX_REASON));
+        let version = loop {
+            // A machine that will be taken away, or a lost lease, leaves no choice.
+            if membership.last_call.borrow().is_some()
+                || membership.lease.is_registering.load(Ordering::Acquire)
+            {
+                return false;
+            }
+            match self.host.claims.claim_sandbox(self.id, &reason).await {
+                Ok(version) => break version,
+                Err(e) if e.kind == ErrorKind::Unavailable => tokio::time::sleep(RETRY).await,
+                // This host is draining, or others run the sandbox.
+                Err(_) => return false,
+            }
+        };
+        sandbox.assignment.store(version, Ordering::Relaxed);
+        running.local.assignment = version;
+        if let Err(e) = sandbox.dir.save(&running.local) {
+            // A later daemon will restore the sandbox instead of adopting it.
+            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note that a sandbox stays");
+        }
+        true
+    }
+
+    /// Tells the store that no copy runs here, until the store knows. Then wakes the new holder.
+    async fn report_left(&self, reason: &str) {
+        let (client, me) = (&self.host.store.client, self.membership.id);
+        loop {
+            // `true`: the sandbox stays `wanted`, so another host runs it.
+            match client
+                .leave_sandbox(me, self.assignment, true, reason)
+                .await
+            {
+                Ok(()) => {
+                    self.membership.request_renewal();
+                    return self.wake_new_holder().await;
+                }
+                Err(e) if e.kind() == ErrorKind::Unavailable => tokio::time::sleep(RETRY).await,
+                Err(e) => {
+                    return tracing::warn!(error = %e, "cannot tell that this host left a sandbox");
+                }
+            }
+        }
+    }
+
+    /// Lets the new holder fetch the sandbox's newest checkpoint.
+    ///
+    /// # Errors
+    /// The new holder cannot run the sandbox, or does not answer.
+    async fn prepare_new_holder(&self, request: Prefetch) -> Result<()> {
+        let Some(addr) = self.find_new_holder().await? else {
+            return Ok(());
+        };
+        let path = format!("/v1/sandboxes/{}/prefetch", self.id);
+        let fetched = self.membership.peers.post::<()>(addr, &path, &request);
+        tokio::select! {
+            fetched = tokio::time::timeout(FETCH_TIME, fetched) => fetched.unwrap_or_else(|_| {
+                let text = "the new host did not fetch the files in time";
+                Err(HostError::new(ErrorKind::Unavailable, text))
+            }),
+            // This machine will be taken away: move now. The restore fetches what is missing.
+            () = self.membership.wait_for_last_call() => Ok(()),
+        }
+    }
+
+    /// Tells the new holder that it may start its copy.
+    async fn wake_new_holder(&self) {
+        if let Ok(Some(addr)) = self.find_new_holder().await {
+            // A host that is asked for its sandbox looks for new assignments.
+            let path = format!("/v1/sandboxes/{}", self.id);
+            let asked = self.membership.peers.get::<SandboxInfo>(addr, &path);
+            let _ = tokio::time::timeout(WAKE_TIME, asked).await;
+        }
+    }
+
+    async fn find_new_holder(&self) -> Result<Option<SocketAddr>> {
+        let hosts = self.host.store.client.hosts().await?;
+        let holder = hosts.iter().find(|host| host.id == self.assignment.holder);
+        Ok(holder.and_then(|host| host.addr.parse().ok()))
+    }
+}

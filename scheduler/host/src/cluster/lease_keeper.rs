@@ -1,0 +1,141 @@
+//! Keeps this host's lease. `daemon/startup.rs` registers the host and runs the [`LeaseKeeper`].
+//!
+//! The lease counts from the moment in which its renewal was sent, and ends a little early here, so
+//! that sandboxes stand still before anybody may start them elsewhere. A host whose lease was lost
+//! registers anew. First it ends the copies that others may run by now; only then it takes the
+//! lease.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tidepool_proto::ErrorKind;
+
+use crate::cluster::reconciler::Reconciler;
+use crate::error::{Context, HostError, Result};
+use crate::host::Host;
+use crate::membership::Membership;
+use crate::state::lease;
+
+/// The host ends its lease this much early, to allow for freezing and for clock drift.
+const MARGIN: Duration = Duration::from_millis(500);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// A renewal without an answer is sent again after this, perhaps to another leader.
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(800);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct LeaseKeeper {
+    pub(crate) host: Arc<Host>,
+    pub(crate) membership: Arc<Membership>,
+}
+
+impl LeaseKeeper {
+    /// Registers a host that has just started. Afterwards it has a lease.
+    pub(crate) async fn register_first(&self) -> Result<()> {
+        // Copies that an earlier daemon left may stay if they have the current assignment.
+        for sandbox in self.host.sandboxes.list() {
+            let version = sandbox.dir.load()?.map_or(0, |local| local.assignment);
+            sandbox.assignment.store(version, Ordering::Relaxed);
+        }
+        loop {
+            match self.register_host().await {
+                // The lease ended during the registration.
+                Err(e) if e.kind == ErrorKind::Fenced => {
+                    tracing::warn!(error = %e, "registering again");
+                }
+                registered => return registered,
+            }
+        }
+    }
+
+    /// Keeps the lease as long as the daemon lives.
+    pub(crate) async fn run(self, reconciler: Arc<Reconciler>) {
+        let mut has_warned = false;
+        loop {
+            let pause = match self.renew_or_register().await {
+                Ok(()) => {
+                    if std::mem::take(&mut has_warned) {
+                        tracing::info!("the lease is renewed again");
+                    }
+                    // Even if the list is unchanged: a sandbox may have been busy the last time.
+                    reconciler.follow_assignments();
+                    RENEWAL_INTERVAL
+                }
+                Err(e) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(error = %e, "cannot renew the lease; sandboxes will stand still when it ends");
+                    }
+                    RETRY_INTERVAL
+                }
+            };
+            let _ = tokio::time::timeout(pause, self.membership.wait_for_renewal_request()).await;
+        }
+    }
+
+    async fn renew_or_register(&self) -> Result<()> {
+        match tokio::time::timeout(RENEWAL_TIMEOUT, self.renew_lease()).await {
+            Ok(Err(e)) if e.kind == ErrorKind::Fenced => {
+                tracing::warn!("this host lost its lease, registering again");
+                self.register_host().await
+            }
+            Ok(renewed) => renewed,
+            Err(_) => {
+                let text = "the store does not answer";
+                Err(HostError::new(ErrorKind::Unavailable, text))
+            }
+        }
+    }
+
+    /// Registers this host, ends the copies that it may not run any more, and takes the lease.
+    async fn register_host(&self) -> Result<()> {
+        let (client, membership) = (&self.host.store.client, &self.membership);
+        membership.forget_list_version();
+        let lease = client.register_host(membership.begin_run()).await;
+        let lease = lease.map_err(HostError::from);
+        membership.accept_list(lease.context("joining the hosts")?);
+        let is_registering = &membership.lease.is_registering;
+        is_registering.store(true, Ordering::Release);
+        let ended = self.end_foreign_copies().await;
+        is_registering.store(false, Ordering::Release);
+        if let Err(e) = ended {
+            // Take a run id that the store does not know. The next renewal then fails, and the host
+            // registers once more.
+            membership.begin_run();
+            return Err(e);
+        }
+        self.renew_lease().await
+    }
+
+    /// Ends sandboxes that lie here but were given to others. Goes on after an error.
+    async fn end_foreign_copies(&self) -> Result<()> {
+        let mut ended = Ok(());
+        for sandbox in self.host.sandboxes.list() {
+            let lies_here = sandbox.dir.0.exists();
+            if !lies_here || self.membership.may_run(&sandbox) {
+                continue;
+            }
+            let name = &sandbox.record.name;
+            tracing::warn!(sandbox = %name, "another host has taken it over, ending this copy");
+            let mut state = sandbox.turn_state.lock().await;
+            if let Err(e) = self.host.launcher.tear_down(&sandbox, &mut state).await {
+                ended = Err(e.context(format!("ending this host's copy of {name}")));
+            }
+        }
+        ended
+    }
+
+    /// Renews the lease, and learns new assignments.
+    async fn renew_lease(&self) -> Result<()> {
+        let (client, membership) = (self.host.store.client.clone(), &self.membership);
+        let (id, run) = (membership.id, membership.run_id());
+        let (sent_at, seen) = (lease::now(), membership.list_version());
+        // In a task of its own, which goes on if the caller gives up: the client has to learn that
+        // a node is silent.
+        let renewal = tokio::spawn(async move { client.renew_lease(id, run, seen).await });
+        let renewed = renewal.await??;
+        let length = Duration::from_millis(renewed.length_ms);
+        membership.extend_lease(sent_at + length.saturating_sub(MARGIN))?;
+        membership.accept_list(renewed);
+        Ok(())
+    }
+}

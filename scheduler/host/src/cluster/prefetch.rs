@@ -1,0 +1,78 @@
+//! Fetches the checkpoint of a sandbox that is about to move here. The old host asks for it in
+//! `departure.rs`, and the API calls [`prefetch_sandbox`]. The restore then takes what is staged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tidepool_proto::api::SandboxState;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::error::Result;
+use crate::host::Host;
+use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::progress::Reporter;
+use crate::sandbox::Sandbox;
+use crate::sandbox::staging::StagedAhead;
+
+/// How long this host keeps process images, which take memory, if the sandbox does not come.
+const KEEP_IMAGES_TIME: Duration = Duration::from_secs(20);
+/// The same for files. A command may still run on the old host.
+const KEEP_FILES_TIME: Duration = Duration::from_secs(10 * 60);
+
+/// A request to fetch the newest checkpoint of a sandbox that will come.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Prefetch {
+    with_processes: bool,
+}
+
+impl Prefetch {
+    /// For a sandbox that still runs: its process images would be outdated at the move.
+    pub(super) const FILES: Self = Self {
+        with_processes: false,
+    };
+    /// For a sandbox that has taken its last checkpoint.
+    pub(super) const EVERYTHING: Self = Self {
+        with_processes: true,
+    };
+}
+
+/// Stages the newest checkpoint of a sandbox, unless the sandbox runs here already.
+pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetch) -> Result<()> {
+    let sandbox = host.sandboxes.find_or_learn(which).await?;
+    // A sandbox that stands still skips the queue. Others queue before locking `staged_ahead`,
+    // because a start may need that lock.
+    let _permit = if request.with_processes {
+        None
+    } else {
+        Some(host.require_membership()?.prefetches.acquire().await)
+    };
+    let mut ahead = sandbox.staged_ahead.lock().await;
+    if sandbox.info().state != SandboxState::Dead {
+        return Ok(());
+    }
+    let (_, mut manifest) = find_newest_checkpoint(host, &sandbox).await?;
+    host.check_fit(&manifest)?;
+    if !request.with_processes {
+        manifest.processes = None;
+    }
+    let earlier = ahead.take().map(|earlier| earlier.checkpoint);
+    let report = Reporter::silent();
+    let checkpoint = host.stage(sandbox.id, &manifest, earlier, &report).await?;
+    let expiry = AbortOnDropHandle::new(tokio::spawn(expire_staged(sandbox.clone())));
+    *ahead = Some(StagedAhead {
+        checkpoint,
+        _expiry: expiry,
+    });
+    Ok(())
+}
+
+/// Drops the staged checkpoint of a sandbox that does not come: first the images, later the files.
+async fn expire_staged(sandbox: Arc<Sandbox>) {
+    tokio::time::sleep(KEEP_IMAGES_TIME).await;
+    if let Some(ahead) = &mut *sandbox.staged_ahead.lock().await {
+        ahead.checkpoint.images = None;
+    }
+    tokio::time::sleep(KEEP_FILES_TIME).await;
+    sandbox.staged_ahead.lock().await.take();
+}

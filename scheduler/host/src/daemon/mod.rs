@@ -1,0 +1,123 @@
+//! The daemon as a whole: its start, its status and its end. `main.rs` owns the [`Daemon`].
+
+mod chores;
+pub mod startup;
+mod store_connection;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::*;
+use tidepool_store_client::Client;
+use tidepool_store_node::Node;
+
+use crate::cluster::fleet::Fleet;
+use crate::error::{HostError, Result, chain};
+use crate::host::Host;
+
+/// How long the shutdown waits for the turn of each sandbox.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
+
+/// A running [`Host`], with the store node that lives in the same process.
+pub struct Daemon {
+    pub host: Arc<Host>,
+    /// The embedded store node, until the shutdown. None if the store runs elsewhere.
+    node: tokio::sync::Mutex<Option<Node>>,
+    /// A client with an operator's rights, if a store node runs here.
+    operator: Option<Client>,
+    /// The defects of this machine that the start found.
+    warnings: Vec<String>,
+    started: Instant,
+}
+
+impl Daemon {
+    /// Waits until the embedded store stops because a write failed. Nothing can be committed then.
+    pub async fn wait_for_store_failure(&self) -> HostError {
+        // `shutdown` needs this lock; its caller drops this future first.
+        match &*self.node.lock().await {
+            Some(node) => HostError::new(ErrorKind::Unavailable, chain(&node.failed().await)),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Waits for turns that are being committed and closes the store. Sandboxes run on.
+    pub async fn shutdown(&self) {
+        for sandbox in self.host.sandboxes.list() {
+            // A command that still runs does not end with the daemon.
+            let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
+        }
+        let node = self.node.lock().await.take();
+        if let Some(node) = node {
+            node.shutdown().await;
+        }
+        self.host.runtime.close();
+        self.host.dumps.close();
+    }
+
+    /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.
+    pub(crate) fn fleet(&self) -> Result<Fleet<'_>> {
+        let host = &self.host;
+        Ok(Fleet {
+            host,
+            membership: host.require_membership()?,
+            operator: self.operator.as_ref().unwrap_or(&host.store.client),
+        })
+    }
+
+    /// Describes the daemon, its store and the programs it uses.
+    pub(crate) async fn read_status(&self) -> Result<HostStatus> {
+        let host = &self.host;
+        let store = self.read_store_status().await?;
+        let all = host.sandboxes.describe_all();
+        let running = all.iter().filter(|s| s.state == SandboxState::Running);
+        let found = host.runtime.capabilities();
+        Ok(HostStatus {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            host: host.config.choose_host_name(),
+            uptime_s: self.started.elapsed().as_secs(),
+            state_dir: host.state.root().display().to_string(),
+            probe_set: host.inspector.probe_set().to_owned(),
+            probe_fallbacks: host.inspector.fallbacks(),
+            runc: Some(found.runc.clone()),
+            criu: found.criu.clone().ok(),
+            kernel: host.compat.kernel.clone(),
+            warnings: self.warnings.clone(),
+            store,
+            sandboxes_running: running.count() as u64,
+            sandboxes_total: all.len() as u64,
+        })
+    }
+
+    async fn read_store_status(&self) -> Result<StoreStatus> {
+        let host = &self.host;
+        let store = host.store.client.status().await?;
+        let addrs: Vec<_> = host.config.store.iter().map(|a| a.to_string()).collect();
+        Ok(StoreStatus {
+            endpoint: match addrs.as_slice() {
+                [] => "embedded".into(),
+                addrs => addrs.join(", "),
+            },
+            chunks: store.chunks,
+            chunk_bytes: store.chunk_bytes,
+            // Report 0 if the count fails: the rest of the status matters most during an outage.
+            logical_bytes: self.count_logical_bytes().await.unwrap_or(0),
+            ready: store.ready,
+            copies: host.membership.as_ref().and_then(|m| *m.copies.lock()),
+        })
+    }
+
+    /// Adds up the bytes that the live sandboxes of all hosts would need without deduplication.
+    async fn count_logical_bytes(&self) -> Result<u64> {
+        let images = self.host.images.list_images().await?;
+        let image_bytes = |name: &str| {
+            let image = images.iter().find(|image| image.name == name);
+            image.map_or(0, |image| image.bytes)
+        };
+        let sandboxes = self.host.locator().list_everywhere().await?;
+        let running = sandboxes.iter().filter(|s| s.state != SandboxState::Dead);
+        Ok(running
+            .map(|s| image_bytes(&s.image) + s.checkpoint_bytes)
+            .sum())
+    }
+}

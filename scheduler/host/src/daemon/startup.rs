@@ -1,0 +1,348 @@
+//! The start of the daemon: the store, the container runtime, the inspector, the cluster, and the
+//! sandboxes of an earlier daemon. `main.rs` calls [`start_daemon`], or [`check_machine`].
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use axum::serve::Listener;
+use parking_lot::Mutex;
+use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
+use tidepool_model_proxy::Upstream;
+use tidepool_proto::manifest::Compat;
+use tidepool_proto::{DomainId, DomainKey, ErrorKind};
+use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
+use tidepool_scheduler_core::pages::PageIndex;
+use tidepool_store_client::{Client, ClientIdentity};
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::Daemon;
+use super::chores::start_chores;
+use super::store_connection::StoreConnection;
+use crate::cluster::lease_keeper::LeaseKeeper;
+use crate::cluster::readiness::{fetch_images, probe_store};
+use crate::cluster::reconciler::Reconciler;
+use crate::config::Config;
+use crate::context::HostContext;
+use crate::engine::Engine;
+use crate::error::{Context, HostError, Result, chain};
+use crate::host::Host;
+use crate::membership::tls::TlsListener;
+use crate::membership::{self, Member, Membership};
+use crate::operations::deaths::handle_deaths;
+use crate::operations::recovery::{recover_sandbox, remove_unknown_sandboxes};
+use crate::state::affiliation::{check_domain, check_store};
+use crate::state::dumps::Dumps;
+use crate::state::free_space::DiskSpace;
+use crate::state::limits::{Limits, Machine};
+use crate::state::state_dir::StateDir;
+use crate::state::trash::Trash;
+use crate::store::chunk_cache::ChunkCache;
+use crate::store::images::Images;
+use crate::store::transfer::Store;
+
+/// Pages of process images that are remembered to find equal ones: 1 GiB worth.
+const PAGE_INDEX: usize = 256 << 10;
+
+/// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
+/// returns the listener for other hosts and users.
+pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsListener>)> {
+    let domain: DomainId = config
+        .domain
+        .parse()
+        .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
+    let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
+    let mut warnings: Vec<String> = state.note.iter().cloned().collect();
+    let listener = config.listen.map(membership::listen).transpose()?;
+    let (store, key) = StoreConnection::open(&config, &domain, &state, listener.as_ref()).await?;
+
+    let client = store.client.clone();
+    let context = build_context(config, state, client, (domain.clone(), key), &mut warnings);
+    let mut context = context.await?;
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
+
+    let start_tls = |listener| TlsListener::start(listener, &store.identity, domain);
+    let listener = listener.map(start_tls).transpose()?;
+    let mut membership = None;
+    if let Some(listener) = &listener {
+        let addr = listener.local_addr().context("reading the API's address")?;
+        let opened = open_membership(&context, addr, &store.identity)?;
+        context.lease = Some(opened.lease.clone());
+        membership = Some(Arc::new(opened));
+    }
+
+    let (deaths, reported_deaths) = unbounded_channel();
+    let host = Arc::new(Host::new(Arc::new(context), membership, deaths));
+    host.images.sweep_images(&host.trash)?;
+    take_over_sandboxes(&host).await?;
+    tokio::spawn(handle_deaths(host.clone(), reported_deaths));
+    start_chores(&host);
+    let daemon = Daemon {
+        host,
+        node: tokio::sync::Mutex::new(store.node),
+        operator: store.operator,
+        warnings,
+        started: Instant::now(),
+    };
+    Ok((Arc::new(daemon), listener))
+}
+
+/// Builds the parts that all sandboxes share, as for a host that is alone.
+async fn build_context(
+    config: Config,
+    state: StateDir,
+    client: Client,
+    (domain, key): (DomainId, DomainKey),
+    warnings: &mut Vec<String>,
+) -> Result<HostContext> {
+    let machine = Machine::read(state.root())?;
+    let limits = Limits::choose(&config.limits, machine, config.store.is_empty());
+    tracing::info!(?limits, "limits of this host");
+    let cache = match limits.chunk_cache_bytes {
+        0 => None,
+        bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
+    };
+    let runtime = start_runtime(&config, &state, &limits, warnings).await?;
+    let disk_space = Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes));
+    let (dumps, disks) = (state.dumps(), state.sandboxes());
+    let dumps = Dumps::new(dumps, limits.dump_bytes, disks, disk_space.clone());
+    dumps.clear()?;
+    let engine = Arc::new(Engine::new());
+    let store = Store {
+        client,
+        domain,
+        key,
+        cache,
+        engine: engine.clone(),
+    };
+    Ok(HostContext {
+        inspector: load_inspector(&config, warnings)?,
+        compat: read_compat(runtime.capabilities())?,
+        images: Images::new(store.clone(), state.images()),
+        upstream: LazyLock::new(Upstream::with_native_roots),
+        pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
+        trash: Trash::open(state.trash())?,
+        lease: None,
+        store,
+        engine,
+        runtime,
+        dumps,
+        limits,
+        disk_space,
+        state,
+        config,
+    })
+}
+
+fn open_membership(
+    context: &HostContext,
+    addr: SocketAddr,
+    identity: &ClientIdentity,
+) -> Result<Membership> {
+    let member = Member {
+        name: context.config.choose_host_name(),
+        addr,
+        compat: &context.compat,
+        memory_bytes: context.limits.total.memory_bytes,
+        identity,
+    };
+    Membership::open(context.state.root(), &cgroup_parent(&context.state), member)
+}
+
+/// Learns all sandboxes of the store, adopts those that run here and removes the rest from here.
+async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
+    let topology = host.store.client.topology().await?;
+    check_domain(host.state.root(), &host.store.domain)?;
+    check_store(host.state.root(), &topology.cluster)?;
+    host.sandboxes.learn_all().await?;
+    remove_unknown_sandboxes(host).await?;
+    let mut sandboxes = host.sandboxes.list();
+    let mut reconciler = None;
+    if let Some(membership) = &host.membership {
+        reconciler = Some(join_cluster(host, membership).await?);
+        // Leave the sandboxes of other hosts alone.
+        sandboxes.retain(|sandbox| membership.may_run(sandbox));
+    }
+    for sandbox in &sandboxes {
+        recover_sandbox(host, sandbox).await?;
+    }
+    if let Some(reconciler) = reconciler {
+        // It restores this host's sandboxes that could not be adopted.
+        reconciler.begin();
+    }
+    Ok(())
+}
+
+/// Takes a lease and starts the loops of a member. Returns a reconciler that has not begun.
+async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<Arc<Reconciler>> {
+    let keeper = LeaseKeeper {
+        host: host.clone(),
+        membership: membership.clone(),
+    };
+    keeper.register_first().await?;
+    let reconciler = Reconciler::new(host.clone(), membership.clone());
+    tokio::spawn(keeper.run(reconciler.clone()));
+    tokio::spawn(probe_store(host.clone(), membership.clone()));
+    tokio::spawn(fetch_images(host.clone()));
+    // The lease guard may keep sandboxes frozen until the lease is valid.
+    membership.wait_for_lease().await;
+    Ok(reconciler)
+}
+
+/// Prepares the container runtime, and ends the operations that an earlier daemon left unfinished.
+async fn start_runtime(
+    config: &Config,
+    state: &StateDir,
+    limits: &Limits,
+    warnings: &mut Vec<String>,
+) -> Result<Runtime> {
+    let wanted = RuntimeConfig {
+        cgroup_parent: cgroup_parent(state),
+        total_limits: Some(limits.total),
+        ..runtime_config(config, state.run(), state.root().join("runtime"))
+    };
+    let criu = wanted.criu.clone();
+    let runtime = Runtime::new(wanted).await;
+    let runtime =
+        runtime.map_err(|e| HostError::from(e).context("preparing the container runtime"))?;
+    runtime.finish_interrupted().await?;
+    let found = runtime.capabilities();
+    check_runc(found, warnings);
+    if let Err(why) = &found.criu {
+        warnings.push(format!(
+            "turns that leave processes behind cannot be checkpointed: {}: {why}",
+            criu.display()
+        ));
+    }
+    Ok(runtime)
+}
+
+/// Returns the control group of this daemon's sandboxes. Each state directory has its own, so that
+/// two daemons of one machine never meet.
+fn cgroup_parent(state: &StateDir) -> String {
+    let tag = blake3::hash(state.root().as_os_str().as_encoded_bytes()).to_hex();
+    format!("tidepool-{}", &tag[..8])
+}
+
+fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
+    let mut runtime = RuntimeConfig::new(run, kept);
+    if let Some(runc) = &config.runc {
+        runtime.runc.clone_from(runc);
+    }
+    if let Some(criu) = &config.criu {
+        runtime.criu.clone_from(criu);
+    }
+    runtime
+}
+
+/// Warns of an OCI runtime with known security holes.
+fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
+    if !found.is_runc_safe() {
+        warnings.push(format!(
+            "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, or run ops/setup",
+            found.runc
+        ));
+    }
+}
+
+/// Loads the probe set of the options, or the best one that this kernel allows.
+fn load_inspector(config: &Config, warnings: &mut Vec<String>) -> Result<Arc<Inspector>> {
+    let options = InspectorOptions {
+        probe_set: config.probes.set(),
+        ..InspectorOptions::default()
+    };
+    let inspector = Inspector::load(&options).map_err(|e| {
+        HostError::new(
+            ErrorKind::Unavailable,
+            format!("loading the probes: {}", chain(&e)),
+        )
+    })?;
+    let fallbacks = inspector.fallbacks();
+    if !fallbacks.is_empty() {
+        tracing::info!(
+            "probes: {} ({})",
+            inspector.probe_set(),
+            fallbacks.join("; ")
+        );
+    }
+    if inspector.probes() == ProbeSet::Walk {
+        warnings.push(format!(
+            "no eBPF probe is in use{}: every turn walks the sandbox's files, and processes that live through a turn are always dumped",
+            if fallbacks.is_empty() { "" } else { " since none could be loaded" }
+        ));
+    }
+    Ok(Arc::new(inspector))
+}
+
+/// Reads the properties that decide whether this machine's processes can be restored elsewhere.
+fn read_compat(found: &Capabilities) -> Result<Compat> {
+    let uname = rustix::system::uname();
+    let info = std::fs::read_to_string("/proc/cpuinfo").context("reading /proc/cpuinfo")?;
+    let flags = info
+        .lines()
+        .find_map(|l| l.strip_prefix("flags"))
+        .unwrap_or_default();
+    let mut flags: Vec<&str> = flags
+        .trim_start_matches(['\t', ' ', ':'])
+        .split_whitespace()
+        .collect();
+    flags.sort_unstable();
+    let mut cpu_flags = flags.join(" ");
+    // The manifest bounds texts. The head of the sorted list still tells processors apart.
+    cpu_flags.truncate(4096);
+    Ok(Compat {
+        arch: uname.machine().to_string_lossy().into_owned(),
+        kernel: uname.release().to_string_lossy().into_owned(),
+        criu: found.criu.clone().unwrap_or_default(),
+        cpu_flags,
+    })
+}
+
+/// Tries everything that the daemon needs and prints what does not work.
+///
+/// # Errors
+/// `Unavailable` if there is any warning, even one with which the daemon would start.
+pub async fn check_machine(config: &Config) -> Result<()> {
+    let mut warnings = Vec::new();
+    match load_inspector(config, &mut warnings) {
+        Ok(inspector) => {
+            println!("inspector: {}", inspector.probe_set());
+            for why in inspector.fallbacks() {
+                println!("inspector: {why}");
+            }
+        }
+        Err(e) => {
+            println!("inspector: none");
+            warnings.push(e.message);
+        }
+    }
+    let dir = std::env::temp_dir().join(format!("tidepool-check-{}", std::process::id()));
+    let runtime = Runtime::new(runtime_config(config, dir.join("run"), dir.join("state"))).await;
+    let _ = std::fs::remove_dir_all(&dir);
+    match runtime {
+        Ok(runtime) => {
+            let found = runtime.capabilities();
+            println!("runc: {}", found.runc);
+            check_runc(found, &mut warnings);
+            match &found.criu {
+                Ok(version) => println!("criu: {version}"),
+                Err(why) => warnings.push(format!("processes cannot be checkpointed: {why}")),
+            }
+        }
+        Err(e) => warnings.push(format!("runc: {}", chain(&e))),
+    }
+    for warning in &warnings {
+        println!("warning: {warning}");
+    }
+    if warnings.is_empty() {
+        Ok(())
+    } else {
+        Err(HostError::new(
+            ErrorKind::Unavailable,
+            "this machine lacks what the warnings name",
+        ))
+    }
+}

@@ -1,0 +1,292 @@
+//! Starts, adopts and ends copies of sandboxes on this machine. `operations/` decides when, and
+//! holds the sandbox's `turn_state` meanwhile.
+//!
+//! Every way to a [`RunningSandbox`] has the same steps: get a container, register it with the
+//! inspector, and connect to its init.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tidepool_inspector::Target;
+use tidepool_inspector::memory::MemoryFiles;
+use tidepool_inspector::observation::Baseline;
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::{Epoch, SandboxId, TurnNo};
+use tidepool_runtime::{Created, Layers, SandboxSpec};
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::context::HostContext;
+use crate::error::{Context, HostError, Result, chain};
+use crate::progress::Reporter;
+use crate::sandbox::deaths::DeathWatch;
+use crate::sandbox::file_job::{discard_job, is_file_job};
+use crate::sandbox::open_jobs::OpenJobs;
+use crate::sandbox::proxy::RunningProxy;
+use crate::sandbox::record::{LocalRecord, create_disk, runtime_name};
+use crate::sandbox::staging::{StagedCheckpoint, StagedImages};
+use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
+use crate::turn::interval::begin_checkpoints;
+
+pub(crate) struct Launcher {
+    context: Arc<HostContext>,
+    /// Receives the sandboxes whose init has ended.
+    deaths: UnboundedSender<SandboxId>,
+}
+
+impl Launcher {
+    pub(super) fn new(context: Arc<HostContext>, deaths: UnboundedSender<SandboxId>) -> Self {
+        Self { context, deaths }
+    }
+
+    /// Starts a sandbox with init as its only process, on the files in its upper.
+    pub(crate) async fn start_fresh(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        epoch: Epoch,
+        report: &Reporter,
+    ) -> Result<RunningSandbox> {
+        report.progress("starting", 0, None);
+        let runtime = &self.context.runtime;
+        let _container = sandbox.container.lock().await;
+        let name = runtime_name(sandbox.id)?;
+        let layers = self.prepare_layers(sandbox, report).await?;
+        // No restored process needs an older init, so use that of this build.
+        let spec = SandboxSpec {
+            init: Some(runtime.init_digest().to_owned()),
+            ..sandbox.record.spec.clone()
+        };
+        let local = self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec);
+        sandbox.dir.save(&local)?;
+        let key = self.derive_init_key(&local);
+        let created = runtime.create(&name, &local.spec, &layers, &key).await?;
+        let observed = self.observe_container(sandbox, &created)?;
+        runtime.start(&name).await?;
+        let mut running = self.connect_init(sandbox, created, observed, local).await?;
+        let pid = running.init_pid;
+        let memory = tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?;
+        running.local.pristine = Some(memory);
+        sandbox.dir.save(&running.local)?;
+        Ok(running)
+    }
+
+    /// Starts a sandbox, whose directory is absent, from a staged checkpoint.
+    pub(crate) async fn start_staged(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        epoch: Epoch,
+        manifest: &Manifest,
+        staged: StagedCheckpoint,
+        report: &Reporter,
+    ) -> Result<RunningSandbox> {
+        staged.files.move_to(&sandbox.dir)?;
+        let mut running = match &staged.images {
+            Some(images) => {
+                self.restore_processes(sandbox, epoch, manifest, images, report)
+                    .await?
+            }
+            None => self.start_fresh(sandbox, epoch, report).await?,
+        };
+        // The next capture compares with this index. It walks all files, since nothing watched
+        // until now.
+        running.committed_index = Some(staged.files.index.clone());
+        running.index = Some(staged.files.index);
+        // Only a fork has a parent at turn 1. That checkpoint still holds the parent's host name
+        // and machine id.
+        let is_new_fork = manifest.turn == TurnNo(1) && manifest.parent.is_some();
+        let (runtime, name) = (&self.context.runtime, &sandbox.record.name);
+        if is_new_fork && let Err(e) = runtime.renew_identity(&running.name, name).await {
+            tracing::warn!(fork = %name, error = %e, "a fork keeps its parent's identity");
+        }
+        Ok(running)
+    }
+
+    /// Takes over a container that an earlier daemon started. Its init must not be frozen.
+    pub(crate) async fn adopt_container(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        created: Created,
+        local: LocalRecord,
+    ) -> Result<RunningSandbox> {
+        let observed = self.observe_container(sandbox, &created)?;
+        let mut running = self.connect_init(sandbox, created, observed, local).await?;
+        self.take_over_jobs(sandbox, &mut running, false).await?;
+        Ok(running)
+    }
+
+    /// Reports the death of a sandbox that no [`DeathWatch`] has seen.
+    pub(crate) fn report_death(&self, id: SandboxId) {
+        let _ = self.deaths.send(id);
+    }
+
+    /// Ends the sandbox's processes on this host and removes its directory, whose files are deleted
+    /// later. Succeeds also if both are gone already.
+    pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+        state.running = None;
+        let _container = sandbox.container.lock().await;
+        let name = runtime_name(sandbox.id)?;
+        self.context.runtime.destroy(&name).await?;
+        sandbox.dir.discard(&self.context.trash)?;
+        sandbox.publish(state, SandboxState::Dead);
+        Ok(())
+    }
+
+    /// Restores the processes of a checkpoint on files that are in place.
+    async fn restore_processes(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        epoch: Epoch,
+        manifest: &Manifest,
+        images: &StagedImages,
+        report: &Reporter,
+    ) -> Result<RunningSandbox> {
+        report.progress("restoring processes", 0, None);
+        let context = &self.context;
+        let _container = sandbox.container.lock().await;
+        let layers = self.prepare_layers(sandbox, report).await?;
+        let name = runtime_name(sandbox.id)?;
+        let spec = context.store.open_spec(manifest)?;
+        let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
+        let created = context
+            .runtime
+            .restore(&name, &local.spec, &layers, &images.dir.path())
+            .await
+            .map_err(|e| explain_differences(e.into(), manifest, &context.compat))?;
+        // Saved only now, or a later daemon would mistake half a restore for a running sandbox.
+        sandbox.dir.save(&local)?;
+        let observed = self.observe_container(sandbox, &created)?;
+        let mut running = self.connect_init(sandbox, created, observed, local).await?;
+        // The jobs in a fork's first checkpoint belong to its parent.
+        let is_fork = manifest.turn == TurnNo(1);
+        self.take_over_jobs(sandbox, &mut running, is_fork).await?;
+        running.jobs.mark_dumped();
+        Ok(running)
+    }
+
+    /// Fetches the sandbox's image and makes the directories of its overlay.
+    async fn prepare_layers(&self, sandbox: &Sandbox, report: &Reporter) -> Result<Layers> {
+        let (context, record, dir) = (&self.context, &sandbox.record, &sandbox.dir);
+        let image = context.images.ensure_image_unpacked(record.image, report);
+        let image = image.await?;
+        // In a restore, the disk exists already.
+        let limit = record.spec.disk_bytes.unwrap_or(context.limits.disk_bytes);
+        create_disk(dir, limit).await?;
+        for path in [dir.upper(), dir.work(), dir.merged()] {
+            std::fs::create_dir_all(&path).context(format!("making {}", path.display()))?;
+        }
+        Ok(Layers {
+            lower: vec![image],
+            upper: dir.upper(),
+            work: dir.work(),
+            merged: dir.merged(),
+        })
+    }
+
+    /// Builds the record of a new copy. Limits that `spec` lacks get this host's defaults.
+    fn build_local_record(
+        &self,
+        sandbox: &Sandbox,
+        epoch: Epoch,
+        init_nonce: [u8; 32],
+        spec: SandboxSpec,
+    ) -> LocalRecord {
+        LocalRecord {
+            id: sandbox.id,
+            epoch,
+            assignment: sandbox.assignment.load(Ordering::Relaxed),
+            paused: false,
+            init_nonce,
+            spec: self.context.limits.complete(spec, 0),
+            pristine: None,
+            oom_kills: 0,
+        }
+    }
+
+    /// Derives the key for talking to a sandbox's init.
+    fn derive_init_key(&self, local: &LocalRecord) -> [u8; 32] {
+        let key = &self.context.store.key;
+        key.derive("tidepool v1 init of a sandbox", &local.init_nonce)
+    }
+
+    /// Registers a container with the inspector.
+    fn observe_container(&self, sandbox: &Sandbox, created: &Created) -> Result<ObservedSandbox> {
+        let inspector = self.context.inspector.clone();
+        let slot = inspector.register(&Target {
+            pid_ns_inode: created.pid_ns_inode,
+            upper_dir: sandbox.dir.upper(),
+        });
+        let slot =
+            slot.map_err(|e| HostError::failed(chain(&e)).context("observing the sandbox"))?;
+        Ok(ObservedSandbox { inspector, slot })
+    }
+
+    /// Connects to the init of a started container, and starts its model proxy and its death watch.
+    async fn connect_init(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        created: Created,
+        observed: ObservedSandbox,
+        local: LocalRecord,
+    ) -> Result<RunningSandbox> {
+        let (name, key) = (runtime_name(sandbox.id)?, self.derive_init_key(&local));
+        let init = self.context.runtime.connect(&name, &key).await?;
+        let init_pid = created.init_pid as u32;
+        Ok(RunningSandbox {
+            proxy: RunningProxy::start(&self.context, sandbox, &name, init_pid).await?,
+            jobs: OpenJobs::default(),
+            name,
+            init_pid,
+            init,
+            _death_watch: DeathWatch::start(sandbox.id, init_pid, self.deaths.clone()),
+            local,
+            observed,
+            index: None,
+            committed_index: None,
+            baseline: Baseline::default(),
+        })
+    }
+
+    /// Goes through the jobs of a restored or adopted init. A job without a committed turn is
+    /// opened again, so that a repeated exec finds it. File jobs are killed: their request is gone.
+    async fn take_over_jobs(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        running: &mut RunningSandbox,
+        is_fork: bool,
+    ) -> Result<()> {
+        let store = &self.context.store;
+        // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
+        let checkpoints = Arc::new(begin_checkpoints(&self.context, sandbox, None));
+        for job in running.init.list().await? {
+            let has_ended = job.status.is_some();
+            let ended_in_parent = is_fork && has_ended;
+            if is_file_job(&job.job) {
+                tokio::spawn(discard_job(running.init.clone(), job.job));
+            } else if !ended_in_parent && store.find_turn(sandbox.id, &job.job).await?.is_none() {
+                running.jobs.insert_unfollowed(job.job, checkpoints.clone());
+            } else if has_ended {
+                running.init.forget(&job.job).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds to the error of a process restore how this host differs from that of the dump.
+fn explain_differences(e: HostError, manifest: &Manifest, here: &Compat) -> HostError {
+    let Some(from) = manifest.processes.as_ref().map(|p| &p.compat) else {
+        return e;
+    };
+    let other_cpu = here.cpu_flags != from.cpu_flags;
+    if (&here.kernel, &here.criu) == (&from.kernel, &from.criu) && !other_cpu {
+        return e;
+    }
+    e.context(format!(
+        "they were dumped on kernel {} with CRIU {}, this host has kernel {} with CRIU {}{}",
+        from.kernel,
+        from.criu,
+        here.kernel,
+        here.criu,
+        if other_cpu { " and another CPU" } else { "" }
+    ))
+}

@@ -1,0 +1,96 @@
+//! One host as the operations see it. `daemon/startup.rs` builds the [`Host`]; the API, `cluster/`
+//! and `operations/` share it.
+//!
+//! | part | responsibility |
+//! |---|---|
+//! | [`Registry`] | knows the sandboxes of the store, by name and id |
+//! | [`Launcher`] | starts and ends their copies on this machine |
+//! | [`Claims`] | takes and gives up the right to run a sandbox |
+//! | [`Locator`] | finds the host that answers for a sandbox |
+
+pub(crate) mod launcher;
+pub(crate) mod locator;
+pub(crate) mod registry;
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::SandboxState;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::context::HostContext;
+use crate::error::{HostError, Result};
+use crate::host::launcher::Launcher;
+use crate::host::locator::Locator;
+use crate::host::registry::Registry;
+use crate::membership::Membership;
+use crate::membership::claims::Claims;
+use crate::sandbox::{Sandbox, TurnState};
+
+/// The sandboxes of one host and its place in a cluster, on top of a [`HostContext`].
+pub struct Host {
+    context: Arc<HostContext>,
+    pub(crate) sandboxes: Registry,
+    pub(crate) launcher: Launcher,
+    pub(crate) claims: Claims,
+    /// None if this host is alone.
+    pub(crate) membership: Option<Arc<Membership>>,
+}
+
+impl Deref for Host {
+    type Target = Arc<HostContext>;
+
+    fn deref(&self) -> &Arc<HostContext> {
+        &self.context
+    }
+}
+
+impl Host {
+    /// Makes a host that knows no sandboxes yet. `deaths` receives those whose init ends.
+    pub(crate) fn new(
+        context: Arc<HostContext>,
+        membership: Option<Arc<Membership>>,
+        deaths: UnboundedSender<SandboxId>,
+    ) -> Self {
+        Self {
+            sandboxes: Registry::new(context.clone()),
+            launcher: Launcher::new(context.clone(), deaths),
+            claims: Claims::new(context.store.client.clone(), membership.clone()),
+            membership,
+            context,
+        }
+    }
+
+    pub(crate) fn locator(&self) -> Locator<'_> {
+        Locator {
+            store: &self.store,
+            sandboxes: &self.sandboxes,
+            membership: self.membership.as_deref(),
+        }
+    }
+
+    pub(crate) fn require_membership(&self) -> Result<&Membership> {
+        self.membership.as_deref().ok_or_else(|| {
+            HostError::conflict("this host is alone; start its daemon with --listen IP:PORT")
+        })
+    }
+
+    /// Opens a started sandbox to commands, and limits its disk to its share of the free space.
+    pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
+        sandbox.publish(state, SandboxState::Running);
+        if let Err(e) = self.share_disk_space().await {
+            tracing::debug!(error = %e, "cannot share the disk space yet");
+        }
+    }
+
+    /// Shares the free disk space among the sandboxes.
+    pub(crate) async fn share_disk_space(&self) -> Result<()> {
+        let mut sandboxes = self.sandboxes.list();
+        // A start needs room for the overlay's directories, also on a full disk.
+        sandboxes.retain(|s| s.info().state != SandboxState::Starting);
+        let disks: Vec<_> = sandboxes.iter().map(|s| s.dir.disk()).collect();
+        let space = self.disk_space.clone();
+        tokio::task::spawn_blocking(move || space.share(&disks)).await?
+    }
+}

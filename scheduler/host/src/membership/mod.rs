@@ -1,0 +1,264 @@
+//! This host as a member of a cluster: its id, its lease, and the sandboxes that the store assigns
+//! to it. `cluster/` keeps them current and acts on them.
+//!
+//! A daemon without `--listen` is alone and has no [`Membership`].
+//! `docs/design/70-hosts-and-leases.md` explains why at most one copy of a sandbox runs.
+
+pub(crate) mod claims;
+pub(crate) mod invitation;
+pub mod lease_guard;
+pub(crate) mod peers;
+pub mod tls;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease};
+use tidepool_proto::manifest::Compat;
+use tidepool_proto::{HostId, HostRun, SandboxId};
+use tidepool_store_client::ClientIdentity;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::Instant;
+
+use crate::error::{Context, HostError, Result};
+use crate::membership::invitation::OpenInvitations;
+use crate::membership::peers::Peers;
+use crate::sandbox::Sandbox;
+use crate::state::lease::LeaseFile;
+use crate::state::synced_file::write_synced;
+
+const ID_FILE: &str = "host.id";
+/// Sandboxes whose files are fetched at the same time, before they move here.
+const MAX_PREFETCHES: usize = 4;
+
+/// The state that a host has as a member of a cluster.
+pub(crate) struct Membership {
+    pub(crate) id: HostId,
+    /// The address of its API.
+    pub(crate) addr: SocketAddr,
+    /// This host's record in the store. Its `run` is an id that changes with each registration.
+    record: Mutex<HostRecord>,
+    /// The directory of the lease and of its guard.
+    dir: PathBuf,
+    cgroup_parent: String,
+    pub(crate) lease: Arc<LeaseFile>,
+    assignments: Mutex<AssignmentList>,
+    /// Sandboxes that a task is creating, starting or leaving.
+    busy: Mutex<BTreeSet<SandboxId>>,
+    pub(crate) prefetches: Semaphore,
+    /// Sandboxes for whose start here a request waits. They are started first.
+    pub(crate) awaited: Mutex<BTreeSet<SandboxId>>,
+    renewal_request: Notify,
+    /// When moves stop waiting, because this machine will be taken away. Set only in an evacuation.
+    pub(crate) last_call: watch::Sender<Option<Instant>>,
+    pub(crate) peers: Peers,
+    pub(crate) invitations: OpenInvitations,
+    /// The lowest number of living voters in any raft group of the store. `None` if unknown.
+    pub(crate) copies: Mutex<Option<u64>>,
+}
+
+/// The assignments of this host, as of its last renewal.
+#[derive(Default)]
+struct AssignmentList {
+    /// 0 if the host has no list: the store's versions begin at 1.
+    version: u64,
+    by_sandbox: BTreeMap<SandboxId, Assignment>,
+}
+
+/// The properties of a new member.
+pub(crate) struct Member<'a> {
+    pub(crate) name: String,
+    pub(crate) addr: SocketAddr,
+    pub(crate) compat: &'a Compat,
+    pub(crate) memory_bytes: u64,
+    pub(crate) identity: &'a ClientIdentity,
+}
+
+impl Membership {
+    /// Prepares a member whose state lies in `dir`. It has no lease yet.
+    pub(crate) fn open(dir: &Path, cgroup_parent: &str, member: Member<'_>) -> Result<Self> {
+        let id = load_or_create_id(&dir.join(ID_FILE))?;
+        let lease = LeaseFile::open(dir)?;
+        if !lease_guard::is_running(dir)? {
+            // The lease may be from before a reboot, which resets the lease's clock.
+            lease.set_end(Duration::ZERO)?;
+        }
+        let record = HostRecord {
+            id: id.0.to_vec().into(),
+            name: member.name,
+            addr: member.addr.to_string(),
+            profile: Some(HostProfile {
+                memory_bytes: member.memory_bytes,
+                ..member.compat.into()
+            }),
+            ..HostRecord::default()
+        };
+        Ok(Self {
+            id,
+            record: Mutex::new(record),
+            dir: dir.to_owned(),
+            cgroup_parent: cgroup_parent.to_owned(),
+            lease: Arc::new(lease),
+            assignments: Mutex::default(),
+            busy: Mutex::default(),
+            prefetches: Semaphore::new(MAX_PREFETCHES),
+            awaited: Mutex::default(),
+            renewal_request: Notify::new(),
+            last_call: watch::Sender::default(),
+            peers: Peers::new(member.identity)?,
+            invitations: OpenInvitations::default(),
+            copies: Mutex::default(),
+            addr: member.addr,
+        })
+    }
+
+    /// Chooses a new run id, which names one registration of this host. Returns the host's record.
+    pub(crate) fn begin_run(&self) -> HostRecord {
+        let run = HostRun(rand::random());
+        let mut record = self.record.lock();
+        record.run = run.0.to_vec().into();
+        record.clone()
+    }
+
+    pub(crate) fn run_id(&self) -> HostRun {
+        let run = self.record.lock().run.as_ref().try_into();
+        HostRun(run.unwrap_or_default())
+    }
+
+    pub(crate) fn has_lease(&self) -> bool {
+        self.lease.is_valid()
+    }
+
+    /// Waits until the lease is valid and the lease guard has thawed the sandboxes.
+    pub(crate) async fn wait_for_lease(&self) {
+        self.lease.wait_until_valid().await;
+    }
+
+    /// Sets the end of the lease, after making sure that a guard will freeze the sandboxes then.
+    pub(crate) fn extend_lease(&self, end: Duration) -> Result<()> {
+        let guard = lease_guard::ensure_guard(&self.dir, &self.cgroup_parent);
+        guard.context("starting the lease guard")?;
+        self.lease.set_end(end)
+    }
+
+    /// Asks for a renewal of the lease now, since there may be new assignments.
+    pub(crate) fn request_renewal(&self) {
+        self.renewal_request.notify_one();
+    }
+
+    pub(crate) async fn wait_for_renewal_request(&self) {
+        self.renewal_request.notified().await;
+    }
+
+    /// Waits until sandboxes must leave at once, because this machine will be taken away.
+    pub(crate) async fn wait_for_last_call(&self) {
+        let mut last_call = self.last_call.subscribe();
+        loop {
+            let at = *last_call.borrow_and_update();
+            let changed = last_call.changed();
+            match at {
+                None => drop(changed.await),
+                Some(at) => tokio::select! {
+                    () = tokio::time::sleep_until(at) => return,
+                    _ = changed => {}
+                },
+            }
+        }
+    }
+
+    pub(crate) fn list_version(&self) -> u64 {
+        self.assignments.lock().version
+    }
+
+    /// Forgets the version of the last list, so that [`Self::accept_list`] takes the next one.
+    pub(crate) fn forget_list_version(&self) {
+        self.assignments.lock().version = 0;
+    }
+
+    /// Keeps a new list of assignments. If its version is known here, the store left the list out.
+    pub(crate) fn accept_list(&self, lease: Lease) {
+        let mut known = self.assignments.lock();
+        if known.version == lease.list {
+            return;
+        }
+        let by_sandbox = lease.assignments.into_iter().filter_map(|assignment| {
+            let id = assignment.sandbox.as_ref().try_into().ok()?;
+            Some((SandboxId(id), assignment))
+        });
+        *known = AssignmentList {
+            version: lease.list,
+            by_sandbox: by_sandbox.collect(),
+        };
+    }
+
+    pub(crate) fn list_assignments(&self) -> BTreeMap<SandboxId, Assignment> {
+        self.assignments.lock().by_sandbox.clone()
+    }
+
+    /// Returns whether the copy of a sandbox that lies here is the one that may run.
+    pub(crate) fn may_run(&self, sandbox: &Sandbox) -> bool {
+        let list = self.assignments.lock();
+        list.by_sandbox.get(&sandbox.id).is_some_and(|assignment| {
+            let own = sandbox.assignment.load(Ordering::Relaxed);
+            // A leaving host may still run its copy: the new holder waits until it has left.
+            assignment.leaving == self.id.0[..]
+                || assignment.holder == self.id.0[..] && assignment.version == own
+        })
+    }
+
+    pub(crate) fn is_busy(&self, sandbox: SandboxId) -> bool {
+        self.busy.lock().contains(&sandbox)
+    }
+
+    /// Marks a sandbox as worked on. Returns `None` if another task already works on it.
+    pub(crate) fn begin_work(&self, sandbox: SandboxId) -> Option<Work<'_>> {
+        let began = self.busy.lock().insert(sandbox);
+        // Build `Work` lazily: dropping an unused one would clear the other task's mark.
+        began.then(|| Work {
+            membership: self,
+            sandbox,
+        })
+    }
+}
+
+/// Marks a sandbox as busy until it is dropped.
+pub(crate) struct Work<'a> {
+    membership: &'a Membership,
+    sandbox: SandboxId,
+}
+
+impl Drop for Work<'_> {
+    fn drop(&mut self) {
+        self.membership.busy.lock().remove(&self.sandbox);
+    }
+}
+
+/// Reads this host's id, or chooses one.
+fn load_or_create_id(path: &Path) -> Result<HostId> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => text
+            .trim()
+            .parse()
+            .map_err(|e| HostError::invalid(format!("{} is damaged: {e}", path.display()))),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            let id = HostId(rand::random());
+            write_synced(path, id.to_string().as_bytes(), 0o600)?;
+            Ok(id)
+        }
+        Err(e) => Err(e).context(format!("reading {}", path.display())),
+    }
+}
+
+/// Binds the address at which other hosts reach this one.
+pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener> {
+    let listener = TcpListener::bind(addr).context(format!("listening on {addr}"))?;
+    listener
+        .set_nonblocking(true)
+        .context("preparing the listener")?;
+    Ok(listener)
+}

@@ -1,0 +1,83 @@
+//! Checkpoints that no command asks for: on request, and before a fork, a merge, a stop or a move.
+//! Each is a turn of its own.
+
+use tidepool_proto::CheckpointId;
+use tidepool_proto::api::{SandboxState, TurnInfo};
+use tidepool_proto::manifest::Manifest;
+
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::key::generate_key;
+use crate::progress::Reporter;
+use crate::sandbox::hooks::Hook;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::command::FinishedCommand;
+
+/// Waits for the turns under way, and takes a checkpoint.
+pub(crate) async fn checkpoint_now(host: &Host, sandbox: &Sandbox) -> Result<TurnInfo> {
+    let mut state = sandbox.begin_turn().await;
+    sandbox.running_here(&mut state)?;
+    take_checkpoint(host, sandbox, &mut state).await
+}
+
+/// Takes a checkpoint of a sandbox that runs here. The caller has begun the turn.
+pub(crate) async fn take_checkpoint(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+) -> Result<TurnInfo> {
+    let request = FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into());
+    sandbox.end_turn(host, state, request, None).await
+}
+
+/// Checkpoints a copy that is about to end. If commands run, it stays frozen afterwards: the next
+/// copy would repeat their further effects on the outside.
+pub(crate) async fn take_last_checkpoint(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+) -> Result<()> {
+    let running = sandbox.running_here(state)?;
+    if running.local.paused || running.jobs.is_empty() {
+        return take_checkpoint(host, sandbox, state).await.map(drop);
+    }
+    sandbox
+        .run_hook(&running.init, Hook::BeforeCheckpoint)
+        .await;
+    let name = running.name.clone();
+    let freezer = host.lock_freezer().await?;
+    host.runtime.pause(&name).await?;
+    drop(freezer);
+    sandbox.set_state(SandboxState::Paused);
+    let taken = take_checkpoint(host, sandbox, state).await;
+    if taken.is_err() {
+        let _freezer = host.lock_freezer().await?;
+        host.runtime.resume(&name).await?;
+        sandbox.set_state(SandboxState::Running);
+    }
+    taken.map(drop)
+}
+
+/// Returns the newest checkpoint of a sandbox, after taking one if it runs here.
+pub(crate) async fn take_newest_checkpoint(
+    host: &Host,
+    sandbox: &Sandbox,
+    report: &Reporter,
+) -> Result<(CheckpointId, Manifest)> {
+    let state = sandbox.info().state;
+    if matches!(state, SandboxState::Running | SandboxState::Paused) {
+        report.progress("taking a checkpoint", 0, None);
+        checkpoint_now(host, sandbox).await?;
+    }
+    find_newest_checkpoint(host, sandbox).await
+}
+
+/// Reads the checkpoint of a sandbox's newest turn from the store.
+pub(crate) async fn find_newest_checkpoint(
+    host: &Host,
+    sandbox: &Sandbox,
+) -> Result<(CheckpointId, Manifest)> {
+    let head = host.store.head(sandbox.id).await?;
+    head.map(|(id, manifest, _)| (id, manifest))
+        .ok_or_else(|| HostError::not_found(format!("{} has no checkpoint", sandbox.record.name)))
+}

@@ -1,0 +1,153 @@
+//! The creation of sandboxes. The API calls [`create_sandbox`]; forks share its first step.
+//!
+//! A creation may be cut short at any point. The store learns the name before anything is made
+//! here, and a creation is reported only after its first checkpoint. So the daemon removes every
+//! sandbox without a committed turn at its next start.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tidepool_proto::api::*;
+use tidepool_proto::ids::valid_label;
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
+use tidepool_runtime::{HostMount, Network, SandboxSpec};
+use tidepool_scheduler_core::ignore::IgnoreRules;
+
+use crate::agent::list_services;
+use crate::clock::now_ms;
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::operations::lifecycle::discard_sandbox;
+use crate::operations::repeated::{describe_complete, find_made};
+use crate::progress::Reporter;
+use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
+use crate::sandbox::origin::Origin;
+use crate::sandbox::record::{SandboxRecord, check_annotation};
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::command::FinishedCommand;
+
+/// The longest name of a sandbox, in bytes.
+const MAX_NAME: usize = 63;
+
+/// Creates a sandbox, starts it and commits its first checkpoint.
+pub(crate) async fn create_sandbox(
+    host: &Host,
+    request: CreateSandbox,
+    report: Reporter,
+) -> Result<SandboxInfo> {
+    let record = build_record(host, request).await?;
+    let (name, origin) = (record.name.clone(), record.origin.clone());
+    let sandbox = match register_sandbox(host, record).await {
+        Ok(sandbox) => sandbox,
+        Err(e) => {
+            // The name may be taken by an earlier try of this request. Otherwise this fails.
+            let made = find_made(host, &name, origin.as_ref(), e).await?;
+            return describe_complete(host, &made).await;
+        }
+    };
+    let mut state = sandbox.turn_state.lock().await;
+    let started = async {
+        let running = host.launcher.start_fresh(&sandbox, state.epoch, &report);
+        state.running = Some(running.await?);
+        host.publish_running(&sandbox, &state).await;
+        let creation = FinishedCommand::new("create".into(), String::new());
+        sandbox.end_turn(host, &mut state, creation, None).await
+    };
+    if let Err(e) = started.await {
+        discard_sandbox(host, &sandbox, &mut state).await;
+        return Err(e.context(format!("creating {name}")));
+    }
+    Ok(sandbox.info())
+}
+
+/// Checks a request, and completes it with the image's settings and this host's limits.
+async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxRecord> {
+    check_sandbox_name(&request.name)?;
+    let origin = Origin::of(&request.key, &request)?;
+    let image = host.images.find_image(&request.image).await?;
+    let spec = host.limits.complete(build_spec(&request, &image)?, 0);
+    spec.validate().map_err(HostError::from)?;
+    let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;
+    IgnoreRules::new(&rules).map_err(HostError::invalid)?;
+    list_services(&request.model_urls)?;
+    Ok(SandboxRecord {
+        name: request.name,
+        ignore: request.ignore,
+        agent: request.agent,
+        model_urls: request.model_urls,
+        accept_older: request.accept_older,
+        annotation: request.annotation,
+        origin,
+        image_name: image.name,
+        image: image.tree,
+        domain: host.store.domain.clone(),
+        spec,
+        init_nonce: rand::random(),
+        created_ms: now_ms(),
+        lineage: Vec::new(),
+    })
+}
+
+/// Gives a new sandbox its id and reserves its name in the store.
+pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Result<Arc<Sandbox>> {
+    check_annotation(&record.annotation)?;
+    let id = SandboxId(rand::random());
+    // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
+    let _work = host.membership.as_ref().map(|m| m.begin_work(id));
+    let assignment = host.claims.claim_sandbox(id, "created here").await?;
+    let sealed = host.store.seal_record(&record);
+    let created = host.store.client.create_sandbox(id, &record.name, sealed);
+    let epoch = match created.await {
+        Ok(epoch) => epoch,
+        Err(e) => {
+            // If only the answer was lost, the sandbox exists. Keep its assignment then, so that
+            // `cluster/arrival.rs` deletes the sandbox.
+            if e.kind() != ErrorKind::Unavailable {
+                host.claims.forget_assignment(id).await?;
+            }
+            return Err(e.into());
+        }
+    };
+    let state = TurnState::new(epoch, TurnNo(0));
+    Ok(host
+        .sandboxes
+        .insert_starting(id, record, state, assignment))
+}
+
+/// Refuses a name that no sandbox can have.
+pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
+    if valid_label(name, MAX_NAME) {
+        return Ok(());
+    }
+    Err(HostError::invalid(format!(
+        "{name:?} cannot name a sandbox: use 1 to {MAX_NAME} letters, digits and . _ -, beginning \
+         with a letter or digit"
+    )))
+}
+
+fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec> {
+    let of_agent = find_profile(&request.agent)?.map_or(&[][..], |profile| &profile.env);
+    // Resolve symbolic links once, now: a sandbox may later put its own links into the path.
+    let resolve = |source: &str| std::fs::canonicalize(source).unwrap_or_else(|_| source.into());
+    let mounts = request.mounts.iter().map(|m| HostMount {
+        source: resolve(&m.source),
+        target: PathBuf::from(&m.target),
+        read_only: m.read_only,
+    });
+    Ok(SandboxSpec {
+        hostname: request.name.clone(),
+        env: [image.env.as_slice(), of_agent, &request.env].concat(),
+        cwd: request.cwd.clone().unwrap_or_else(|| image.cwd.clone()),
+        user: request.user.clone().unwrap_or_default(),
+        memory_bytes: request.memory_bytes,
+        pids: request.pids,
+        disk_bytes: request.disk_bytes,
+        network: match (request.network, request.private_networks) {
+            (false, _) => Network::None,
+            (true, false) => Network::Nat,
+            (true, true) => Network::PrivateNat,
+        },
+        mounts: mounts.collect(),
+        ..SandboxSpec::default()
+    })
+}

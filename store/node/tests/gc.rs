@@ -3,16 +3,21 @@
 
 mod common;
 
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use common::{client, key, noise, record, sandbox_id, session, start};
+use prost::Message as _;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::wire::request;
 use tidepool_proto::{
-    CheckpointId, ChunkName, Epoch, ErrorKind, GcRound, SandboxId, TreeId, TurnNo,
+    CheckpointId, ChunkName, Epoch, ErrorKind, GcRound, GroupId, SandboxId, TreeId, TurnNo,
 };
-use tidepool_store_client::{Client, Commit};
+use tidepool_store_client::{Client, ClientIdentity, Commit};
+use tidepool_store_node::Node;
 use tidepool_store_node::gc::{GcReport, Phase};
+use tidepool_store_state_machine::{Command, op};
 use tidepool_store_testing::turns::sample_manifest;
 
 /// Builds a chunk with links, like a tree node.
@@ -268,5 +273,53 @@ async fn commit_based_on_round_before_fence_is_refused_until_repinned() {
         assert_eq!(collect(&operator, false).await.phase, Phase::Done);
     }
     client.get(&names).await.unwrap();
+    node.shutdown().await;
+}
+
+/// Connects with the certificate of the node in `dir`: only store nodes may propose commands.
+async fn connect_as_peer(node: &Node, dir: &Path) -> Client {
+    let read = |name| std::fs::read_to_string(dir.join("pki").join(name)).unwrap();
+    let identity = ClientIdentity {
+        ca: read("ca.pem"),
+        cert: read("node.pem"),
+        key: read("node.key"),
+    };
+    common::connect(node.local_addr(), identity).await
+}
+
+/// Starts the next round and stores its report, as another leader of the meta group would.
+async fn report_as_other_leader(peer: &Client, report: &GcReport) {
+    let start = op::Op::StartRound(op::StartRound {
+        token: vec![report.round.0 as u8; 16].into(),
+    });
+    let save = op::Op::ReportGc(op::ReportGc {
+        round: report.round.0,
+        report: serde_json::to_vec(report).unwrap().into(),
+    });
+    for op in [start, save] {
+        let propose = request::Op::Propose(request::Propose {
+            group: GroupId::META.0,
+            command: Command::from(op).encode_to_vec().into(),
+        });
+        peer.call_group(GroupId::META, propose).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_after_another_leader_collected_shows_the_newer_report() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let operator = common::operator(&node).await;
+    let peer = connect_as_peer(&node, dir.path()).await;
+    let mut other = collect(&operator, false).await;
+    // The other leader's clock is ahead, which must not hide this node's later dry run.
+    other.started_ms += 3_600_000;
+    for _ in 0..2 {
+        other.round = GcRound(other.round.0 + 1);
+        report_as_other_leader(&peer, &other).await;
+        let status = operator.gc_status().await.unwrap();
+        assert_eq!(serde_json::from_slice::<GcReport>(&status).unwrap(), other);
+        assert!(collect(&operator, true).await.dry);
+    }
     node.shutdown().await;
 }

@@ -64,13 +64,10 @@ impl Collector {
                 r.grace_ms
             )));
         }
-        // Only the leader of the meta group collects. This empty read fails on other nodes.
-        self.context.read_group(GroupId::META, |_| Ok(())).await?;
-        let running = self
-            .latest
-            .get()
-            .filter(|latest| latest.started_ms != 0 && latest.ended_ms == 0);
-        if let Some(running) = running {
+        // Only the leader of the meta group collects. This read fails on other nodes.
+        let read_round = |context: &NodeContext| context.gc_round(GroupId::META);
+        let newest_round = self.context.read_group(GroupId::META, read_round).await?;
+        if let Some(running) = self.latest.get_running() {
             return encode_report(&running);
         }
         let started = GcReport::start(r.dry);
@@ -78,27 +75,19 @@ impl Collector {
             return Err(RequestError::retry("a collection is about to start; retry"));
         };
         // Set first, or it could replace the report of the collection's end.
-        self.latest.set(&started);
+        self.latest.start(&started, newest_round);
         order.send(r);
         encode_report(&started)
     }
 
-    /// Returns this node's latest report, even if another node has collected since. Without one,
-    /// returns the report that the meta group has stored.
+    /// Returns the report of the collection that runs on this node. Without one, returns the newer
+    /// of this node's last report and the one that the meta group has stored.
     pub(crate) async fn report(&self) -> Result<response::Op, RequestError> {
-        if let Some(latest) = self.latest.get() {
-            return encode_report(&latest);
+        if let Some(running) = self.latest.get_running() {
+            return encode_report(&running);
         }
-        let stored = self
-            .context
-            .read_group(GroupId::META, |context| {
-                Ok(context.db.get_state(GroupId::META, &keys::gc_report())?)
-            })
-            .await?;
-        match stored {
-            Some(json) => Ok(response::Op::GcReport(json.into())),
-            None => encode_report(&GcReport::default()),
-        }
+        let stored = self.context.read_group(GroupId::META, load_report).await?;
+        encode_report(&self.latest.choose_newer(stored))
     }
 
     /// Carries out orders, one after the other, until the task is aborted.
@@ -125,6 +114,17 @@ impl Collector {
             let _ = self.context.propose(GroupId::META, op).await;
         }
     }
+}
+
+/// Loads the report that the meta group has stored, or an empty one before the first collection.
+fn load_report(context: &NodeContext) -> Result<GcReport, RequestError> {
+    let Some(json) = context.db.get_state(GroupId::META, &keys::gc_report())? else {
+        return Ok(GcReport::default());
+    };
+    serde_json::from_slice(&json).map_err(|e| {
+        let text = format!("cannot read the stored report of a collection: {e}; run a new one");
+        RequestError::corruption(text)
+    })
 }
 
 fn encode_report(report: &GcReport) -> Result<response::Op, RequestError> {

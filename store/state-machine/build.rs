@@ -9,7 +9,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = prost_build::Config::new();
     config.bytes(["."]);
     config.extern_path(".tidepool.store", "::tidepool_proto::wire");
-    for message in ["RegisterHost", "AssignSandbox", "LeaveSandbox"] {
+    for message in ["RegisterHost", "LeaveSandbox"] {
         config.extern_path(
             format!(".tidepool.store.{message}"),
             format!("::tidepool_proto::hosts::{message}"),

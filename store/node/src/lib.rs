@@ -15,14 +15,13 @@
 //! | `node`, `server` | start and stop; QUIC connections and their limits |
 //! | `api` | requests of clients and the permissions of roles |
 //! | `maintenance` | garbage collection, scrubbing, cleaning up |
-//! | `membership` | joining, the list of nodes, certificates |
+//! | `membership` | joining, the list of nodes, certificates; records and supervisor of hosts |
 //! | `context` | the parts of a running node that all of the above work with |
 //! | `replication` | the raft groups of this node, and its connections to other nodes |
 //! | `storage` | database, chunk bodies in segment files |
 //!
 //! `membership::pki` and `maintenance::free_space` use `storage` at most, so `context` and
-//! `replication` may import them. One import goes up: `membership::supervisor` reads hosts and
-//! assignments with `api::hosts`.
+//! `replication` may import them.
 //!
 //! # A write
 //! The API stores the bodies of new chunks and proposes a command that names them. The driver makes

@@ -103,3 +103,21 @@ async fn sandbox_of_a_draining_host_waits_until_the_host_has_left_it() {
     assert_eq!(same.await.unwrap().assignments, []);
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn live_host_is_removed_only_after_its_sandbox_has_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let (client, operator) = (client(&node).await, common::operator(&node).await);
+    let id = HostId([1; 16]);
+    client.register_host(host(1, 1)).await.unwrap();
+    let assigned = client.assign_sandbox(sandbox_id(9), id, "created", true);
+    let assignment = assigned.await.unwrap().assignment.unwrap();
+
+    let refused = operator.change_host(id, HostState::Removed).await;
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Conflict);
+    let stopped = client.leave_sandbox(id, &assignment, false, "stopped");
+    stopped.await.unwrap();
+    operator.change_host(id, HostState::Removed).await.unwrap();
+    node.shutdown().await;
+}

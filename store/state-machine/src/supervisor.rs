@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidepool_proto::hosts::{AssignSandbox, Assignment, Host, HostState, LEASE, LeaveSandbox};
+use tidepool_proto::hosts::{Assignment, Host, HostState, LEASE, LeaveSandbox};
 use tidepool_proto::{HostId, HostRun};
 
 use crate::bugs::{self, Bug};
@@ -144,6 +144,7 @@ fn declare_lost(host: &Host) -> Op {
         host: host.id.clone(),
         state: HostState::Lost.code(),
         run: host.run.clone(),
+        empty_list: None,
     })
 }
 
@@ -190,11 +191,12 @@ fn reassign_sandbox(
         let may_retry = leases.may_retry(assignment, now);
         may_retry.then(|| find_first_refusal(&candidates, assignment))?
     })?;
-    let command = Op::AssignSandbox(AssignSandbox {
+    let command = Op::AssignSandbox(op::AssignSandbox {
         sandbox: assignment.sandbox.clone(),
         host: Bytes::copy_from_slice(&target.0),
         reason,
         only_free: false,
+        expected_version: Some(assignment.version),
     });
     Some((command, target))
 }

@@ -4,10 +4,10 @@ mod common;
 
 use bytes::Bytes;
 use common::Memory;
-use tidepool_proto::hosts::{AssignSandbox, Host, LeaveSandbox, RegisterHost};
+use tidepool_proto::hosts::{Host, LeaveSandbox, RegisterHost};
 use tidepool_proto::wire::request;
 use tidepool_proto::{DomainId, Epoch, ErrorKind};
-use tidepool_store_state_machine::op::Op;
+use tidepool_store_state_machine::op::{AssignSandbox, Op};
 use tidepool_store_state_machine::{
     Command, DomainScope, GroupKind, Refusal, Reply, SandboxState, apply, keys,
 };

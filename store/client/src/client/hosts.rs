@@ -103,6 +103,9 @@ impl Client {
 
     /// Reports that a host no longer runs the sandbox of an assignment. `wanted` asks for another
     /// host to run it.
+    ///
+    /// Without `wanted` this is a stop. It fails with a conflict if the sandbox is still to run,
+    /// because `assignment` is outdated or belongs to another host.
     pub async fn leave_sandbox(
         &self,
         host: HostId,

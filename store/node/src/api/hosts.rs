@@ -5,26 +5,25 @@
 //!
 //! For a host, the hosts and assignments of other domains do not exist.
 //!
-//! `Api::dispatch` calls these handlers. The supervisor uses the readers of records too.
+//! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{
-    AssignSandbox, Assignment, AssignmentInfo, AssignmentRequest, ChangeHost, Host, HostState,
-    Hosts, LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease,
+    AssignSandbox, AssignmentInfo, AssignmentRequest, ChangeHost, HostState, Hosts, LEASE, Lease,
+    LeaveSandbox, RegisterHost, RenewLease,
 };
 use tidepool_proto::wire::{array, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
 use tidepool_store_state_machine::hosts::{
-    decode_host, host_state, load_assignment, load_assignment_within, load_host, load_host_within,
-    load_list_number,
+    host_state, load_assignment_within, load_host, load_host_within, load_list_number,
 };
-use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
+use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::request_error::RequestError;
 
 async fn propose(
@@ -88,43 +87,6 @@ pub(super) async fn renew_lease(
         .await
 }
 
-/// Lists the assignments that name a host as the holder, or as the host that the sandbox leaves.
-pub(crate) fn list_assignments(
-    context: &NodeContext,
-    host: HostId,
-) -> Result<Vec<Assignment>, RequestError> {
-    let prefix = keys::of_host(&host);
-    let mut sandboxes = Vec::new();
-    context
-        .db
-        .scan_state(GroupId::META, &prefix, &prefix, |key, _| {
-            sandboxes.extend(key.last_chunk::<16>().copied().map(SandboxId));
-            true
-        })?;
-    let load = |id| load_assignment(&context.meta(), id).map_err(RequestError::from);
-    sandboxes
-        .into_iter()
-        .filter_map(|id| load(id).transpose())
-        .collect()
-}
-
-/// Reads the records of all hosts.
-pub(crate) fn load_hosts(context: &NodeContext) -> Result<Vec<Host>, RequestError> {
-    let prefix = keys::table(Table::Host);
-    let mut hosts = Vec::new();
-    let mut damaged = 0;
-    context
-        .db
-        .scan_state(GroupId::META, &prefix, &prefix, |_, value| {
-            let host = value
-                .map_err(RequestError::from)
-                .and_then(|bytes| Ok(decode_host(&bytes)?));
-            hosts.extend(context.skip_damaged(host, &mut damaged));
-            true
-        })?;
-    Ok(hosts)
-}
-
 pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -> OperationResult {
     let read = move |context: &NodeContext| {
         let mut hosts = load_hosts(context)?;
@@ -140,33 +102,31 @@ pub(super) async fn change_host(context: &Arc<NodeContext>, r: ChangeHost) -> Op
     if HostState::of(r.state) == Some(HostState::Lost) {
         return Err(RequestError::invalid("only the store declares a host lost"));
     }
-    if HostState::of(r.state) == Some(HostState::Removed) {
-        check_removable(context, HostId(array(&r.host, "a host id has 16 bytes")?)).await?;
-    }
+    let empty_list = match HostState::of(r.state) {
+        Some(HostState::Removed) => {
+            let id = HostId(array(&r.host, "a host id has 16 bytes")?);
+            let read = move |context: &NodeContext| read_empty_list_number(context, id);
+            Some(context.read_group(GroupId::META, read).await?)
+        }
+        _ => None,
+    };
     let set = op::SetHostState {
         host: r.host,
         state: r.state,
         // The run matters only when a host is declared lost.
         run: Bytes::new(),
+        empty_list,
     };
     propose(context, &DomainScope::All, op::Op::SetHostState(set)).await?;
     Ok(DONE)
 }
 
-/// Refuses to remove a live host with sandboxes: other hosts would start them a second time.
-async fn check_removable(context: &Arc<NodeContext>, id: HostId) -> Result<(), RequestError> {
-    let check = move |context: &NodeContext| {
-        let host = load_host(&context.meta(), id)?;
-        let is_alive = host.is_some_and(|host| host_state(Some(&host)).has_lease());
-        match is_alive && !list_assignments(context, id)?.is_empty() {
-            true => Err(RequestError::new(
-                ErrorKind::Conflict,
-                "the host still has sandboxes; drain it first",
-            )),
-            false => Ok(()),
-        }
-    };
-    context.read_group(GroupId::META, check).await
+/// Returns the number of a host's list of assignments if the list is empty, and 0 otherwise.
+fn read_empty_list_number(context: &NodeContext, id: HostId) -> Result<u64, RequestError> {
+    // Read the number first: a change during the count then outdates it.
+    let number = load_list_number(&context.meta(), id)?;
+    let is_empty = count_sandboxes(context, id)? == 0;
+    Ok(if is_empty { number } else { 0 })
 }
 
 pub(super) async fn get_assignment(
@@ -209,7 +169,14 @@ pub(super) async fn assign_sandbox(
         // A host claims the sandbox that it is about to create.
         None => scope,
     };
-    propose(context, &scope, op::Op::AssignSandbox(r)).await?;
+    let assign = op::AssignSandbox {
+        sandbox: r.sandbox,
+        host: r.host,
+        reason: r.reason,
+        only_free: r.only_free,
+        expected_version: None,
+    };
+    propose(context, &scope, op::Op::AssignSandbox(assign)).await?;
     get_assignment(context, scope, AssignmentRequest { sandbox }).await
 }
 

@@ -2,7 +2,7 @@
 //! carries out the request.
 
 mod chunks;
-pub(crate) mod hosts;
+mod hosts;
 mod images;
 mod retention;
 pub(crate) mod roles;

@@ -1,7 +1,8 @@
 //! How this node belongs to a cluster: its identity, its certificates, how it joins, and how it
-//! follows the list of nodes. The supervisor of hosts is here too.
+//! follows the list of nodes. The records of hosts and their supervisor are here too.
 
 pub(crate) mod cluster;
+pub(crate) mod host_records;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod member;

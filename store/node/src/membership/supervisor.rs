@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_proto::GroupId;
 use tidepool_proto::hosts::{Host, HostState};
-use tidepool_proto::{GroupId, HostId};
+use tidepool_store_state_machine::Command;
 use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
 use tidepool_store_state_machine::supervisor::{self, Fleet};
-use tidepool_store_state_machine::{Command, keys};
 
-use crate::api::hosts::{list_assignments, load_hosts};
+use super::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
@@ -78,16 +78,4 @@ fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {
         load,
         displaced,
     })
-}
-
-fn count_sandboxes(context: &NodeContext, host: HostId) -> Result<usize, RequestError> {
-    let prefix = keys::of_host(&host);
-    let mut count = 0;
-    context
-        .db
-        .scan_state(GroupId::META, &prefix, &prefix, |_, _| {
-            count += 1;
-            true
-        })?;
-    Ok(count)
 }

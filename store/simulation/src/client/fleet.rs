@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidepool_proto::hosts::{AssignSandbox, Assignment, Host, LeaveSandbox, RegisterHost};
+use tidepool_proto::hosts::{Assignment, Host, LeaveSandbox, RegisterHost};
 use tidepool_proto::{GroupId, HostId, HostRun, SandboxId};
-use tidepool_store_state_machine::op::Op;
+use tidepool_store_state_machine::op::{AssignSandbox, Op};
 
 use super::{SimClient, Task};
 use crate::messages::{Answer, Query, RequestResult};
@@ -185,6 +185,7 @@ impl HostDaemon<'_> {
             host: Bytes::copy_from_slice(&self.host.0),
             reason: "simulated".into(),
             only_free: self.client.chance(50),
+            expected_version: None,
         });
         let _ = self.client.propose(GroupId::META, assign).await;
     }

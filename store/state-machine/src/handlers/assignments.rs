@@ -2,18 +2,19 @@
 //!
 //! A sandbox moves from a living host in two steps. The old host becomes the *leaving* one, and the
 //! new holder waits until the old host has stopped its copy. Nobody waits for a lost host: it froze
-//! its copy before its lease ended. The store's API removes only hosts that are lost or empty.
+//! its copy before its lease ended. Only hosts that are lost or empty can be removed.
 //!
 //! An assignment has the domain of its sandbox. Only hosts of that domain can hold it.
 
 use bytes::Bytes;
-use tidepool_proto::hosts::{AssignSandbox, Assignment, HostState, LeaveSandbox, MAX_REASON};
+use tidepool_proto::hosts::{Assignment, HostState, LeaveSandbox, MAX_REASON};
 use tidepool_proto::{DomainId, ErrorKind, HostId, SandboxId};
 
 use super::hosts::parse_host_id;
 use super::sandboxes::missing_sandbox;
 use super::{HandlerResult, accept, accept_unchanged, check_len, parse_sandbox_id, refuse};
 use crate::bugs::{self, Bug};
+use crate::command::op::AssignSandbox;
 use crate::domain_scope::{DomainScope, read_domain, write_domain};
 use crate::hosts::{
     host_state, load_assignment, load_assignment_within, load_host, load_host_within, read_id,
@@ -54,6 +55,13 @@ pub(crate) fn assign_sandbox(
     let (holder, leaving) = (read_id(&before.holder), read_id(&before.leaving));
     if holder == Some(host) && before.wanted {
         return accept_unchanged(Reply::Assigned(before.version));
+    }
+    // A user may have stopped the sandbox since the supervisor planned this command.
+    if c.expected_version.is_some_and(|v| v != before.version) {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("the assignment of sandbox {sandbox} has changed; read it again"),
+        );
     }
     check_new_holder(state, host, &domain)?;
     // A holder that still waits for a leaving host has not started its own copy.
@@ -112,7 +120,7 @@ fn check_new_holder(state: &dyn KvRead, host: HostId, domain: &DomainId) -> Resu
 }
 
 /// Notes that a host does not run a sandbox any more. With `c.wanted`, another host shall run it.
-/// Without it, the sandbox stays stopped.
+/// Without it, the sandbox stays stopped, or the command is refused.
 pub(crate) fn leave_sandbox(
     state: &dyn KvRead,
     c: &LeaveSandbox,
@@ -124,17 +132,14 @@ pub(crate) fn leave_sandbox(
     let Some(old) = load_assignment_within(state, sandbox, scope)? else {
         return accept_unchanged(Reply::Done);
     };
-    // A late message of an earlier assignment must not end this one.
-    if old.version != c.version {
-        return accept_unchanged(Reply::Done);
-    }
     let (is_holder, is_leaving) = (
         read_id(&old.holder) == Some(host),
         read_id(&old.leaving) == Some(host),
     );
     let is_free = old.holder.is_empty() && old.leaving.is_empty();
-    if !is_holder && !is_leaving && !is_free {
-        return accept_unchanged(Reply::Done);
+    // A late message of an earlier assignment must not end this one.
+    if old.version != c.version || !(is_holder || is_leaving || is_free) {
+        return answer_outdated_leave(sandbox, &old, c);
     }
     if c.forget {
         return forget_sandbox(state, sandbox, &old);
@@ -161,6 +166,23 @@ pub(crate) fn leave_sandbox(
     }
     let writes = save_assignment(state, sandbox, Some(&old), Some(&new))?;
     accept(Reply::Done, writes)
+}
+
+/// Answers a host that has no say in the present assignment. A stop succeeds only if the sandbox is
+/// stopped already, as it is when the host repeats its command.
+fn answer_outdated_leave(
+    sandbox: SandboxId,
+    present: &Assignment,
+    c: &LeaveSandbox,
+) -> HandlerResult {
+    let is_stop = !c.wanted && !c.forget;
+    if is_stop && present.wanted {
+        return refuse(
+            ErrorKind::Conflict,
+            format!("sandbox {sandbox} is changing hosts and was not stopped; stop it again"),
+        );
+    }
+    accept_unchanged(Reply::Done)
 }
 
 fn forget_sandbox(state: &dyn KvRead, sandbox: SandboxId, old: &Assignment) -> HandlerResult {

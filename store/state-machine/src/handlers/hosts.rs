@@ -9,7 +9,7 @@ use tidepool_proto::{ErrorKind, HostId};
 use super::{HandlerResult, accept, accept_unchanged, check_len, check_name, refuse};
 use crate::command::op;
 use crate::domain_scope::{DomainScope, write_domain};
-use crate::hosts::{host_state, load_host, load_host_within, save_host};
+use crate::hosts::{host_state, load_host, load_host_within, load_list_number, save_host};
 use crate::kv::KvRead;
 use crate::refusal::Refusal;
 use crate::reply::Reply;
@@ -135,6 +135,26 @@ pub(crate) fn set_host_state(state: &dyn KvRead, c: &op::SetHostState) -> Handle
             ),
         );
     }
+    if new == HostState::Removed && old.has_lease() {
+        check_host_empty(state, id, &host.name, c.empty_list)?;
+    }
     host.state = new.code();
     accept(Reply::Done, vec![save_host(id, &host)])
+}
+
+/// Refuses to remove a live host with sandboxes: other hosts would start them a second time.
+fn check_host_empty(
+    state: &dyn KvRead,
+    id: HostId,
+    name: &str,
+    empty_list: Option<u64>,
+) -> Result<(), Refusal> {
+    // Handlers cannot list rows. But every change of the list raises its number.
+    match empty_list {
+        Some(number) if number != load_list_number(state, id)? => refuse(
+            ErrorKind::Conflict,
+            format!("host {name} still has sandboxes; drain it first"),
+        ),
+        _ => Ok(()),
+    }
 }

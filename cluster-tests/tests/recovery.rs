@@ -122,20 +122,68 @@ X
     run_turn(&host, "grep -qx 24 /root/n && pgrep -f '[l]aunch.py'");
 }
 
+/// Unlike `bash`, the image's `sh` keeps `/dev/tty` open, which CRIU refuses.
+#[test]
+fn shells_in_tmux_that_hold_dev_tty_are_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    let type_line = |session: &str, line: &str| {
+        let send = format!("tmux send -t {session} '{line}; echo >/tmp/done' Enter");
+        format!("{send}; timeout 60 cat /tmp/done")
+    };
+    // The second shell may not open its terminal by name.
+    let sessions = [
+        ("one", "sh"),
+        (
+            "two",
+            "setpriv --reuid 65534 --regid 65534 --clear-groups sh",
+        ),
+    ];
+    run_turn(&host, "mkfifo -m 666 /tmp/done");
+    for (session, shell) in sessions {
+        let set = type_line(session, &format!("name={session}"));
+        run_turn(&host, &format!("tmux new -d -s {session} {shell}; {set}"));
+    }
+    run_turn(
+        &host,
+        "tmux send -t one 'sleep 1000' Enter; until pgrep -x sleep; do :; done",
+    );
+    host.kill_and_restore("a");
+    // The shell needs its descriptor to take the terminal back from the interrupted job.
+    run_turn(
+        &host,
+        "tmux send -t one C-c; while pgrep -x sleep; do :; done",
+    );
+    for (session, _) in sessions {
+        run_turn(&host, &type_line(session, "echo $name $(tty) >/tmp/$name"));
+    }
+    let shown = run_turn(&host, "cat /tmp/one /tmp/two; stat -c %a /dev/pts/1");
+    assert_eq!(stdout_of(&shown), "one /dev/pts/0\ntwo /dev/pts/1\n620\n");
+}
+
+/// Returns the directory in which the host mounts everything for a running sandbox.
+fn read_stage(host: &TestHost, id: &str) -> String {
+    let record = host.state().join(format!("run/sandboxes/{id}/record.json"));
+    let record = std::fs::read(record).expect("the runtime's record");
+    let record: Value = serde_json::from_slice(&record).expect("JSON");
+    record["stage"].as_str().expect("a stage").to_owned()
+}
+
 /// A restore mounts the process images that the next daemon has to clear away.
 #[test]
 fn daemon_that_dies_during_a_restore_of_processes_starts_again() {
     let mut host = TestHost::new();
-    host.create("a");
+    let id = id_of(&host.create("a"));
     run_turn(&host, "nohup sleep 1000 >/dev/null 2>&1 &");
+    // With the stage, since other tests mount their images at the same time.
+    let images = format!("{}/images/all/userns-", read_stage(&host, &id));
     let mut restore = host
         .command(["restore", "--force", "a"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .expect("the command line starts");
-    let images = "/images/all/userns-";
-    while !std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|m| m.contains(images)) {
+    while !std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|m| m.contains(&images)) {
         let ended = restore.try_wait().expect("its status can be asked");
         assert!(ended.is_none(), "the restore ended too early: {ended:?}");
     }

@@ -4,7 +4,8 @@ mod common;
 
 use common::{Host, KEY, eventually, exec, output, script, unique};
 use tidepool_runtime::{
-    ExitStatus, HostMount, JobEvent, JobRequest, Runtime, RuntimeConfig, SandboxError, State,
+    ExitStatus, HostMount, InitClient, Job, JobEvent, JobRequest, Runtime, RuntimeConfig,
+    SandboxError, State,
 };
 
 /// A server that raises its count in memory for each connection, and answers with it.
@@ -218,6 +219,74 @@ python3 -c 'import os; os.mkfifo("/tmp/go")'; python3 /tmp/held.py > /tmp/log 2>
         run_through_restore(&host, "held", start, "test -e /tmp/ready", after).await,
         "3000000 True changed 5"
     );
+}
+
+/// Starts a Python program that has a terminal, and `/dev/tty` open as `tty`.
+async fn start_dev_tty_holder(client: &InitClient, program: &str) -> Job {
+    let program = format!(
+        "import os, select, signal, threading, time
+tty = os.open('/dev/tty', os.O_RDWR)
+{program}"
+    );
+    let request = JobRequest {
+        tty: Some((80, 24)),
+        stdin: true,
+        ..common::job("holder", &["python3", "-c", &program])
+    };
+    client.spawn(request).await.expect("spawned")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_process_with_dev_tty_reads_it_after_a_dump_and_after_a_restore() {
+    let host = Host::new().await;
+    let (name, client) = host.sandbox("dev-tty").await;
+    let program = "threading.Thread(target=time.sleep, args=[1000], daemon=True).start()
+before = os.listdir('/proc/self/fd')
+os.kill(os.getpid(), signal.SIGSTOP)
+assert os.read(tty, 9) == b'typed\\n'
+assert os.listdir('/proc/self/fd') == before and not os.get_inheritable(tty)";
+    let pid = start_dev_tty_holder(&client, program).await.pid;
+    let is_stopped = format!("[[ $(cat /proc/{pid}/stat) = *') T '* ]]");
+    eventually(&client, &is_stopped).await;
+    let images = host.dir.path().join("images");
+    let dumped = host.runtime.checkpoint(&name, &images).await;
+    dumped.expect("checkpointed");
+    let copy = unique("dev-tty");
+    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let restored = host
+        .runtime
+        .restore(&copy, &common::spec(), &layers, &images)
+        .await;
+    restored.expect("restored");
+    let restored = host.runtime.connect(&copy, &KEY).await.expect("connected");
+    for client in [client, restored] {
+        eventually(&client, &is_stopped).await;
+        exec(&client, &format!("kill -CONT {pid}")).await;
+        let holder = client.attach("holder", 0, 0).await.expect("attached");
+        holder.control.stdin(b"typed\n").await.expect("typed");
+        let done = holder.wait(1 << 20).await.expect("its end");
+        let text = String::from_utf8_lossy(&done.stdout);
+        assert_eq!(done.status, ExitStatus::Code(0), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_tty_under_epoll_fails_the_dump_and_stays_watched() {
+    let host = Host::new().await;
+    let (name, client) = host.sandbox("dev-tty-epoll").await;
+    let program = "watch = select.epoll()
+watch.register(tty, select.EPOLLIN)
+open('/tmp/ready', 'w').close()
+assert watch.poll(120)";
+    let holder = start_dev_tty_holder(&client, program).await;
+    eventually(&client, "test -e /tmp/ready").await;
+    let images = host.dir.path().join("images");
+    let dumped = host.runtime.checkpoint(&name, &images).await;
+    let error = dumped.expect_err("refused").to_string();
+    assert!(error.contains("holds /dev/tty"), "{error}");
+    holder.control.stdin(b"typed\n").await.expect("typed");
+    let done = holder.wait(1 << 20).await.expect("its end");
+    assert_eq!(done.status, ExitStatus::Code(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

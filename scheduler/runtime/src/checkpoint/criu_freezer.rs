@@ -215,7 +215,7 @@ fn split_stopped(threads: Vec<i32>) -> (Vec<i32>, Vec<i32>) {
 /// Returns whether a frozen thread is in a signal stop.
 ///
 /// Since Linux 6.1 the state of every frozen thread is `D`, so its kernel function counts too.
-fn is_stopped(tid: i32) -> bool {
+pub(super) fn is_stopped(tid: i32) -> bool {
     read_state(tid) == Some('T') || is_sleeping_in(tid, &["do_signal_stop"])
 }
 

@@ -42,6 +42,10 @@ const EXPLANATIONS: &[(&[&str], &str)] = &[
         "a process watches a file whose name cannot be found",
     ),
     (
+        &["ctty inheritance"],
+        "a process holds /dev/tty in a way that cannot be checkpointed; let it open /dev/pts/N",
+    ),
+    (
         &["file lock"],
         "a process holds a file lock of an unsupported kind",
     ),

@@ -2,7 +2,7 @@
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
-use super::{inotify_paths, link_remaps, names_aside, record_locks, vfork};
+use super::{dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork};
 use crate::container::runc::CriuRun;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
@@ -23,12 +23,15 @@ pub(crate) async fn dump_processes(target: &CriuTarget) -> Result<()> {
 const INTERRUPTED: &str = "task interruption";
 /// Limit of retries after a signal interrupted a dump.
 const MAX_INTERRUPTIONS: usize = 3;
+/// Limit of retries after descriptors of `/dev/tty` were replaced. Processes may open new ones.
+const MAX_TTY_REPLACEMENTS: usize = 2;
 /// The time between two checks that the sandbox still has processes during a dump.
 const DEATH_POLL: Duration = Duration::from_millis(100);
 
-/// Retries a dump that fails because of a signal, or a user's file with a name that CRIU needs.
+/// Retries a dump that fails because of a signal, a descriptor of `/dev/tty`, or a user's file with
+/// a name that CRIU needs.
 async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
-    let mut interruptions = 0;
+    let (mut interruptions, mut tty_replacements) = (0, 0);
     loop {
         let dumped = run_dump(target).await;
         let Err(SandboxError::Dump { reason, .. }) = &dumped else {
@@ -39,6 +42,13 @@ async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
             tracing::info!("a signal interrupted CRIU, dumping again");
             recreate_dir(&target.images)?;
             freeze_again(target).await?;
+            continue;
+        }
+        if reason.contains(dev_tty::REFUSED) && tty_replacements < MAX_TTY_REPLACEMENTS {
+            tty_replacements += 1;
+            tracing::info!("CRIU refused /dev/tty, replacing its descriptors and dumping again");
+            recreate_dir(&target.images)?;
+            replace_dev_tty(target).await?;
             continue;
         }
         let pids = target.cgroups.list_processes(&target.record.cgroup)?;
@@ -61,6 +71,21 @@ async fn freeze_again(target: &CriuTarget) -> Result<()> {
         vfork::freeze_for_dump(&target.cgroups, cgroup)
     })
     .await
+}
+
+/// Replaces the descriptors of `/dev/tty` after a failed dump, and freezes for the next one.
+async fn replace_dev_tty(target: &CriuTarget) -> Result<()> {
+    freeze_again(target).await?;
+    let (cgroups, cgroup) = (target.cgroups.clone(), target.record.cgroup.clone());
+    let replaced = blocking(move || {
+        vfork::refuse_waiting_thread(&cgroups.list_processes(&cgroup)?)?;
+        dev_tty::replace_descriptors(&cgroups, &cgroup)
+    });
+    // Not an error of its own: the next dump tells whether a descriptor is still in the way.
+    if let Err(e) = replaced.await {
+        tracing::warn!(error = ?e, "cannot replace descriptors of /dev/tty");
+    }
+    freeze_again(target).await
 }
 
 async fn run_dump(target: &CriuTarget) -> Result<()> {

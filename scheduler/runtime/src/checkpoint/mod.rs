@@ -6,6 +6,7 @@
 mod criu;
 mod criu_freezer;
 mod criu_log;
+mod dev_tty;
 mod dump;
 mod image_size;
 mod inotify_paths;

@@ -3,13 +3,30 @@
 //! A thread that is traced and interrupted while frozen stops on its way out of the freezer, before
 //! its next own instruction. CRIU works in the same way.
 //!
-//! `restore` uses this to make processes take their lost record locks again.
+//! `restore` uses this to make processes take their lost record locks again, and `dev_tty` to make
+//! them open their terminal again.
 
+use super::criu_freezer::is_stopped;
 use super::record_locks::RecordLock;
 use crate::error::{Context, Result};
 use crate::processes::list_threads;
 use std::io;
 use std::marker::PhantomData;
+use std::time::{Duration, Instant};
+
+/// Limit of the wait for a thread's stop. A killed thread may never report one.
+const STOP_TIME: Duration = Duration::from_secs(30);
+const STOP_POLL: Duration = Duration::from_micros(50);
+
+/// A descriptor of a process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OpenDescriptor {
+    /// The host pid of the process.
+    pub(super) pid: i32,
+    pub(super) fd: i32,
+    /// As for `open`, with `O_CLOEXEC`.
+    pub(super) flags: i32,
+}
 
 /// Threads that stand still because they are traced. Dropping this lets them run.
 ///
@@ -47,28 +64,40 @@ impl StoppedThreads {
             threads: Vec::new(),
             not_send: PhantomData,
         };
-        let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP;
-        for tid in list_threads(pids) {
-            let cannot_trace = || format!("cannot trace thread {tid} of the sandbox");
-            // SAFETY: no pointers into our memory; the thread belongs to the restored sandbox.
-            unsafe {
-                check_errno(libc::ptrace(
-                    libc::PTRACE_SEIZE,
-                    tid,
-                    0usize,
-                    options as usize,
-                ))
-                .context(cannot_trace)?;
-                this.threads.push(tid);
-                check_errno(libc::ptrace(libc::PTRACE_INTERRUPT, tid, 0usize, 0usize))
-                    .context(cannot_trace)?;
-            }
-        }
+        // Seizing a frozen thread in a signal stop would hang. It does not run after the thaw.
+        let threads = list_threads(pids).into_iter();
+        let (in_stop, others): (Vec<_>, Vec<_>) = threads.partition(|tid| is_stopped(*tid));
+        others.into_iter().try_for_each(|tid| this.seize(tid))?;
         thaw()?;
+        in_stop.into_iter().try_for_each(|tid| this.seize(tid))?;
         for tid in &this.threads {
             wait_for_stop(*tid).context(|| format!("thread {tid} of the sandbox did not stop"))?;
         }
         Ok(this)
+    }
+
+    fn seize(&mut self, tid: i32) -> Result<()> {
+        let cannot_trace = || format!("cannot trace thread {tid} of the sandbox");
+        let options = (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP) as usize;
+        // SAFETY: no pointers into this program's memory.
+        check_errno(unsafe { libc::ptrace(libc::PTRACE_SEIZE, tid, 0usize, options) })
+            .context(cannot_trace)?;
+        self.threads.push(tid);
+        // SAFETY: as above.
+        check_errno(unsafe { libc::ptrace(libc::PTRACE_INTERRUPT, tid, 0usize, 0usize) })
+            .context(cannot_trace)?;
+        Ok(())
+    }
+
+    /// Fails if a thread of these processes is not stopped. It could change the code of an injected
+    /// call, which runs without seccomp.
+    pub(super) fn require_all_of(&self, pids: &[i32]) -> Result<()> {
+        let mut threads = list_threads(pids).into_iter();
+        match threads.find(|tid| !self.threads.contains(tid)) {
+            None => Ok(()),
+            Some(tid) => Err(io::Error::other("it has just started"))
+                .context(|| format!("thread {tid} of the sandbox did not stop")),
+        }
     }
 }
 
@@ -84,22 +113,18 @@ impl Drop for StoppedThreads {
 
 /// Waits until a traced thread stops, and returns its status.
 fn wait_for_stop(tid: i32) -> io::Result<libc::c_int> {
+    let until = Instant::now() + STOP_TIME;
     let mut status = 0;
-    loop {
+    while Instant::now() < until {
         // SAFETY: `status` is a valid place for the result.
-        let r = unsafe { libc::waitpid(tid, &mut status, libc::__WALL) };
-        if r == tid && libc::WIFSTOPPED(status) {
-            return Ok(status);
-        }
-        if r < 0 {
-            let e = io::Error::last_os_error();
-            if e.kind() != io::ErrorKind::Interrupted {
-                return Err(e);
-            }
-        } else {
-            return Err(io::Error::other("it ended instead of stopping"));
+        let found = unsafe { libc::waitpid(tid, &mut status, libc::__WALL | libc::WNOHANG) };
+        match check_errno(found.into())? {
+            0 => std::thread::sleep(STOP_POLL),
+            _ if libc::WIFSTOPPED(status) => return Ok(status),
+            _ => return Err(io::Error::other("it ended instead of stopping")),
         }
     }
+    Err(io::ErrorKind::TimedOut.into())
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -108,9 +133,6 @@ impl StoppedThreads {
     pub(super) fn take_lock(&self, pid: i32, lock: &RecordLock) -> Result<()> {
         let cannot_lock =
             || format!("process {pid} of the sandbox cannot take its file lock again");
-        if !self.threads.contains(&pid) {
-            return Err(io::Error::other("its main thread has ended")).context(cannot_lock);
-        }
         let kind = if lock.write {
             libc::F_WRLCK
         } else {
@@ -118,10 +140,44 @@ impl StoppedThreads {
         };
         // `struct flock`: type and origin (start of the file), start, length, unused pid.
         let flock = [i64::from(kind), lock.start, lock.len, 0];
-        let call = InjectedCall::prepare(pid).context(cannot_lock)?;
-        let result = call.run(libc::SYS_fcntl, (lock.fd, libc::F_SETLK), &flock);
-        call.restore().context(cannot_lock)?;
-        result.context(cannot_lock)
+        let locked = self.inject_calls(pid, |call| {
+            let flock = call.write_data(&flock)?;
+            call.run(
+                libc::SYS_fcntl,
+                [lock.fd.into(), libc::F_SETLK.into(), flock],
+            )
+        });
+        locked.map(drop).context(cannot_lock)
+    }
+
+    /// Makes a stopped process open `path`, of less than 32 bytes, in place of a descriptor.
+    pub(super) fn reopen_descriptor(&self, old: OpenDescriptor, path: &str) -> io::Result<()> {
+        let mut words = [[0; 8]; 4];
+        words.as_flattened_mut()[..path.len()].copy_from_slice(path.as_bytes());
+        self.inject_calls(old.pid, |call| {
+            let path = call.write_data(&words.map(i64::from_ne_bytes))?;
+            let flags = old.flags | libc::O_NOCTTY;
+            let new = call.run(libc::SYS_open, [path, flags.into(), 0])?;
+            let close_on_exec = old.flags & libc::O_CLOEXEC;
+            let moved = call.run(libc::SYS_dup3, [new, old.fd.into(), close_on_exec.into()]);
+            call.run(libc::SYS_close, [new, 0, 0])?;
+            moved.map(drop)
+        })
+    }
+
+    /// Lends the main thread of a process to `work`, and puts its state back afterwards.
+    fn inject_calls<T>(
+        &self,
+        pid: i32,
+        work: impl FnOnce(&InjectedCall) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if !self.threads.contains(&pid) {
+            return Err(io::Error::other("its main thread has ended"));
+        }
+        let call = InjectedCall::prepare(pid)?;
+        let result = work(&call);
+        call.restore()?;
+        result
     }
 }
 
@@ -135,6 +191,11 @@ impl StoppedThreads {
             )
         })
     }
+
+    /// Fails, for the same reason.
+    pub(super) fn reopen_descriptor(&self, _: OpenDescriptor, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -144,6 +205,10 @@ impl InjectedCall {
     const SYSCALL_LEN: u64 = 2;
     /// The code segment of 64-bit programs.
     const CODE_64: u64 = 0x33;
+    /// The signal of a stop at a system call, with the mark of `PTRACE_O_TRACESYSGOOD`.
+    const CALL_STOP: libc::c_int = libc::SIGTRAP | 0x80;
+    /// Limit of stops on the way to one at a system call.
+    const MAX_STOPS: usize = 16;
 
     fn peek(pid: i32, at: u64) -> io::Result<i64> {
         // SAFETY: reads a word of the stopped process. Only errno tells an error from the value -1.
@@ -217,44 +282,59 @@ impl InjectedCall {
         })
     }
 
-    /// Runs a system call with two numbers and a pointer to four words as arguments.
-    fn run(&self, number: libc::c_long, arguments: (i32, i32), words: &[i64; 4]) -> io::Result<()> {
-        let pid = self.pid;
+    /// Writes data for a system call into the process, and returns its address.
+    fn write_data(&self, words: &[i64; 4]) -> io::Result<i64> {
         for (n, word) in (0u64..).zip(words) {
-            Self::poke(pid, self.stack.0 + 8 * n, *word)?;
+            Self::poke(self.pid, self.stack.0 + 8 * n, *word)?;
         }
+        Ok(self.stack.0 as i64)
+    }
+
+    /// Runs a system call, and returns its result.
+    fn run(&self, number: libc::c_long, arguments: [i64; 3]) -> io::Result<i64> {
+        let pid = self.pid;
         Self::poke(pid, self.code.0, Self::SYSCALL)?;
         let mut registers = self.registers;
         registers.rip = self.code.0;
         registers.rax = number as u64;
         // -1 means "not in a system call", so the kernel restarts none.
         registers.orig_rax = u64::MAX;
-        registers.rdi = arguments.0 as u64;
-        registers.rsi = arguments.1 as u64;
-        registers.rdx = self.stack.0;
+        [registers.rdi, registers.rsi, registers.rdx] = arguments.map(|a| a as u64);
         Self::set_registers(pid, &registers)?;
         // CRIU resends the signals that were pending at the dump. Block them during this call.
         Self::set_blocked_signals(pid, u64::MAX)?;
         // The process stops at the entry and at the exit of the call.
-        for _ in 0..2 {
-            // SAFETY: no pointers into this program's memory.
-            check_errno(unsafe { libc::ptrace(libc::PTRACE_SYSCALL, pid, 0usize, 0usize) })?;
-            let status = wait_for_stop(pid)?;
-            // `PTRACE_O_TRACESYSGOOD` marks a stop at a system call with 0x80.
-            if libc::WSTOPSIG(status) != libc::SIGTRAP | 0x80 {
-                return Err(io::Error::other(format!(
-                    "it stopped with status {status:#x} during the system call"
-                )));
-            }
-        }
+        self.run_to_call_stop()?;
+        self.run_to_call_stop()?;
         let result = Self::registers(pid)?.rax as i64;
         if result < 0 {
             Err(io::Error::from_raw_os_error(
                 i32::try_from(-result).unwrap_or(libc::EIO),
             ))
         } else {
-            Ok(())
+            Ok(result)
         }
+    }
+
+    fn run_to_call_stop(&self) -> io::Result<()> {
+        let mut signal = 0;
+        for _ in 0..Self::MAX_STOPS {
+            // SAFETY: no pointers into this program's memory.
+            check_errno(unsafe { libc::ptrace(libc::PTRACE_SYSCALL, self.pid, 0usize, signal) })?;
+            let status = wait_for_stop(self.pid)?;
+            signal = match libc::WSTOPSIG(status) {
+                Self::CALL_STOP => return Ok(()),
+                // A process in a signal stop reports it, and returns to it when it is released.
+                _ if status >> 16 == libc::PTRACE_EVENT_STOP => 0,
+                // SIGSTOP cannot be blocked, and CRIU leaves one for each stopped process.
+                libc::SIGSTOP => libc::SIGSTOP as usize,
+                _ => {
+                    let text = format!("it stopped with status {status:#x} during the system call");
+                    return Err(io::Error::other(text));
+                }
+            };
+        }
+        Err(io::Error::other("signals keep it from the system call"))
     }
 
     fn restore(&self) -> io::Result<()> {

@@ -2,6 +2,8 @@
 
 import os
 import socket
+from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import e2b
@@ -37,6 +39,24 @@ def test_binary_messages_work_as_json_does(sandbox):
     sandbox.commands.send_stdin(pid, "line\n")
     output, end = (response.event.event.value for response in events)
     assert output.output.value == b"line\n" and end.exited
+
+
+def test_input_through_several_gateways_arrives_once(sandbox):
+    sort = sandbox.commands.run("sort", background=True, stdin=True, timeout=0)
+    lines = [f"{number:02}\n" for number in range(12)]
+
+    def send(line):
+        # Each request has its own connection, which the load balancer gives to the next host.
+        stdin = b64encode(line.encode()).decode()
+        request = {"process": {"pid": sort.pid}, "input": {"stdin": stdin}}
+        headers = sandbox.connection_config.sandbox_headers
+        url = f"{URL}/process.Process/SendInput"
+        httpx.post(url, json=request, headers=headers, timeout=120).raise_for_status()
+
+    with ThreadPoolExecutor(len(lines)) as senders:
+        list(senders.map(send, lines))
+    sandbox.commands.close_stdin(sort.pid)
+    assert sort.wait().stdout == "".join(lines)
 
 
 def test_upgraded_connection_reaches_a_server(sandbox):

@@ -81,8 +81,8 @@ impl Gateway {
         Ok(all)
     }
 
-    /// Locks the input of a process, since two senders would choose the same offset. The lock only
-    /// excludes senders on this gateway that pass the same `process` text.
+    /// Locks the input of a process, since two senders would choose the same offset. Between
+    /// gateways init finds such a collision, unless both send the same bytes.
     pub(crate) async fn lock_input(&self, process: String) -> OwnedMutexGuard<()> {
         let lock = {
             let mut inputs = self.inputs.lock();

@@ -191,7 +191,7 @@ impl Connection {
         }
         if !attachment.announced {
             attachment.announced = true;
-            let (pid, stdin_received) = (job.pid.unsigned_abs(), job.stdin.received);
+            let (pid, stdin_received) = (job.pid.unsigned_abs(), job.stdin.received());
             self.send(&Event::Started {
                 pid,
                 new: attachment.new,

@@ -1,13 +1,14 @@
 //! One job, a command that init runs: its process, its input and its output. `server` drives it.
 
+use crate::input_history::{Fit, InputHistory};
 use crate::output_buffer::OutputBuffer;
-use crate::spawn::Spawned;
+use crate::spawn::{Refusal, Spawned};
 use crate::sys;
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
-use tidepool_init::message::{ExitStatus, JobDetails, JobInfo, SpawnRequest};
+use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SpawnRequest};
 use tidepool_init::{KEPT_OUTPUT_BYTES, MAX_DATA};
 
 /// Limit of input that waits for a job. Beyond it, the client has to wait.
@@ -100,7 +101,7 @@ pub(crate) struct Input {
     pub(crate) fd: Option<OwnedFd>,
     /// Received bytes that are not yet written to the job's pipe or terminal.
     pending: VecDeque<u8>,
-    pub(crate) received: u64,
+    history: InputHistory,
     closing: bool,
 }
 
@@ -109,21 +110,30 @@ impl Input {
         self.pending.len()
     }
 
-    /// Appends input that starts at `offset`, without the part received before.
-    ///
-    /// Returns false if bytes before `offset` are missing.
-    pub(crate) fn append(&mut self, offset: u64, data: &[u8]) -> bool {
-        let Some(known) = self.received.checked_sub(offset) else {
-            return false;
+    pub(crate) fn received(&self) -> u64 {
+        self.history.end()
+    }
+
+    /// Appends a piece of input that starts at `offset`, unless it repeats an earlier piece.
+    pub(crate) fn append(&mut self, offset: u64, data: &[u8]) -> Result<(), Refusal> {
+        let (kind, text) = match self.history.compare_piece(offset, data) {
+            Fit::Repeated => return Ok(()),
+            Fit::Next if self.closing => (ErrorKind::Invalid, "the input is closed"),
+            Fit::Next => {
+                self.history.push(data);
+                if self.fd.is_some() {
+                    self.pending.extend(data);
+                }
+                return Ok(());
+            }
+            Fit::Gap => (ErrorKind::Invalid, "input before it is missing"),
+            Fit::Taken => (ErrorKind::Invalid, "another sender was faster"),
+            // Not `Invalid`, which tells the sender that the job does not have the piece.
+            Fit::Forgotten => (ErrorKind::Conflict, "it may or may not have arrived before"),
         };
-        let fresh = data
-            .get(usize::try_from(known).unwrap_or(usize::MAX)..)
-            .unwrap_or(&[]);
-        self.received += fresh.len() as u64;
-        if self.fd.is_some() && !self.closing {
-            self.pending.extend(fresh);
-        }
-        true
+        let end = self.received();
+        let text = format!("cannot add input at offset {offset} to {end} bytes: {text}");
+        Err(Refusal { kind, text })
     }
 
     fn flush(&mut self) {
@@ -185,7 +195,7 @@ impl Job {
             stdin: Input {
                 fd: spawned.stdin,
                 pending: VecDeque::new(),
-                received: 0,
+                history: InputHistory::default(),
                 closing: false,
             },
             stdout: Output::new(Some(spawned.stdout)),
@@ -214,7 +224,7 @@ impl Job {
     pub(crate) fn describe(&self) -> JobDetails {
         JobDetails {
             request: self.request.clone(),
-            stdin_len: self.stdin.received,
+            stdin_len: self.stdin.received(),
             stdout_len: self.stdout.kept.end(),
             stderr_len: self.stderr.kept.end(),
         }
@@ -244,6 +254,7 @@ impl Job {
             self.phase = Phase::Finished(status);
             self.stdin.fd = None;
             self.stdin.pending = VecDeque::new();
+            self.stdin.history.forget_pieces();
             self.stdout.kept.shrink();
             self.stderr.kept.shrink();
         }

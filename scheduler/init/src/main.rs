@@ -11,6 +11,7 @@
 
 mod connection;
 mod files;
+mod input_history;
 mod job;
 mod output_buffer;
 mod server;

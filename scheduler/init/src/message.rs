@@ -79,7 +79,8 @@ pub enum Request {
         stdout_from: u64,
         stderr_from: u64,
     },
-    /// Send input to the attached job. Init ignores bytes that it has received before.
+    /// Send input to the attached job. Init ignores a repeated request. It refuses other bytes for
+    /// an offset that it has, as [`ErrorKind::Invalid`] if it knows that they are new.
     Stdin {
         offset: u64,
         #[serde(with = "serde_bytes")]

@@ -320,11 +320,10 @@ impl Server {
     fn control_job(&mut self, index: usize, request: &Request) -> Reply {
         let job = &mut self.jobs[index];
         match request {
-            Request::Stdin { offset, data } if !job.stdin.append(*offset, data) => {
-                return refuse(
-                    ErrorKind::Invalid,
-                    format!("input before offset {offset} is missing"),
-                );
+            Request::Stdin { offset, data } => {
+                if let Err(refusal) = job.stdin.append(*offset, data) {
+                    return refuse(refusal.kind, refusal.text);
+                }
             }
             Request::StdinClose => job.close_stdin(),
             Request::Resize { cols, rows } => match job.stdout.fd.as_ref().filter(|_| job.tty) {

@@ -174,6 +174,37 @@ async fn job_runs_with_requested_user_environment_and_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn input_of_two_senders_arrives_once_or_is_refused() {
+    let host = Host::new().await;
+    let (_, client) = host.sandbox("senders").await;
+    let request = JobRequest {
+        stdin: true,
+        ..script("cat", "cat; echo end; sleep 1000")
+    };
+    let mut cat = client.spawn(request).await.expect("spawned");
+    // Each step has an offset, the bytes, whether they end the input, and whether they are taken.
+    let steps = [
+        (0, "one ", false, true),
+        (0, "two ", false, false),
+        (0, "one more ", false, false),
+        (4, "two ", true, true),
+        (0, "one ", false, true),
+        (4, "two ", true, true),
+        (8, "late ", false, false),
+    ];
+    for (offset, data, close, is_taken) in steps {
+        let sent = client.send_input("cat", offset, data.as_bytes(), close);
+        match sent.await {
+            Err(SandboxError::Refused { kind, .. }) if !is_taken => {
+                assert_eq!(kind, ErrorKind::Invalid);
+            }
+            sent => assert!(is_taken && sent.is_ok(), "{data:?} at {offset}: {sent:?}"),
+        }
+    }
+    assert_eq!(read_until(&mut cat, "end\n").await, "one two end\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn job_receives_all_input_up_to_its_end() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("input").await;

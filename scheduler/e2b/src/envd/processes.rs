@@ -16,6 +16,8 @@ use crate::host::generate_id;
 
 const TAG_MARK: &str = "-tag:";
 const NOT_IN_KEYS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+/// Init takes or refuses up to this many bytes of input as a whole. It is init's `MAX_DATA`.
+const ATOMIC_INPUT: usize = 64 << 10;
 
 pub(super) async fn start_process(
     caller: Caller,
@@ -209,12 +211,22 @@ async fn write_input(
     last: SendInput,
 ) -> Result<Empty> {
     let sandbox = &caller.sandbox;
-    let _alone = sandbox
-        .gateway
-        .lock_input(format!("{} {process:?}", sandbox.id))
-        .await;
-    send_input(sandbox, &find_job(caller, process).await?, data, last).await?;
-    Ok(Empty {})
+    // By key: one sender may name the process by its pid, and another by its tag.
+    let key = find_job(caller, process).await?.request.key;
+    let name = format!("{} {key}", sandbox.id);
+    let _alone = sandbox.gateway.lock_input(name).await;
+    let mut job = find_job(caller, process).await?;
+    loop {
+        let error = match send_input(sandbox, &job, data, last.clone()).await {
+            Err(e) if e.code == Code::Invalid && data.len() <= ATOMIC_INPUT => e,
+            sent => return sent.map(|()| Empty {}),
+        };
+        // Nothing has arrived. If a sender on another gateway was faster, append after its bytes.
+        let refused = std::mem::replace(&mut job, find_job(caller, process).await?);
+        if job.stdin_bytes == refused.stdin_bytes {
+            return Err(error);
+        }
+    }
 }
 
 pub(super) async fn signal_process(caller: Caller, request: SignalRequest) -> Result<Empty> {

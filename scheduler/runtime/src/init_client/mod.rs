@@ -70,6 +70,8 @@ impl InitClient {
     }
 
     /// Sends a job the input from `offset` on, and waits until init has it.
+    ///
+    /// Repeating the call is safe. It fails if other input has taken the place of `data`.
     pub async fn send_input(&self, job: &str, offset: u64, data: &[u8], close: bool) -> Result<()> {
         // An empty first piece makes init refuse a gap before `offset` even if `data` is empty.
         let pieces = [&[][..]].into_iter().chain(data.chunks(MAX_DATA));

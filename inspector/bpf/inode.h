@@ -28,8 +28,8 @@ static __always_inline int handle_dirty(const struct inode *inode)
 		return 0;
 	}
 	ino = GET(inode, i_ino);
-	// Ignores the generation: a number reused within an interval needs only one entry,
-	// because the capture reads whichever file has that number by then.
+	// The cache ignores the generation, so a reused number keeps its first entry: the capture
+	// reads whichever file has it by then. Only a cross-check uses the logged generation.
 	if (is_logged(sandbox, ino))
 		return 0;
 	if (DEVICE(inode) != sandbox->dev)

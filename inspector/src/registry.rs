@@ -172,12 +172,13 @@ impl Registry {
             ProbeSet::Ctime | ProbeSet::Ext4 => check_ext4(&target.upper_dir).err(),
             _ => None,
         };
-        let cell = self.claim_cell(pid_ns, slot, upper)?;
+        let (cell, at_claim) = self.claim_cell(pid_ns, slot, upper)?.unzip();
         let start = match (&self.probes, cell) {
             (Some(probes), Some(cell)) => begin_reading(probes, cell),
             _ => KernelState::default(),
         };
-        self.logs.add(slot, cell, start.interval, &start.counters);
+        self.logs
+            .add(slot, cell, start.interval, &at_claim.unwrap_or_default());
         let sandbox = RegisteredSandbox {
             pid_ns,
             cell,
@@ -239,13 +240,13 @@ impl Registry {
         pid_ns: u32,
         slot: u32,
         upper: UpperRoot,
-    ) -> Result<Option<CellIndex>, InspectorError> {
+    ) -> Result<Option<(CellIndex, Counters)>, InspectorError> {
         let limit = self.max_sandboxes;
         let Some(probes) = &mut self.probes else {
             return Ok(None);
         };
         probes.attach()?;
-        let cell = probes
+        let (cell, counters) = probes
             .sandboxes
             .claim(pid_ns, slot, upper.dev, self.logs.quota())
             .ok_or(InspectorError::TooManySandboxes { limit })?;
@@ -258,7 +259,7 @@ impl Registry {
                 e,
             ));
         }
-        Ok(Some(cell))
+        Ok(Some((cell, counters)))
     }
 
     pub(crate) fn unregister(&mut self, slot: u32) {

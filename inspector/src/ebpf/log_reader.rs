@@ -35,6 +35,8 @@ struct SandboxLog {
     /// Entries drained so far, to compare with the kernel's counters.
     inodes_read: u64,
     events_read: u64,
+    /// Entries that were given up may have come after all, so the two counts may be too high.
+    has_given_up: bool,
     pending: PendingEffects,
 }
 
@@ -49,6 +51,7 @@ impl SandboxLog {
 
     /// Treats the missing entries as read, and reports the loss at the next reading.
     fn give_up(&mut self, counters: &Counters) {
+        self.has_given_up = true;
         if self.misses_inodes(counters) {
             self.inodes_read = counters.logged;
             self.pending
@@ -74,7 +77,8 @@ impl LogReader {
         }
     }
 
-    /// Begins to keep the entries of a sandbox. `counters` were read after `ended_interval`.
+    /// Begins to keep the entries of a sandbox. `counters` must count none of them: an entry that
+    /// is counted there and drained later would count twice, and hide a missing one.
     pub(crate) fn add(
         &mut self,
         slot: u32,
@@ -86,6 +90,7 @@ impl LogReader {
             cell,
             inodes_read: counters.logged,
             events_read: counters.events_delivered(),
+            has_given_up: false,
             pending: PendingEffects::new(
                 ended_interval + 1,
                 "this is the first reading since the sandbox was registered",
@@ -125,7 +130,8 @@ impl LogReader {
             let Some(log) = self.logs.get(&slot) else {
                 return;
             };
-            let (inodes, events) = (log.misses_inodes(counters), log.misses_events(counters));
+            let inodes = log.has_given_up || log.misses_inodes(counters);
+            let events = log.has_given_up || log.misses_events(counters);
             if inodes {
                 self.drain_dirty_inodes(probes);
             }

@@ -77,6 +77,7 @@ impl SandboxTable {
     }
 
     /// Claims a cell for a namespace and begins an interval in it. None if all its cells are taken.
+    /// Also returns the cell's counters from before the sandbox could log anything.
     ///
     /// `log_quota` is the number of inodes that the sandbox may log before the log is drained.
     pub(crate) fn claim(
@@ -85,7 +86,7 @@ impl SandboxTable {
         slot: u32,
         dev: u32,
         log_quota: u64,
-    ) -> Option<CellIndex> {
+    ) -> Option<(CellIndex, Counters)> {
         let index = (0..CELLS_PROBED)
             .map(|i| CellIndex(pid_ns.wrapping_add(i) & (CELLS - 1)))
             .find(|index| self.cell(*index).pid_ns.load(Ordering::Acquire) == 0)?;
@@ -95,10 +96,11 @@ impl SandboxTable {
         // Readings compare `rings` with 0, and the other counters with their previous values.
         cell.rings.store(0, Ordering::Relaxed);
         cell.interval.fetch_add(1, Ordering::SeqCst);
-        let logged = cell.logged.load(Ordering::SeqCst);
-        cell.allow.store(logged + log_quota, Ordering::Relaxed);
+        let counters = self.read_counters(index);
+        let limit = counters.logged + log_quota;
+        cell.allow.store(limit, Ordering::Relaxed);
         cell.pid_ns.store(pid_ns, Ordering::SeqCst);
-        Some(index)
+        Some((index, counters))
     }
 
     pub(crate) fn release(&self, index: CellIndex) {

@@ -25,7 +25,9 @@ use self::entries::{MAX_ENTRIES, process_key, show_difference};
 use self::mounts::parse_mounts;
 use self::network::{find_outside_connections, read_network};
 use self::objects::ObjectReader;
-use crate::processes::procfs::{is_process_gone, open_directory, read_link_at, read_mount_table};
+use crate::processes::procfs::{
+    is_process_gone, list_other_threads, open_directory, read_link_at, read_mount_table,
+};
 
 /// One reading of a sandbox's surroundings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,7 @@ pub struct Environment {
     /// Namespaces of the first process, and those of other processes that differ.
     pub namespaces: BTreeSet<String>,
     /// Kernel objects of each process except the first: `process PID ...` and its state.
+    /// `observe` adds `memory of process PID` for writes through `/proc/PID/mem`.
     pub objects: BTreeMap<String, String>,
     /// Established connections to other hosts. No checkpoint holds them: a restore closes them.
     pub outside: BTreeSet<String>,
@@ -162,7 +165,7 @@ impl Environment {
             };
             match namespaces.and_then(|()| reader.add_process(*pid)) {
                 Ok(()) => {}
-                Err(e) if is_process_gone(&e) => {}
+                Err(e) if is_process_gone(&e) => check_ended(*pid)?,
                 Err(e) => return Err(e),
             }
             if reader.objects.len() > MAX_ENTRIES {
@@ -195,6 +198,15 @@ impl Environment {
         }
         Ok(())
     }
+}
+
+/// Fails if a process only looks ended: `/proc` hides its state once its main thread has ended.
+fn check_ended(pid: u32) -> io::Result<()> {
+    if list_other_threads(pid)?.is_empty() {
+        return Ok(());
+    }
+    let text = format!("process {pid} runs on without its main thread");
+    Err(io::Error::other(text))
 }
 
 /// Formats the entry of `namespaces` for a namespace of the first process.

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use crate::processes::procfs::is_process_gone;
+use crate::processes::procfs::{is_process_gone, list_other_threads};
 
 /// Largest list of mappings. The kernel's default limit of 65536 mappings is about 8 MiB.
 const MAX_LIST_BYTES: u64 = 256 << 20;
@@ -24,7 +24,8 @@ pub struct SharedMapping {
     /// Path inside the sandbox. Files on memory file systems, memfds and System V segments
     /// (`/SYSV...`) are included.
     pub path: PathBuf,
-    /// Whether the name is gone. Always true for memfds and System V segments.
+    /// Whether the kernel shows ` (deleted)` after the name: it is gone, or really ends so. Always
+    /// true for memfds and System V segments.
     pub deleted: bool,
 }
 
@@ -48,11 +49,11 @@ pub fn shared_writable_mappings(pid: u32) -> io::Result<Vec<SharedMapping>> {
     Ok(all.into_iter().collect())
 }
 
-/// A shared mapping with its address range.
+/// One address range of a shared mapping.
 #[derive(Debug)]
 pub(crate) struct MappedRange {
-    /// The address range as `map_files` names it.
-    pub(crate) range: String,
+    /// Its link in `/proc`, which opens the mapped file.
+    pub(crate) link: String,
     /// Whether it is writable now. `mprotect` can change that later.
     pub(crate) writable: bool,
     pub(crate) mapping: SharedMapping,
@@ -61,26 +62,14 @@ pub(crate) struct MappedRange {
 /// Lists all shared file mappings of one process, writable or not. A process that has ended has
 /// none.
 pub(crate) fn shared_mappings(pid: u32) -> io::Result<Vec<MappedRange>> {
-    let mut text = Vec::new();
-    let read = fs::File::open(format!("/proc/{pid}/maps"))
-        .and_then(|file| file.take(MAX_LIST_BYTES).read_to_end(&mut text));
-    match read {
-        Ok(got) if got as u64 == MAX_LIST_BYTES => {
-            return Err(io::Error::other(format!(
-                "process {pid} has more than {MAX_LIST_BYTES} bytes of mappings"
-            )));
-        }
-        Ok(_) => {}
-        Err(e) if is_process_gone(&e) => return Ok(Vec::new()),
-        Err(e) => return Err(e),
-    }
+    let (tid, text) = read_process_maps(pid)?;
     let mut found = Vec::new();
     for line in text.split(|b| *b == b'\n') {
         let Some((range, writable, name)) = parse_shared_mapping(line) else {
             continue;
         };
         let range = remove_padding(range);
-        let name = resolve_name(pid, &range, name);
+        let name = resolve_name(tid, &range, name);
         let (name, deleted) = match name.strip_suffix(b" (deleted)") {
             Some(rest) => (rest.to_vec(), true),
             None => (name, false),
@@ -91,12 +80,42 @@ pub(crate) fn shared_mappings(pid: u32) -> io::Result<Vec<MappedRange>> {
             deleted,
         };
         found.push(MappedRange {
-            range,
+            link: format!("/proc/{tid}/map_files/{range}"),
             writable,
             mapping,
         });
     }
     Ok(found)
+}
+
+/// Reads the list of a process's mappings. Also returns the id of the thread that showed it.
+fn read_process_maps(pid: u32) -> io::Result<(u32, Vec<u8>)> {
+    let text = read_thread_maps(pid)?;
+    if text.is_empty() {
+        // A main thread that has ended shows no mappings, although the others can still store.
+        for tid in list_other_threads(pid)? {
+            let text = read_thread_maps(tid)?;
+            if !text.is_empty() {
+                return Ok((tid, text));
+            }
+        }
+    }
+    Ok((pid, text))
+}
+
+/// Returns an empty list for a thread that has ended.
+fn read_thread_maps(tid: u32) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    let read = fs::File::open(format!("/proc/{tid}/maps"))
+        .and_then(|file| file.take(MAX_LIST_BYTES).read_to_end(&mut text));
+    match read {
+        Ok(got) if got as u64 == MAX_LIST_BYTES => Err(io::Error::other(format!(
+            "process {tid} has more than {MAX_LIST_BYTES} bytes of mappings"
+        ))),
+        Ok(_) => Ok(text),
+        Err(e) if is_process_gone(&e) => Ok(Vec::new()),
+        Err(e) => Err(e),
+    }
 }
 
 /// Finds a file that any of these processes has mapped shared, writable or not.

@@ -130,8 +130,7 @@ fn rearm_mapping(
     done: &mut HashSet<(u64, u64)>,
 ) -> io::Result<()> {
     let mapping = &mapped.mapping;
-    let link = format!("/proc/{}/map_files/{}", mapping.pid, mapped.range);
-    let path_fd = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let path_fd = rustix::fs::open(&mapped.link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let stat = rustix::fs::fstat(&path_fd)?;
     // Only regular files have pages in an upper directory. Opening others could have side effects.
     if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile

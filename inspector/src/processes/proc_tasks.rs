@@ -11,14 +11,14 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
-use super::procfs::{is_process_gone, read_file};
+use super::procfs::{is_process_gone, list_numbers, read_file};
 use super::tasks::{TaskInfo, TaskTable};
 
 /// Listings in one reading. A sandbox that keeps creating processes is never at rest anyway.
 const MAX_LISTINGS: u32 = 8;
 /// The kernel's limit of nested pid namespaces.
 const MAX_NESTED: usize = 32;
-/// `NS_GET_PARENT`, the same on all architectures with current kernels.
+/// `NS_GET_PARENT` on x86-64 and arm64.
 const NS_GET_PARENT: libc::c_ulong = 0xb702;
 /// `/proc` gives start times in hundredths of a second.
 const NANOS_PER_TICK: u64 = 10_000_000;
@@ -40,6 +40,9 @@ pub fn pid_ns_inode(pid: u32) -> io::Result<u64> {
 /// # Errors
 /// `/proc` cannot be read or has an unknown format.
 pub fn tasks_from_proc(pid_ns_inode: u64) -> io::Result<TaskTable> {
+    // Without this file every task would look as if it had just ended.
+    read_file("/proc/self/schedstat")
+        .map_err(|e| io::Error::other(format!("this kernel shows no scheduler counters: {e}")))?;
     let mut tasks = Vec::new();
     let mut known = HashSet::new();
     // List until nothing is new: so a process that is born during one listing and lives on is
@@ -47,7 +50,7 @@ pub fn tasks_from_proc(pid_ns_inode: u64) -> io::Result<TaskTable> {
     for _ in 0..MAX_LISTINGS {
         let mut found_new = false;
         for pid in list_numbers("/proc")? {
-            if !known.insert(pid) || !is_in_namespace(pid, pid_ns_inode) {
+            if !known.insert(pid) || !is_in_namespace(pid, pid_ns_inode)? {
                 continue;
             }
             found_new = true;
@@ -64,16 +67,6 @@ pub fn tasks_from_proc(pid_ns_inode: u64) -> io::Result<TaskTable> {
     Ok(TaskTable { tasks })
 }
 
-/// Lists the entries of a directory that are numbers.
-fn list_numbers(dir: &str) -> io::Result<Vec<u32>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let name = entry?.file_name();
-        found.extend(name.to_str().and_then(|n| n.parse::<u32>().ok()));
-    }
-    Ok(found)
-}
-
 /// Turns the error of a process that has ended into None.
 fn ignore_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
@@ -84,26 +77,31 @@ fn ignore_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Whether a process is in this pid namespace or in one nested in it.
-fn is_in_namespace(pid: u32, pid_ns_inode: u64) -> bool {
-    let Ok(mut namespace) = File::open(format!("/proc/{pid}/ns/pid")) else {
-        return false;
+fn is_in_namespace(pid: u32, pid_ns_inode: u64) -> io::Result<bool> {
+    let mut namespace = match File::open(format!("/proc/{pid}/ns/pid")) {
+        // Root may inspect every process of a sandbox, so a refusal means a process of the host.
+        Err(e) if is_process_gone(&e) || e.kind() == io::ErrorKind::PermissionDenied => {
+            return Ok(false);
+        }
+        opened => opened?,
     };
     for _ in 0..=MAX_NESTED {
-        match namespace.metadata() {
-            Ok(meta) if meta.ino() == pid_ns_inode => return true,
-            Ok(_) => {}
-            Err(_) => return false,
+        if namespace.metadata()?.ino() == pid_ns_inode {
+            return Ok(true);
         }
         // SAFETY: no pointers; `namespace` is open.
         let parent = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_PARENT) };
         if parent < 0 {
-            // The namespace has no parent that this process can see.
-            return false;
+            return match io::Error::last_os_error() {
+                // The namespace has no parent that this process can see.
+                e if e.raw_os_error() == Some(libc::EPERM) => Ok(false),
+                e => Err(e),
+            };
         }
         // SAFETY: a new descriptor that nothing else owns.
         namespace = File::from(unsafe { OwnedFd::from_raw_fd(parent) });
     }
-    false
+    Ok(false)
 }
 
 fn read_task(pid: u32, tid: u32) -> io::Result<TaskInfo> {
@@ -142,7 +140,7 @@ fn parse_task(
     Some(TaskInfo {
         tid,
         tgid: pid,
-        // A task that has ended has no ids any more.
+        // 0 if there is no second id, as for a task in the reader's own namespace.
         ns_tid: id_inside("NSpid:").unwrap_or(0),
         ns_tgid: id_inside("NStgid:").unwrap_or(0),
         parent_tgid: fields.get(1)?.parse().ok()?,

@@ -71,6 +71,25 @@ pub(crate) fn is_process_gone(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::ESRCH)
 }
 
+/// Lists the entries of a directory that are numbers.
+pub(crate) fn list_numbers(dir: &str) -> io::Result<Vec<u32>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        found.extend(name.to_str().and_then(|n| n.parse::<u32>().ok()));
+    }
+    Ok(found)
+}
+
+/// Lists the threads of a process besides its main thread. A process that has ended has none.
+pub(crate) fn list_other_threads(pid: u32) -> io::Result<Vec<u32>> {
+    match list_numbers(&format!("/proc/{pid}/task")) {
+        Ok(tids) => Ok(tids.into_iter().filter(|tid| *tid != pid).collect()),
+        Err(e) if is_process_gone(&e) => Ok(Vec::new()),
+        Err(e) => Err(e),
+    }
+}
+
 /// Reads the mount table of a process.
 pub(crate) fn read_mount_table(pid: u32) -> io::Result<Vec<u8>> {
     read_file(format!("/proc/{pid}/mountinfo"))

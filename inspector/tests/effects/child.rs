@@ -192,6 +192,17 @@ fn hold_object(object: &str) -> Result<()> {
             let answer = unsafe { libc::unshare(libc::CLONE_NEWUTS) };
             ensure!(answer == 0, "{}", std::io::Error::last_os_error());
         }
+        ("map", path) => {
+            let mut state = CaseState::default();
+            state.map_new(path)?;
+            std::mem::forget(state);
+        }
+        ("no-main", _) => {
+            std::thread::spawn(std::thread::park);
+            println!("ready");
+            // SAFETY: no pointers. It ends only this thread, which holds no lock.
+            unsafe { libc::syscall(libc::SYS_exit, 0) };
+        }
         _ => bail!("cannot hold {object}"),
     }
     Ok(())

@@ -249,6 +249,18 @@ pub(crate) fn shared_mappings_are_listed() -> Result<()> {
     Ok(())
 }
 
+pub(crate) fn mapping_of_process_without_main_thread_is_listed() -> Result<()> {
+    let mut watched = Watched::start(&InspectorOptions::default())?;
+    watched.sandbox.run("hold map=f no-main")?;
+    watched.settled()?;
+    let mappings = shared_writable_mappings_of(&watched.inspector, watched.slot)?;
+    ensure!(
+        mappings.len() == 1 && mappings[0].path.ends_with("merged/f"),
+        "{mappings:?}"
+    );
+    Ok(())
+}
+
 pub(crate) fn overflow_reports_everything_once() -> Result<()> {
     with_each_inode_set(check_overflow)
 }

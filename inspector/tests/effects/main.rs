@@ -36,6 +36,7 @@ const TESTS: &[Test] = tests![
     files::mapping_of_renamed_file_is_rearmed,
     files::rearm_stays_in_the_upper,
     files::shared_mappings_are_listed,
+    files::mapping_of_process_without_main_thread_is_listed,
     files::overflow_reports_everything_once,
     files::unsupported_filesystem_reports_everything,
     files::no_inode_is_lost_during_drains,
@@ -71,6 +72,7 @@ const TESTS: &[Test] = tests![
     surroundings::namespace_made_inside_is_seen,
     surroundings::changes_to_sleeping_process_are_seen,
     surroundings::untouched_sleeping_process_keeps_its_state,
+    surroundings::process_without_main_thread_makes_the_reading_unsure,
     processes::invalid_registration_is_refused,
     sandbox::panicking_test_leaves_no_sandbox,
 ];

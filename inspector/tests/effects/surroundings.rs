@@ -113,3 +113,12 @@ pub(crate) fn untouched_sleeping_process_keeps_its_state() -> Result<()> {
     ensure!(ran.is_empty(), "the reading made it run: {ran:?}");
     Ok(())
 }
+
+pub(crate) fn process_without_main_thread_makes_the_reading_unsure() -> Result<()> {
+    let mut watched = Watched::start(&InspectorOptions::default())?;
+    watched.sandbox.run("hold no-main")?;
+    let unsure = read_environment(&watched).err();
+    let why = unsure.context("the reading is sure")?.to_string();
+    ensure!(why.contains("main thread"), "{why}");
+    Ok(())
+}

@@ -40,6 +40,7 @@ impl Memory {
         self.run(Op::AdvanceFence(op::Round { round })).unwrap();
     }
 
+    /// Counts the changes of the history. A removal must name the current count.
     fn changes(&self) -> u64 {
         let state = &self.0[&keys::sandbox(&SandboxId([1; 16]))];
         SandboxState::decode(state).unwrap().changes
@@ -217,7 +218,7 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
     m.run(kept(true)).unwrap();
     m.run(kept(true)).unwrap();
     let changes = m.changes();
-    assert_eq!(changes, 5);
+    assert_eq!(changes, 5, "four commits and one keep; a repeat is none");
     let kind = |r: Result<Reply, Refusal>| r.unwrap_err().kind;
     // The head, a kept checkpoint, an unknown checkpoint, an outdated plan.
     assert_eq!(kind(m.run(remove(changes, &[4]))), ErrorKind::Invalid);
@@ -237,6 +238,7 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
         ManifestRow::decode(&bytes).unwrap().removed,
         Some(GcRound::FIRST)
     );
+    // Each place is a sandbox id of 16 bytes and a big-endian turn.
     let mut places = vec![];
     for turn in [1u64, 2, 3] {
         places.extend([1; 16]);
@@ -282,6 +284,7 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
     let image = m.0[&keys::image("i")].clone();
     m.run_meta(Op::RemoveImage(request::Image { name: "i".into() }))
         .unwrap();
+    // A grave is the record of a removed image. Its key ends in this tail, which names the round.
     let tail = keys::image_grave_tail(GcRound(2), &image);
     let grave = keys::image_grave(&tail);
     let purge = Op::Purge(op::Purge {

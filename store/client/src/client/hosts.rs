@@ -78,6 +78,9 @@ impl Client {
     }
 
     /// Gives a sandbox to a host. With `only_free`, fails if another living host has it.
+    ///
+    /// If `host` is the holder already, this succeeds even while another host is still leaving:
+    /// check `leaving` in the reply.
     pub async fn assign_sandbox(
         &self,
         sandbox: SandboxId,
@@ -102,7 +105,8 @@ impl Client {
     }
 
     /// Reports that a host no longer runs the sandbox of an assignment. `wanted` asks for another
-    /// host to run it.
+    /// host to run it. A holder is then listed in `refused_by`; a leaving host only lets the new
+    /// holder start; an outdated `assignment` changes nothing.
     ///
     /// Without `wanted` this is a stop. It fails with a conflict if the sandbox is still to run,
     /// because `assignment` is outdated or belongs to another host.
@@ -125,7 +129,7 @@ impl Client {
     }
 
     /// Deletes the assignment of a sandbox that does not exist any more.
-    /// If the sandbox has a holder, `host` must be that holder.
+    /// Succeeds without deleting it if `assignment` is outdated or names only other hosts.
     pub async fn forget_sandbox(
         &self,
         host: HostId,

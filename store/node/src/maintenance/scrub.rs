@@ -2,7 +2,7 @@
 //!
 //! A pass first reads every stored body, and then looks for chunk rows without a body. Damaged and
 //! missing bodies are fetched from other nodes. Without a good copy, a chunk is quarantined: it
-//! counts as missing, also after a restart, until an upload brings it again.
+//! counts as missing, also after a restart, until an upload or a later pass brings a good copy.
 //!
 //! A pass also deletes old orphans, which are bodies without a row. See
 //! `docs/design/21-deleting-bodies.md`.
@@ -244,14 +244,15 @@ impl Scrubber {
             Ok(None) => "no other node has a copy".to_owned(),
             Err(e) => e,
         };
+        let (damaged, text) = (*name, format!("{why}; {cause}"));
+        let quarantine = move |context: &NodeContext| quarantine_if_lost(context, &damaged, &text);
+        if !context.run_blocking(quarantine).await? {
+            return Ok(());
+        }
         tracing::error!(
             chunk = %name, why, %cause,
             "QUARANTINE: chunk is damaged without a good copy; upload the same data to repair it"
         );
-        let (damaged, text) = (*name, format!("{why}; {cause}"));
-        context
-            .run_blocking(move |context| Ok(context.bodies.store.quarantine(&damaged, &text)?))
-            .await?;
         self.update_report(|report| {
             report.quarantined += 1;
             if report.quarantined_names.len() < MAX_REPORTED_NAMES {
@@ -348,6 +349,21 @@ fn has_row(context: &NodeContext, name: &ChunkName) -> Result<bool, RequestError
     Ok(context.db.get_state(group, &keys::chunk(name))?.is_some())
 }
 
+/// Quarantines a chunk, unless an upload repaired it or a sweep removed it while other nodes were
+/// asked. Returns whether it did.
+fn quarantine_if_lost(
+    context: &NodeContext,
+    name: &ChunkName,
+    why: &str,
+) -> Result<bool, RequestError> {
+    let store = &context.bodies.store;
+    let is_lost = has_row(context, name)? && !matches!(store.get(name), Ok(Some(_)));
+    if is_lost {
+        store.quarantine(name, why)?;
+    }
+    Ok(is_lost)
+}
+
 /// Verifies the first bodies of a page. Returns the rest of it.
 fn verify_bodies(
     context: &NodeContext,
@@ -375,6 +391,7 @@ fn verify_bodies(
                 match (has_row, location) {
                     (true, _) => step.damaged.push((*name, why)),
                     (false, Some(location)) => step.orphans.push((*name, *location)),
+                    // An orphan is tracked by its location, so one without a location stays.
                     (false, None) => {}
                 }
             }
@@ -412,9 +429,13 @@ fn find_missing_bodies(
         key.push(0);
         key
     });
-    let stored = context.bodies.store.has(&names)?;
     let mut missing = Vec::new();
-    for (name, is_stored) in names.into_iter().zip(stored) {
+    for name in names {
+        let is_stored = match context.bodies.store.has(&[name]) {
+            // Its index entry is damaged, which `check_bodies` has dealt with.
+            Err(DbError::Corruption(_)) => true,
+            stored => stored?[0],
+        };
         // A sweep may have deleted the row and the body meanwhile.
         if !is_stored && has_row(context, &name)? {
             missing.push(name);

@@ -31,19 +31,20 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 }
 
 async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<(), RequestError> {
-    let statuses = context.driver.statuses();
-    let Some(meta) = statuses
-        .iter()
-        .find(|s| s.group == GroupId::META && s.leads)
-    else {
+    let Some(term) = find_own_term(context) else {
         return Ok(());
     };
-    context.leases.lock().lead(meta.term);
+    context.leases.lock().lead(term);
+    // A store without hosts skips the quorum read. A stale answer only delays it to a later pass.
     if context.run_blocking(load_hosts).await?.is_empty() {
         return Ok(());
     }
     // A new leader must not judge by a state that lacks the last commands of the old one.
     let fleet = context.read_group(GroupId::META, load_fleet).await?;
+    if find_own_term(context) != Some(term) {
+        // Another node may have renewed leases meanwhile, so those in memory here are outdated.
+        return Ok(());
+    }
     let commands = {
         let mut leases = context.leases.lock();
         supervisor::plan(&fleet, &mut leases, context.clock.now())
@@ -55,6 +56,13 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<(), RequestError>
         context.propose_here(GroupId::META, command).await?;
     }
     Ok(())
+}
+
+/// Returns the term of the meta group, if this node leads it.
+fn find_own_term(context: &NodeContext) -> Option<u64> {
+    let statuses = context.driver.statuses();
+    let meta = statuses.iter().find(|s| s.group == GroupId::META)?;
+    meta.leads.then_some(meta.term)
 }
 
 fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {

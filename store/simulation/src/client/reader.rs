@@ -49,6 +49,7 @@ impl SimClient {
         else {
             return Ok(());
         };
+        // The checker reports a live manifest that does not decode.
         if let Ok(manifest) = Manifest::decode(&bytes) {
             self.read_bodies(&manifest).await;
             self.count_finished_operation();
@@ -56,7 +57,8 @@ impl SimClient {
         Ok(())
     }
 
-    /// Reads a few chunks of a checkpoint, each from up to three random nodes.
+    /// Reads a few chunks of a checkpoint, each from up to three random nodes. Nodes answer from
+    /// the shared `Content`, so this checks only that an answer matches its request.
     async fn read_bodies(&self, manifest: &Manifest) {
         let content = self.env.content.clone();
         for name in content.reachable_from(manifest.links()).into_iter().take(6) {

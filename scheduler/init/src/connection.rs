@@ -136,16 +136,14 @@ impl Connection {
             let (receive, send) = handshake.seals(key);
             self.auth = Auth::Done { receive, send };
         }
-        let Auth::Done { receive, .. } = &mut self.auth else {
-            return None;
-        };
-        match receive.take_frame(&mut self.input) {
-            Ok(Some(payload)) => match Request::decode(&payload) {
+        // Goes on after a request that cannot be decoded: others may wait behind it.
+        while let Auth::Done { receive, .. } = &mut self.auth {
+            let frame = receive.take_frame(&mut self.input);
+            self.dead |= frame.is_err();
+            match Request::decode(&frame.ok()??) {
                 Ok(request) => return Some(request),
                 Err(e) => self.send_error(ErrorKind::Invalid, &e.to_string()),
-            },
-            Ok(None) => {}
-            Err(_) => self.dead = true,
+            }
         }
         None
     }

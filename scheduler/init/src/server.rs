@@ -132,7 +132,11 @@ impl Server {
     }
 
     fn accept_connections(&mut self) {
-        while let Ok((stream, _)) = self.listener.accept() {
+        // Bounded, so that a flood neither keeps init here nor evicts a connection of this round.
+        for _ in 0..MAX_UNAUTHENTICATED {
+            let Ok((stream, _)) = self.listener.accept() else {
+                return;
+            };
             let is_unauthenticated = |c: &Connection| c.auth_deadline().is_some();
             let unauthenticated = self.connections.iter().filter(|c| is_unauthenticated(c));
             if unauthenticated.count() >= MAX_UNAUTHENTICATED
@@ -457,8 +461,8 @@ impl Server {
                 .map(|t| t.saturating_duration_since(Instant::now()) + Duration::from_millis(1))
         };
         sys::wait_ready(&mut work.fds, timeout)?;
-        // While a connection is not read, only `ppoll` shows that its peer has left. The listener
-        // is the first descriptor, the connections follow.
+        // While a connection is not read, only a TCP reset shows that its peer has left. The
+        // listener is the first descriptor, the connections follow.
         for (i, fd) in (0..self.connections.len()).zip(&work.fds[1..]) {
             let has_left = fd.revents & (libc::POLLERR | libc::POLLHUP) != 0;
             if has_left && (self.connections[i].closed || !self.may_read(i)) {

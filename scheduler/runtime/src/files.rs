@@ -7,23 +7,34 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Replaces a file, so that a crash leaves either the old or the new content.
+/// Replaces a file, so that a crash leaves either the old or the new content. Only one writer at a
+/// time: the temporary name is fixed.
 pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
-    let part = path.with_extension("part");
-    let write = || -> io::Result<()> {
-        let mut file = fs::File::create(&part)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&part, path)
-    };
-    write().context(|| format!("cannot write {}", path.display()))
+    replace_file(path, bytes, None)
+}
+
+/// As [`write_atomically`]. The file has its mode before it has its name.
+pub(crate) fn write_program(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
+    replace_file(path, bytes, Some(mode))
 }
 
 /// Writes a script that only its owner can run.
 pub(crate) fn write_script(path: &Path, text: &str) -> Result<()> {
-    write_atomically(path, text.as_bytes())?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o700))
-        .context(|| format!("cannot make {} executable", path.display()))
+    write_program(path, text.as_bytes(), 0o700)
+}
+
+fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> Result<()> {
+    let part = path.with_extension("part");
+    let write = || -> io::Result<()> {
+        let mut file = fs::File::create(&part)?;
+        file.write_all(bytes)?;
+        if let Some(mode) = mode {
+            file.set_permissions(fs::Permissions::from_mode(mode))?;
+        }
+        file.sync_all()?;
+        fs::rename(&part, path)
+    };
+    write().context(|| format!("cannot write {}", path.display()))
 }
 
 /// Reads a JSON file of at most `max_bytes`.

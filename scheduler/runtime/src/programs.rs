@@ -4,13 +4,13 @@
 
 use crate::command::run_ok;
 use crate::error::{Context, Result, SandboxError};
-use crate::files::write_atomically;
+use crate::files::{write_atomically, write_program};
 use crate::{CRIU_PLUGIN, INIT_BINARY};
 use std::env;
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Command;
@@ -50,9 +50,7 @@ fn install(path: &Path, program: &[u8]) -> Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
     }
-    write_atomically(path, program)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o555))
-        .context(|| format!("cannot make {} executable", path.display()))
+    write_program(path, program, 0o555)
 }
 
 /// Returns the version of the OCI runtime.

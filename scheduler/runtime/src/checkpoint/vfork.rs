@@ -24,7 +24,8 @@ const POLL_TIME: Duration = Duration::from_micros(100);
 /// After [`SEARCH_TIME`] the cgroup is frozen all the same, and [`refuse_waiting_thread`] refuses
 /// the dump.
 pub(crate) fn freeze_for_dump(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
-    // The search below thaws, and a frozen sandbox must not run. Only wait for its freeze.
+    // Already asked to freeze: skip the search, which thaws. `set_frozen` completes the freeze, and
+    // thaws only if it is stuck.
     if cgroups.is_frozen(cgroup)? {
         return cgroups.set_frozen(cgroup, true);
     }

@@ -50,9 +50,11 @@ pub enum JobEvent {
         /// The length of its error output in bytes.
         stderr_len: u64,
     },
-    /// Init refused a request for the job. The job goes on.
+    /// Init refused a request for the job, which goes on. Also sent if an ended job was forgotten;
+    /// nothing follows then.
     Refused(String),
-    /// The connection ended but the job did not: attach again. This is the last event.
+    /// The connection ended before the job's exit was seen. Attach again to learn its state. This
+    /// is the last event.
     Disconnected(String),
 }
 
@@ -152,6 +154,8 @@ impl JobControl {
     }
 
     /// Sends input. Waits while the job does not read.
+    ///
+    /// Not cancel safe: a dropped call breaks the connection for all clones.
     pub async fn stdin(&self, data: &[u8]) -> Result<()> {
         let mut input = self.input.lock().await;
         for piece in data.chunks(MAX_DATA) {
@@ -196,20 +200,21 @@ pub(super) fn follow_events(
         loop {
             let received = tokio::select! {
                 received = events.receive() => received,
-                () = sender.closed() => {
-                    // Init holds output back for attached clients, so tell it that this one left.
-                    input.lock().await.requests.shut_down().await;
-                    return;
-                }
+                () = sender.closed() => break,
             };
             let Some(event) = convert_event(received) else {
                 continue;
             };
             let is_last = matches!(event, JobEvent::Exited { .. } | JobEvent::Disconnected(_));
-            if sender.send(event).await.is_err() || is_last {
-                return;
+            match sender.send(event).await {
+                _ if is_last => return,
+                Ok(()) => {}
+                Err(_) => break,
             }
         }
+        // Init holds output back for attached clients, so tell it that this one left. This waits
+        // for a `stdin` call under way.
+        input.lock().await.requests.shut_down().await;
     });
     receiver
 }

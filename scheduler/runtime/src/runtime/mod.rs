@@ -185,7 +185,8 @@ impl Runtime {
 
     /// Writes images of all processes into `images`, which must be empty or absent.
     ///
-    /// The sandbox goes on as it was, running or paused, even after a [`SandboxError::Dump`].
+    /// Afterwards the sandbox is running or paused as before, even after a [`SandboxError::Dump`].
+    /// A failed or retried dump lets its processes run for a moment.
     pub async fn checkpoint(&self, name: &SandboxName, images: &Path) -> Result<()> {
         self.require_criu()?;
         let record = self.records.get(name)?;
@@ -262,7 +263,8 @@ impl Runtime {
         .await
     }
 
-    /// Freezes every process. Does nothing if the sandbox is frozen.
+    /// Freezes every process, if possible while no thread waits for a `vfork` child. Finding that
+    /// moment can take 20 s. Does nothing if the sandbox is frozen.
     pub async fn pause(&self, name: &SandboxName) -> Result<()> {
         self.set_frozen(name, true).await
     }
@@ -552,7 +554,7 @@ fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
         cwd: (!spec.cwd.is_empty()).then(|| spec.cwd.clone().into_bytes()),
         env: spec.env.iter().map(|v| v.clone().into_bytes()).collect(),
     };
-    let mut bytes = setup.encode();
+    let bytes = setup.encode();
     if bytes.len() > Setup::MAX {
         return Err(SandboxError::Invalid(format!(
             "the set-up of init has {} bytes; at most {} are possible: shorten the environment",
@@ -564,7 +566,6 @@ fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
     let (reader, mut writer) = std::io::pipe().context(no_pipe)?;
     // The bytes fit into the pipe's buffer, so this does not wait for a reader.
     writer.write_all(&bytes).context(no_pipe)?;
-    bytes.fill(0); // They contain the key.
     Ok(reader)
 }
 

@@ -1,4 +1,4 @@
-//! The time of day, for records and for telling whether a sandbox ended during a command.
+//! The time of day, for records and messages. It can jump, so no decision may depend on it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -69,11 +69,11 @@ impl AgentTurn {
     ) -> Option<Claim> {
         let key = &generate_key("answer");
         let commit = |is_retry| async move {
-            // A commit that failed may be in the store all the same.
-            if is_retry && let Some(claim) = self.claim_committed(key).await? {
-                return Ok(claim);
+            if is_retry {
+                self.recommit_answer(key, answer, complete_at).await
+            } else {
+                self.commit_answer(key, answer, complete_at).await
             }
-            self.commit_answer(key, answer, complete_at).await
         };
         self.retry_commit(&gone, commit).await
     }
@@ -139,17 +139,30 @@ impl AgentTurn {
         Ok(())
     }
 
-    /// Claims the answer that the store has under `key`, if it has one.
-    async fn claim_committed(&self, key: &str) -> Result<Option<Claim>> {
+    /// Repeats a commit that failed. The store may have it all the same, and a second record would
+    /// let the answer be replayed twice.
+    async fn recommit_answer(
+        &self,
+        key: &str,
+        answer: &Answer,
+        complete_at: Instant,
+    ) -> Result<Claim> {
         let (host, sandbox) = (&self.host, &self.sandbox);
-        let mut state = self.lock_state().await?;
         let Some(found) = host.store.find_turn(sandbox.id, key).await? else {
-            return Ok(None);
+            return self.commit_answer(key, answer, complete_at).await;
         };
+        let mut state = self.lock_state().await?;
         sandbox.refresh(host, &mut state).await?;
-        sandbox.publish(&state, sandbox.info().state);
-        let (turn, answer) = (found.record.turn, found.record.conversation.answer);
-        Ok(answer.map(|answer| self.journal.add_claimed(turn, answer)))
+        if let Some(stored) = found.record.conversation.answer
+            && found.record.turn == state.turn
+        {
+            sandbox.publish(&state, sandbox.info().state);
+            return Ok(self.journal.add_claimed(state.turn, stored));
+        }
+        drop(state);
+        // A later turn did not know of this record, so a restore may skip it. Write a new one.
+        self.commit_answer(&generate_key("answer"), answer, complete_at)
+            .await
     }
 
     /// Commits a record that holds the answer and names the last checkpoint.

@@ -114,7 +114,7 @@ impl Departure<'_> {
         tokio::select! {
             biased;
             boundary = calm => Some(boundary),
-            () = self.membership.wait_for_last_call() => None,
+            () = self.membership.last_call.wait() => None,
         }
     }
 
@@ -133,7 +133,7 @@ impl Departure<'_> {
         let (membership, reason) = (self.membership, shorten(reason, MAX_REASON));
         let version = loop {
             // A machine that will be taken away, or a lost lease, leaves no choice.
-            if membership.last_call.borrow().is_some()
+            if membership.last_call.is_announced()
                 || membership.lease.is_registering.load(Ordering::Acquire)
             {
                 return false;
@@ -191,7 +191,7 @@ impl Departure<'_> {
                 Err(HostError::new(ErrorKind::Unavailable, text))
             }),
             // This machine will be taken away: move now. The restore fetches what is missing.
-            () = self.membership.wait_for_last_call() => Ok(()),
+            () = self.membership.last_call.wait() => Ok(()),
         }
     }
 

@@ -9,19 +9,20 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::host::Host;
 
-/// Interactive commands are cut off this long before the deadline, but get at least half the time.
+/// This long before the deadline, moves stop waiting for interactive commands, agents and
+/// prefetches. They get at least half the time.
 const LAST_CALL: Duration = Duration::from_secs(10);
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits until the sandboxes of this draining host have left, or until the deadline. Their
-/// commands go on elsewhere, but interactive ones are cut off: see [`LAST_CALL`].
+/// Waits until the sandboxes of this draining host have left, or until the deadline.
+/// `departure.rs` moves them, and cuts interactive commands off at the last call.
 pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result<Evacuation> {
     let membership = host.require_membership()?;
     let time = Duration::from_millis(request.deadline_ms).min(MAX_DEADLINE);
     let end = Instant::now() + time;
     let last_call = end - LAST_CALL.min(time / 2);
-    membership.last_call.send_replace(Some(last_call));
+    let _announced = membership.last_call.announce(last_call);
     let here = || {
         let infos = host.sandboxes.describe_all().into_iter();
         let here = infos.filter(|info| info.state != SandboxState::Dead);
@@ -33,11 +34,12 @@ pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result
         if remaining.is_empty() || Instant::now() >= end {
             break remaining;
         }
+        // A renewal brings the assignments that send sandboxes away.
         membership.request_renewal();
         tokio::time::sleep(POLL).await;
     };
-    membership.last_call.send_replace(None);
     Ok(Evacuation {
+        // Includes sandboxes that ended here meanwhile.
         moved: before.saturating_sub(remaining.len()) as u64,
         remaining,
     })

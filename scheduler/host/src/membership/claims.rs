@@ -37,7 +37,13 @@ impl Claims {
             .client
             .assign_sandbox(sandbox, membership.id, reason, true)
             .await?;
-        Ok(assigned.assignment.map_or(0, |a| a.version))
+        let assignment = assigned.assignment.unwrap_or_default();
+        // The store accepts the claim of a holder also while the old host still runs the sandbox.
+        if !assignment.leaving.is_empty() {
+            let text = format!("sandbox {sandbox} is still moving here; try again");
+            return Err(HostError::conflict(text));
+        }
+        Ok(assignment.version)
     }
 
     /// Tells the store that a sandbox is not `wanted`: no host starts it until a user asks.

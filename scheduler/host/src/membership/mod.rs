@@ -6,6 +6,7 @@
 
 pub(crate) mod claims;
 pub(crate) mod invitation;
+pub(crate) mod last_call;
 pub mod lease_guard;
 pub(crate) mod peers;
 pub mod tls;
@@ -22,11 +23,11 @@ use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease};
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{HostId, HostRun, SandboxId};
 use tidepool_store_client::ClientIdentity;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::Instant;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::error::{Context, HostError, Result};
 use crate::membership::invitation::OpenInvitations;
+use crate::membership::last_call::LastCall;
 use crate::membership::peers::Peers;
 use crate::sandbox::Sandbox;
 use crate::state::lease::LeaseFile;
@@ -54,8 +55,7 @@ pub(crate) struct Membership {
     /// Sandboxes for whose start here a request waits. They are started first.
     pub(crate) awaited: Mutex<BTreeSet<SandboxId>>,
     renewal_request: Notify,
-    /// When moves stop waiting, because this machine will be taken away. Set only in an evacuation.
-    pub(crate) last_call: watch::Sender<Option<Instant>>,
+    pub(crate) last_call: LastCall,
     pub(crate) peers: Peers,
     pub(crate) invitations: OpenInvitations,
     /// The lowest number of living voters in any raft group of the store. `None` if unknown.
@@ -109,7 +109,7 @@ impl Membership {
             prefetches: Semaphore::new(MAX_PREFETCHES),
             awaited: Mutex::default(),
             renewal_request: Notify::new(),
-            last_call: watch::Sender::default(),
+            last_call: LastCall::default(),
             peers: Peers::new(member.identity)?,
             invitations: OpenInvitations::default(),
             copies: Mutex::default(),
@@ -153,22 +153,6 @@ impl Membership {
 
     pub(crate) async fn wait_for_renewal_request(&self) {
         self.renewal_request.notified().await;
-    }
-
-    /// Waits until sandboxes must leave at once, because this machine will be taken away.
-    pub(crate) async fn wait_for_last_call(&self) {
-        let mut last_call = self.last_call.subscribe();
-        loop {
-            let at = *last_call.borrow_and_update();
-            let changed = last_call.changed();
-            match at {
-                None => drop(changed.await),
-                Some(at) => tokio::select! {
-                    () = tokio::time::sleep_until(at) => return,
-                    _ = changed => {}
-                },
-            }
-        }
     }
 
     pub(crate) fn list_version(&self) -> u64 {

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use tidepool_proto::SandboxId;
 use tidepool_proto::api::*;
+use tidepool_proto::{ErrorKind, SandboxId};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::now_ms;
@@ -72,8 +72,11 @@ async fn release_dead(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> 
     if host.membership.is_none() {
         return Ok(());
     }
-    host.claims.stop_assignment(sandbox.id).await?;
-    host.launcher.tear_down(sandbox, state).await
+    match host.claims.stop_assignment(sandbox.id).await {
+        // After a conflict, another host has taken the sandbox over.
+        Err(e) if e.kind != ErrorKind::Conflict => Err(e),
+        _ => host.launcher.tear_down(sandbox, state).await,
+    }
 }
 
 /// Restores the newest checkpoint, unless another host has taken the sandbox over.

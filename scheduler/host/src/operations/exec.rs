@@ -198,7 +198,7 @@ impl Exec {
             .running
             .as_mut()
             .filter(|r| r.init_pid == copy.init_pid);
-        let running = running.ok_or_else(|| sandbox.explain_end(started_ms))?;
+        let running = running.ok_or_else(|| sandbox.explain_end(copy, started_ms))?;
         running.jobs.remove(key);
         let command = FinishedCommand {
             started_ms,
@@ -398,7 +398,7 @@ impl Exec {
                     let attached = self.attach_again(copy, stdout.end(), stderr.end());
                     job = match attached.await {
                         Err(_) if self.sandbox.has_ended(copy).await => {
-                            return Err(self.sandbox.explain_end(since_ms));
+                            return Err(self.sandbox.explain_end(copy, since_ms));
                         }
                         attached => attached?,
                     };

@@ -15,7 +15,6 @@ use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, GcRound, TurnNo};
 use tidepool_store_client::Commit;
 
-use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::check_key;
@@ -159,7 +158,7 @@ impl<'a> Restore<'a> {
             .await?;
         sandbox.assignment.store(assignment, Ordering::Relaxed);
         if !target.is_newest {
-            sandbox.rolled_back_ms.store(now_ms(), Ordering::Relaxed);
+            *sandbox.rolled_back.lock() = Some(state.epoch);
         }
         host.launcher.tear_down(sandbox, &mut state).await?;
         let switched = self.switch_to(&mut state, target, staged);

@@ -1,11 +1,10 @@
 //! A handle on one copy of a sandbox. Execs, file jobs and input hold it, so that their work does
 //! not go on in a restored copy.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::DeathReason;
+use tidepool_proto::{Epoch, ErrorKind};
 use tidepool_runtime::{InitClient, SandboxError};
 
 use crate::error::{HostError, Result};
@@ -19,6 +18,7 @@ const DEATH_TIME: Duration = Duration::from_secs(5);
 pub(crate) struct SandboxCopy {
     pub(crate) init: InitClient,
     pub(crate) init_pid: u32,
+    epoch: Epoch,
 }
 
 impl SandboxCopy {
@@ -26,6 +26,7 @@ impl SandboxCopy {
         Self {
             init: running.init.clone(),
             init_pid: running.init_pid,
+            epoch: running.local.epoch,
         }
     }
 }
@@ -87,10 +88,14 @@ impl Sandbox {
         error
     }
 
-    /// Explains why the sandbox ended under a command that began at `since_ms`.
-    pub(crate) fn explain_end(&self, since_ms: u64) -> HostError {
+    /// Explains why a copy ended under a command that began at `since_ms`.
+    pub(crate) fn explain_end(&self, copy: &SandboxCopy, since_ms: u64) -> HostError {
         let name = &self.record.name;
-        if self.rolled_back_ms.load(Ordering::Relaxed) >= since_ms {
+        if self
+            .rolled_back
+            .lock()
+            .is_some_and(|last| last >= copy.epoch)
+        {
             // Clients repeat a command after `Unavailable`, which would undo the rollback.
             return HostError::conflict(format!("{name} was rolled back while the command ran"));
         }

@@ -68,8 +68,8 @@ pub struct Sandbox {
     /// Held while a small file is written and committed, so that its turn need not dump the file
     /// jobs of other small writes.
     pub(crate) small_writes: tokio::sync::Mutex<()>,
-    /// When a user last replaced the running sandbox by a chosen checkpoint.
-    pub(crate) rolled_back_ms: AtomicU64,
+    /// The epoch of the last copy that a user replaced by a chosen checkpoint.
+    pub(crate) rolled_back: Mutex<Option<Epoch>>,
     /// Bytes that its turns added to the store since the disk is nearly full.
     pub(crate) taken_disk_space: Arc<AtomicU64>,
     /// The version of the assignment under which it was started here; 0 without a cluster.
@@ -208,7 +208,7 @@ impl Sandbox {
             turn_state: tokio::sync::Mutex::new(turn_state),
             container: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
-            rolled_back_ms: AtomicU64::default(),
+            rolled_back: Mutex::default(),
             taken_disk_space: Arc::default(),
             assignment: AtomicU64::default(),
         };

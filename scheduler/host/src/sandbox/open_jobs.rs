@@ -1,8 +1,10 @@
 //! The commands of a sandbox that have started, and whose turn has not ended. `operations/exec.rs`
-//! opens and closes them, and `turn/observe.rs` counts them as processes.
+//! opens and closes them, and `host/launcher.rs` reopens them after a restore or a restart of the
+//! daemon. `turn/observe.rs` counts them as processes.
 //!
 //! The checkpoint of another turn holds their effects. It must then hold init too, which knows
-//! their keys and results: otherwise a restore would let them run a second time.
+//! their keys and results: otherwise a restore would let them run a second time. There is one
+//! exception: if the only open job can resume from files, its requests to the model capture files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +40,8 @@ impl OpenJobs {
         self.0.entry(key).or_default().checkpoints = Some(checkpoints);
     }
 
-    /// Stops the interval checkpoints for a job that has ended. It stays open for its result.
+    /// Gives up an ended job's share in `checkpoints`, which stop with the last share. The job stays
+    /// open for its result.
     pub(crate) fn mark_ended(&mut self, key: &str) {
         if let Some(job) = self.0.get_mut(key) {
             job.checkpoints = None;
@@ -55,6 +58,11 @@ impl OpenJobs {
 
     pub(crate) fn mark_dumped(&mut self) {
         self.0.values_mut().for_each(|job| job.is_dumped = true);
+    }
+
+    /// Notes that the last checkpoint has no process images.
+    pub(crate) fn mark_dropped(&mut self) {
+        self.0.values_mut().for_each(|job| job.is_dumped = false);
     }
 
     /// Makes the next turn dump a job. Returns false if the job is not open.
@@ -77,7 +85,8 @@ impl OpenJobs {
         processes.born = processes.born.map(|n| n.max(new));
     }
 
-    /// Returns the `resume_key` of a job, if no other job is open.
+    /// Returns the `resume_key` of the only open job. The caller then drops the processes, which a
+    /// second open job would need.
     pub(crate) fn find_resume_key(&self) -> Option<String> {
         let only = self.0.values().next().filter(|_| self.0.len() == 1);
         only?.resume_key.clone()

@@ -1,7 +1,8 @@
 //! Capturing files and processes in one frozen instant. `capture.rs` calls this.
 //!
-//! Whatever fails in between, a sandbox that was frozen here is resumed here. Chunking and sending
-//! the process images waits until it runs again.
+//! Whatever fails in between, a sandbox that was frozen here is resumed here. It stays frozen only
+//! if files that the dump moved aside cannot get their names back. Chunking and sending the process
+//! images waits until it runs again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,6 +70,7 @@ impl CaptureContext<'_> {
         if self.sandbox.info().state == SandboxState::Paused {
             return self.capture_while_frozen(before, dump_dir).await;
         }
+        // Waits for a valid lease, and keeps the lease guard from thawing the sandbox meanwhile.
         let freezer = self.host.lock_freezer().await?;
         let since = Instant::now();
         runtime.pause(name).await?;
@@ -158,7 +160,7 @@ impl CaptureContext<'_> {
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
         let dir = Arc::new(dump.dir);
-        // The slot is held over all tries, or another dump could add unsent packs to the index.
+        // The slot is held over all tries, or other dumps could add more unsent packs.
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
             let (pages, key) = (self.host.pages.clone(), self.host.store.key.clone());
@@ -177,8 +179,8 @@ impl CaptureContext<'_> {
                     compat: self.host.compat.clone(),
                 });
             }
-            // The page index remembers packs that the store has collected: their pages are packed
-            // again.
+            // The index names packs that the store lacks: they were collected, or an earlier dump's
+            // upload is unfinished or failed. Their pages are packed again.
             self.host.pages.lock().forget_packs(&missing);
         }
         Err(HostError::failed(format!(

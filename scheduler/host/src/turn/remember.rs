@@ -22,6 +22,8 @@ impl RunningSandbox {
     ) -> Result<()> {
         if capture.dumped {
             self.jobs.mark_dumped();
+        } else if capture.processes.is_none() {
+            self.jobs.mark_dropped();
         }
         let observation = capture.observation;
         self.index = match capture.files {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, id_of};
-use crate::{mount_disk, program, rootfs, run_command};
+use crate::{mount_disk, program, rootfs, run_command, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the daemon needs at most to notice the death of a sandbox.
@@ -170,10 +170,15 @@ impl TestHost {
     pub fn start_refused(&mut self) -> String {
         let before = self.log().len();
         self.spawn();
-        let mut daemon = self.daemon.take().expect("just started");
-        let status = daemon.wait().expect("it ends");
+        let mut status = None;
+        wait_until("the daemon refuses to run", || {
+            let daemon = self.daemon.as_mut().expect("just started");
+            status = daemon.try_wait().expect("it can be waited for");
+            status.is_some()
+        });
+        self.daemon = None;
         let log = self.log().split_off(before);
-        assert!(!status.success(), "{log}");
+        assert!(status.is_some_and(|status| !status.success()), "{log}");
         log
     }
 
@@ -209,7 +214,7 @@ impl TestHost {
         self.daemon.as_ref().expect("the daemon runs").id()
     }
 
-    /// Kills the daemon. Its sandboxes keep running.
+    /// Kills the daemon. Its sandboxes keep running; in a cluster, until their lease ends.
     pub fn kill(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {
             daemon.kill().expect("it can be killed");

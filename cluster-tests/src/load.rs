@@ -1,7 +1,8 @@
 //! A self-checking load on a store: writers commit turns, readers read acknowledged turns back.
 //! `tests/cluster.rs` runs it during faults.
 //!
-//! Failed requests are repeated, as a host does. Only acknowledged turns count.
+//! Failed requests are repeated, as a host does. Only acknowledged turns count. The manifests do
+//! not name the chunks, so no collection may run during this load.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -278,7 +279,7 @@ async fn read_turns(
     }
 }
 
-/// Checks that the store has an acknowledged turn with all its chunks.
+/// Checks the manifest and the chunks of an acknowledged turn, but not its record.
 async fn check_turn(client: &Client, history: History, turn: u64) {
     let (id, want) = make_manifest(history.sandbox, history.epoch, TurnNo(turn));
     let got = retry("reading a manifest", || {

@@ -10,14 +10,17 @@ pub fn stop_on_signals(stop: &'static AtomicBool) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let mut terminate = {
+    let (mut interrupt, mut terminate) = {
         let _context = runtime.enter();
-        signal(SignalKind::terminate())?
+        (
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+        )
     };
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                _ = tokio::signal::ctrl_c() => {}
+                _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
             }
         });

@@ -280,6 +280,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
 
     // A plan made before the last change of a rule or sandbox is refused.
     let apply = format!("retention apply {}", file.display());
+    // Without `--label`, this sets another rule, and `--clear` below removes only that one.
     store.run("retention set --keep-last 9").json();
     let stale = store.run(&apply);
     assert_eq!(stale.code, EXIT_CONFLICT, "{stale:?}");
@@ -318,6 +319,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
     // A host may not start a collection.
     let as_host = store.process().cli(&store.host, ["gc", "run"]);
     assert_eq!(as_host.code, 1, "{as_host:?}");
+    assert!(as_host.stderr.contains("does not allow"), "{as_host:?}");
     let report = store.run("gc run --grace 0s").json();
     assert_eq!(
         (&report["swept"], &report["swept_bytes"]),
@@ -384,6 +386,7 @@ async fn scrub_reports_a_damaged_chunk_until_an_upload_heals_it() {
     // A host may read reports, but not start a scrub.
     let as_host = store.process().cli(&store.host, ["scrub", "start"]);
     assert_eq!(as_host.code, 1, "{as_host:?}");
+    assert!(as_host.stderr.contains("does not allow"), "{as_host:?}");
     let as_host = store.process().cli(&store.host, ["scrub", "status"]);
     assert_eq!(as_host.json(), clean);
     assert_eq!(store.run("scrub status --node 7").code, EXIT_NOT_FOUND);

@@ -60,7 +60,9 @@ fn bytes(store: &Store, recipe: &Recipe) -> Vec<u8> {
 }
 
 fn image() -> impl Strategy<Value = Vec<u8>> {
-    (proptest::collection::vec(0..600u16, 0..400), 0..PAGE).prop_map(|(pages, tail)| {
+    // Page 0 is all zeros. It is frequent, so that holes of several pages occur.
+    let number = prop_oneof![Just(0u16), 1..600u16];
+    (proptest::collection::vec(number, 0..400), 0..PAGE).prop_map(|(pages, tail)| {
         let mut out = pages.into_iter().flat_map(page).collect::<Vec<_>>();
         out.extend(page(1000).into_iter().take(tail));
         out
@@ -87,7 +89,8 @@ proptest! {
                 prop_assert!(&bytes(&store, recipe) == image);
             }
             prop_assert_eq!(stats.bytes, images.iter().map(|i| i.len() as u64).sum::<u64>());
-            prop_assert!(index.len() <= cap + 1);
+            // Each of the two generations of the index holds at least one page.
+            prop_assert!(index.len() <= cap.max(2));
         }
     }
 }
@@ -124,8 +127,10 @@ fn failed_dump_leaves_index_unchanged() {
     let key = key();
     let mut index = PageIndex::default();
     let mut packer = PagePacker::new(&key, &mut index);
-    let mut full = |_: ChunkName, _: &[u8], _: &[ChunkName]| Err("full");
-    let all: Vec<u8> = (1..=300).flat_map(page).collect();
+    // There is room for the first pack only.
+    let mut room = Some(());
+    let mut full = |_: ChunkName, _: &[u8], _: &[ChunkName]| room.take().ok_or("full");
+    let all: Vec<u8> = (1..=600).flat_map(page).collect();
     packer.begin_image(&mut full).unwrap();
     packer.push(&all, &mut full).unwrap_err();
     assert!(index.is_empty());

@@ -56,7 +56,8 @@ impl DirStack {
     /// Leaves the top directory.
     ///
     /// # Errors
-    /// [`Errno::STALE`] if its parent is not the directory it was entered from.
+    /// [`Errno::STALE`] if the parent had been closed and `..` is now another directory. A parent
+    /// that is still open is not checked.
     pub(crate) fn pop(&mut self) -> Result<(), Errno> {
         let left = self.open.pop_back().ok_or(Errno::BADF)?;
         self.ids.pop();

@@ -37,8 +37,8 @@ pub struct Turn {
     pub lines: Vec<String>,
     /// Later changes to the upper by the host, see [`crate::outside`].
     pub outside: Vec<String>,
-    /// Compare with the truth after the turn. Most turns do not, because reading the truth hides
-    /// some errors: it makes the kernel use finer time stamps.
+    /// Compare with the sandbox's real state, the [`truth`](crate::truth), after the turn. Most
+    /// turns do not: reading it makes the kernel use finer time stamps, which hides some errors.
     pub check: bool,
 }
 
@@ -53,9 +53,11 @@ pub struct Script {
     looping: [bool; SLOTS],
     /// The number of calls of `operation` so far.
     made: u64,
+    has_first_files: bool,
     /// The kind of the next turn. It is chosen early, so the truth can be read before a quiet one.
     next: Option<Kind>,
-    /// The last used file. Several changes of the same file are the most error-prone.
+    /// The last file that was drawn, used or not. It is drawn again now and then, because several
+    /// changes of the same file are the most error-prone.
     recent: Option<String>,
     /// Create IPC objects. While one exists, every turn requires a dump, which hides other missed
     /// changes.
@@ -81,6 +83,7 @@ impl Script {
             stopped: [false; SLOTS],
             looping: [false; SLOTS],
             made: 0,
+            has_first_files: false,
             next: None,
             recent: None,
             objects: seed % 5 == 3,
@@ -107,7 +110,7 @@ impl Script {
         match kind {
             Kind::Quiet => self.add_quiet_lines(&mut lines),
             Kind::Busy => {
-                if self.made == 0 {
+                if !std::mem::replace(&mut self.has_first_files, true) {
                     self.add_first_files(&mut lines);
                 }
                 // A single operation is the hardest test: no other change hides a miss.
@@ -211,7 +214,7 @@ impl Script {
             false => self.dir(),
         };
         let name = match self.rng.one_in(30) {
-            // In `/proc/PID/maps` this name resembles an escaped newline and a deleted file.
+            // In `/proc/PID/maps` this name resembles an escaped newline.
             true => "odd\\012\u{e9}(deleted)",
             false => *self.rng.pick(&NAMES),
         };

@@ -15,7 +15,8 @@ use crate::human;
 use crate::store::connect;
 use crate::ui::{Ui, flexible, left, right, table};
 
-/// Arguments of all node commands. The defaults fit an operator on a node.
+/// Arguments of all node commands. The defaults need a node that listens on loopback, and a
+/// certificate in `/etc/tidepool/operator`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     /// Address of a store node; repeatable, the nodes are tried in order
@@ -80,7 +81,8 @@ struct NodeInfo {
     zone: String,
     state: &'static str,
     reachable: bool,
-    /// The number of raft groups with a replica on this node.
+    /// The number of raft groups with a replica on this node. Every member holds meta, so a drained
+    /// node has 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     replicas: Option<usize>,
     /// The number of those groups that this node leads.
@@ -165,6 +167,9 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
                 or_dash(n.free_bytes.map(human::size)),
                 match (&n.error, n.full, n.corruptions) {
                     (Some(e), ..) => human::escape(e),
+                    (None, Some(true), Some(c)) if c > 0 => {
+                        format!("full, {}", human::count(c, "damage", "damages"))
+                    }
                     (None, Some(true), _) => "full".to_owned(),
                     (None, _, Some(c)) if c > 0 => human::count(c, "damage", "damages"),
                     _ => "ok".to_owned(),

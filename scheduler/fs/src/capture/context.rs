@@ -21,7 +21,8 @@ const MAX_NOTES: usize = 32;
 /// belong to the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TreeKind {
-    /// The upper directory of an overlay: keeps the marks of opaque and redirected directories.
+    /// The upper directory of an overlay: keeps the marks of whiteouts, of opaque and redirected
+    /// directories, and of nested overlays.
     #[default]
     Upper,
     /// An image, used as a lower layer: keeps none.

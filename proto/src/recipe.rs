@@ -15,8 +15,8 @@ const FORMAT: &str = "recipe";
 const VERSION: u8 = 1;
 /// The most segments of one recipe.
 pub const MAX_SEGMENTS: usize = 1 << 24;
-/// The most bytes of an encoded recipe.
-pub const MAX_RECIPE_LEN: usize = 1 << 30;
+/// The most bytes of a blob, and so of an encoded recipe.
+pub const MAX_BLOB_LEN: usize = 1 << 30;
 const MAX_BLOB_CHUNKS: usize = 1 << 16;
 /// The bytes of the shortest encoded segment: the tag and the length of a hole.
 const MIN_SEGMENT_LEN: usize = 2;
@@ -158,6 +158,9 @@ impl Recipe {
                         (_, Some(chunk)) => chunk,
                         (_, None) => return Err(r.invalid("the first segment names no chunk")),
                     };
+                    if tag == TAG_NAMED_CHUNK && last == Some(chunk) {
+                        return Err(r.invalid("a segment repeats the name of the previous chunk"));
+                    }
                     last = Some(chunk);
                     let (offset, len) = (r.varint_u32()?, r.varint_u32()?);
                     if u64::from(offset) + u64::from(len) > MAX_CHUNK_LEN as u64 {
@@ -200,7 +203,7 @@ impl BlobRef {
     pub(crate) fn read(r: &mut Reader<'_>) -> Result<Self, FormatError> {
         let len = r.varint()?;
         let n = r.count(MAX_BLOB_CHUNKS, ChunkName::LEN)?;
-        if len > MAX_RECIPE_LEN as u64 || len > (n * MAX_CHUNK_LEN) as u64 || len < n as u64 {
+        if len > MAX_BLOB_LEN as u64 || len > (n * MAX_CHUNK_LEN) as u64 || len < n as u64 {
             return Err(r.invalid(format!("a blob of {len} bytes does not fit {n} chunks")));
         }
         let chunks = (0..n).map(|_| r.chunk_name()).collect::<Result<_, _>>()?;

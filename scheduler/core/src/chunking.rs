@@ -10,7 +10,7 @@
 
 use fastcdc::v2020::{FastCDC, Normalization};
 use tidepool_proto::codec::Linked;
-use tidepool_proto::recipe::{BlobRef, MAX_RECIPE_LEN, MAX_SEGMENTS, Recipe, Segment};
+use tidepool_proto::recipe::{BlobRef, MAX_BLOB_LEN, MAX_SEGMENTS, Recipe, Segment};
 use tidepool_proto::tree::{Content, MAX_INLINE, MAX_INLINE_SEGMENTS};
 use tidepool_proto::{ChunkName, DomainKey};
 
@@ -267,7 +267,7 @@ pub fn store_blob<E>(
     emit: &mut Emit<'_, E>,
 ) -> Result<BlobRef, ChunkingError<E>> {
     let bytes = &value.bytes;
-    if bytes.len() > MAX_RECIPE_LEN {
+    if bytes.len() > MAX_BLOB_LEN {
         return Err(ChunkingError::BlobTooLong(bytes.len()));
     }
     let mut chunks = Vec::new();

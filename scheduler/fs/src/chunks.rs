@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use tidepool_proto::recipe::{BlobRef, MAX_RECIPE_LEN, Recipe};
+use tidepool_proto::recipe::{BlobRef, MAX_BLOB_LEN, Recipe};
 use tidepool_proto::tree::{Content, Kind, MAX_NODE_LEN, TreeNode};
 use tidepool_proto::{ChunkName, FormatError, MAX_CHUNK_LEN, TreeId};
 
@@ -202,7 +202,7 @@ pub(crate) fn load_recipe(
     blob: &BlobRef,
     len: u64,
 ) -> Result<Recipe, SourceError> {
-    let bytes = load_blob(source, blob, MAX_RECIPE_LEN)?;
+    let bytes = load_blob(source, blob, MAX_BLOB_LEN)?;
     let recipe = Recipe::decode(&bytes).map_err(|e| format_error(blob, e))?;
     if recipe.len() != len {
         let what = format!(

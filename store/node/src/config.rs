@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use tidepool_proto::DomainId;
 
-/// Number of shards of a cluster that an embedded node creates.
+/// Shards of a cluster that a first start creates, embedded or by `tidepool-store run`. `init` has
+/// its own default.
 const DEFAULT_SHARDS: u32 = 4;
 
 #[derive(Debug, Clone)]
@@ -16,12 +17,13 @@ pub struct NodeConfig {
     pub listen: SocketAddr,
     /// Writes are refused if the disk has less free space than this, in bytes.
     pub reserve_bytes: u64,
-    /// Address at which other nodes reach this one, if it differs from `listen`.
+    /// Address at which nodes and clients reach this one, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
     /// Dedup domain of the host in whose process the node runs. See
     /// [`Node::client_identity`](crate::Node::client_identity).
     pub domain: DomainId,
-    /// Failure domain of a new cluster's first node. Other nodes state theirs when they join.
+    /// Failure domain of this node, stored when it creates or joins a cluster. At a start, empty
+    /// means the stored one.
     pub zone: String,
     /// Number of shards of a cluster that this node creates. It cannot be changed later.
     pub shards: u32,

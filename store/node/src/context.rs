@@ -148,7 +148,7 @@ impl NodeContext {
     }
 
     /// Reads a group's state once it shows all writes acknowledged so far. Fails unless this node
-    /// leads the group.
+    /// leads the group. The view is not fixed: commands may be applied between two reads.
     pub(crate) async fn read_group<T: Send + 'static>(
         self: &Arc<Self>,
         group: GroupId,

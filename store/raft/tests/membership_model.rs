@@ -1,17 +1,20 @@
 //! An exhaustive model of a change of members: a small group, every order of steps.
 //!
-//! Nodes 0, 1 and 2 are replaced by 0, 1 and 3 as voters. A majority of the old voters and one of
-//! the new need not have a common node. As in production, one entry enters joint consensus, and a
-//! second one leaves it after the first is applied. A node uses the last change that it knows to be
-//! committed. Meanwhile logs are replicated, leaders elected and values proposed in every order,
-//! and a replaced leader continues until it learns of the new term.
+//! Nodes 0, 1 and 2 are replaced by 0, 1 and 3 as voters. A majority of the old voters and a
+//! majority of the new ones need not share a node.
+//!
+//! As in production, one entry enters joint consensus, and a second one leaves it after the first
+//! is applied. A node uses the last change that it knows to be committed. Meanwhile logs are
+//! replicated, leaders elected and values proposed in every order, and a replaced leader continues
+//! until it learns of the new term.
 //!
 //! A committed entry must never change. The tests also leave out each rule once and expect a
 //! violation.
 //!
 //! Simplifications: a message carries the whole log and is acknowledged in the same step; a lost
-//! message is a step that is not taken. There are no learners, and each term has at most one
-//! winner. The simulation runs the production code without these simplifications.
+//! message is a step that is not taken. There are no learners, and an election is one step.
+//! Committing and applying are one step, and a leader commits the shortest possible prefix. The
+//! simulation runs the production code without these simplifications.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -92,7 +95,7 @@ struct Found {
     contradiction: bool,
     /// States in which the whole change is committed.
     done: usize,
-    /// States in which a second leader was elected during the change.
+    /// States in joint consensus with a leader of a later term.
     elected_meanwhile: usize,
 }
 

@@ -1,7 +1,7 @@
 //! [`Client::get`]: downloads chunks. Asks the replicas of each chunk, the nearest first, until one
 //! returns an intact body.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -131,15 +131,19 @@ impl Client {
             if missing.is_empty() {
                 return Ok(found);
             }
-            if let Some(error) = find_permanent_error(&missing) {
+            wanted = missing.iter().map(|chunk| chunk.name).collect();
+            let asked = self.list_replicas(&wanted)?;
+            self.router.refresh_map(deadline).await;
+            // A node that has lost its replica answers `NotFound`, so look for a move first.
+            if let Some(error) = find_permanent_error(&missing)
+                && self.list_replicas(&wanted)? == asked
+            {
                 return Err(error.clone());
             }
-            self.router.refresh_map(deadline).await;
             if timeout_at(deadline, sleep(pause)).await.is_err() {
                 return Err(describe_timeout(&missing));
             }
             pause = (pause * 2).min(LONGEST_RETRY_PAUSE);
-            wanted = missing.into_iter().map(|chunk| chunk.name).collect();
         }
     }
 
@@ -206,6 +210,14 @@ impl Client {
             })
         });
         chunks.collect()
+    }
+
+    /// Lists the replicas of each chunk by the current map, without their ranks.
+    fn list_replicas(&self, names: &[ChunkName]) -> Result<Vec<BTreeSet<NodeId>>, ClientError> {
+        let ranked = self.rank_replicas(names)?.into_iter();
+        Ok(ranked
+            .map(|chunk| BTreeSet::from_iter(chunk.untried))
+            .collect())
     }
 
     async fn get_from_node(&self, NodeRead { node, names }: NodeRead) -> NodeReadResult {
@@ -288,12 +300,6 @@ fn describe_timeout(missing: &[MissingChunk]) -> ClientError {
 fn extract_bodies(reply: response::Op, names: &[ChunkName]) -> Result<Vec<Bytes>, ClientError> {
     let bodies = match reply {
         response::Op::Bodies(b) => split_bodies(&b.lens, b.bodies)?,
-        response::Op::NotLeader(other) => {
-            return Err(ClientError::new(
-                ErrorKind::Unavailable,
-                format!("the node has no replica of group {}", other.group),
-            ));
-        }
         _ => return Err(ClientError::unexpected_reply()),
     };
     if bodies.is_empty() || bodies.len() > names.len() {

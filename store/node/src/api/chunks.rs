@@ -1,7 +1,9 @@
 //! Requests for chunks: pinning, uploading and reading them, and ending an upload session.
 //!
 //! `Api::dispatch` calls these handlers. A chunk exists if its shard's state has a *row* for it.
-//! A *pin* protects it from the current round of garbage collection.
+//! A *pin* protects it from the current round of garbage collection. Answers carry the lowest
+//! round of their shards, because a commit that rests on too old a round is refused. A *session*
+//! only makes a collection wait a while for an upload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use crate::replication::driver::{DriverError, await_reply, now_ms};
 use crate::request_error::RequestError;
 use crate::storage::db::DbError;
 
-/// Attempts of an upload whose chunks are being collected.
+/// Attempts of an upload whose chunks are being collected. The second brings all bodies, so no
+/// shard should refuse it.
 const PUT_ATTEMPTS: usize = 3;
 /// Size up to which an upload is checked on the async thread, in bytes. Handing it to a blocking
 /// thread would cost more.

@@ -2,7 +2,8 @@
 //! the meta group keeps the names of sandboxes.
 //!
 //! For a host, sandboxes of other domains do not exist. Commands carry the host's domain, and the
-//! state machine checks it. Reads compare that domain with the sandbox's row.
+//! state machine checks it. Reads compare that domain with the sandbox's row. Names are the
+//! exception: all domains share them.
 //!
 //! `Api::dispatch` calls these handlers.
 
@@ -157,21 +158,25 @@ pub(super) fn sandbox_exists(
     }
 }
 
-/// Loads the other records of a sandbox whose state row was read.
+/// Loads the other records of a sandbox whose state row was read. Returns `None` if the sandbox was
+/// removed since.
 fn load_sandbox(
     context: &NodeContext,
     group: GroupId,
     id: SandboxId,
     state: SandboxState,
-) -> Result<response::Sandbox, RequestError> {
+) -> Result<Option<response::Sandbox>, RequestError> {
     let Some(meta) = context.db.get_state(group, &keys::meta(&id))? else {
+        if !sandbox_exists(context, &DomainScope::All, id)? {
+            return Ok(None);
+        }
         return Err(RequestError::corruption(format!(
             "the metadata of sandbox {id} is missing"
         )));
     };
     let labels = context.db.get_state(group, &keys::labels(&id))?;
     let head = state.head.map(|h| Bytes::copy_from_slice(&h.0));
-    Ok(response::Sandbox {
+    Ok(Some(response::Sandbox {
         id: Bytes::copy_from_slice(&id.0),
         name: state.name,
         epoch: state.epoch.0,
@@ -183,7 +188,7 @@ fn load_sandbox(
         changes: state.changes,
         labels: labels.unwrap_or_default().into(),
         domain: write_domain(&state.domain),
-    })
+    }))
 }
 
 /// Returns a page with one sandbox, or an empty one.
@@ -200,7 +205,7 @@ pub(super) async fn get_sandbox(
             let row = context.db.get_state(group, &keys::sandbox(&id))?;
             let state = row.map(|row| SandboxState::decode(&row)).transpose()?;
             if let Some(state) = state.filter(|state| scope.includes(&state.domain)) {
-                page.items.push(load_sandbox(context, group, id, state)?);
+                page.items.extend(load_sandbox(context, group, id, state)?);
             }
             Ok(response::Op::Sandboxes(page))
         })
@@ -269,8 +274,8 @@ pub(super) async fn list_sandboxes(
                 }
                 last = Some(id);
                 let item = state.and_then(|state| load_sandbox(context, group, id, state));
-                if let Some(item) = context.skip_damaged(item, &mut page.damaged) {
-                    bytes += item.meta.len() + item.name.len() + ITEM_OVERHEAD;
+                if let Some(item) = context.skip_damaged(item, &mut page.damaged).flatten() {
+                    bytes += item.meta.len() + item.labels.len() + item.name.len() + ITEM_OVERHEAD;
                     page.items.push(item);
                 }
             }
@@ -311,6 +316,7 @@ fn scan_sandboxes(
             .map_err(RequestError::from)
             .and_then(|row| Ok(SandboxState::decode(&row)?));
         // Skip other domains here, or the next page's cursor could reveal one of their sandbox ids.
+        // A damaged row has no known domain, so it counts for every caller.
         if matches!(&state, Ok(state) if !scope.includes(&state.domain)) {
             return true;
         }
@@ -337,19 +343,21 @@ pub(super) async fn get_manifest(
     context
         .read_group(group, move |context| {
             let round = context.gc_round(group)?;
-            let damaged = |what: &str| {
-                let text = format!("checkpoint {checkpoint} of sandbox {id}: {what}");
-                RequestError::corruption(text)
-            };
             let key = keys::checkpoint(&id, &checkpoint);
+            let absent = || {
+                let text = format!("sandbox {id} has no checkpoint {checkpoint}");
+                RequestError::new(ErrorKind::NotFound, text)
+            };
+            // The checkpoint may have been removed between two of the reads below.
+            let damaged = |what: &str| match context.db.get_state(group, &key) {
+                Ok(None) => absent(),
+                _ => RequestError::corruption(format!(
+                    "checkpoint {checkpoint} of sandbox {id}: {what}"
+                )),
+            };
             let exists = sandbox_exists(context, &scope, id)?;
             let turn = context.db.get_state(group, &key)?;
-            let Some(turn) = turn.filter(|_| exists) else {
-                return Err(RequestError::new(
-                    ErrorKind::NotFound,
-                    format!("sandbox {id} has no checkpoint {checkpoint}"),
-                ));
-            };
+            let turn = turn.filter(|_| exists).ok_or_else(absent)?;
             let turn = TurnNo(decode_number(&turn)?);
             let Some(row) = context.db.get_state(group, &keys::manifest(&id, turn))? else {
                 return Err(damaged("its manifest is missing"));

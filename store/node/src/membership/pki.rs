@@ -42,7 +42,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 /// A starting node renews its certificate if less than a third of this time is left.
 const NODE_LIFETIME: Duration = Duration::from_secs(3 * 365 * 24 * 3600);
-/// Default for client certificates.
+/// Lifetime of `Node::client_identity`, which is issued at each start and not renewed afterwards.
 pub(crate) const CLIENT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Tolerated difference between clocks.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
@@ -194,6 +194,12 @@ impl Pki {
         // Keys are written before certificates, so a certificate implies its key.
         let (ca_key, ca_cert) = match read_pem(&dir.join(CA_CERT))? {
             Some(cert) => (require_pem(&dir.join(CA_KEY))?, cert),
+            // A new authority would replace the cluster's key, and no peer would trust this node.
+            None if dir.join(NODE_CERT).exists() => {
+                let path = dir.join(CA_CERT);
+                let text = format!("{} is missing; copy it from another node", path.display());
+                return Err(StoreError::Damaged(text));
+            }
             None => {
                 let (key, cert) = create_authority()?;
                 write_pem(&dir, CA_KEY, &key)?;
@@ -481,6 +487,17 @@ fn write_pem(dir: &Path, name: &str, text: &str) -> Result<(), StoreError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_that_lost_its_authority_makes_no_new_one() {
+        let data = tempfile::tempdir().unwrap();
+        let pki = Pki::open(data.path(), NodeId(1)).unwrap();
+        let dir = open_dir(data.path()).unwrap();
+        std::fs::remove_file(dir.join(CA_CERT)).unwrap();
+        let reopened = Pki::open(data.path(), NodeId(1));
+        assert!(matches!(reopened, Err(StoreError::Damaged(_))));
+        assert_eq!(require_pem(&dir.join(CA_KEY)).unwrap(), pki.ca_key);
+    }
 
     #[test]
     fn certificate_names_its_holder_and_is_renewed_in_time() {

@@ -2,19 +2,21 @@
 //!
 //! It runs as an ordinary job, so it can do what its user can do and no more, and the inspector
 //! sees its writes. Results go to stdout, as bytes or as the JSON of `tidepool_proto::api::files`.
-//! After a failure, stderr has the reason and the exit code is the error number.
+//! After a failure, stderr has the reason and the exit code is the error number, or `EINVAL` if the
+//! error has none.
 
 mod listing;
 mod watch;
 
 use crate::users::expand_home;
 use listing::Lister;
+use std::error::Error;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use watch::Watcher;
@@ -31,9 +33,16 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let Err(e) = resolve_path(path).and_then(|path| carry_out(operation, &path, options)) else {
         return ExitCode::SUCCESS;
     };
+    let e = find_cause(&e);
     // One write, unlike `eprintln!`, so that the host gets the message in one piece.
     let _ = io::stderr().write_all(format!("cannot {operation} {path}: {e}\n").as_bytes());
     ExitCode::from(e.raw_os_error().unwrap_or(libc::EINVAL) as u8)
+}
+
+/// Returns the innermost error of the system, which `tar` wraps in errors of its own.
+fn find_cause(e: &io::Error) -> &io::Error {
+    let chain = std::iter::successors(e.source(), |&e| e.source());
+    chain.filter_map(|e| e.downcast_ref()).last().unwrap_or(e)
 }
 
 fn carry_out(operation: &str, path: &Path, options: &[&str]) -> io::Result<()> {
@@ -47,6 +56,7 @@ fn carry_out(operation: &str, path: &Path, options: &[&str]) -> io::Result<()> {
         ("read", []) => read_file(path),
         ("pack", []) => pack_dir(path),
         ("write", []) => write_file(path, None).and_then(|()| print_info(path)),
+        // `mode` is decimal: 420 is 0o644.
         ("write", [mode]) => write_file(path, Some(parse(mode)?)).and_then(|()| print_info(path)),
         ("unpack", []) => unpack_dir(path).and_then(|()| print_info(path)),
         ("mkdir", []) => {
@@ -132,13 +142,36 @@ fn pack_dir(path: &Path) -> io::Result<()> {
         for entry in fs::read_dir(path.join(&dir))? {
             let entry = entry?;
             let (name, kind) = (dir.join(entry.file_name()), entry.file_type()?);
-            if kind.is_file() || kind.is_dir() || kind.is_symlink() {
+            if kind.is_file() {
+                pack_file(&mut archive, &entry.path(), &name)?;
+            } else if kind.is_dir() || kind.is_symlink() {
                 archive.append_path_with_name(entry.path(), &name)?;
             }
             dirs.extend(kind.is_dir().then_some(name));
         }
     }
     archive.into_inner()?.flush()
+}
+
+/// Adds a file with the length that it has now. `tar` would copy a growing file to its new end, and
+/// so break the archive.
+fn pack_file(archive: &mut tar::Builder<impl Write>, path: &Path, name: &Path) -> io::Result<()> {
+    let mut file = open_regular(path, File::options().read(true))?;
+    let found = file.metadata()?;
+    let has_holes = found.blocks() * 512 < found.len();
+    if has_holes {
+        // `tar` leaves the holes out, and then copies fixed ranges.
+        return archive.append_file(name, &mut file);
+    }
+    let mut header = tar::Header::new_gnu();
+    header.set_metadata(&found);
+    let mut content = file.take(found.len());
+    archive.append_data(&mut header, name, &mut content)?;
+    if content.limit() > 0 {
+        let text = format!("{} shrank while it was read", name.display());
+        return Err(io::Error::other(text));
+    }
+    Ok(())
 }
 
 fn unpack_dir(path: &Path) -> io::Result<()> {
@@ -174,5 +207,60 @@ fn remove_path(path: &Path) -> io::Result<()> {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         _ => fs::remove_file(path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Appends to a file whenever the archive is written to.
+    struct Grower(File, Vec<u8>);
+
+    impl Write for Grower {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            if self.1.len() < 4096 {
+                self.0.write_all(&[b'x'; 600])?;
+            }
+            self.1.write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn file_that_grows_while_it_is_packed_leaves_the_archive_whole() {
+        let mut log = tempfile::NamedTempFile::new().unwrap();
+        log.write_all(b"first").unwrap();
+        let writer = log.as_file().try_clone().unwrap();
+        let mut archive = tar::Builder::new(Grower(writer, Vec::new()));
+        for name in ["a", "b"] {
+            pack_file(&mut archive, log.path(), Path::new(name)).unwrap();
+        }
+        let packed = archive.into_inner().unwrap().1;
+        let mut archive = tar::Archive::new(&packed[..]);
+        let entries = archive.entries().unwrap();
+        let names: Vec<_> = entries.map(|e| e.unwrap().path_bytes().to_vec()).collect();
+        assert_eq!(names, [b"a", b"b"]);
+    }
+
+    #[test]
+    fn failed_unpacking_has_the_error_number_of_its_cause() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("taken/inside")).unwrap();
+        let mut archive = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
+        header.set_size(0);
+        header.set_mode(0o644);
+        archive
+            .append_data(&mut header, "taken", io::empty())
+            .unwrap();
+        let packed = archive.into_inner().unwrap();
+        let e = tar::Archive::new(&packed[..])
+            .unpack(dir.path())
+            .unwrap_err();
+        assert_eq!(find_cause(&e).raw_os_error(), Some(libc::EISDIR), "{e:?}");
     }
 }

@@ -8,11 +8,12 @@ use super::sandbox_table::MAX_SANDBOXES;
 pub struct InspectorOptions {
     /// The probe set to use. None uses the first one that works on this host.
     pub probe_set: Option<ProbeSet>,
-    /// Dirty inodes of one sandbox between two of its readings. Beyond this limit a reading
-    /// reports [`FileEffects::Everything`](crate::FileEffects::Everything).
+    /// About how many dirty inodes one reading lists before it reports
+    /// [`FileEffects::Everything`](crate::FileEffects::Everything).
     ///
-    /// The kernel-side log has room for twice as many, 32 bytes each. One sandbox gets at most half
-    /// of it between two drains, so that the others keep room.
+    /// Also the entries, repeats included, that one sandbox may log between two drains. A drain
+    /// empties the kernel's logs, at a reading or by `Inspector::pump`. The log has room for twice
+    /// as many entries of 32 bytes, so that other sandboxes keep room.
     pub max_dirty_inodes: u32,
     /// Sandboxes registered at the same time, at most 2048.
     pub max_sandboxes: u32,

@@ -23,10 +23,12 @@ use crate::ops::{
 type Half = fn(&mut CaseState) -> Result<()>;
 
 pub(crate) struct Case {
+    /// The test of the `syscalls` set skips names that contain `mapping`, `store` or `io_uring`.
     pub(crate) name: &'static str,
     pub(crate) prepare: Half,
     pub(crate) act: Half,
-    /// Relative to the case's directory; "." is that directory.
+    /// Relative to the case's directory; "." is that directory. Other paths in it may be dirty too,
+    /// except `still`.
     pub(crate) dirty: &'static [&'static str],
 }
 

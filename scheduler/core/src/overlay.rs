@@ -2,6 +2,8 @@
 //!
 //! An entry of the upper hides the one of the image. A whiteout, the mark of a removed name, does
 //! so too and is itself invisible. Two directories are seen as one, unless the upper's is opaque.
+//! Sandboxes are mounted with `redirect_dir=off,metacopy=off`, so no entry of the upper refers to
+//! another path, or to data in the image.
 
 use std::collections::BTreeMap;
 

@@ -123,6 +123,7 @@ impl From<tidepool_runtime::SandboxError> for HostError {
             S::Exists(_) => ErrorKind::Conflict,
             S::NotFound(_) => ErrorKind::NotFound,
             S::NotRunning(_)
+            | S::Exhausted(_)
             | S::MissingRuntime { .. }
             | S::MissingCriu { .. }
             | S::MissingInit(_) => ErrorKind::Unavailable,

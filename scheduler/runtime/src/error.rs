@@ -11,6 +11,9 @@ pub enum SandboxError {
     /// A name, path or setting is invalid.
     #[error("{0}")]
     Invalid(String),
+    /// This host has no free id range or address. A retry may work.
+    #[error("{0}")]
+    Exhausted(String),
     /// A sandbox of this name exists on this host.
     #[error("a sandbox named {0} already exists on this host")]
     Exists(String),
@@ -41,7 +44,7 @@ pub enum SandboxError {
         "this host lacks the init program {0} of the sandbox; run the Tidepool version that created it once to install it"
     )]
     MissingInit(String),
-    /// Processes could not be dumped. The sandbox goes on.
+    /// Processes could not be dumped. The sandbox goes on, unless they were killed meanwhile.
     #[error("cannot checkpoint the processes: {reason}")]
     Dump {
         /// The explained reason.
@@ -87,7 +90,7 @@ pub enum SandboxError {
         #[source]
         source: io::Error,
     },
-    /// Init cannot be reached, or does not hold the key.
+    /// Init cannot be reached, the connection broke, or init failed to authenticate itself.
     #[error("the sandbox's init: {0}")]
     Init(String),
     /// Init refused a request.

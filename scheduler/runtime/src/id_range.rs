@@ -33,7 +33,7 @@ impl IdRange {
             Some(number) => Ok(Self {
                 first: FIRST_ID + number * Self::SIZE,
             }),
-            None => Err(SandboxError::Invalid(format!(
+            None => Err(SandboxError::Exhausted(format!(
                 "all {RANGES} id ranges of this machine are in use: stop a sandbox first"
             ))),
         }

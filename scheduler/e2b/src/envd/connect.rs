@@ -204,6 +204,7 @@ impl Codec {
         let binary = message.encode_to_vec();
         let Self::Json = self else { return binary };
         let message = DynamicMessage::decode(find_descriptor::<M>(), &binary[..]);
+        // JSON fails for a time outside the years 1 to 9999. `entries.rs` clamps file times.
         serde_json::to_vec(&message.expect("it has this type")).expect("its times are in range")
     }
 

@@ -1,11 +1,13 @@
 //! Captures one entry of a directory: its metadata and, for a file, its content.
 //!
-//! `walk` and `refresh` call it for each entry that they read.
+//! `walk` and `refresh` call it for each entry that they read. Restores, merges and the import of
+//! images also use `keeps_xattr`.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use rustix::fs::FileType;
+use rustix::io::Errno;
 use tidepool_proto::tree::{Content, Kind, MAX_TARGET, Meta};
 use tidepool_scheduler_core::chunking::Chunker;
 
@@ -127,15 +129,18 @@ impl CaptureContext<'_> {
         stat: &Stat,
         path: &[u8],
     ) -> Result<(Meta, Kind), CaptureError> {
-        let fd = sys::open_file(dir, name).map_err(|e| io_error("open", path, e))?;
+        let fd = sys::open_file(dir, name).map_err(|e| match e {
+            // A socket has taken the file's name.
+            Errno::NXIO => CaptureError::Changed {
+                path: display_path(path),
+            },
+            e => io_error("open", path, e),
+        })?;
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
-            // `nlink` may differ: the directory of a new or removed name reports that change.
             // `blocks` changes when data is written back.
             let now = Stat {
-                nlink: stat.nlink,
                 blocks: stat.blocks,
-                rdev: stat.rdev,
                 ..now
             };
             match now == *stat {
@@ -208,7 +213,13 @@ fn read_special_kind(
     match stat.kind {
         FileType::Symlink => {
             let target = rustix::fs::readlinkat(dir, name, Vec::new())
-                .map_err(|e| io_error("read link", path, e))?
+                .map_err(|e| match e {
+                    // It is no link any more.
+                    Errno::INVAL => CaptureError::Changed {
+                        path: display_path(path),
+                    },
+                    e => io_error("read link", path, e),
+                })?
                 .into_bytes();
             match target.len() {
                 1..=MAX_TARGET => Ok(Kind::Symlink { target }),

@@ -125,14 +125,16 @@ impl Departure<'_> {
         now.is_some_and(|now| now.holder == self.membership.id.0[..] && now.leaving.is_empty())
     }
 
-    /// Claims a sandbox that cannot move. Returns false if it must leave anyway.
+    /// Keeps a sandbox that cannot move or was moved back: claims it, and notes the new version of
+    /// its assignment. Returns false if it must leave anyway.
     async fn take_back(&self, sandbox: &Sandbox, state: &mut TurnState, reason: &str) -> bool {
         let Ok(running) = sandbox.running_here(state) else {
             return false;
         };
         let (membership, reason) = (self.membership, shorten(reason, MAX_REASON));
         let version = loop {
-            // A machine that will be taken away, or a lost lease, leaves no choice.
+            // A machine that will be taken away leaves no choice. Nor does a new registration: it
+            // may need our lock to end this copy, and no claim succeeds until it is done.
             if membership.last_call.is_announced()
                 || membership.lease.is_registering.load(Ordering::Acquire)
             {
@@ -154,7 +156,8 @@ impl Departure<'_> {
         true
     }
 
-    /// Tells the store that no copy runs here, until the store knows. Then wakes the new holder.
+    /// Tells the store that no copy runs here, then wakes the new holder. Retries while the store
+    /// is unavailable; another error is only logged.
     async fn report_left(&self, reason: &str) {
         let (client, me) = (&self.host.store.client, self.membership.id);
         loop {

@@ -6,12 +6,14 @@
 
 use std::ffi::OsString;
 use std::fs::File;
+use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use tidepool_runtime::SandboxFreezer;
 
 use crate::error::{Context, HostError, Result};
@@ -34,7 +36,7 @@ pub(crate) fn is_running(dir: &Path) -> Result<bool> {
     Ok(lock(dir)?.is_none())
 }
 
-/// Starts a guard, unless one is at work.
+/// Starts a guard, unless one is at work. Returns once it is ready to freeze.
 pub(crate) fn ensure_guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
     if is_running(dir)? {
         return Ok(());
@@ -42,10 +44,14 @@ pub(crate) fn ensure_guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
     let program = std::env::current_exe().context("finding this program")?;
     let mut guard = Command::new(program);
     guard.arg(ARGUMENT).arg(dir).arg(cgroup_parent);
-    guard.stdin(Stdio::null()).stdout(Stdio::null());
+    guard.stdin(Stdio::null()).stdout(Stdio::piped());
     // Signals of a terminal are for the daemon only.
     let mut guard = guard.process_group(0).spawn().context("starting it")?;
+    let mut ready = guard.stdout.take().expect("its stdout is a pipe");
     std::thread::spawn(move || guard.wait());
+    if ready.read_exact(&mut [0]).is_err() && !is_running(dir)? {
+        return Err(HostError::failed("it ended at once; see its error above"));
+    }
     Ok(())
 }
 
@@ -53,8 +59,11 @@ pub(crate) fn ensure_guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
 fn lock(dir: &Path) -> Result<Option<File>> {
     let path = dir.join(LOCK);
     let file = File::create(&path).context(format!("opening {}", path.display()))?;
-    let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-    Ok(locked.is_ok().then_some(file))
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(e) => Err(e).context(format!("locking {}", path.display())),
+    }
 }
 
 /// Runs a guard until nothing is left to guard.
@@ -82,6 +91,8 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
     if is_frozen {
         freezer.take_over()?;
     }
+    // Tells `ensure_guard` that this guard is ready. The daemon may be dead by now.
+    let _ = std::io::stdout().write_all(b"\n");
     let mut has_warned = false;
     let mut last_needed = Instant::now();
     while last_needed.elapsed() < IDLE {
@@ -92,15 +103,15 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
                 print_failure(lease.set_held(true));
                 is_frozen = true;
             }
-            match freezer.freeze_all() {
-                // No sandbox exists: the count includes those that were frozen before.
-                Ok(0) => {}
-                Ok(_) => last_needed = Instant::now(),
-                Err(e) if !has_warned => {
-                    has_warned = true;
-                    print_failure(Err(e.into()));
-                }
-                Err(_) => {}
+            let frozen = freezer.freeze_all();
+            // The count includes sandboxes that were frozen before. After an error, some may run.
+            if !matches!(frozen, Ok(0)) {
+                last_needed = Instant::now();
+            }
+            if let Err(e) = frozen
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                print_failure(Err(e.into()));
             }
             std::thread::sleep(FREEZE_AGAIN);
             continue;

@@ -101,9 +101,11 @@ pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Resu
         Ok(epoch) => epoch,
         Err(e) => {
             // If only the answer was lost, the sandbox exists. Keep its assignment then, so that
-            // `cluster/arrival.rs` deletes the sandbox.
-            if e.kind() != ErrorKind::Unavailable {
-                host.claims.forget_assignment(id).await?;
+            // `cluster/arrival.rs` deletes it. Without a cluster, the daemon's next start does.
+            if e.kind() != ErrorKind::Unavailable
+                && let Err(e) = host.claims.forget_assignment(id).await
+            {
+                tracing::debug!(sandbox = %id, error = %e, "cannot forget an assignment");
             }
             return Err(e.into());
         }

@@ -40,8 +40,8 @@ impl OpenJobs {
         self.0.entry(key).or_default().checkpoints = Some(checkpoints);
     }
 
-    /// Gives up an ended job's share in `checkpoints`, which stop with the last share. The job stays
-    /// open for its result.
+    /// Gives up an ended job's share in `checkpoints`, which stop with the last share. The job
+    /// stays open for its result.
     pub(crate) fn mark_ended(&mut self, key: &str) {
         if let Some(job) = self.0.get_mut(key) {
             job.checkpoints = None;

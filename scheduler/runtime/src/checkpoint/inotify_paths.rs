@@ -4,6 +4,7 @@
 //! CRIU searches for the name if it knows where to look, so `dump` gives it these paths.
 
 use crate::error::{Context, Result};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +18,8 @@ const MAX_ENTRIES: usize = 4_000_000;
 type Inode = (u64, u64);
 
 /// Finds paths inside the sandbox at or below which CRIU should search for watched files.
-/// Omits `/`, so a file gets no path if its first component has a space or the like.
+/// A path that CRIU's configuration cannot express is replaced by its nearest plain ancestor. If
+/// that is `/`, it is dropped, and CRIU may find no name.
 pub(super) fn find(pids: &[i32], root: &Path) -> Result<Vec<PathBuf>> {
     let watched: BTreeSet<Inode> = pids.iter().flat_map(|pid| read_watches(*pid)).collect();
     if watched.is_empty() {
@@ -62,7 +64,10 @@ fn kernel_device(dev: u64) -> u64 {
 
 fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> Result<Vec<PathBuf>> {
     let cannot_search = || format!("cannot search {} for watched files", root.display());
-    let device = kernel_device(fs::metadata(root).context(cannot_search)?.dev());
+    let top = fs::metadata(root).context(cannot_search)?;
+    let device = kernel_device(top.dev());
+    // CRIU finds the root by itself, and the walk below would search the whole tree for it.
+    watched.remove(&(device, top.ino()));
     let mut paths = Vec::new();
     let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
     watched.retain(|(dev, _)| *dev == device);
@@ -90,9 +95,9 @@ fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> Result<Vec<PathBuf>>
         // `/dev` and `/dev/shm` are file systems of their own: let CRIU search them.
         paths.push("/dev".into());
     }
-    // CRIU searches the last path first, and everything below it: so put deep paths last.
+    // CRIU searches the paths in order, each with everything below it: so put deep paths first.
     paths.retain(|p| p != Path::new("/"));
-    paths.sort_by_key(|p| p.components().count());
+    paths.sort_by_cached_key(|p| (Reverse(p.components().count()), p.clone()));
     paths.dedup();
     Ok(paths)
 }
@@ -133,7 +138,7 @@ mod tests {
         };
         let watched = BTreeSet::from([inode("a"), inode("a/b/file"), inode("c d/e")]);
         let found = find_below(dir.path(), watched).expect("searched");
-        assert_eq!(found, vec![PathBuf::from("/a"), "/a/b/file".into()]);
+        assert_eq!(found, vec![PathBuf::from("/a/b/file"), "/a".into()]);
         let found = find_below(dir.path(), BTreeSet::from([(1, 1)])).expect("searched");
         assert_eq!(found, vec![PathBuf::from("/dev")]);
     }

@@ -238,7 +238,7 @@ impl AddressPair {
 fn claim_address_pair(record: &Record) -> Result<u32> {
     let claimed = claims::claim(Path::new(CLAIMS_DIR), &record.netns, ADDRESS_PAIRS)?;
     claimed.ok_or_else(|| {
-        SandboxError::Invalid(format!(
+        SandboxError::Exhausted(format!(
             "all {ADDRESS_PAIRS} addresses for the networks of sandboxes are in use"
         ))
     })

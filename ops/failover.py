@@ -112,7 +112,7 @@ class Failover:
         self.hosts.append(host)
         host.start()
 
-    def wait_for_copies(self):
+    def wait_for_replicas(self):
         until = time.monotonic() + 120
         while self.hosts[0].call_json("status")["store"]["copies"] < HOSTS:
             if time.monotonic() > until:
@@ -139,7 +139,7 @@ class Failover:
             self.add_host()
         client = self.hosts[0]
         client.call_json("image", "import", "tasks", self.args.base, timeout=900)
-        self.wait_for_copies()
+        self.wait_for_replicas()
         self.wait_for_images()
         # The agent's client knows all hosts; the first that answers is asked.
         client = copy.copy(client)

@@ -120,7 +120,7 @@ impl FaultyCluster {
     fn revive_host(&mut self) {
         if let Some(dead) = self.dead.take() {
             self.fleet.host_mut(dead).start();
-            self.fleet.wait_for_copies(HOSTS as u64);
+            self.fleet.wait_for_replicas(HOSTS as u64);
         }
     }
 

@@ -57,7 +57,7 @@ impl Fleet {
             fleet.hosts.push(host);
         }
         fleet.hosts[0].import_small();
-        fleet.wait_for_copies(hosts.min(3) as u64);
+        fleet.wait_for_replicas(hosts.min(3) as u64);
         fleet
     }
 
@@ -129,7 +129,7 @@ impl Fleet {
     }
 
     /// Waits until all data of the store has at least `copies` replicas. Host 0 must run.
-    pub fn wait_for_copies(&self, copies: u64) {
+    pub fn wait_for_replicas(&self, copies: u64) {
         let since = Instant::now();
         loop {
             let status = self.hosts[0].cli(["status"]);

@@ -243,6 +243,8 @@ impl TestHost {
     pub fn command<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = Command::new(program("tidepool"));
         command
+            // It would override the socket, and send the command to a real cluster.
+            .env_remove("TIDEPOOL_HOSTS")
             .arg("--socket")
             .arg(self.socket())
             .arg("--json")

@@ -11,8 +11,9 @@
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`signals`]: a clean shutdown of long runs on a signal
 //!
-//! All helpers panic on failure, unless they return a `Result`. Dropping a [`TestHost`],
-//! [`StoreProcess`] or [`cluster::TestCluster`] removes all it created, also after a failed test.
+//! All helpers panic on failure, unless they return a `Result`. Dropping a [`TestHost`] or a
+//! [`cluster::TestCluster`] removes all it created, also after a failed test. Dropping a
+//! [`StoreProcess`] kills it and leaves its data to the caller.
 
 pub mod agents;
 pub mod api;
@@ -54,7 +55,8 @@ pub fn program(name: &str) -> PathBuf {
     })
 }
 
-/// Builds the small root file system if it does not exist, and returns its path.
+/// Returns the small root file system: `TIDEPOOL_TEST_ROOTFS`, which `ops/test` sets, or else the
+/// one that `ops/rootfs` builds.
 pub fn rootfs() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();
     ROOT.get_or_init(|| {

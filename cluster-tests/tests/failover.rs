@@ -54,7 +54,7 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
 
     // The restarted host accepts sandboxes again.
     fleet.host_mut(0).start();
-    fleet.wait_for_copies(3);
+    fleet.wait_for_replicas(3);
     fleet.host(0).cli(["sandbox", "move", "a", "host-0"]).json();
     let moved = fleet
         .host(holder)
@@ -71,7 +71,8 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
         "2\n"
     );
 
-    // A stopped sandbox belongs to nobody: any host restores or deletes it.
+    // `rm` without `--forget` only stops a sandbox. It then belongs to nobody: any host restores or
+    // deletes it.
     fleet.host(1).cli(["sandbox", "rm", "a"]).json();
     fleet.host(2).cli(["restore", "a"]).json();
     assert_eq!(host_of(fleet.host(1), "a"), 2);
@@ -202,7 +203,7 @@ fn write_picky_runc(path: &Path) {
 PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/runc:$PATH"
 case " $* " in *' restore '*)
     for argument; do
-        [ ! -d "$argument" ] || ! grep -rqs 'unrestor''able' "$argument" || exit 1
+        [ ! -d "$argument" ] || ! grep -rqs unrestorable "$argument" || exit 1
     done
 esac
 exec "${TIDEPOOL_RUNC:-runc}" "$@"
@@ -235,7 +236,7 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     assert_eq!(shown["arrival"]["turn"], 2, "{shown}");
     assert!(shown["arrival"]["went_back"].is_string(), "{shown}");
 
-    // While a host still tries the restore, a command gets the error of that try instead.
+    // Until all hosts have tried, a command may be refused as unavailable for another reason.
     wait_until("all hosts have tried", || {
         let refused = fleet.host(1).cli(["exec", "stays", "--", "true"]);
         assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
@@ -266,6 +267,7 @@ fn stranger_gets_neither_answers_nor_the_domain_key() {
         fleet.client(command.env("TIDEPOOL_IDENTITY", out))
     };
     assert_eq!(ask_as(&["user"]).json()[0]["name"], "small");
+    // Only hosts and users of the domain may connect. To others the host looks unavailable.
     assert_eq!(ask_as(&["operator"]).code, EXIT_UNAVAILABLE);
     for role in ["user", "host"] {
         assert_eq!(ask_as(&[role, "--domain", "b"]).code, EXIT_UNAVAILABLE);

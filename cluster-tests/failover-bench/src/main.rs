@@ -156,7 +156,7 @@ fn kill_host(
         None => report.wrong_states += 1,
     }
     fleet.host_mut(holder).start();
-    fleet.wait_for_copies(STORES as u64);
+    fleet.wait_for_replicas(STORES as u64);
 }
 
 /// Moves the sandbox to another host. Returns how long its process stood still.

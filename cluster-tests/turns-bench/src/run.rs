@@ -100,6 +100,7 @@ impl Run<'_> {
             let (socket, name) = (self.host.socket(), self.sandbox_name());
             behavior.before_thinking = Some(Arc::new(move || {
                 let mut command = Command::new(program("tidepool"));
+                command.env_remove("TIDEPOOL_HOSTS");
                 command.args(["checkpoint", "create", &name, "--socket"]);
                 // It fails if the kill comes meanwhile.
                 let _ = command.arg(&socket).output();

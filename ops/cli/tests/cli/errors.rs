@@ -78,6 +78,7 @@ fn missing_daemon_is_unavailable_with_a_hint_how_to_start_it() {
 fn socket_from_the_environment_is_used() {
     let server = Server::new([("/v1/sandboxes/web", Reply::json(sandbox("web", "running")))]);
     let run: Run = std::process::Command::new(env!("CARGO_BIN_EXE_tidepool"))
+        .env_remove("TIDEPOOL_HOSTS")
         .env("TIDEPOOL_SOCKET", server.socket())
         .args(["sandbox", "show", "web", "--json"])
         .output()

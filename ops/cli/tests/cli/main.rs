@@ -25,6 +25,9 @@ fn tidepool<I: AsRef<OsStr>>(
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidepool"));
     command
         .env_remove("TIDEPOOL_SOCKET")
+        .env_remove("TIDEPOOL_HOSTS")
+        .env_remove("TIDEPOOL_STORE")
+        .env_remove("TIDEPOOL_IDENTITY")
         .env("TERM", "xterm-test")
         .arg("--socket")
         .arg(socket)

@@ -44,7 +44,8 @@ pub const MAX_FRAME: usize = (16 << 20) + (64 << 10);
 pub const MAX_PUT_BYTES: usize = 8 << 20;
 /// A client puts at most this many bodies into one request.
 pub const MAX_PUT_BODIES: usize = 4096;
-/// The most names, ids or bodies in one list.
+/// The most names, ids or bodies in one list. Only lists in the collection's answers can be longer;
+/// see [`ANSWER_BYTES`].
 pub const MAX_NAMES: usize = 8192;
 /// A node ends a response after this many bytes of bodies or records; the client requests the rest.
 pub const ANSWER_BYTES: usize = 4 << 20;

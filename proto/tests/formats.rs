@@ -45,6 +45,7 @@ fn decode_as_every_format(bytes: &[u8]) {
     }
     let key = DomainKey::new([42; 32]);
     let _ = key.open(&key.name(b"x"), bytes);
+    let _ = TurnRecord::open(&key, bytes);
 }
 
 fn samples() -> Vec<Vec<u8>> {
@@ -84,7 +85,6 @@ proptest! {
     fn manifest_survives_round_trip(m in common::any_manifest()) {
         let bytes = m.encode();
         prop_assert_eq!(Manifest::decode(&bytes).unwrap(), m);
-        prop_assert_eq!(Manifest::id_of(&bytes), Manifest::id_of(&bytes.clone()));
     }
 
     #[test]
@@ -127,7 +127,8 @@ proptest! {
     #[test]
     fn arbitrary_bytes_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), versioned in any::<bool>()) {
         if versioned && !bytes.is_empty() {
-            bytes[0] = 1 + bytes[0] % 2;
+            // Formats use the versions 1 to 4.
+            bytes[0] = 1 + bytes[0] % 4;
         }
         decode_as_every_format(&bytes);
     }
@@ -148,9 +149,9 @@ proptest! {
             }
         }
         decode_as_every_format(&bytes);
-        // Samples from 4 on end in a checksum. Repair it, to test the checks behind it. This works
-        // only for the bare chunk bodies, from 6 on.
-        if which >= 4 && bytes.len() > 16 {
+        // Samples from 6 on are bare chunk bodies. Repair their checksum, to test the checks behind
+        // it.
+        if which >= 6 && bytes.len() > 16 {
             let at = bytes.len() - 16;
             let sum = blake3::hash(&bytes[..at]);
             bytes[at..].copy_from_slice(&sum.as_bytes()[..16]);

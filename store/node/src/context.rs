@@ -94,10 +94,11 @@ impl NodeContext {
     }
 
     /// Estimates the chunks of the whole cluster. Their names spread evenly over the shards.
-    pub(crate) fn estimate_all_chunks(&self) -> u64 {
+    /// Returns `None` if this node holds no shard.
+    pub(crate) fn estimate_all_chunks(&self) -> Option<u64> {
         let largest = self.read_local_shards().map(|shard| shard.chunks).max();
         let shards = self.shard_map.shard_groups().count() as u64;
-        largest.unwrap_or(0).saturating_mul(shards)
+        Some(largest?.saturating_mul(shards))
     }
 
     /// Reads the statistics of this node's shards. Skips damaged ones: the others still help.

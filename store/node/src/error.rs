@@ -6,20 +6,15 @@ use std::path::PathBuf;
 /// The reason why a node cannot start, or had to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("{path}: {source}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error("{path}: {cause}")]
+    Io { path: PathBuf, cause: io::Error },
     /// RocksDB cannot open the database: damage, a second process, or a full or failing disk.
-    #[error("database {path}: {source}")]
+    #[error("database {path}: {cause}")]
     Database {
         path: PathBuf,
-        #[source]
-        source: rocksdb::Error,
+        cause: rocksdb::Error,
     },
-    /// Stored data is damaged or inconsistent.
+    /// Stored data is damaged or inconsistent, or could not be read at the start.
     #[error("{0}")]
     Damaged(String),
     #[error("certificates: {0}")]
@@ -28,16 +23,17 @@ pub enum StoreError {
     Network(String),
     #[error("configuration: {0}")]
     Config(String),
-    /// The node stopped by itself, usually after a failed write.
+    /// The node gave up, at its start or later: a failed read or write, no leader in time, or a
+    /// failed thread. A running node reports every failure this way, damage too.
     #[error("the node stopped: {0}")]
     Stopped(String),
 }
 
 impl StoreError {
-    pub(crate) fn io(path: impl Into<PathBuf>, source: io::Error) -> Self {
+    pub(crate) fn io(path: impl Into<PathBuf>, cause: io::Error) -> Self {
         StoreError::Io {
             path: path.into(),
-            source,
+            cause,
         }
     }
 }

@@ -51,7 +51,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A running node.
+/// A running node. End it with [`Node::shutdown`]: dropping it leaves its threads running.
 pub struct Node {
     context: Arc<NodeContext>,
     threads: Vec<JoinHandle<()>>,
@@ -200,6 +200,7 @@ impl Node {
     }
 
     /// Signs a client certificate with the authority in a data directory. The node need not run.
+    /// Creates the directory and a new authority if there is none.
     pub fn issue_client(
         data_dir: &Path,
         role: Role,
@@ -280,6 +281,9 @@ async fn run_blocking<T: Send + 'static>(
         .map_err(|e| StoreError::Stopped(e.to_string()))?
 }
 
+/// Exists once the database is prepared, so that the loss of the database is noticed.
+const DATABASE_MARKER: &str = "has-database";
+
 /// An open data directory, without the bodies.
 struct DataDir {
     identity: Identity,
@@ -298,7 +302,12 @@ impl DataDir {
         let db = Db::open(&dir.join("db"))?;
         let (identity, shard_map) = Identity::open(dir, cfg.shards, &cfg.zone)?;
         let pki = Pki::open(dir, identity.node)?;
-        prepare_groups(&db, &identity, shard_map)?;
+        let marker = dir.join(DATABASE_MARKER);
+        let has_had_database = marker.exists();
+        prepare_groups(&db, &identity, shard_map, has_had_database)?;
+        if !has_had_database {
+            files::write_atomic(&marker, b"", 0o600)?;
+        }
         Ok(Self {
             identity,
             shard_map,
@@ -311,7 +320,12 @@ impl DataDir {
 
 /// Checks that the database belongs to the directory's cluster. Creates the groups of a new
 /// cluster.
-fn prepare_groups(db: &Db, identity: &Identity, shard_map: ShardMap) -> Result<(), StoreError> {
+fn prepare_groups(
+    db: &Db,
+    identity: &Identity,
+    shard_map: ShardMap,
+    has_had_database: bool,
+) -> Result<(), StoreError> {
     // Keys of raft logs begin with a group number. No group has this one.
     const CLUSTER_KEY: &[u8] = b"\xff\xff\xff\xffcluster";
     let damaged = |e: DbError| StoreError::Damaged(e.to_string());
@@ -323,6 +337,13 @@ fn prepare_groups(db: &Db, identity: &Identity, shard_map: ShardMap) -> Result<(
             )));
         }
         return compact_initial_entries(db, shard_map);
+    }
+    if has_had_database {
+        // It has forgotten its votes. The first node would even found the cluster a second time.
+        return Err(StoreError::Damaged(format!(
+            "the database in {} is lost; let this node join again with an empty directory",
+            db.path().display()
+        )));
     }
     // A node that joined starts without groups. A leader's first message creates each replica.
     let groups = shard_map.groups().filter(|_| identity.is_first());
@@ -336,7 +357,7 @@ fn prepare_groups(db: &Db, identity: &Identity, shard_map: ShardMap) -> Result<(
         .map_err(|e| StoreError::Stopped(e.to_string()))
 }
 
-/// See [`raft_log::compact_initial_entries`].
+/// Upgrades logs that older versions created; see [`raft_log::compact_initial_entries`].
 fn compact_initial_entries(db: &Db, shard_map: ShardMap) -> Result<(), StoreError> {
     let damaged = |e: DbError| StoreError::Damaged(e.to_string());
     let mut ops = Vec::new();

@@ -27,7 +27,7 @@ async fn node_is_created_and_issues_client_certificates() {
         assert!(made.status.success(), "{made:?}");
     }
     let issue = ["issue-client", "--out", out.to_str().unwrap()];
-    // The second run replaces the files of the first.
+    // A second run into the same directory succeeds too.
     for _ in 0..2 {
         assert!(run_store(&issue, &data).status.success());
     }
@@ -47,7 +47,23 @@ async fn node_is_created_and_issues_client_certificates() {
     );
     drop(client);
     assert!(node.terminate());
+}
 
+#[test]
+fn node_that_lost_its_database_does_not_start_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(run_store(&["init"], dir.path()).status.success());
+    std::fs::remove_dir_all(dir.path().join("db")).unwrap();
+    let again = run_store(&["init"], dir.path());
+    let said = String::from_utf8_lossy(&again.stderr);
+    assert!(
+        !again.status.success() && said.contains("is lost"),
+        "{again:?}"
+    );
+}
+
+#[test]
+fn version_is_printed_and_unknown_command_exits_with_2() {
     let version = Command::new(env!("CARGO_BIN_EXE_tidepool-store"))
         .arg("--version")
         .output()

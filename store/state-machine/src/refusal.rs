@@ -1,6 +1,8 @@
 //! Refusals of commands.
 //!
 //! A handler returns a [`Refusal`] instead of writes, and the raft core hands it to the proposer.
+//! The kind `Corruption` is an exception: it stops a replica that is not the only voter, since
+//! refusing alone would diverge. Never use it for bad input.
 
 use tidepool_proto::ErrorKind;
 use tidepool_proto::wire::WireError;

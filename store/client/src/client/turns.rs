@@ -68,7 +68,8 @@ impl Client {
         ))
     }
 
-    /// Returns the manifests of a sandbox by turn. Damaged ones are logged and left out.
+    /// Returns the manifests of a sandbox by turn. Rows that the store finds damaged are logged and
+    /// left out; a manifest that does not match its id fails the call.
     pub async fn manifests(
         &self,
         sandbox: SandboxId,
@@ -111,7 +112,8 @@ impl Client {
         Ok(none_if_not_found(self.call_for_record(op).await)?.map(|b| b.to_vec()))
     }
 
-    /// Returns at most `limit` turn records, beginning with turn `from`.
+    /// Returns at most `limit` turn records, from turn `from` on. Damaged ones are logged and left
+    /// out, so there may be gaps.
     pub async fn turns(
         &self,
         sandbox: SandboxId,

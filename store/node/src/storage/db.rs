@@ -129,12 +129,13 @@ impl Db {
         let cache = Cache::new_lru_cache(CACHE_BYTES);
         let families = ["default", RAFT, STATE, BODIES, SEGMENTS]
             .map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache)));
-        let rocks = RocksDb::open_cf_descriptors(&database_options(), path, families).map_err(
-            |source| StoreError::Database {
-                path: path.to_owned(),
-                source,
-            },
-        )?;
+        let rocks =
+            RocksDb::open_cf_descriptors(&database_options(), path, families).map_err(|cause| {
+                StoreError::Database {
+                    path: path.to_owned(),
+                    cause,
+                }
+            })?;
         let db = Self {
             rocks: Arc::new(rocks),
             path: Arc::new(path.to_owned()),

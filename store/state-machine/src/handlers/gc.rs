@@ -1,17 +1,17 @@
 //! Collection of unused chunks, in numbered rounds.
 //!
 //! Each group has a *round* and a *fence*. A commit carries the lowest round of all replies that it
-//! depends on. A collection of round R runs these steps:
+//! depends on. A collector *starts* in the meta group, which gives it the number R. Then:
 //!
-//! 1. **Begin** R in every group: pins, additions and removals carry R from now on.
+//! 1. **Begin** R in every group: pins, additions, reads and removals carry R from now on.
 //! 2. **Advance the fence** to R in every group: commits based on an older round are refused.
 //! 3. **Mark** every chunk that is reachable from the *roots*: manifests, turn records and images,
 //!    including those removed in round R or later.
 //! 4. **Sweep** every shard: delete unmarked chunks with a stamp before R.
-//! 5. **Purge** the records of everything that was removed before the fence.
+//! 5. **Purge** the records of what was removed before the fence, except tombstones.
 //!
 //! Rounds and fences only grow, and no fence is beyond its round. A late or repeated command
-//! changes nothing newer, so a collector may die at any step and two of them do no harm.
+//! at worst starts another round, so a collector may die at any step and two of them do no harm.
 //! `docs/design/10-chunk-collection.md` proves that no chunk in use is lost.
 
 use tidepool_proto::wire::{MAX_RECORD_NAME, array, split_names};
@@ -72,7 +72,8 @@ fn save_gc_state(gc: &GcState) -> HandlerResult {
     accept(build_gc_reply(gc), vec![write])
 }
 
-/// Gives a collector the number of the next round. The same token again gets the same round.
+/// Gives a collector the number of the next round. The same token gets the same round, until
+/// another collector starts one.
 pub(crate) fn start_round(state: &dyn KvRead, c: &op::StartRound) -> HandlerResult {
     let token = array::<16>(&c.token, "the token of a round must have 16 bytes")?;
     if token == [0; 16] {
@@ -161,7 +162,8 @@ pub(crate) fn sweep_chunks(state: &dyn KvRead, c: &op::Sweep) -> HandlerResult {
     accept(Reply::Swept { names, bytes }, writes)
 }
 
-/// Deletes the remaining records of everything that was removed before the fence.
+/// Deletes the remaining records of the listed sandboxes, checkpoints and images, if they were
+/// removed before the fence. Tombstones stay.
 pub(crate) fn purge_removed(state: &dyn KvRead, c: &op::Purge) -> HandlerResult {
     let fence = load_gc_state(state)?.fence;
     let mut writes = Vec::new();
@@ -247,6 +249,7 @@ fn purge_image(
             "the key of a removed image is shorter than its round",
         );
     };
+    // Only a bound: the tail is the round and a hash of the image.
     check_len(
         tail.len(),
         8 + MAX_RECORD_NAME,

@@ -20,7 +20,8 @@ pub(super) struct MarkSet {
 }
 
 impl MarkSet {
-    /// Creates a set for about `chunks` chunks. `salt` is random for each collection.
+    /// Creates a set for about `chunks` chunks. `salt` is random for each collection. If `chunks`
+    /// is far too low, the set fills up and nothing is swept, whatever the salt.
     pub(super) fn new(chunks: u64, salt: u64) -> Self {
         let bits = chunks
             .saturating_mul(BITS_PER_CHUNK)

@@ -16,6 +16,9 @@ use super::report::Progress;
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
+/// The size of the store if this node holds no shard to estimate it from. Its marks take 60 MiB.
+const ASSUMED_CHUNKS: u64 = 50_000_000;
+
 /// Number of chunks whose links are read together.
 const BATCH: usize = 512;
 
@@ -45,7 +48,7 @@ impl<'a> Marker<'a> {
         progress: &'a mut Progress,
         removed_checkpoints: &'a Bytes,
     ) -> Self {
-        let chunks = context.estimate_all_chunks();
+        let chunks = context.estimate_all_chunks().unwrap_or(ASSUMED_CHUNKS);
         Self {
             context,
             progress,

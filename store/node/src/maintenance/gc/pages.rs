@@ -1,8 +1,8 @@
 //! The parts of a group's state that a collection reads page by page: roots, links and old chunks.
 //!
-//! Pages come from different moments. This is safe because a group answers only after moving its
-//! fence: from then on, no commit can rely on anything older, and records that are removed between
-//! two pages still count as roots.
+//! Pages come from different moments. This is safe because, except in a dry run, a group gives
+//! roots and old chunks only after moving its fence: from then on, no commit can rely on anything
+//! older, and records that are removed between two pages still count as roots.
 //!
 //! The collecting node calls [`query_group`]; the API calls the readers when another node asks.
 
@@ -47,7 +47,8 @@ pub(super) async fn query_group(
     }
 }
 
-/// Counts the open uploads that began before a round, in the shards on this node.
+/// Counts the open uploads that began before a round, in the shards on this node. Ignores damaged
+/// rows: waiting for an upload only spares a second one.
 pub(super) fn count_open_sessions(
     context: &NodeContext,
     round: GcRound,
@@ -102,7 +103,8 @@ struct RootPage<'a> {
     group: GroupId,
     /// [`GcRound::NONE`] for a dry run.
     round: GcRound,
-    /// Checkpoints that count as removed, sorted.
+    /// Sorted ids of live checkpoints that a dry run treats as removed. Empty in a real run, which
+    /// would sweep their chunks.
     removed_checkpoints: Bytes,
     names: BytesMut,
     /// Number of records that added at least one name.

@@ -202,7 +202,9 @@ impl Sandbox {
         let paused = self
             .change_phase(|record| record.state().and(Some(Phase::Pausing)))
             .await;
-        if paused.is_err() {
+        // Only a running record's `end_ms` is a time-out. A pause that another request began stays
+        // due.
+        if paused.is_err() && before.phase == Phase::Running {
             let undone = self.update_record(|record| {
                 if record.phase == Phase::Pausing {
                     record.run_until(before.end_ms);

@@ -242,6 +242,9 @@ impl<'a> Restore<'a> {
         }
         host.publish_running(sandbox, state).await;
         sandbox.set_capture_error(None);
+        if let Some(death) = &mut sandbox.deaths.lock().last {
+            death.not_restored = None;
+        }
         let processes = target.manifest.processes.as_ref();
         Ok(RestoreInfo {
             sandbox: sandbox.info(),

@@ -17,7 +17,7 @@ use crate::sandbox::copy::SandboxCopy;
 
 /// The most bytes of the reason for a failure.
 const MAX_REASON: usize = 8192;
-/// The exit code of an init that has no file tool.
+/// An init from before the file tool finds no setup on stdin, and exits with this code.
 const NO_TOOL: i32 = 64;
 
 pub(crate) type FileResult<T> = Result<T, FileError>;
@@ -89,6 +89,7 @@ impl FileJob {
                 Some(JobEvent::Exited { status, .. }) => {
                     return check_exit(status, &self.reason).map(|()| None);
                 }
+                // The connection broke. No output is lost while a client is attached.
                 _ => {
                     let text = "the sandbox ended or moved during the request; repeat it";
                     return Err(HostError::new(ErrorKind::Unavailable, text).into());

@@ -34,10 +34,13 @@ fn user_of_the_host_cannot_run_setuid_program_of_a_sandbox() {
         assert!(!run.status.success(), "{}: {run:?}", program.display());
     }
     let mounts = std::fs::read_to_string("/proc/self/mounts").expect("the mounts");
-    let merged = dir.join("merged").display().to_string();
-    let root = mounts.lines().find(|line| line.contains(&merged));
-    let mount = root.expect("the sandbox's root is mounted");
-    assert!(mount.contains("nosuid,nodev"), "{mount}");
+    // The closed state directory stopped the user above. `nosuid` is a second barrier.
+    for name in ["disk", "merged"] {
+        let point = dir.join(name).display().to_string();
+        let is_there = |line: &&str| line.split(' ').nth(1) == Some(&point);
+        let mount = mounts.lines().find(is_there).expect("it is mounted");
+        assert!(mount.contains("nosuid,nodev"), "{mount}");
+    }
     for closed in [host.state(), host.dump_dir()] {
         let mode = std::fs::metadata(&closed).expect("a directory").mode();
         assert_eq!(mode & 0o777, 0o700, "{}", closed.display());

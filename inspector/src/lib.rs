@@ -51,8 +51,7 @@ pub use processes::thaw::{ThawBecause, ThawOutcome, ThawRan};
 pub use registry::Activity;
 pub use thaw_watch::ThawWatch;
 
-/// Memory-backed files and System V objects, which live in the process image.
+/// Memory-backed files, which live in the process image.
 pub mod memory {
-    pub use crate::environment::ipc::ipc_in_use;
     pub use crate::files::memory::MemoryFiles;
 }

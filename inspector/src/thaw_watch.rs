@@ -95,7 +95,7 @@ impl ThawWatch {
             }]));
         };
         Ok(match judge_thaw(&self.frozen, &calls, &now, ignore_tgid) {
-            // The first reading was taken in the middle of a change.
+            // A thread changed while `now` was read, so `now` is no safe baseline.
             ThawOutcome::Quiet { .. } if !are_equal(&now, &again, ignore_tgid) => {
                 ThawOutcome::Pending
             }

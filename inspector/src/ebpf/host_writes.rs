@@ -69,7 +69,7 @@ fn to_kernel_dev(st_dev: u64) -> u32 {
 pub(crate) struct HostWrites {
     shared: MappedArray<Outside>,
     uppers: HashMap<MapData, UpperKey, u32>,
-    /// The device of each upper in `uppers`.
+    /// One device for each `add_upper` not yet undone, also if another sandbox has its upper now.
     devices: Vec<u32>,
 }
 

@@ -66,14 +66,6 @@ fn read_ipc_namespace(init: u32) -> io::Result<PathBuf> {
     fs::read_link(format!("/proc/{init}/ns/ipc"))
 }
 
-/// Whether System V objects exist in the sandbox whose first process is `init`.
-///
-/// # Errors
-/// The sandbox's IPC namespace cannot be entered.
-pub fn ipc_in_use(init: u32) -> io::Result<bool> {
-    IpcLists::open(init)?.has_objects()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,12 +73,16 @@ mod tests {
     #[test]
     fn existing_shared_memory_is_found() {
         let pid = std::process::id();
+        let lists = match IpcLists::open(pid) {
+            // Entering a namespace needs root. `ops/test` runs this test as root.
+            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => return,
+            lists => lists.unwrap(),
+        };
+        assert!(lists.belong_to(pid).unwrap());
         // SAFETY: plain system calls on an object of our own, removed below.
         let id = unsafe { libc::shmget(libc::IPC_PRIVATE, 4096, 0o600) };
         assert!(id >= 0);
-        let lists = IpcLists::open(pid).unwrap();
-        assert!(lists.belong_to(pid).unwrap());
-        let seen = ipc_in_use(pid).and_then(|seen| Ok(seen && lists.has_objects()?));
+        let seen = lists.has_objects();
         // SAFETY: as above.
         unsafe { libc::shmctl(id, libc::IPC_RMID, std::ptr::null_mut()) };
         assert!(seen.unwrap());

@@ -42,7 +42,7 @@ impl Signals {
     }
 }
 
-/// Waits for a signal, for ever if `signal` is `None`.
+/// Waits for a signal, for ever if `signal` is `None`. `exec` also uses it for SIGWINCH.
 pub(crate) async fn next(signal: &mut Option<Signal>) {
     match signal {
         Some(signal) => {

@@ -27,7 +27,11 @@ pub(crate) enum ReadError<E> {
 
 impl<E> From<Errno> for ReadError<E> {
     fn from(e: Errno) -> Self {
-        ReadError::Io(e)
+        match e {
+            // A seek began beyond the end of the file.
+            Errno::NXIO => ReadError::Truncated,
+            e => ReadError::Io(e),
+        }
     }
 }
 
@@ -83,7 +87,7 @@ fn for_each_extent<E: From<Errno>>(
     while at < size {
         let data = match seek(fd, SeekFrom::Data(at)) {
             Ok(data) => data.min(size),
-            // No data follows: the rest is a hole.
+            // No data follows, or the file has shrunk: only a later `stat` tells which.
             Err(Errno::NXIO) => size,
             // The file system does not report holes.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => {

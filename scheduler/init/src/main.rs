@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         (Ok(n), Ok(setup)) if n <= Setup::MAX => setup,
         _ => return ExitCode::from(EXIT_BAD_SETUP),
     };
-    // The input contains the key.
+    // Clears a spare copy of the key. The server keeps its own, which jobs cannot read.
     input.fill(0);
     if sys::detach_stdio().is_err() {
         return ExitCode::from(EXIT_CANNOT_DETACH_STDIO);
@@ -54,7 +54,8 @@ fn main() -> ExitCode {
     };
     loop {
         if server.run_once().is_err() {
-            // Only `ppoll` can fail, for lack of memory. Wait, because an exit would end every job.
+            // Only `ppoll` can fail: for lack of memory, or if a job lowered init's limit of open
+            // files. Wait, because an exit would end every job.
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     }

@@ -76,7 +76,7 @@ try:
 except OSError: pass
 print(n < 256)
 sys.stdout.flush()
-os.system(\"kill -9 -1\")'";
+os.kill(-1, 9)'";
     assert!(String::from_utf8_lossy(&exec(&client, fork).await.stdout).contains("True"));
     assert_eq!(output(&client, "echo alive").await, "alive");
     let eat = "python3 -c 'x = bytearray(2 << 30)'";
@@ -115,7 +115,7 @@ for i in range(600):
 for s in held:
     try:
         s.settimeout(6)
-        while (got := s.recv(100)): assert len(got) < 40, got
+        assert s.recv(100) == b""
     except ConnectionError: pass
 print("done")'"#;
     assert_eq!(output(&client, attack).await, "done");
@@ -123,8 +123,8 @@ print("done")'"#;
     // Even root inside cannot read the memory or the environment of init, nor kill it.
     let peek = "python3 -c '
 for f in (\"mem\", \"environ\"):
-    try: open(\"/proc/1/\" + f, \"rb\").read(1); print(\"read\", f)
-    except OSError as e: print(e.errno)'; ls /proc/1/fd 2>&1 | wc -l; kill -9 1; kill -TERM 1; echo $$ > /dev/null";
+    try: open(\"/proc/1/\" + f, \"rb\"); print(\"read\", f)
+    except OSError as e: print(e.errno)'; kill -9 1; kill -TERM 1; echo $$ > /dev/null";
     let seen = output(&client, peek).await;
     assert!(!seen.contains("read"), "{seen}");
     assert_eq!(output(&client, "echo alive").await, "alive");
@@ -339,6 +339,8 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         "setsid sleep 1000 >/dev/null 2>&1 & setsid sleep 1001 > /tmp/x 2>&1 &",
     )
     .await;
+    let processes = host.runtime.processes(&name).await.expect("processes");
+    assert_eq!(processes.len(), 3, "init and two sleepers: {processes:?}");
     let (State::Running(created), layers) = (
         host.runtime.state(&name).await.expect("a state"),
         host.runtime.layers(&name).expect("layers"),
@@ -365,7 +367,8 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         .await
         .expect("destroying nothing is fine");
     let after = namespaces().expect("namespaces");
-    assert!(after.len() < before.len());
+    // Other tests add and remove namespaces meanwhile, so the numbers tell nothing.
+    assert!(before.iter().any(|name| !after.contains(name)));
     assert!(!layers.merged.exists() && layers.upper.exists());
     assert_eq!(host.leftovers(), Vec::<String>::new());
     // Its name and its layers can be used again.

@@ -108,7 +108,8 @@ struct World {
     alive: [bool; SLOTS],
     /// Actors stopped by a signal. They take no lines.
     stopped: [bool; SLOTS],
-    /// Descriptors and mappings that actors hold, assuming that the operations succeeded.
+    /// Descriptors and mappings that actors probably hold. Only a hint: closing clears no entry,
+    /// and shared memory and lost links set none.
     opened: [[bool; HELD as usize]; SLOTS],
     mapped: [[bool; HELD as usize]; SLOTS],
     launcher: Option<&'static str>,
@@ -123,7 +124,7 @@ pub(crate) struct Script {
     /// The model at the end of each turn that a fork or rollback may use.
     remembered: BTreeMap<usize, World>,
     turns: usize,
-    /// Turns with more output than a journal entry holds.
+    /// Turns whose output takes several chunks in the journal.
     large_output_turns: Vec<usize>,
     /// The last number from `next_unique`, which makes contents unique.
     made: u64,

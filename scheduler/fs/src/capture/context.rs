@@ -44,7 +44,7 @@ pub enum CaptureError {
         #[source]
         source: std::io::Error,
     },
-    /// The file changed while it was read.
+    /// An entry was changed, removed or replaced during the capture.
     #[error("{path} changed while it was captured; freeze the sandbox and capture it again")]
     Changed { path: String },
     /// A tree cannot hold this entry.
@@ -66,8 +66,10 @@ pub(crate) struct CaptureContext<'a> {
     pub(crate) hard_linked: HashMap<u64, Arc<Leaf>>,
     pub(crate) read_bytes: u64,
     pub(crate) read_files: u64,
+    /// Entries that were left out. Only the import of an image reports them.
     pub(crate) notes: Vec<String>,
-    /// If set, files of memory pages in the root are listed here instead of read.
+    /// Set for a CRIU dump: collects the names of the root's `pages-*.img` files, which the walk
+    /// skips and `dump` packs afterwards.
     pub(crate) page_images: Option<Vec<Vec<u8>>>,
 }
 

@@ -89,6 +89,7 @@ pub fn capture_dirty(
         Ok(index) => encode_tree(&mut ctx, index, Some(previous)),
         Err(RefreshError::Doubt(reason)) => {
             ctx.hard_linked.clear();
+            ctx.notes.clear();
             let mut captured = capture_open_dir(&mut ctx, fd.as_fd(), Some(previous))?;
             captured.full_walk = Some(reason);
             Ok(captured)

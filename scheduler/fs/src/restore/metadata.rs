@@ -21,7 +21,8 @@ pub(crate) struct UnopenedEntry<'a> {
     pub(crate) path: &'a [u8],
 }
 
-/// Sets the metadata of an open file or directory, except `meta.flags`. Removes no attributes.
+/// Sets the metadata of an open file or directory, except `meta.flags`. Attributes that `meta`
+/// lacks stay, apart from capabilities, which the change of owner clears.
 pub(crate) fn set_open(
     fd: BorrowedFd<'_>,
     meta: &Meta,
@@ -36,7 +37,7 @@ pub(crate) fn set_open(
     rustix::fs::futimens(fd, &mtime_of(meta)).map_err(|e| io_error("set times of", path, e))
 }
 
-/// Sets the metadata of an entry that must not be opened.
+/// Sets the metadata of an entry that must not be opened. Inherited ACLs stay.
 pub(crate) fn set_entry(
     entry: UnopenedEntry<'_>,
     meta: &Meta,

@@ -43,6 +43,7 @@ const PROGRAMS: &[&str] = &[
     "readlink",
     "rm",
     "seq",
+    "setsid",
     "sha256sum",
     "sleep",
     "stat",

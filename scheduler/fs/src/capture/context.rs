@@ -123,6 +123,9 @@ pub(crate) fn io_error(op: &'static str, path: &[u8], e: Errno) -> CaptureError 
     match e {
         // The entry was there a moment ago: it was removed or replaced.
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::STALE => CaptureError::Changed { path },
+        // A socket has taken the name of a file, or a link is no link any more.
+        Errno::NXIO if op == "open" => CaptureError::Changed { path },
+        Errno::INVAL if op == "read link" => CaptureError::Changed { path },
         // `sys::list_names` reports its own limit with this code.
         Errno::OVERFLOW if op == "list" => CaptureError::Unsupported {
             path,

@@ -7,7 +7,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use rustix::fs::FileType;
-use rustix::io::Errno;
 use tidepool_proto::tree::{Content, Kind, MAX_TARGET, Meta};
 use tidepool_scheduler_core::chunking::Chunker;
 
@@ -129,13 +128,7 @@ impl CaptureContext<'_> {
         stat: &Stat,
         path: &[u8],
     ) -> Result<(Meta, Kind), CaptureError> {
-        let fd = sys::open_file(dir, name).map_err(|e| match e {
-            // A socket has taken the file's name.
-            Errno::NXIO => CaptureError::Changed {
-                path: display_path(path),
-            },
-            e => io_error("open", path, e),
-        })?;
+        let fd = sys::open_file(dir, name).map_err(|e| io_error("open", path, e))?;
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
             // `blocks` changes when data is written back.
@@ -213,13 +206,7 @@ fn read_special_kind(
     match stat.kind {
         FileType::Symlink => {
             let target = rustix::fs::readlinkat(dir, name, Vec::new())
-                .map_err(|e| match e {
-                    // It is no link any more.
-                    Errno::INVAL => CaptureError::Changed {
-                        path: display_path(path),
-                    },
-                    e => io_error("read link", path, e),
-                })?
+                .map_err(|e| io_error("read link", path, e))?
                 .into_bytes();
             match target.len() {
                 1..=MAX_TARGET => Ok(Kind::Symlink { target }),

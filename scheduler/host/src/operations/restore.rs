@@ -106,11 +106,7 @@ impl<'a> Restore<'a> {
         let (host, sandbox) = (self.host, self.sandbox);
         // Check the target before the claim: a claimed sandbox starts even if this request fails.
         let target = self.find_target(request).await?;
-        let assignment = host
-            .claims
-            .claim_sandbox(sandbox.id, "restored here")
-            .await?;
-        sandbox.assignment.store(assignment, Ordering::Relaxed);
+        self.claim_sandbox().await?;
         // Discard the dead copy's files before fetching. If space is short, wait for their
         // deletion.
         host.launcher.tear_down(sandbox, state).await?;
@@ -152,11 +148,7 @@ impl<'a> Restore<'a> {
             return self.revive(&mut state, &newest).await;
         }
         // If another host has taken the sandbox over meanwhile, the claim fails.
-        let assignment = host
-            .claims
-            .claim_sandbox(sandbox.id, "restored here")
-            .await?;
-        sandbox.assignment.store(assignment, Ordering::Relaxed);
+        self.claim_sandbox().await?;
         if !target.is_newest {
             *sandbox.rolled_back.lock() = Some(state.epoch);
         }
@@ -164,6 +156,14 @@ impl<'a> Restore<'a> {
         let switched = self.switch_to(&mut state, target, staged);
         let switched = switched.await;
         switched.context(format!("restoring {}", sandbox.record.name))
+    }
+
+    /// Takes the right to run the sandbox here, and notes the version of its assignment.
+    async fn claim_sandbox(&self) -> Result<()> {
+        let (claims, sandbox) = (&self.host.claims, self.sandbox);
+        let assignment = claims.claim_sandbox(sandbox.id, "restored here").await?;
+        sandbox.assignment.store(assignment, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the result of a restore that a request with the same key did before.

@@ -13,19 +13,31 @@ static ADDRESSES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// A server outside that tells each client its address. It has a public address, 198.51.100.2, and
 /// a private one, 10.99.255.2.
 struct Outside {
-    name: String,
-    server: Child,
+    namespace: String,
+    link: String,
+    server: Option<Child>,
 }
 
 impl Outside {
     fn new() -> Self {
-        let name = unique("out").to_string();
-        let link = format!("tpx{}", std::process::id());
+        // Made first, so that a failed step leaves nothing behind.
+        let mut outside = Self {
+            namespace: unique("out").to_string(),
+            link: format!("tpx{}", std::process::id()),
+            server: None,
+        };
+        let (namespace, link) = (&outside.namespace, &outside.link);
         common::sh(&format!(
-            "ip netns add {name} && ip link add {link} type veth peer name eth0 netns {name} \
-             && ip addr add 198.51.100.1/30 dev {link} && ip link set {link} up \
-             && ip addr add 10.99.255.1/30 dev {link} && ip -n {name} addr add 10.99.255.2/30 dev eth0 \
-             && ip -n {name} addr add 198.51.100.2/30 dev eth0 && ip -n {name} link set eth0 up && ip -n {name} link set lo up"
+            "set -e
+             ip netns add {namespace}
+             ip link add {link} type veth peer name eth0 netns {namespace}
+             ip addr add 198.51.100.1/30 dev {link}
+             ip addr add 10.99.255.1/30 dev {link}
+             ip link set {link} up
+             ip -n {namespace} addr add 198.51.100.2/30 dev eth0
+             ip -n {namespace} addr add 10.99.255.2/30 dev eth0
+             ip -n {namespace} link set eth0 up
+             ip -n {namespace} link set lo up"
         ));
         let script = "import socket
 s = socket.create_server((\"\", 8000))
@@ -33,22 +45,30 @@ while True:
     peer, where = s.accept()
     peer.sendall(where[0].encode()); peer.close()";
         let server = Command::new("ip")
-            .args(["netns", "exec", &name, "/usr/bin/python3", "-c", script])
+            .args(["netns", "exec", namespace, "/usr/bin/python3", "-c", script])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .expect("a server");
-        Self { name, server }
+        outside.server = Some(server);
+        outside
     }
 }
 
 impl Drop for Outside {
     fn drop(&mut self) {
-        let _ = self.server.kill();
-        let _ = self.server.wait();
-        let _ = Command::new("ip")
-            .args(["netns", "del", &self.name])
-            .status();
+        if let Some(server) = &mut self.server {
+            let _ = server.kill();
+            let _ = server.wait();
+        }
+        // The kernel ends a namespace in the background. A link that went with it would keep its
+        // name and addresses into the next test.
+        for args in [
+            ["link", "del", &self.link],
+            ["netns", "del", &self.namespace],
+        ] {
+            let _ = Command::new("ip").args(args).status();
+        }
     }
 }
 

@@ -85,6 +85,12 @@ fn codex_outlives_kills() {
 
 #[test]
 #[ignore = "takes minutes: ops/test --long"]
+fn gemini_cli_outlives_kills() {
+    run_with_kills(&TestAgent::install("gemini"), Task::Server);
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn opencode_outlives_kills() {
     run_with_kills(&TestAgent::install("opencode"), Task::Server);
 }
@@ -181,7 +187,7 @@ fn send_request(host: &TestHost, line: &str, body: &str) -> String {
 fn agent_outside_gets_a_long_answer_again_after_a_restore_and_leaves_no_key() {
     let host = TestHost::new();
     let model = start_script(&"x".repeat(3 << 20));
-    let [url, _] = model.options();
+    let [url, ..] = model.options();
     host.cli(["sandbox", "create", "a", "small", "--agent=other", &url])
         .json();
     let ask = |rest: &str| {

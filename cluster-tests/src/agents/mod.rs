@@ -46,6 +46,7 @@ impl TestAgent {
                  -m scripted work",
                 &[],
             ),
+            "gemini" => ("gemini --yolo -m scripted -p work", &[]),
             "opencode" => (
                 "opencode run work",
                 &[OPENCODE_CONFIG, "OPENCODE_DISABLE_MODELS_FETCH=1"],
@@ -66,7 +67,8 @@ impl TestAgent {
             options: env.iter().map(|v| format!("--env={v}")).collect(),
             command: command.split(' ').map(str::to_owned).collect(),
         };
-        let keys = ["ANTHROPIC", "OPENAI"].map(|maker| format!("--env={maker}_API_KEY={API_KEY}"));
+        let keys = ["ANTHROPIC", "GEMINI", "OPENAI"]
+            .map(|maker| format!("--env={maker}_API_KEY={API_KEY}"));
         agent.options.extend(keys);
         agent
             .options

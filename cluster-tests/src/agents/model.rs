@@ -48,9 +48,10 @@ impl ScriptedModel {
     }
 
     /// Returns the options that give a sandbox this model.
-    pub fn options(&self) -> [String; 2] {
+    pub fn options(&self) -> [String; 3] {
         let port = self.port;
-        ["anthropic", "openai"].map(|name| format!("--model-url={name}=http://127.0.0.1:{port}"))
+        ["anthropic", "gemini", "openai"]
+            .map(|name| format!("--model-url={name}=http://127.0.0.1:{port}"))
     }
 
     /// Counts how often the model was asked for a step.

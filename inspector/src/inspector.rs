@@ -118,12 +118,8 @@ impl Inspector {
     ///
     /// Readings are correct without it. Called from time to time, it keeps a busy turn from
     /// overflowing the logs, which would make its reading report every file as changed.
-    ///
-    /// # Errors
-    /// None so far.
-    pub fn pump(&self) -> Result<(), InspectorError> {
+    pub fn pump(&self) {
         self.lock().drain_logs();
-        Ok(())
     }
 
     /// Reads all tasks of a sandbox with their scheduler counters. Takes no effects.

@@ -28,22 +28,22 @@ pub(crate) fn measure_storm(inodes: u64, pumped: bool, processor: Option<usize>)
 
     let stop = AtomicBool::new(false);
     let (cpu_us, slowest) = std::thread::scope(|scope| -> Result<_> {
-        let pump = scope.spawn(|| -> Result<f64> {
+        let pump = scope.spawn(|| {
             let mut slowest = 0.0f64;
             while pumped && !stop.load(Ordering::Relaxed) {
                 let began = Instant::now();
-                inspector.pump()?;
+                inspector.pump();
                 slowest = slowest.max(began.elapsed().as_secs_f64() * 1000.0);
                 std::thread::sleep(PUMP_INTERVAL);
             }
-            Ok(slowest)
+            slowest
         });
         let cpu_us = measure_cpu_us(&mut sandbox, &format!("storm {inodes}"));
         stop.store(true, Ordering::Relaxed);
         let slowest = pump
             .join()
             .map_err(|_| anyhow::anyhow!("the pump failed"))?;
-        Ok((cpu_us?, slowest?))
+        Ok((cpu_us?, slowest))
     })?;
     let (resident_after, maps_after) = (kernel::resident_bytes()?, kernel::map_bytes()?);
     let began = Instant::now();

@@ -200,13 +200,18 @@ impl Node {
     }
 
     /// Signs a client certificate with the authority in a data directory. The node need not run.
-    /// Creates the directory and a new authority if there is none.
     pub fn issue_client(
         data_dir: &Path,
         role: Role,
         valid: Duration,
     ) -> Result<ClientIdentity, StoreError> {
-        files::create_private_dir(data_dir)?;
+        // A mistyped path must not yield a certificate of a new authority, which no node trusts.
+        if !Pki::exists(data_dir) {
+            let dir = data_dir.display();
+            return Err(StoreError::Config(format!(
+                "no certificates of a store node can be read in {dir}"
+            )));
+        }
         let node = Identity::node_of(data_dir)?;
         Pki::open(data_dir, node)?.issue(role, valid)
     }

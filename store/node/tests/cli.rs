@@ -50,6 +50,16 @@ async fn node_is_created_and_issues_client_certificates() {
 }
 
 #[test]
+fn certificate_is_issued_only_from_the_directory_of_a_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, out) = (dir.path().join("mistyped"), dir.path().join("client"));
+    let issued = run_store(&["issue-client", "--out", out.to_str().unwrap()], &data);
+    let said = String::from_utf8_lossy(&issued.stderr);
+    assert!(said.contains("no certificates of a store node"), "{said}");
+    assert!(!issued.status.success() && !data.exists() && !out.exists());
+}
+
+#[test]
 fn node_that_lost_its_database_does_not_start_anew() {
     let dir = tempfile::tempdir().unwrap();
     assert!(run_store(&["init"], dir.path()).status.success());

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tidepool_proto::{ChunkName, DomainId, Epoch, SessionId, TurnNo};
 use tidepool_store_client::Client;
-use tidepool_store_node::{Node, Role};
+use tidepool_store_node::{Node, NodeConfig, Role};
 use tokio::task::JoinSet;
 
 const ROUNDS: u64 = 40;
@@ -106,6 +106,7 @@ async fn verify(client: &Client, acked: &Mutex<Acked>, round: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_data_survives_sigkill() {
     let dir = tempfile::tempdir().unwrap();
+    Node::init(&NodeConfig::embedded(dir.path())).unwrap();
     let identity = Node::issue_client(dir.path(), Role::Host(DomainId::default()), DAY).unwrap();
     let seed: u64 = rand::random();
     println!("seed {seed}");

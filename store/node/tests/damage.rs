@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use common::{DAY, Process, chunk, client, commit, fast, sandbox_id, session, start};
-use tidepool_proto::{DomainId, Epoch, ErrorKind, GcRound, GroupId};
+use tidepool_proto::{DomainId, Epoch, ErrorKind, GcRound, GroupId, TurnNo};
 use tidepool_store_client::Client;
 use tidepool_store_node::bodies::BodyStore;
 use tidepool_store_node::db::Db;
@@ -130,7 +130,7 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
             &keys::sandbox(&ids[0]),
             b"\x01nonsense",
         );
-        let key = keys::manifest(&ids[1], tidepool_proto::TurnNo(1));
+        let key = keys::manifest(&ids[1], TurnNo(1));
         let mut row = vec![1];
         row.extend_from_slice(&checkpoint.0);
         row.extend_from_slice(&manifest);
@@ -139,16 +139,20 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
         db.commit(batch, true).unwrap();
     }
     {
-        // A value with a wrong checksum.
+        // Values with a wrong checksum.
         let families = ["default", "raft", "state", "bodies", "segments"];
         let options = rocksdb::Options::default();
         let db = rocksdb::DB::open_cf(&options, dir.path().join("db"), families).unwrap();
         let state = db.cf_handle("state").unwrap();
-        let mut key = GroupId::META.0.to_be_bytes().to_vec();
-        key.extend(keys::image("i"));
-        let mut value = db.get_cf(&state, &key).unwrap().unwrap();
-        value[2] ^= 1;
-        db.put_cf(&state, &key, value).unwrap();
+        for (group, key) in [
+            (GroupId::META, keys::image("i")),
+            (map.of_sandbox(&ids[3]), keys::turn(&ids[3], TurnNo(2))),
+        ] {
+            let key = [&group.0.to_be_bytes()[..], &key].concat();
+            let mut value = db.get_cf(&state, &key).unwrap().unwrap();
+            value[2] ^= 1;
+            db.put_cf(&state, &key, value).unwrap();
+        }
     }
 
     let node = start(dir.path()).await;
@@ -161,6 +165,9 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
     corrupt(c.acquire_sandbox(ids[0], 0).await.unwrap_err());
     corrupt(c.manifest(ids[1], checkpoint).await.unwrap_err());
     corrupt(c.image("i").await.unwrap_err());
+    corrupt(c.turn(ids[3], TurnNo(2)).await.unwrap_err());
+    assert!(c.turn(ids[3], TurnNo(1)).await.unwrap().is_some());
+    assert!(c.turn(ids[3], TurnNo(9)).await.unwrap().is_none());
     // Lists skip only damaged records.
     let left: Vec<_> = c.sandboxes().await.unwrap().iter().map(|s| s.id).collect();
     assert!(left.len() == 3 && !left.contains(&ids[0]), "{left:?}");
@@ -197,8 +204,8 @@ fn newest_log(db: &Path) -> PathBuf {
 async fn torn_log_opens_and_damaged_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let db = dir.path().join("db");
-    let identity = Node::issue_client(dir.path(), Role::Host(DomainId::default()), DAY).unwrap();
     let mut store = Process::start(dir.path(), 64);
+    let identity = Node::issue_client(dir.path(), Role::Host(DomainId::default()), DAY).unwrap();
     let c = Client::connect(fast(store.addr, identity.clone()))
         .await
         .unwrap();

@@ -232,8 +232,8 @@ async fn failing_disk_stops_node_and_loses_nothing_acknowledged() {
     );
     let disk = small_ext4(&back.0, 600);
     let data = disk.0.join("data");
-    let identity = Node::issue_client(&data, Role::Host(DomainId::default()), DAY).unwrap();
     let mut store = Process::start(&data, 8);
+    let identity = Node::issue_client(&data, Role::Host(DomainId::default()), DAY).unwrap();
     let c = Client::connect(fast(store.addr, identity.clone()))
         .await
         .unwrap();

@@ -42,9 +42,8 @@ impl Store {
             let turn: u64 = turn
                 .parse()
                 .map_err(|_| HostError::invalid(format!("{which:?} is not a turn such as @3")))?;
-            let records = self.client.turns(id, TurnNo(turn), 1).await?;
-            let record = records.first().map(|stored| self.open_turn(stored));
-            let record = record.transpose()?;
+            let stored = self.client.turn(id, TurnNo(turn)).await?;
+            let record = stored.map(|stored| self.open_turn(&stored)).transpose()?;
             let record = record
                 .filter(|r| r.turn.0 == turn)
                 .ok_or_else(|| HostError::not_found(format!("there is no turn {turn}")))?;

@@ -188,6 +188,10 @@ pub(crate) struct Pki {
 }
 
 impl Pki {
+    pub(crate) fn exists(data: &Path) -> bool {
+        data.join(DIR).is_dir()
+    }
+
     /// Reads the certificates of node `node`. Creates missing ones and renews the node's own.
     pub(crate) fn open(data: &Path, node: NodeId) -> Result<Self, StoreError> {
         let dir = open_dir(data)?;

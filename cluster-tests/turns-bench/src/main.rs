@@ -18,8 +18,8 @@ use tidepool_cluster_tests::signals::stop_on_signals;
 struct Arguments {
     #[command(subcommand)]
     mode: Option<Mode>,
-    /// The agent: claude, codex, gemini, opencode, mini-swe-agent, or other for a small Python loop.
-    /// Subcommands ignore this.
+    /// The agent: claude, codex, gemini, opencode, mini-swe-agent, or other for a small Python
+    /// loop. Subcommands ignore this.
     #[arg(long, default_value = "claude")]
     agent: String,
     /// Pairs of runs for each latency of the model. One takes about three minutes.

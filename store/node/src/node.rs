@@ -205,15 +205,13 @@ impl Node {
         role: Role,
         valid: Duration,
     ) -> Result<ClientIdentity, StoreError> {
-        // A mistyped path must not yield a certificate of a new authority, which no node trusts.
-        if !Pki::exists(data_dir) {
-            let dir = data_dir.display();
+        let Some(identity) = Identity::read(data_dir)? else {
             return Err(StoreError::Config(format!(
-                "no certificates of a store node can be read in {dir}"
+                "{} is not the data directory of a store node",
+                data_dir.display()
             )));
-        }
-        let node = Identity::node_of(data_dir)?;
-        Pki::open(data_dir, node)?.issue(role, valid)
+        };
+        Pki::open(data_dir, identity.node)?.issue(role, valid)
     }
 
     /// Returns the address that the node serves on.
@@ -306,7 +304,7 @@ impl DataDir {
         // Opened first: the database's lock keeps a second process out.
         let db = Db::open(&dir.join("db"))?;
         let (identity, shard_map) = Identity::open(dir, cfg.shards, &cfg.zone)?;
-        let pki = Pki::open(dir, identity.node)?;
+        let pki = Pki::open_or_create(dir, identity.node)?;
         let marker = dir.join(DATABASE_MARKER);
         let has_had_database = marker.exists();
         prepare_groups(&db, &identity, shard_map, has_had_database)?;

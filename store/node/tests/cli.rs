@@ -53,10 +53,17 @@ async fn node_is_created_and_issues_client_certificates() {
 fn certificate_is_issued_only_from_the_directory_of_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let (data, out) = (dir.path().join("mistyped"), dir.path().join("client"));
-    let issued = run_store(&["issue-client", "--out", out.to_str().unwrap()], &data);
-    let said = String::from_utf8_lossy(&issued.stderr);
-    assert!(said.contains("no certificates of a store node"), "{said}");
-    assert!(!issued.status.success() && !data.exists() && !out.exists());
+    let refusal = || {
+        let issued = run_store(&["issue-client", "--out", out.to_str().unwrap()], &data);
+        assert!(!issued.status.success() && !out.exists());
+        String::from_utf8_lossy(&issued.stderr).into_owned()
+    };
+    assert!(refusal().contains("not the data directory of a store node"));
+    assert!(!data.exists());
+
+    std::fs::create_dir_all(data.join("pki")).unwrap();
+    assert!(refusal().contains("not the data directory of a store node"));
+    assert_eq!(std::fs::read_dir(data.join("pki")).unwrap().count(), 0);
 }
 
 #[test]

@@ -114,9 +114,4 @@ impl Identity {
         files::write_atomic(&data.join(FILE), &text, 0o600)?;
         Ok(identity)
     }
-
-    /// Returns the directory's node id, or a first node's id if it is new.
-    pub(crate) fn node_of(data: &Path) -> Result<NodeId, StoreError> {
-        Ok(Self::read(data)?.map_or(FIRST_NODE, |i| i.node))
-    }
 }

@@ -188,29 +188,28 @@ pub(crate) struct Pki {
 }
 
 impl Pki {
-    pub(crate) fn exists(data: &Path) -> bool {
-        data.join(DIR).is_dir()
+    /// Like [`Pki::open`], but first creates an authority in a directory without certificates.
+    pub(crate) fn open_or_create(data: &Path, node: NodeId) -> Result<Self, StoreError> {
+        let dir = open_dir(data)?;
+        // A node that has lost `ca.pem` gets no new authority, because no peer would trust it.
+        if !dir.join(CA_CERT).exists() && !dir.join(NODE_CERT).exists() {
+            let (key, cert) = create_authority()?;
+            write_pem(&dir, CA_KEY, &key)?;
+            write_pem(&dir, CA_CERT, &cert)?;
+        }
+        Self::open(data, node)
     }
 
-    /// Reads the certificates of node `node`. Creates missing ones and renews the node's own.
+    /// Reads the certificates of node `node`. Signs the node's own if it is missing or old.
     pub(crate) fn open(data: &Path, node: NodeId) -> Result<Self, StoreError> {
-        let dir = open_dir(data)?;
-        // Keys are written before certificates, so a certificate implies its key.
-        let (ca_key, ca_cert) = match read_pem(&dir.join(CA_CERT))? {
-            Some(cert) => (require_pem(&dir.join(CA_KEY))?, cert),
-            // A new authority would replace the cluster's key, and no peer would trust this node.
-            None if dir.join(NODE_CERT).exists() => {
-                let path = dir.join(CA_CERT);
-                let text = format!("{} is missing; copy it from another node", path.display());
-                return Err(StoreError::Damaged(text));
-            }
-            None => {
-                let (key, cert) = create_authority()?;
-                write_pem(&dir, CA_KEY, &key)?;
-                write_pem(&dir, CA_CERT, &cert)?;
-                (key, cert)
-            }
+        let dir = data.join(DIR);
+        let Some(ca_cert) = read_pem(&dir.join(CA_CERT))? else {
+            let path = dir.join(CA_CERT);
+            let text = format!("{} is missing; copy it from another node", path.display());
+            return Err(StoreError::Damaged(text));
         };
+        // Keys are written before certificates, so a certificate implies its key.
+        let ca_key = require_pem(&dir.join(CA_KEY))?;
         let valid = match read_pem(&dir.join(NODE_CERT))? {
             Some(cert) if is_fresh(&cert)? => Some((require_pem(&dir.join(NODE_KEY))?, cert)),
             _ => None,
@@ -495,10 +494,10 @@ mod tests {
     #[test]
     fn node_that_lost_its_authority_makes_no_new_one() {
         let data = tempfile::tempdir().unwrap();
-        let pki = Pki::open(data.path(), NodeId(1)).unwrap();
+        let pki = Pki::open_or_create(data.path(), NodeId(1)).unwrap();
         let dir = open_dir(data.path()).unwrap();
         std::fs::remove_file(dir.join(CA_CERT)).unwrap();
-        let reopened = Pki::open(data.path(), NodeId(1));
+        let reopened = Pki::open_or_create(data.path(), NodeId(1));
         assert!(matches!(reopened, Err(StoreError::Damaged(_))));
         assert_eq!(require_pem(&dir.join(CA_KEY)).unwrap(), pki.ca_key);
     }
@@ -506,7 +505,7 @@ mod tests {
     #[test]
     fn certificate_names_its_holder_and_is_renewed_in_time() {
         let dir = tempfile::tempdir().unwrap();
-        let pki = Pki::open(dir.path(), NodeId(3)).unwrap();
+        let pki = Pki::open_or_create(dir.path(), NodeId(3)).unwrap();
         let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let me = Caller::from_certificate(&der(&pki.node_cert)).unwrap();
         assert_eq!((&me.role, me.node()), (&Role::Store, Some(NodeId(3))));
@@ -535,7 +534,7 @@ mod tests {
     #[test]
     fn host_certificate_without_domain_is_for_the_default_one() {
         let dir = tempfile::tempdir().unwrap();
-        let pki = Pki::open(dir.path(), NodeId(1)).unwrap();
+        let pki = Pki::open_or_create(dir.path(), NodeId(1)).unwrap();
         let params = certificate_params("client", "host", DAY).unwrap();
         let key = KeyPair::generate().unwrap();
         let cert = sign(params, &key, &pki.ca_cert, &pki.ca_key).unwrap();
@@ -546,7 +545,7 @@ mod tests {
     #[test]
     fn signed_certificate_takes_only_the_key_of_its_request() {
         let dir = tempfile::tempdir().unwrap();
-        let pki = Pki::open(dir.path(), NodeId(1)).unwrap();
+        let pki = Pki::open_or_create(dir.path(), NodeId(1)).unwrap();
         let key = KeyPair::generate().unwrap();
         let der = SigningRequest::create(&key).unwrap();
         let request = SigningRequest::read(&der).unwrap();

@@ -145,7 +145,7 @@ async fn wait_until(what: &str, mut f: impl FnMut() -> bool) {
 /// Creates the certificates of two nodes of one cluster.
 fn create_two_pkis(dir: &Path) -> (Pki, Pki) {
     let (a, b) = (dir.join("1"), dir.join("2"));
-    let one = Pki::open(&a, ONE).unwrap();
+    let one = Pki::open_or_create(&a, ONE).unwrap();
     let key = Pki::joining_key(&b).unwrap();
     let csr = SigningRequest::read(&SigningRequest::create(&key).unwrap()).unwrap();
     let cert = one.sign_node(&csr, TWO).unwrap();

@@ -165,9 +165,10 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
     corrupt(c.acquire_sandbox(ids[0], 0).await.unwrap_err());
     corrupt(c.manifest(ids[1], checkpoint).await.unwrap_err());
     corrupt(c.image("i").await.unwrap_err());
-    corrupt(c.turn(ids[3], TurnNo(2)).await.unwrap_err());
-    assert!(c.turn(ids[3], TurnNo(1)).await.unwrap().is_some());
-    assert!(c.turn(ids[3], TurnNo(9)).await.unwrap().is_none());
+    let find_turn = |number| c.turn_by_number(ids[3], TurnNo(number));
+    corrupt(find_turn(2).await.unwrap_err());
+    assert!(find_turn(1).await.unwrap().is_some());
+    assert_eq!(find_turn(9).await.unwrap(), None);
     // Lists skip only damaged records.
     let left: Vec<_> = c.sandboxes().await.unwrap().iter().map(|s| s.id).collect();
     assert!(left.len() == 3 && !left.contains(&ids[0]), "{left:?}");

@@ -60,6 +60,8 @@ async fn host_neither_reads_nor_changes_sandboxes_and_images_of_another_domain()
     assert!(turns.is_empty());
     let turn = stranger.turn_by_key(SANDBOX, "key-1").await.unwrap();
     assert_eq!(turn, None);
+    let turn = stranger.turn_by_number(SANDBOX, TurnNo(1)).await.unwrap();
+    assert_eq!(turn, None);
     assert_eq!(stranger.kept(SANDBOX).await.unwrap(), []);
     assert_eq!(stranger.image("image").await.unwrap(), None);
     assert_eq!(stranger.images().await.unwrap(), []);

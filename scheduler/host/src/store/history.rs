@@ -42,7 +42,7 @@ impl Store {
             let turn: u64 = turn
                 .parse()
                 .map_err(|_| HostError::invalid(format!("{which:?} is not a turn such as @3")))?;
-            let stored = self.client.turn(id, TurnNo(turn)).await?;
+            let stored = self.client.turn_by_number(id, TurnNo(turn)).await?;
             let record = stored.map(|stored| self.open_turn(&stored)).transpose()?;
             let record = record
                 .filter(|r| r.turn.0 == turn)

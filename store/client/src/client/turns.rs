@@ -112,26 +112,17 @@ impl Client {
         Ok(none_if_not_found(self.call_for_record(op).await)?.map(|b| b.to_vec()))
     }
 
-    /// Returns the record of one turn. Fails if the store may have it in damaged form.
-    pub async fn turn(
+    /// Returns the record of the turn with this number.
+    pub async fn turn_by_number(
         &self,
         sandbox: SandboxId,
         turn: TurnNo,
     ) -> Result<Option<Vec<u8>>, ClientError> {
-        let op = request::Op::Turns(request::FromTurn {
+        let op = request::Op::TurnByNumber(request::TurnByNumber {
             sandbox: sandbox_id(sandbox),
-            from: turn.0,
-            limit: 1,
+            turn: turn.0,
         });
-        let page = self.call_for_page(op).await?;
-        match page.items.first() {
-            Some(item) if item.turn == turn.0 => Ok(Some(item.bytes.to_vec())),
-            _ if page.damaged == 0 => Ok(None),
-            _ => Err(ClientError::new(
-                ErrorKind::Corruption,
-                format!("the store's record of turn {} is damaged", turn.0),
-            )),
-        }
+        Ok(none_if_not_found(self.call_for_record(op).await)?.map(|b| b.to_vec()))
     }
 
     /// Returns at most `limit` turn records, from turn `from` on. Damaged ones are logged and left

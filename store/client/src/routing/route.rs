@@ -31,6 +31,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::Manifest(r) => sandbox(&r.sandbox),
         Op::Manifests(r) => sandbox(&r.sandbox),
         Op::TurnByKey(r) => sandbox(&r.sandbox),
+        Op::TurnByNumber(r) => sandbox(&r.sandbox),
         Op::Turns(r) => sandbox(&r.sandbox),
         // The cursor begins with the group of the next page.
         Op::Sandboxes(r) => match r.after.first_chunk::<4>() {

@@ -169,6 +169,7 @@ impl Api {
             Op::Commit(r) => sandboxes::commit_turn(context, scope, r).await,
             Op::Manifest(r) => sandboxes::get_manifest(context, scope, r).await,
             Op::Manifests(r) => sandboxes::list_manifests(context, scope, r).await,
+            Op::TurnByNumber(r) => sandboxes::find_turn_by_number(context, scope, r).await,
             Op::TurnByKey(r) => sandboxes::find_turn_by_key(context, scope, r).await,
             Op::Turns(r) => sandboxes::list_turns(context, scope, r).await,
             Op::PutImage(r) => images::put_image(context, scope, r).await,

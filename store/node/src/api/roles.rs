@@ -29,6 +29,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::Manifest(_)
         | Op::Manifests(_)
         | Op::TurnByKey(_)
+        | Op::TurnByNumber(_)
         | Op::Turns(_)
         | Op::Image(_)
         | Op::Images(_)

@@ -449,6 +449,27 @@ async fn list_by_turn(
         .await
 }
 
+/// Finds a turn by its number.
+pub(super) async fn find_turn_by_number(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::TurnByNumber,
+) -> OperationResult {
+    let (id, turn) = (parse_sandbox_id(&r.sandbox)?, TurnNo(r.turn));
+    let group = context.shard_map.of_sandbox(&id);
+    context
+        .read_group(group, move |context| {
+            if sandbox_exists(context, &scope, id)?
+                && let Some(record) = context.db.get_state(group, &keys::turn(&id, turn))?
+            {
+                return Ok(response::Op::Record(record.into()));
+            }
+            let text = format!("sandbox {id} has no turn {turn}");
+            Err(RequestError::new(ErrorKind::NotFound, text))
+        })
+        .await
+}
+
 /// Finds a turn by its idempotency key.
 pub(super) async fn find_turn_by_key(
     context: &Arc<NodeContext>,

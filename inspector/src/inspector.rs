@@ -118,7 +118,7 @@ impl Inspector {
     ///
     /// Readings are correct without it. Called from time to time, it keeps a busy turn from
     /// overflowing the logs, which would make its reading report every file as changed.
-    pub fn pump(&self) {
+    pub fn drain_logs(&self) {
         self.lock().drain_logs();
     }
 

@@ -144,9 +144,9 @@ fn bench(arguments: &Arguments) -> Result<()> {
     }
     if wanted(Part::Storm) {
         let mut storms = Vec::new();
-        for pumped in [false, true] {
+        for drained in [false, true] {
             let figures =
-                storm::measure_storm(if quick { 600_000 } else { 1_000_000 }, pumped, processor)?;
+                storm::measure_storm(if quick { 600_000 } else { 1_000_000 }, drained, processor)?;
             eprintln!("storm           {figures}");
             storms.push(figures);
         }

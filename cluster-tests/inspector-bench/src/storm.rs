@@ -13,11 +13,11 @@ use crate::disk::BenchDisk;
 use crate::kernel;
 use crate::sandbox::{measure_cpu_us, start_sandbox};
 
-/// The time between two calls of `Inspector::pump`, which drains the kernel's event logs.
-const PUMP_INTERVAL: Duration = Duration::from_millis(50);
+/// The time between two calls of `Inspector::drain_logs`.
+const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Creates this many files in one turn, with or without calls of `pump` meanwhile.
-pub(crate) fn measure_storm(inodes: u64, pumped: bool, processor: Option<usize>) -> Result<Value> {
+/// Creates this many files in one turn, with or without draining the kernel's logs meanwhile.
+pub(crate) fn measure_storm(inodes: u64, drained: bool, processor: Option<usize>) -> Result<Value> {
     let dir = BenchDisk::create(inodes)?;
     std::fs::create_dir(dir.path().join("lower"))?;
     let mut sandbox = start_sandbox(dir, processor)?;
@@ -28,21 +28,21 @@ pub(crate) fn measure_storm(inodes: u64, pumped: bool, processor: Option<usize>)
 
     let stop = AtomicBool::new(false);
     let (cpu_us, slowest) = std::thread::scope(|scope| -> Result<_> {
-        let pump = scope.spawn(|| {
+        let drainer = scope.spawn(|| {
             let mut slowest = 0.0f64;
-            while pumped && !stop.load(Ordering::Relaxed) {
+            while drained && !stop.load(Ordering::Relaxed) {
                 let began = Instant::now();
-                inspector.pump();
+                inspector.drain_logs();
                 slowest = slowest.max(began.elapsed().as_secs_f64() * 1000.0);
-                std::thread::sleep(PUMP_INTERVAL);
+                std::thread::sleep(DRAIN_INTERVAL);
             }
             slowest
         });
         let cpu_us = measure_cpu_us(&mut sandbox, &format!("storm {inodes}"));
         stop.store(true, Ordering::Relaxed);
-        let slowest = pump
+        let slowest = drainer
             .join()
-            .map_err(|_| anyhow::anyhow!("the pump failed"))?;
+            .map_err(|_| anyhow::anyhow!("the thread that drains the logs failed"))?;
         Ok((cpu_us?, slowest))
     })?;
     let (resident_after, maps_after) = (kernel::resident_bytes()?, kernel::map_bytes()?);
@@ -64,11 +64,11 @@ pub(crate) fn measure_storm(inodes: u64, pumped: bool, processor: Option<usize>)
     );
     Ok(json!({
         "inodes": inodes,
-        "pumped": pumped,
+        "drained": drained,
         "answer": reason,
         "storm_cpu_s": round(cpu_us as f64 / 1e6),
         "take_ms": round(take_ms),
-        "slowest_pump_ms": round(slowest),
+        "slowest_drain_ms": round(slowest),
         "take_after_ms": round(next_ms),
         "process_grew_bytes": resident_after.saturating_sub(resident),
         "kernel_maps_bytes": maps_after,

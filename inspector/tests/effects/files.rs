@@ -353,7 +353,7 @@ pub(crate) fn effects_are_not_reported_to_another_sandbox() -> Result<()> {
     a.sandbox.run("write of-a")?;
     b.run("many of-b 3")?;
     b.run("spawn 1")?;
-    a.inspector.pump();
+    a.inspector.drain_logs();
 
     let of_a = a.take()?;
     ensure!(

@@ -74,7 +74,7 @@ pub(crate) fn lost_events_are_reported_once() -> Result<()> {
     // With drains in between there is room for all events.
     for _ in 0..20 {
         watched.sandbox.run("spawn 10")?;
-        watched.inspector.pump();
+        watched.inspector.drain_logs();
     }
     let effects = watched.take()?;
     ensure!(

@@ -204,7 +204,7 @@ pub(crate) fn storm_of_changes_stays_bounded() -> Result<()> {
     ensure!(dirty.contains("f"), "{dirty:?}");
     // With drains in between it stays exact up to the limit.
     watched.sandbox.run("many a 4000")?;
-    watched.inspector.pump();
+    watched.inspector.drain_logs();
     watched.sandbox.run("many b 4000")?;
     let dirty = watched.dirty_paths(&watched.take()?)?;
     ensure!(dirty.len() > 8000, "{}", dirty.len());

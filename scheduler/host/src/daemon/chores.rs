@@ -46,7 +46,7 @@ fn keep_sharing_processors(host: &Weak<Host>, mut shares: ProcessorShares) {
 /// Keeps a busy turn from overflowing the kernel's logs, which would cost a walk of all its files.
 fn keep_draining_logs(inspector: &Weak<Inspector>) {
     while let Some(inspector) = inspector.upgrade() {
-        inspector.pump();
+        inspector.drain_logs();
         // The sleep must not keep the inspector alive.
         drop(inspector);
         std::thread::sleep(INTERVAL);

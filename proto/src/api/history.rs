@@ -1,0 +1,205 @@
+//! Turns and checkpoints, and the requests that start from a checkpoint: restore, fork and merge.
+
+use serde::{Deserialize, Serialize};
+
+use super::SandboxInfo;
+use crate::ids::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
+use crate::turn::{Evidence, ExitStatus, TurnStats, Verdict};
+
+/// A committed turn.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnInfo {
+    pub turn: TurnNo,
+    pub key: String,
+    pub command: String,
+    pub started_ms: u64,
+    pub ended_ms: u64,
+    pub verdict: Verdict,
+    pub checkpoint: CheckpointId,
+    pub evidence: Evidence,
+    pub stats: TurnStats,
+    /// Bytes of the turn record in the store, in addition to `stats.sent_bytes`.
+    pub record_bytes: u64,
+    /// `None` for a turn without a command.
+    pub status: Option<ExitStatus>,
+}
+
+/// A committed checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointInfo {
+    pub id: CheckpointId,
+    pub sandbox: SandboxId,
+    pub turn: TurnNo,
+    pub epoch: Epoch,
+    pub parent: Option<CheckpointId>,
+    pub created_ms: u64,
+    pub verdict: Verdict,
+    pub image: String,
+    pub image_tree: TreeId,
+    pub upper_tree: TreeId,
+    pub upper_bytes: u64,
+    pub process_tree: Option<TreeId>,
+    pub process_bytes: u64,
+    pub process_count: u32,
+}
+
+/// A path that differs between two checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathChange {
+    pub path: String,
+    pub change: ChangeKind,
+    pub bytes_before: u64,
+    pub bytes_after: u64,
+}
+
+/// The kind of a difference.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    Added,
+    Removed,
+    /// The content or the type of file differs.
+    Modified,
+    /// Only mode, owner, times or extended attributes differ.
+    Metadata,
+}
+
+/// The differences between two checkpoints.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointDiff {
+    pub from: CheckpointId,
+    pub to: CheckpointId,
+    pub paths: Vec<PathChange>,
+    /// The list is incomplete.
+    pub truncated: bool,
+    pub processes_differ: bool,
+}
+
+/// Restores a checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreRequest {
+    /// An id, a unique prefix or `@TURN`. Default: the newest.
+    pub checkpoint: Option<String>,
+    /// Restores even if the sandbox runs here; it is stopped first.
+    pub force: bool,
+    /// If set, repeating the request restores nothing again. The restore becomes a turn.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+}
+
+/// The result of a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreInfo {
+    pub sandbox: SandboxInfo,
+    pub checkpoint: CheckpointId,
+    pub turn: TurnNo,
+    /// The restored files were read again and equal the checkpoint's tree.
+    pub verified: bool,
+    pub processes_restored: u32,
+    pub fetched_bytes: u64,
+    /// The part of `duration_ms` until everything was fetched and verified.
+    #[serde(default)]
+    pub fetch_ms: u64,
+    pub duration_ms: u64,
+}
+
+/// Creates a new sandbox from a checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ForkRequest {
+    pub name: String,
+    /// As in [`RestoreRequest`]. Default: a checkpoint taken now if the sandbox runs here.
+    pub checkpoint: Option<String>,
+    /// Does not start the fork. It keeps the checkpoint, whatever becomes of its parent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
+    /// As in [`CreateSandbox`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+}
+
+/// The most forks of one [`ForkMany`].
+pub const MAX_FORKS: u32 = 1000;
+
+/// Creates many sandboxes from one checkpoint, on all hosts that take new ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ForkMany {
+    /// The forks are called `NAME-1`, `NAME-2` and so on.
+    pub name: String,
+    pub count: u32,
+    /// The first forks take these names instead of the numbered ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// As in [`ForkRequest`].
+    pub checkpoint: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
+    pub key: String,
+}
+
+/// The result of [`ForkMany`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Forks {
+    pub made: Vec<RestoreInfo>,
+    pub failed: Vec<FailedFork>,
+}
+
+/// A fork that no host could make.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedFork {
+    pub name: String,
+    pub reason: String,
+}
+
+/// Merges the file changes of another sandbox into this one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MergeRequest {
+    /// The sandbox that made the changes: a fork of this one, or any with a common checkpoint.
+    pub from: String,
+    /// Applies the changes. If false, the answer only lists them.
+    pub apply: bool,
+    /// The version to take where both sandboxes changed a path. Without it, nothing is applied if
+    /// there is such a path.
+    pub prefer: Option<MergeSide>,
+    /// The idempotency key, as in [`ExecRequest`].
+    pub key: String,
+}
+
+/// A side of a merge.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MergeSide {
+    /// The sandbox that receives the changes.
+    Ours,
+    /// The sandbox that made them.
+    Theirs,
+}
+
+/// A path that both sandboxes of a merge changed, each in its own way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MergeConflict {
+    pub path: String,
+    pub ours: ChangeKind,
+    pub theirs: ChangeKind,
+}
+
+/// The result of a merge or of its dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MergeInfo {
+    /// The checkpoint with the state that both sandboxes have in common.
+    pub base: CheckpointId,
+    /// The checkpoint of the other sandbox, from which the changes come.
+    pub theirs: CheckpointId,
+    /// The changes to the receiving sandbox. A removed directory is listed without its entries.
+    pub paths: Vec<PathChange>,
+    pub conflicts: Vec<MergeConflict>,
+    /// The lists are incomplete.
+    pub truncated: bool,
+    /// The turn that committed the merge. None if nothing was applied.
+    pub turn: Option<TurnInfo>,
+}

@@ -1,0 +1,101 @@
+//! The state of hosts, and the requests with which an operator changes it.
+
+use serde::{Deserialize, Serialize};
+
+use super::is_zero;
+
+/// The state of the daemon and its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostStatus {
+    pub version: String,
+    pub host: String,
+    pub uptime_s: u64,
+    pub state_dir: String,
+    /// The inspector's probe set: `ctime`, `ext4`, `trampoline`, `syscalls` or `walk`.
+    pub probe_set: String,
+    /// Reasons why better probe sets are not in use, one sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub probe_fallbacks: Vec<String>,
+    pub runc: Option<String>,
+    pub criu: Option<String>,
+    pub kernel: String,
+    /// Features that do not work on this host, one sentence each.
+    pub warnings: Vec<String>,
+    pub store: StoreStatus,
+    pub sandboxes_running: u64,
+    pub sandboxes_total: u64,
+}
+
+/// A host of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostInfo {
+    pub id: String,
+    pub name: String,
+    /// The address of its API for other hosts.
+    pub addr: String,
+    /// `active`, `draining`, `lost` or `removed`.
+    pub state: String,
+    pub kernel: String,
+    pub memory_bytes: u64,
+    /// The number of sandboxes that run there.
+    pub sandboxes: u64,
+    /// This host answered the request.
+    pub is_this: bool,
+}
+
+/// Asks for a token with which hosts join the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InviteHosts {
+    /// The lifetime of the token.
+    pub minutes: u64,
+    /// How many hosts may use the token.
+    pub uses: u32,
+}
+
+/// A token for `tidepool-host --join`. Whoever has it can read everything in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostInvitation {
+    pub token: String,
+}
+
+/// Changes the state of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeHost {
+    /// `active`, `draining` or `removed`.
+    pub state: String,
+}
+
+/// Moves all sandboxes of a host to others, because its machine will be taken away.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvacuateHost {
+    /// The time from now until the machine is taken away.
+    pub deadline_ms: u64,
+}
+
+/// The result of an evacuation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evacuation {
+    /// The number of sandboxes that left the host.
+    pub moved: u64,
+    /// The names of the sandboxes still on the host. If its machine stops now, other hosts restore
+    /// them from their last checkpoint.
+    pub remaining: Vec<String>,
+}
+
+/// The state of the daemon's store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreStatus {
+    /// `embedded`, or the addresses of the nodes.
+    pub endpoint: String,
+    pub chunks: u64,
+    /// The size of these chunks on the node that answers.
+    pub chunk_bytes: u64,
+    /// The size of the images, files and memory of all running sandboxes if they shared nothing.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub logical_bytes: u64,
+    pub ready: bool,
+    /// The lowest number of living voters in any raft group of the store. `None` outside a cluster,
+    /// or if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<u64>,
+}

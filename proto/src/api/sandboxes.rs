@@ -1,0 +1,228 @@
+//! The state of a sandbox, and the requests that create, annotate and move one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::is_zero;
+use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
+use crate::turn::Verdict;
+
+/// Creates and starts a sandbox.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CreateSandbox {
+    pub name: String,
+    pub image: String,
+    /// `KEY=VALUE`, for every exec.
+    pub env: Vec<String>,
+    /// The working directory of execs. Default: the image's, or `/`.
+    pub cwd: Option<String>,
+    /// `uid[:gid]` or a name in the image.
+    pub user: Option<String>,
+    /// Limits. Default: those of the daemon.
+    pub memory_bytes: Option<u64>,
+    pub pids: Option<u32>,
+    pub disk_bytes: Option<u64>,
+    /// Gives the sandbox access to public addresses through NAT.
+    pub network: bool,
+    /// With `network`: also to the private networks that the host reaches.
+    pub private_networks: bool,
+    /// Host directories to mount. No checkpoint covers them.
+    pub mounts: Vec<MountSpec>,
+    /// Lines of gitignore syntax, from the sandbox's root. Changes of matching paths alone need no
+    /// checkpoint.
+    pub ignore: Vec<String>,
+    /// The profile of its agent. With one, the sandbox has a model proxy.
+    pub agent: Option<String>,
+    /// URLs of model services by their name, instead of the public ones or beside them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub model_urls: BTreeMap<String, String>,
+    /// If no host can restore the newest checkpoint after a failure, restore an older one. The
+    /// turns after it are lost.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_older: bool,
+    /// The text of its [`Annotation`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub annotation: String,
+    /// If set, repeating the request makes no second sandbox: it answers with the first.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub key: String,
+}
+
+/// A host directory mounted into a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountSpec {
+    pub source: String,
+    pub target: String,
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+/// The state of a sandbox on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SandboxState {
+    Running,
+    Paused,
+    /// Not running here. It can be restored from its last checkpoint.
+    Dead,
+    /// The sandbox is being created or restored.
+    Starting,
+}
+
+impl SandboxState {
+    /// Returns the state of a sandbox that runs here and may be paused.
+    pub fn of_running(paused: bool) -> Self {
+        if paused { Self::Paused } else { Self::Running }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxInfo {
+    pub id: SandboxId,
+    pub name: String,
+    pub image: String,
+    pub domain: DomainId,
+    pub state: SandboxState,
+    /// The host of the cluster that runs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    pub epoch: Epoch,
+    /// The last committed turn.
+    pub turn: TurnNo,
+    /// The checkpoint with the state at that turn's end.
+    pub checkpoint: Option<CheckpointId>,
+    /// The size of that state without the image: new and changed files, and memory.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub checkpoint_bytes: u64,
+    pub created_ms: u64,
+    /// The error of the last capture, if it failed. The sandbox runs on, but its newest state is
+    /// not safe yet.
+    pub capture_error: Option<String>,
+    /// State that no checkpoint covers, such as `host directory /data at /mnt`.
+    pub not_covered: Vec<String>,
+    /// Lines of gitignore syntax: the daemon's rules, the agent's and the sandbox's own. Changes of
+    /// matching paths alone need no checkpoint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ignore: Vec<String>,
+    /// The profile of its agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<String>,
+    /// The last time that the sandbox died by itself, since the daemon started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_death: Option<SandboxDeath>,
+    /// Why no host runs the sandbox, although it should be running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stranded: Option<String>,
+    /// How the sandbox came to its present host, if the store assigned it there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrival: Option<Arrival>,
+    /// Processes that the kernel killed for lack of memory while the sandbox lived on.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub oom_kills: u64,
+    #[serde(default)]
+    pub limits: SandboxLimits,
+    #[serde(default, skip_serializing_if = "Activity::is_empty")]
+    pub activity: Activity,
+}
+
+/// The turns of a sandbox on its present host, since the daemon started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Activity {
+    /// The number of boundaries with each verdict.
+    pub verdicts: BTreeMap<Verdict, u64>,
+    pub sent_bytes: u64,
+    /// How long the last results and answers were held back, oldest first.
+    pub exposed_us: Vec<u64>,
+    /// Answers that came from the journal.
+    pub replayed_answers: u64,
+    /// Answers that an agent got although their checkpoint or journal entry was late or had failed.
+    pub unprotected_answers: u64,
+}
+
+impl Activity {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A restore on another host. Its times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arrival {
+    /// Why the sandbox did not stay, such as `host a is lost`.
+    pub reason: String,
+    /// The last turn that the restored sandbox has. Later commands ran anew, or not at all.
+    pub turn: TurnNo,
+    /// Why committed turns after `turn` are lost, if the newest checkpoint could not be restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub went_back: Option<String>,
+    /// When the store chose the new host.
+    pub assigned_ms: u64,
+    /// When the new host began the restore.
+    pub began_ms: u64,
+    /// When the new host had fetched the files and process images.
+    pub fetched_ms: u64,
+    pub restored_ms: u64,
+    pub fetched_bytes: u64,
+}
+
+/// An end of a sandbox that no user asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxDeath {
+    pub reason: DeathReason,
+    /// When the daemon noticed it.
+    pub at_ms: u64,
+    /// Why a sandbox that ran out of memory was not restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_restored: Option<String>,
+}
+
+/// The reason of a sandbox's death.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeathReason {
+    /// The kernel killed it for lack of memory. The daemon restores the newest checkpoint.
+    OutOfMemory,
+    /// Somebody killed it. It stays dead until it is restored.
+    Killed,
+}
+
+/// The limits of a sandbox. A sandbox of an older version may have no limits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxLimits {
+    pub memory_bytes: Option<u64>,
+    /// Processes and threads.
+    pub pids: Option<u32>,
+    /// The space for the sandbox's own files, without its image.
+    pub disk_bytes: Option<u64>,
+}
+
+/// A text that a client keeps with a sandbox. Rollbacks leave it, and forks do not inherit it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Annotation {
+    /// The sandbox's name.
+    pub sandbox: String,
+    /// At most 128 KiB.
+    pub text: String,
+    /// A write must carry the version that it replaces. Any other version is a conflict.
+    pub version: u64,
+}
+
+/// The resources that a running sandbox uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxUsage {
+    /// Processor time since its last start or restore.
+    pub cpu_us: u64,
+    /// Includes `cache_bytes`.
+    pub memory_bytes: u64,
+    pub cache_bytes: u64,
+    pub disk_bytes: u64,
+}
+
+/// Moves a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveSandbox {
+    /// The name of the new host, or the start of its id.
+    pub host: String,
+}

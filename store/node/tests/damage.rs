@@ -153,6 +153,10 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
             value[2] ^= 1;
             db.put_cf(&state, &key, value).unwrap();
         }
+        // The turn before the damaged one is merely missing.
+        let group = map.of_sandbox(&ids[3]).0.to_be_bytes();
+        let key = [&group[..], &keys::turn(&ids[3], TurnNo(1))].concat();
+        db.delete_cf(&state, key).unwrap();
     }
 
     let node = start(dir.path()).await;
@@ -167,8 +171,8 @@ async fn damaged_record_is_reported_and_others_stay_readable() {
     corrupt(c.image("i").await.unwrap_err());
     let find_turn = |number| c.turn_by_number(ids[3], TurnNo(number));
     corrupt(find_turn(2).await.unwrap_err());
-    assert!(find_turn(1).await.unwrap().is_some());
-    assert_eq!(find_turn(9).await.unwrap(), None);
+    assert!(find_turn(0).await.unwrap().is_some());
+    assert_eq!(find_turn(1).await.unwrap(), None);
     // Lists skip only damaged records.
     let left: Vec<_> = c.sandboxes().await.unwrap().iter().map(|s| s.id).collect();
     assert!(left.len() == 3 && !left.contains(&ids[0]), "{left:?}");

@@ -12,8 +12,8 @@ pub struct InspectorOptions {
     /// [`FileEffects::Everything`](crate::FileEffects::Everything).
     ///
     /// Also the entries, repeats included, that one sandbox may log between two drains. A drain
-    /// empties the kernel's logs, at a reading or by `Inspector::drain_logs`. The log has room for twice
-    /// as many entries of 32 bytes, so that other sandboxes keep room.
+    /// empties the kernel's logs, at a reading or by `Inspector::drain_logs`. The log has room for
+    /// twice as many entries of 32 bytes, so that other sandboxes keep room.
     pub max_dirty_inodes: u32,
     /// Sandboxes registered at the same time, at most 2048.
     pub max_sandboxes: u32,

@@ -123,19 +123,30 @@ pub(crate) fn io_error(op: &'static str, path: &[u8], e: Errno) -> CaptureError 
     match e {
         // The entry was there a moment ago: it was removed or replaced.
         Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::STALE => CaptureError::Changed { path },
-        // A socket has taken the name of a file, or a link is no link any more.
-        Errno::NXIO if op == "open" => CaptureError::Changed { path },
-        Errno::INVAL if op == "read link" => CaptureError::Changed { path },
-        // `sys::list_names` reports its own limit with this code.
-        Errno::OVERFLOW if op == "list" => CaptureError::Unsupported {
-            path,
-            why: "too many entries in one directory".into(),
-        },
         e => CaptureError::Io {
             op,
             path,
             source: e.into(),
         },
+    }
+}
+
+/// Returns the capture error for a failure of `sys::list_names`.
+pub(super) fn list_error(path: &[u8], e: Errno) -> CaptureError {
+    match e {
+        // It reports its own limit with this code.
+        Errno::OVERFLOW => CaptureError::Unsupported {
+            path: display_path(path),
+            why: "too many entries in one directory".into(),
+        },
+        e => io_error("list", path, e),
+    }
+}
+
+/// Returns the capture error for an entry that changed during the capture.
+pub(super) fn changed_error(path: &[u8]) -> CaptureError {
+    CaptureError::Changed {
+        path: display_path(path),
     }
 }
 

@@ -7,11 +7,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use rustix::fs::FileType;
+use rustix::io::Errno;
 use tidepool_proto::tree::{Content, Kind, MAX_TARGET, Meta};
 use tidepool_scheduler_core::chunking::Chunker;
 
 use super::context::{
-    CaptureContext, CaptureError, TreeKind, chunking_error, display_path, emitter, io_error,
+    CaptureContext, CaptureError, TreeKind, changed_error, chunking_error, display_path, emitter,
+    io_error,
 };
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::Leaf;
@@ -128,7 +130,11 @@ impl CaptureContext<'_> {
         stat: &Stat,
         path: &[u8],
     ) -> Result<(Meta, Kind), CaptureError> {
-        let fd = sys::open_file(dir, name).map_err(|e| io_error("open", path, e))?;
+        let fd = sys::open_file(dir, name).map_err(|e| match e {
+            // A socket has taken the file's name.
+            Errno::NXIO => changed_error(path),
+            e => io_error("open", path, e),
+        })?;
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
             // `blocks` changes when data is written back.
@@ -138,9 +144,7 @@ impl CaptureContext<'_> {
             };
             match now == *stat {
                 true => Ok(()),
-                false => Err(CaptureError::Changed {
-                    path: display_path(path),
-                }),
+                false => Err(changed_error(path)),
             }
         };
         // Before reading: another kind of file may have taken the name since.
@@ -180,9 +184,7 @@ impl CaptureContext<'_> {
         .map_err(|e| match e {
             ReadError::Io(e) => io_error("read", path, e),
             ReadError::Consumer(e) => chunking_error(path, e),
-            ReadError::Truncated => CaptureError::Changed {
-                path: display_path(path),
-            },
+            ReadError::Truncated => changed_error(path),
         })?;
         self.read_files += 1;
         chunker
@@ -206,7 +208,11 @@ fn read_special_kind(
     match stat.kind {
         FileType::Symlink => {
             let target = rustix::fs::readlinkat(dir, name, Vec::new())
-                .map_err(|e| io_error("read link", path, e))?
+                .map_err(|e| match e {
+                    // It is no link any more.
+                    Errno::INVAL => changed_error(path),
+                    e => io_error("read link", path, e),
+                })?
                 .into_bytes();
             match target.len() {
                 1..=MAX_TARGET => Ok(Kind::Symlink { target }),

@@ -15,7 +15,7 @@ use rustix::fs::FileType;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::context::{CaptureContext, CaptureError, display_path, io_error};
+use super::context::{CaptureContext, CaptureError, display_path, io_error, list_error};
 use super::walk::{DirPlace, open_indexed, walk_dir};
 use crate::index::{Child, DirId, Leaf, Name, TreeIndex, join};
 use crate::sys::{self, Stat};
@@ -162,8 +162,7 @@ impl IndexRefresh<'_, '_> {
     ) -> Result<(), RefreshError> {
         let stat = sys::stat_fd(fd).map_err(|e| io_error("stat", path, e))?;
         let meta = self.ctx.read_meta(fd, &stat, path)?;
-        let names =
-            sys::list_names(fd, &mut self.ctx.dir_buf).map_err(|e| io_error("list", path, e))?;
+        let names = sys::list_names(fd, &mut self.ctx.dir_buf).map_err(|e| list_error(path, e))?;
         let Some(dir) = self.index.edit_dir(id) else {
             return Err(doubt("a directory is not in the index"));
         };

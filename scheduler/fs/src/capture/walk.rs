@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 
-use super::context::{CaptureContext, CaptureError, io_error};
+use super::context::{CaptureContext, CaptureError, io_error, list_error};
 use crate::dir_stack::DirStack;
 use crate::index::{Dir, DirId, Name, TreeIndex, join};
 use crate::sys;
@@ -106,7 +106,7 @@ fn read_dir(
         ctx.add_note(&path, "a mount point, captured as an empty directory");
         return Ok(Level { id, path, subdirs });
     }
-    let names = sys::list_names(fd, &mut ctx.dir_buf).map_err(|e| io_error("list", &path, e))?;
+    let names = sys::list_names(fd, &mut ctx.dir_buf).map_err(|e| list_error(&path, e))?;
     for name in names {
         let at = join(&path, &name);
         let stat = sys::stat_at(fd, &name).map_err(|e| io_error("stat", &at, e))?;

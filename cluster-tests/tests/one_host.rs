@@ -353,11 +353,15 @@ fn invalid_request_has_the_exit_code_of_its_error() {
 #[test]
 fn paused_sandbox_stays_paused_over_a_daemon_restart_and_resumes() {
     let mut host = TestHost::new();
-    host.create("a");
+    let id = id_of(&host.create("a"));
     host.exec(
         "a",
         "setsid sh -c 'while :; do date +%s%N > /root/new; mv /root/new /root/now; sleep 0.02; done' >/dev/null 2>&1 &",
     );
+    // If the loop slept from the turn's end until the pause, no file would have changed.
+    let read_time = || std::fs::read(host.upper_dir(&id).join("root/now")).ok();
+    let first = read_time();
+    wait_until("the loop writes again", || read_time() != first);
     host.cli(["sandbox", "pause", "a"]).json();
     assert_eq!(host.cli(["exec", "a", "--", "true"]).code, EXIT_CONFLICT);
     let taken = host.cli(["checkpoint", "create", "a"]).json();

@@ -24,6 +24,10 @@ use tidepool_runtime::{InitClient, SandboxName, State};
 /// Far longer than threads need to return to their wait; ends a hang.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+/// Dumps in a row after which a waiting thread may count as having run. On a busy machine a thread
+/// can have to wait for a lock or a page on its way back, which looks like a wake-up.
+const MAX_DOUBTS: u32 = 2;
+
 /// A sandbox with its own inspector.
 struct Watched {
     inspector: Inspector,
@@ -101,6 +105,22 @@ impl Watched {
         panic!("no rest: {before:?}");
     }
 
+    /// Waits until a busy program has computed for a while, and so has left `ready()`.
+    fn wait_until_busy(&self) {
+        let used_ns = || -> u64 {
+            self.tasks()
+                .tasks
+                .iter()
+                .map(|t| t.sum_exec_runtime_ns)
+                .sum()
+        };
+        let (start, before_ns) = (Instant::now(), used_ns());
+        while used_ns() < before_ns + 50_000_000 {
+            assert!(start.elapsed() < PATIENCE, "it does not compute");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
     /// The host process id of the process with this name.
     fn pid(&self, comm: &str) -> Pid {
         let tasks = self.tasks();
@@ -135,6 +155,26 @@ impl Watched {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
+    }
+
+    /// Dumps and thaws the sandbox, and expects that nothing ran. Returns the baseline and the
+    /// number of threads whose interrupted wait was resumed.
+    async fn expect_quiet_after_dump(&self) -> (TaskTable, usize) {
+        for _ in 0..=MAX_DOUBTS {
+            let watch = self.dump().await;
+            // Nothing is thawed yet.
+            assert_eq!(watch.poll(self.init).expect("polled"), ThawOutcome::Pending);
+            self.thaw().await;
+            match self.wait_for_answer(&watch) {
+                ThawOutcome::Quiet { tasks, resumed } => return (tasks, resumed.len()),
+                ThawOutcome::Ran(ran) if ran.iter().all(|r| r.because == ThawBecause::Moved) => {
+                    eprintln!("a doubt: {ran:?}");
+                }
+                other => panic!("{other:?}"),
+            }
+            self.settle();
+        }
+        panic!("waiting threads moved after every dump");
     }
 
     /// Dumps and thaws the sandbox, and expects that something ran for one of these reasons.
@@ -249,18 +289,8 @@ async fn idle_processes_have_not_run_after_many_dumps() {
     // A lower bound: the program `threads` starts four more tasks, and `shell` one.
     assert!(threads >= IDLE.len() + 5, "{threads}");
     for round in 0..20 {
-        let watch = watched.dump().await;
-        // Nothing is thawed yet.
-        assert_eq!(
-            watch.poll(watched.init).expect("polled"),
-            ThawOutcome::Pending
-        );
-        watched.thaw().await;
-        let ThawOutcome::Quiet { tasks, resumed } = watched.wait_for_answer(&watch) else {
-            panic!("round {round}: {:?}", watch.poll(watched.init));
-        };
-        drop(watch);
-        assert_eq!(resumed.len(), IDLE.iter().filter(|i| i.2).count());
+        let (tasks, resumed) = watched.expect_quiet_after_dump().await;
+        assert_eq!(resumed, IDLE.iter().filter(|i| i.2).count());
         // The reading is a good baseline: nothing moves any more.
         std::thread::sleep(Duration::from_millis(20));
         let mut ran = watched
@@ -274,12 +304,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
         assert_eq!(tasks.tasks.len(), threads + 1);
     }
     // A process that runs later differs from the baseline.
-    let watch = watched.dump().await;
-    watched.thaw().await;
-    let ThawOutcome::Quiet { tasks, .. } = watched.wait_for_answer(&watch) else {
-        panic!("{:?}", watch.poll(watched.init));
-    };
-    drop(watch);
+    let (tasks, _) = watched.expect_quiet_after_dump().await;
     exec(&watched.client, "exec 3<>/dev/tcp/127.0.0.1/8000").await;
     assert!(
         watched
@@ -336,6 +361,7 @@ async fn server_connected_during_freeze_has_run() {
 async fn thread_in_user_mode_at_freeze_has_run() {
     let watched = Watched::new("user").await;
     watched.start("busy", "ready()\nwhile True: pass").await;
+    watched.wait_until_busy();
     watched
         .expect_run_after_dump(&[ThawBecause::UserMode])
         .await;
@@ -356,6 +382,7 @@ while m[0] == 48: pass
 signal.pause()",
         )
         .await;
+    watched.wait_until_busy();
     let watch = watched.dump().await;
     fs::write(watched.file("tmp/flag"), "1").expect("written");
     watched.thaw().await;

@@ -273,23 +273,17 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
 
-    fn read_own() -> ObjectReader {
-        let mut reader = ObjectReader::default();
-        reader.add_process(std::process::id()).expect("readable");
-        reader
+    /// Reads one descriptor of this process. Parallel tests close and reuse the others.
+    fn read_own(reader: &mut ObjectReader, fd: &impl AsRawFd) -> String {
+        let pid = std::process::id();
+        let directory = open_directory(format!("/proc/{pid}")).expect("a directory");
+        let mut process = InspectedProcess::open(pid, directory).expect("a process");
+        let read = reader.read_descriptor(&mut process, fd.as_raw_fd());
+        read.expect("readable").1
     }
 
     fn state_of(fd: &impl AsRawFd) -> String {
-        let key = format!(
-            "process {} descriptor {} ",
-            std::process::id(),
-            fd.as_raw_fd()
-        );
-        let found = read_own()
-            .objects
-            .into_iter()
-            .find(|(k, _)| k.starts_with(&key));
-        found.expect("the descriptor").1
+        read_own(&mut ObjectReader::default(), fd)
     }
 
     #[test]
@@ -329,7 +323,9 @@ mod tests {
             local: client.local_addr().expect("an address"),
             remote: at,
         };
-        assert!(read_own().connections.contains(&connection));
+        let mut reader = ObjectReader::default();
+        read_own(&mut reader, &client);
+        assert!(reader.connections.contains(&connection));
     }
 
     #[test]

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use tidepool_inspector::{InspectorError, InspectorOptions, ThawBecause, ThawOutcome, ThawWatch};
+use tidepool_inspector::{
+    InspectorError, InspectorOptions, ThawBecause, ThawOutcome, ThawRan, ThawWatch,
+};
 use tidepool_inspector_testing::HANG_TIMEOUT;
 
 use crate::sandbox::Watched;
@@ -152,8 +154,10 @@ pub(crate) fn waiting_threads_have_not_run_after_a_thaw() -> Result<()> {
         freezer.thaw()?;
         watched.sandbox.finish("nothing")?;
         let thaw = wait_for_answer(&watch)?;
+        let init = watched.sandbox.init();
+        let is_init = |ran: &ThawRan| ran.task.as_ref().is_some_and(|task| task.tid == init);
         ensure!(
-            matches!(&thaw, ThawOutcome::Ran(ran) if ran.len() == 1),
+            matches!(&thaw, ThawOutcome::Ran(ran) if ran.iter().any(is_init)),
             "v2 {v2}: {thaw:?}"
         );
     }

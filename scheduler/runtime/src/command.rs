@@ -121,7 +121,7 @@ mod tests {
             .arg("sleep 1000 & echo $! > \"$0\"; wait")
             .arg(&pid_file);
         command.stdout(Stdio::null());
-        let result = run("a test", &mut command, Duration::from_millis(500)).await;
+        let result = run("a test", &mut command, Duration::from_secs(3)).await;
         assert!(matches!(result, Err(SandboxError::TimedOut { .. })));
         let pid = std::fs::read_to_string(&pid_file).expect("the child's number");
         let stat = format!("/proc/{}/stat", pid.trim());

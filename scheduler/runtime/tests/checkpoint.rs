@@ -39,25 +39,10 @@ async fn restored_process_keeps_its_memory_under_another_name() {
     exec(&client, COUNTER).await;
     eventually(&client, "exec 3<>/dev/tcp/127.0.0.1/8000").await;
     let before: u32 = output(&client, ASK).await.parse().expect("a number");
-    // The job `waiting-2` blocks on a fifo across the checkpoint, with half of its output written.
-    let waiting = client
-        .spawn(script(
-            "waiting",
-            "echo early; read -r x < /tmp/go; echo late; exit 5",
-        ))
-        .await;
-    exec(
-        &client,
-        "rm -f /tmp/go; python3 -c 'import os; os.mkfifo(\"/tmp/go\")'",
-    )
-    .await;
-    drop(waiting);
-    let waiting = client
-        .spawn(script(
-            "waiting-2",
-            "echo early; read -r x < /tmp/go; echo \"late $x\"; exit 5",
-        ))
-        .await;
+    // The job blocks on a fifo across the checkpoint, with half of its output written.
+    exec(&client, "python3 -c 'import os; os.mkfifo(\"/tmp/go\")'").await;
+    let waits = "echo early; read -r x < /tmp/go; echo \"late $x\"; exit 5";
+    let waiting = client.spawn(script("waiting", waits)).await;
     let waiting = waiting.expect("spawned");
 
     let images = host.dir.path().join("images");
@@ -91,7 +76,7 @@ async fn restored_process_keeps_its_memory_under_another_name() {
     let next: u32 = output(&client, ASK).await.parse().expect("a number");
     assert_eq!(next, before + 1, "no gap and no repeat");
     let waiting = client
-        .attach("waiting-2", 0, 0)
+        .attach("waiting", 0, 0)
         .await
         .expect("the job is still there");
     exec(&client, "echo now > /tmp/go").await;
@@ -214,7 +199,8 @@ gone.seek(0); lower.seek(0); linked.write("changed"); linked.flush()
 print(len(gone.read()), len(lower.read()) > 10, open("/tmp/two").read(), os.read(fd, 4096).count(b"seen"))
 END
 python3 -c 'import os; os.mkfifo("/tmp/go")'; python3 /tmp/held.py > /tmp/log 2>&1 &"#;
-    let after = "touch /tmp/w/seen '/tmp/w/deep er/seen' /etc/seen /usr/bin/seen /dev/shm/seen; echo > /tmp/go; sleep 0.5; cat /tmp/log";
+    let after = "touch /tmp/w/seen '/tmp/w/deep er/seen' /etc/seen /usr/bin/seen /dev/shm/seen
+        echo > /tmp/go; until [ -s /tmp/log ]; do sleep 0.05; done; cat /tmp/log";
     assert_eq!(
         run_through_restore(&host, "held", start, "test -e /tmp/ready", after).await,
         "3000000 True changed 5"

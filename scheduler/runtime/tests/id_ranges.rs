@@ -21,6 +21,7 @@ import os, socket, time
 os.setgroups([7]); os.setgid(100); os.setuid(1000)
 gone = open("/tmp/gone", "w+"); gone.write("gone"); gone.flush(); os.unlink("/tmp/gone")
 server = socket.socket(socket.AF_UNIX); server.bind("/tmp/socket"); server.listen()
+print("ready", flush=True)
 while True:
     peer, _ = server.accept(); gone.seek(0)
     me = os.fstat(gone.fileno())
@@ -54,7 +55,7 @@ async fn restored_fork_has_other_host_ids_and_the_same_inside() {
     let host = Host::new().await;
     let (parent, client) = host.sandbox("ids").await;
     exec(&client, OBJECTS).await;
-    eventually(&client, "test -e /tmp/socket").await;
+    eventually(&client, "test -s /tmp/log").await;
     let before = output(&client, LOOK).await;
     assert!(
         before.starts_with("0:0\n1000:100\n1000:100\n1000:100\n0:0\n")

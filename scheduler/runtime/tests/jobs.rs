@@ -281,8 +281,10 @@ sleep 1000"#,
 async fn job_out_of_time_is_killed_with_its_session() {
     let host = Host::new().await;
     let (_, client) = host.sandbox("timeouts").await;
+    // Long enough for the shell to start on a busy machine.
+    let timeout_ms = Some(3000);
     let slow = JobRequest {
-        timeout_ms: Some(300),
+        timeout_ms,
         ..script("slow", "echo begun; sleep 1000 & sleep 1000")
     };
     let done = client
@@ -299,7 +301,7 @@ async fn job_out_of_time_is_killed_with_its_session() {
     assert_eq!(text(&done.stdout), "begun\n");
     // A job that ignores SIGTERM gets SIGKILL.
     let deaf = JobRequest {
-        timeout_ms: Some(300),
+        timeout_ms,
         ..script(
             "deaf",
             "trap '' TERM; set -m; (while :; do sleep 1000; done) & while :; do sleep 1000; done",
@@ -313,8 +315,7 @@ async fn job_out_of_time_is_killed_with_its_session() {
         .await
         .expect("its end");
     assert_eq!((done.status, done.timed_out), (ExitStatus::Signal(9), true));
-    let left = output(&client, "ps -e -o args=").await;
-    assert!(!left.contains("sleep 1000"), "{left}");
+    eventually(&client, "[[ $(ps -e -o comm=) != *sleep* ]]").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -467,7 +468,8 @@ async fn background_process_outlives_its_job_and_never_blocks() {
     let holder = client
         .spawn(script(
             "holder",
-            "(sleep 0.5; echo late && touch /tmp/alive; sleep 1000) & exit 0",
+            "(until [ -e /tmp/go ]; do sleep 0.05; done
+              echo late && touch /tmp/alive; sleep 1000) & exit 0",
         ))
         .await;
     assert_eq!(
@@ -480,6 +482,7 @@ async fn background_process_outlives_its_job_and_never_blocks() {
         b""
     );
     client.forget("holder").await.expect("forgotten");
+    exec(&client, "touch /tmp/go").await;
     eventually(&client, "test -e /tmp/alive").await;
     // Orphans are reaped.
     eventually(

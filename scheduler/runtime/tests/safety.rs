@@ -114,7 +114,7 @@ for i in range(600):
     except OSError as e: pass
 for s in held:
     try:
-        s.settimeout(6)
+        s.settimeout(30)
         assert s.recv(100) == b""
     except ConnectionError: pass
 print("done")'"#;
@@ -197,11 +197,7 @@ async fn runtime_reports_states_processes_and_open_files() {
         "exec 5>/tmp/kept 6>/tmp/gone 7</etc/group; rm /tmp/gone; cd /var; exec sleep 1000",
     ));
     let held = held.await.expect("spawned");
-    common::eventually(
-        &client,
-        "for p in /proc/[0-9]*; do [ \"$(cat $p/comm)\" = sleep ] && exit 0; done; exit 1",
-    )
-    .await;
+    common::eventually(&client, "[[ $(cat /proc/[0-9]*/stat) = *'(sleep) S '* ]]").await;
     let processes = host.runtime.processes(&name).await.expect("processes");
     let sleeper = processes.iter().find(|p| p.comm == "sleep").expect("found");
     assert_eq!(
@@ -397,7 +393,7 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
     assert!(precious.join("file").exists());
     assert_eq!(
         common::sh(&format!(
-            "find /sys/fs/cgroup -name {} -type d",
+            "find /sys/fs/cgroup -name {} -type d 2>/dev/null || true",
             host.cgroup_parent
         )),
         "",

@@ -226,8 +226,10 @@ mod tests {
         fs::write(at("images/files.img"), b"\x08\x01d/link_remap.3").expect("made");
         let script = at("script");
         write_dump_script(&script, &layers, &at("images")).expect("written");
+        // Through `sh`: a child of a parallel test may still hold the script open for writing.
         for action in ["pre-dump", "post-dump", "post-dump"] {
-            let ran = std::process::Command::new(&script)
+            let ran = std::process::Command::new("sh")
+                .arg(&script)
                 .env("CRTOOLS_SCRIPT_ACTION", action)
                 .status();
             assert!(ran.expect("it runs").success());

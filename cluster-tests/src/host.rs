@@ -14,8 +14,8 @@ use crate::output::{CommandOutput, id_of};
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the daemon needs at most to notice the death of a sandbox.
-const DEATH_NOTICE: Duration = Duration::from_millis(200);
+/// How long the processes of a killed sandbox usually need to end.
+const DYING_TIME: Duration = Duration::from_millis(200);
 
 /// A script whose processes together need more than 128 MiB. Each is small, so after
 /// [`TestHost::expose_init`] the kernel kills init first.
@@ -279,7 +279,14 @@ impl TestHost {
                 .stderr(Stdio::null())
                 .status();
         }
-        std::thread::sleep(DEATH_NOTICE);
+        std::thread::sleep(DYING_TIME);
+    }
+
+    /// Waits until the daemon has noticed the death of a sandbox, and so would restore it.
+    pub fn wait_until_dead(&self, name: &str) {
+        wait_until("the sandbox is dead", || {
+            self.cli(["sandbox", "show", name]).json()["state"] == "dead"
+        });
     }
 
     /// Returns the pids, as the host sees them, of a sandbox's living processes, including init.
@@ -297,18 +304,24 @@ impl TestHost {
         pids.filter(is_inside).collect()
     }
 
+    fn find_init(&self, id: &str) -> u32 {
+        self.processes(id)
+            .into_iter()
+            .find(is_init)
+            .expect("init runs")
+    }
+
     /// Creates a file in a sandbox from outside, without a turn.
     pub fn touch_inside(&self, id: &str, path: &str) {
-        let inside = self.processes(id)[0].to_string();
+        let init = self.find_init(id).to_string();
         // Enter the user namespace too: only users in the sandbox's id range can own its files.
-        let enter = ["--user", "--mount", "--root", "--target", &inside];
+        let enter = ["--user", "--mount", "--root", "--target", &init];
         run_command("nsenter", &[&enter[..], &["touch", path]].concat());
     }
 
     /// Makes a sandbox's init the first process that the kernel kills during [`EXHAUST_MEMORY`].
     pub fn expose_init(&self, id: &str) {
-        let init = self.processes(id).into_iter().find(is_init);
-        let init = init.expect("init runs");
+        let init = self.find_init(id);
         std::fs::write(format!("/proc/{init}/oom_score_adj"), "1000").expect("written");
     }
 
@@ -349,6 +362,7 @@ impl TestHost {
     pub fn kill_and_restore(&self, name: &str) -> Value {
         let shown = self.cli(["sandbox", "show", name]).json();
         self.kill_sandbox(&id_of(&shown));
+        self.wait_until_dead(name);
         self.cli(["restore", name]).json()
     }
 

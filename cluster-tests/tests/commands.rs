@@ -41,6 +41,7 @@ fn server_and_other_commands_run_side_by_side() {
     // The server is in the checkpoint of the other commands, and its caller may come back.
     host.kill_sandbox(&id);
     drop(server.wait_with_output());
+    host.wait_until_dead("a");
     host.cli(["restore", "a"]).json();
     let again = host.exec("a", &fetch);
     assert_eq!(stdout_of(&again), "b'one\\n'\n");

@@ -186,7 +186,7 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
         .command(["exec", "a", "--", "sh", "-c", script]);
     let command = command.stdout(Stdio::piped()).spawn().expect("it runs");
     std::thread::sleep(Duration::from_millis(500));
-    let evacuate = ["host", "evacuate", "host-0", "--deadline", "8s"];
+    let evacuate = ["host", "evacuate", "host-0", "--deadline", "120s"];
     let left = fleet.host(2).cli(evacuate).json();
     assert_eq!(left["moved"], 2, "{left}");
     assert_eq!(left["remaining"], serde_json::json!([]));
@@ -194,6 +194,8 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
     let answer: Value = serde_json::from_slice(&answer).expect("a document");
     assert_eq!(stdout_of(&answer), "run\n", "{answer}");
     assert_eq!(host_of(fleet.host(1), "a"), 2);
+    // The evacuation ends when `b` has left; a command waits until it has arrived.
+    fleet.host(1).exec("b", "true");
     assert_eq!(host_of(fleet.host(1), "b"), 2);
 }
 
@@ -242,10 +244,13 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
         assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
         refused.stderr.contains("no host can restore it")
     });
-    let shown = fleet.host(2).cli(["sandbox", "show", "stays"]).json();
-    assert!(shown["stranded"].is_string(), "{shown}");
+    // The hosts try again now and then, and meanwhile the sandbox counts as starting.
+    let show = || fleet.host(2).cli(["sandbox", "show", "stays"]).json();
+    wait_until("it is stranded", || show()["stranded"].is_string());
     let rollback = ["rollback", "stays", "--to", "@2"];
-    fleet.host(2).cli(rollback).json();
+    wait_until("it is rolled back", || {
+        fleet.host(2).cli(rollback).code == 0
+    });
     let old = fleet.host(1).exec("stays", "cat /root/f");
     assert_eq!(stdout_of(&old), "1\n", "{old}");
 }

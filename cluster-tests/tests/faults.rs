@@ -92,7 +92,7 @@ fn host_without_criu_commits_files_and_refuses_processes() {
         "--",
         "sh",
         "-c",
-        "setsid sleep 1000 >/dev/null 2>&1 &",
+        "setsid sleep 1000 >/dev/null 2>&1 & until pgrep -x sleep; do :; done",
     ]);
     assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("CRIU"), "{refused:?}");
@@ -164,6 +164,7 @@ fn restore_from_damaged_chunks_is_refused() {
         assert_eq!(exit_code_of(&noise), Some(0), "{noise}");
     }
     host.kill_sandbox(&id);
+    host.wait_until_dead("a");
     let failed = host.cli(["restore", "a"]);
     assert_eq!(failed.code, EXIT_CORRUPTION, "{failed:?}");
     let shown = host.cli(["sandbox", "show", "a"]).json();

@@ -51,9 +51,10 @@ fn eight_agents_on_two_hosts_share_their_image_and_repository() {
         Some("host-0") => "host-1",
         _ => "host-0",
     };
-    let moved = host.cli(["sandbox", "move", "agent-1", other]).json();
-    assert_eq!(moved["arrival"]["fetched_bytes"], 0, "{moved}");
+    host.cli(["sandbox", "move", "agent-1", other]).json();
     assert_eq!(stdout_of(&host.exec("agent-1", length)), "31457280\n");
+    let moved = host.cli(["sandbox", "show", "agent-1"]).json();
+    assert_eq!(moved["arrival"]["fetched_bytes"], 0, "{moved}");
 
     // A client that lost the answer repeats the request and gets the same forks.
     let again = host.cli(fork).json();

@@ -34,12 +34,10 @@ fn command_whose_client_died_is_listed_and_killed() {
     let host = TestHost::new();
     host.create("a");
     let mut client = start(&host, "k", "trap '' TERM; sleep 1000", 2);
-    let listed = list_commands(&host);
-    assert_eq!(
-        (&listed[0]["key"], &listed[0]["state"]),
-        (&json!("k"), &json!("running")),
-        "{listed}"
-    );
+    wait_until("the daemon follows it", || {
+        list_commands(&host)[0]["state"] == "running"
+    });
+    assert_eq!(list_commands(&host)[0]["key"], "k");
     client.kill().expect("it can be killed");
     client.wait().expect("it ends");
     wait_until("its client is missed", || {

@@ -102,7 +102,9 @@ fn fork_bomb_finds_no_more_processes_than_its_limit() {
     let mut exec = exec.expect("the command line runs");
     for _ in 0..10 {
         assert_turn_commits(&host, "neighbour");
-        assert!(host.processes(&id).len() <= 100);
+        // One scan also counts successors of processes that died during it.
+        let (first, second) = (host.processes(&id), host.processes(&id));
+        assert!(first.iter().filter(|pid| second.contains(pid)).count() <= 100);
     }
     host.cli(["restore", "--force", "bomb"]).json();
     exec.wait().expect("it ended with its sandbox");

@@ -395,7 +395,11 @@ fn client_that_dies_during_its_input_does_not_block_the_sandbox() {
     child.wait().unwrap();
     let after = host.exec("a", "echo fine");
     assert_eq!(stdout_of(&after), "fine\n");
-    let turns = host.cli(["turn", "list", "a"]).json();
+    let list_turns = || host.cli(["turn", "list", "a"]);
+    wait_until("the command has ended", || {
+        list_turns().stdout.contains("typed")
+    });
+    let turns = list_turns().json();
     // The client's death ends the command with SIGHUP (1).
     let hung_up = turns
         .as_array()

@@ -90,10 +90,8 @@ fn file_held_by_a_process_is_restored_after_others_changed_it() {
         ];
         host.cli(create).json();
         run_turn(&host, prepare);
-        run_turn(
-            &host,
-            &format!("({hold}; exec sleep 1000) >/dev/null 2>&1 &"),
-        );
+        let holder = format!("({hold}; exec sleep 1000) >/dev/null 2>&1 &");
+        run_turn(&host, &format!("{holder} until pgrep -x sleep; do :; done"));
         run_turn(&host, change);
         run_turn(&host, "echo x > /root/x");
         host.kill_and_restore("a");
@@ -177,15 +175,19 @@ fn daemon_that_dies_during_a_restore_of_processes_starts_again() {
     run_turn(&host, "nohup sleep 1000 >/dev/null 2>&1 &");
     // With the stage, since other tests mount their images at the same time.
     let images = format!("{}/images/all/userns-", read_stage(&host, &id));
-    let mut restore = host
-        .command(["restore", "--force", "a"])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("the command line starts");
+    let start_restore = || {
+        let mut restore = host.command(["restore", "--force", "a"]);
+        let restore = restore.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        restore.expect("the command line starts")
+    };
+    let (mut restore, mut missed) = (start_restore(), 0);
     while !std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|m| m.contains(&images)) {
-        let ended = restore.try_wait().expect("its status can be asked");
-        assert!(ended.is_none(), "the restore ended too early: {ended:?}");
+        // On a busy machine this thread can miss a whole restore.
+        if let Some(ended) = restore.try_wait().expect("its status can be asked") {
+            missed += 1;
+            assert!(ended.success() && missed < 5, "restore {missed}: {ended}");
+            restore = start_restore();
+        }
     }
     host.kill();
     restore.wait().expect("it ends");

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use common::{DAY, chunk, commit, fast, sandbox_id, session};
+use common::{chunk, commit, operator, sandbox_id, session};
 use tidepool_proto::cluster::{NodeState, TopologyRequest};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ChunkName, Epoch, ErrorKind, NodeId, TurnNo};
 use tidepool_store_client::{Client, ClientConfig};
-use tidepool_store_node::{Node, NodeConfig, Role};
+use tidepool_store_node::{Node, NodeConfig};
 
 /// Shards of an embedded store.
 const SHARDS: u32 = 4;
@@ -33,13 +33,6 @@ fn config(dir: &Path, n: u64, listen: SocketAddr) -> NodeConfig {
         zone: format!("z{n}"),
         ..NodeConfig::embedded(dir.join(format!("node{n}")))
     }
-}
-
-async fn operator(node: &Node) -> Client {
-    let identity = node.issue(Role::Operator, DAY).unwrap();
-    Client::connect(fast(node.local_addr(), identity))
-        .await
-        .unwrap()
 }
 
 /// Connects a host's client that knows all these nodes.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{DAY, Process, chunk, commit, fast, sandbox_id};
+use common::{DAY, Process, chunk, commit, connect, sandbox_id};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tidepool_proto::{ChunkName, DomainId, Epoch, SessionId, TurnNo};
@@ -112,11 +112,15 @@ async fn acknowledged_data_survives_sigkill() {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let acked = Arc::new(Mutex::new(Acked::default()));
-    for round in 0..ROUNDS {
+    let has_enough = || {
+        let acked = acked.lock().unwrap();
+        acked.chunks.len() > 100 && acked.turns.values().sum::<u64>() > 100
+    };
+    let mut round = 0;
+    while round < ROUNDS || !has_enough() {
+        assert!(round < 2 * ROUNDS, "the store acknowledges almost nothing");
         let mut store = Process::start(dir.path(), 64);
-        let client = Client::connect(fast(store.addr, identity.clone()))
-            .await
-            .unwrap();
+        let client = connect(store.addr, identity.clone()).await;
         verify(&client, &acked, round).await;
         let mut writers = JoinSet::new();
         for _ in 0..3 {
@@ -125,21 +129,20 @@ async fn acknowledged_data_survives_sigkill() {
         for n in 0..SANDBOXES {
             writers.spawn(commit_turns(client.clone(), acked.clone(), n));
         }
-        let end = tokio::time::sleep(Duration::from_millis(rng.random_range(1..250)));
+        // A slow disk gets more and longer rounds.
+        let longest_ms = 250 + 100 * round.saturating_sub(ROUNDS);
+        let end = tokio::time::sleep(Duration::from_millis(rng.random_range(1..longest_ms)));
         tokio::select! {
             () = end => {}
             ended = writers.join_next() => panic!("a writer ended before the kill: {ended:?}"),
         }
         store.kill();
         writers.shutdown().await;
+        round += 1;
     }
     let store = Process::start(dir.path(), 64);
-    let client = Client::connect(fast(store.addr, identity)).await.unwrap();
-    verify(&client, &acked, ROUNDS).await;
-    let acked = acked.lock().unwrap();
-    let turns: u64 = acked.turns.values().sum();
-    println!("{} chunks, {turns} turns", acked.chunks.len());
-    assert!(acked.chunks.len() > 100 && turns > 100);
+    let client = connect(store.addr, identity).await;
+    verify(&client, &acked, round).await;
     drop(client);
     assert!(store.terminate());
 }

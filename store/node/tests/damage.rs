@@ -7,9 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use common::{DAY, Process, chunk, client, commit, fast, sandbox_id, session, start};
+use common::{DAY, Process, chunk, client, commit, connect, sandbox_id, session, start};
 use tidepool_proto::{DomainId, Epoch, ErrorKind, GcRound, GroupId, TurnNo};
-use tidepool_store_client::Client;
 use tidepool_store_node::bodies::BodyStore;
 use tidepool_store_node::db::Db;
 use tidepool_store_node::segments::{SegmentOptions, Segments};
@@ -211,9 +210,7 @@ async fn torn_log_opens_and_damaged_log_is_refused() {
     let db = dir.path().join("db");
     let mut store = Process::start(dir.path(), 64);
     let identity = Node::issue_client(dir.path(), Role::Host(DomainId::default()), DAY).unwrap();
-    let c = Client::connect(fast(store.addr, identity.clone()))
-        .await
-        .unwrap();
+    let c = connect(store.addr, identity.clone()).await;
     let bodies: Vec<(_, Bytes)> = (0..200).map(|i| chunk(i, 3000)).collect();
     for part in bodies.chunks(10) {
         c.put(session(1), part.to_vec()).await.unwrap();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use common::{DAY, Process, chunk, client, commit, fast, sandbox_id, session};
+use common::{DAY, Process, chunk, client, commit, connect, fast, sandbox_id, session};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{DomainId, Epoch, ErrorKind, SandboxId};
 use tidepool_store_client::{Client, ClientConfig, Commit};
@@ -187,15 +187,17 @@ async fn write_without_space_stalls_until_space_is_freed() {
         .unwrap();
     // Commit until one does not fit.
     let mut committed = 0;
-    for turn in 1..10_000 {
-        let one = large_commit(id, turn);
-        match tokio::time::timeout(Duration::from_secs(3), c.commit(one)).await {
-            Ok(Ok(())) => committed = turn,
+    while committed < 10_000 {
+        let next = large_commit(id, committed + 1);
+        match tokio::time::timeout(Duration::from_secs(3), c.commit(next)).await {
+            Ok(Ok(())) => committed += 1,
             Ok(Err(e)) => {
                 assert_eq!(e.kind(), ErrorKind::Unavailable, "{e}");
                 break;
             }
-            Err(_) => break,
+            Err(_) if node.stats().full => break,
+            // The disk is only slow. Repeating a commit is harmless.
+            Err(_) => {}
         }
     }
     assert!(node.stats().full, "{committed} commits fit a full disk");
@@ -262,7 +264,7 @@ async fn failing_disk_stops_node_and_loses_nothing_acknowledged() {
         .unwrap();
     let _disk = Mount::new(&["-o", "loop", text(&image)], &back.0.join("mnt"));
     let store = Process::start(&data, 8);
-    let c = Client::connect(fast(store.addr, identity)).await.unwrap();
+    let c = connect(store.addr, identity).await;
     for part in stored.chunks(16) {
         let names: Vec<_> = part.iter().map(|(n, _)| *n).collect();
         let got = c.get(&names).await.unwrap();

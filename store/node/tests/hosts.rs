@@ -85,7 +85,14 @@ async fn sandbox_of_a_draining_host_waits_until_the_host_has_left_it() {
         .await
         .unwrap();
 
-    let given = wait_for_assignment(&client, 2).await;
+    // The draining host keeps its lease, however long the store takes.
+    let given = loop {
+        renew(&client, 1).await;
+        if let Some(given) = renew(&client, 2).await.assignments.pop() {
+            break given;
+        }
+        tokio::time::sleep(RENEWAL).await;
+    };
     assert_eq!(given.leaving, vec![1; 16]);
     let seen_by_old = renew(&client, 1).await.assignments;
     assert_eq!(seen_by_old, std::slice::from_ref(&given));

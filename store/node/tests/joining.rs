@@ -61,7 +61,14 @@ async fn expired_certificate_is_refused() {
         .unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Denied, "{e}");
     assert!(e.to_string().to_lowercase().contains("expired"), "{e}");
-    assert!(node.stats().refused > before);
+    // The client can see the refusal before the node has counted it.
+    let counted = async {
+        while node.stats().refused == before {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let counted = tokio::time::timeout(Duration::from_secs(60), counted);
+    counted.await.expect("the refusal is counted");
     node.shutdown().await;
 }
 

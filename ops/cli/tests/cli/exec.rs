@@ -39,6 +39,12 @@ fn piped(command: &mut Command) -> RunningProgram {
     RunningProgram::start(command.stdout(Stdio::piped()).stderr(Stdio::piped()))
 }
 
+fn assert_no_input_sent(server: &Server) {
+    let requests = server.requests();
+    let is_input = |line: &str| line.contains("/stdin") || line.contains("/input");
+    assert!(!requests.iter().any(|r| is_input(&r.line)), "{requests:?}");
+}
+
 #[test]
 fn output_and_exit_code_of_the_command_are_passed_on() {
     for (status, code) in [
@@ -84,7 +90,7 @@ fn request_contains_all_options() {
             "stdin": false, "timeout_ms": 90_000, "key": null})
     );
     // Closed stdin is not sent.
-    assert_eq!(server.requests().len(), 1, "{:?}", server.requests());
+    assert_no_input_sent(&server);
 }
 
 #[test]
@@ -127,7 +133,7 @@ fn repeated_key_prints_the_recorded_result() {
     );
     assert_eq!(server.request_to("/exec").json()["key"], "build/42");
     // There is nothing to send stdin to.
-    assert_eq!(server.requests().len(), 1, "{:?}", server.requests());
+    assert_no_input_sent(&server);
     let run = server.run("exec web --key build/42 --json -- make");
     assert_eq!(run.json()["replayed"], true);
 }

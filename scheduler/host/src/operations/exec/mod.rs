@@ -11,6 +11,8 @@
 //!
 //! [`crate::turn`] ends the turn, and [`crate::store::output`] keeps the output.
 
+mod request;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,14 +22,15 @@ use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
-    JobRequest, SandboxError, SignalScope,
+    SandboxError, SignalScope,
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
+pub(crate) use self::request::check_request;
+use self::request::job_request;
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
-use crate::key::checked_key;
 use crate::operations::background::StartGate;
 use crate::operations::deaths::handle_death;
 use crate::progress::QUEUED_EVENTS;
@@ -44,48 +47,9 @@ use crate::turn::interval::begin_checkpoints;
 const LEASE_TIME: Duration = Duration::from_secs(10);
 /// The pause between attempts to attach to a job that another request is starting.
 const ATTACH_PAUSE: Duration = Duration::from_millis(50);
-/// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
-const MAX_ARGUMENTS: usize = 2 << 20;
 /// The exit codes of a shell for a program that it cannot run.
 const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_NO_EXEC: u8 = 126;
-
-/// Validates an exec request, and generates a key if it has none.
-pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
-    if request.argv.is_empty() || request.argv[0].is_empty() {
-        return Err(HostError::invalid("there is no command to run"));
-    }
-    request.key = checked_key(request.key, "exec")?;
-    let bytes: usize = request
-        .argv
-        .iter()
-        .chain(&request.env)
-        .map(|s| s.len() + 1)
-        .sum();
-    if bytes > MAX_ARGUMENTS {
-        return Err(HostError::invalid(format!(
-            "arguments and environment are over {MAX_ARGUMENTS} bytes"
-        )));
-    }
-    if request
-        .argv
-        .iter()
-        .chain(&request.env)
-        .any(|s| s.contains('\0'))
-    {
-        return Err(HostError::invalid(
-            "arguments and environment may not hold NUL",
-        ));
-    }
-    if let Some(bad) = request
-        .env
-        .iter()
-        .find(|e| e.find('=').is_none_or(|at| at == 0))
-    {
-        return Err(HostError::invalid(format!("{bad:?} is not KEY=VALUE")));
-    }
-    Ok(request)
-}
 
 /// Runs a command as one turn and sends its events to `tx`. Commits the turn even if the client
 /// is gone.
@@ -542,54 +506,5 @@ impl Drop for ShownCommand<'_> {
     fn drop(&mut self) {
         let mut commands = self.0.sandbox.running_commands.lock();
         commands.retain(|command| command.key != self.0.request.key);
-    }
-}
-
-fn job_request(r: &ExecRequest) -> JobRequest {
-    let bytes = |list: &[String]| list.iter().map(|s| s.clone().into_bytes()).collect();
-    JobRequest {
-        job: r.key.clone(),
-        argv: bytes(&r.argv),
-        env: bytes(&r.env),
-        cwd: r.cwd.clone().map(String::into_bytes),
-        user: r.user.clone(),
-        tty: r.tty.map(|t| (t.cols, t.rows)),
-        stdin: r.stdin,
-        timeout_ms: r.timeout_ms,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tidepool_proto::turn::MAX_KEY;
-
-    use super::*;
-
-    fn request(argv: &[&str]) -> ExecRequest {
-        ExecRequest {
-            argv: argv.iter().map(|s| (*s).to_owned()).collect(),
-            ..ExecRequest::default()
-        }
-    }
-
-    #[test]
-    fn requests_are_checked() {
-        let good = check_request(request(&["ls"])).unwrap();
-        assert!(good.key.starts_with("exec-"));
-        assert!(check_request(request(&[])).is_err());
-        assert!(check_request(request(&["a\0b"])).is_err());
-        for env in ["", "X", "=x"] {
-            let r = ExecRequest {
-                env: vec![env.into()],
-                ..request(&["ls"])
-            };
-            assert!(check_request(r).is_err(), "{env:?}");
-        }
-        let long = ExecRequest {
-            key: "k".repeat(MAX_KEY + 1),
-            ..request(&["ls"])
-        };
-        assert_eq!(check_request(long).unwrap_err().kind, ErrorKind::Invalid);
-        assert!(check_request(request(&["x", &"a".repeat(MAX_ARGUMENTS)])).is_err());
     }
 }

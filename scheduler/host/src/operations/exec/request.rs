@@ -1,0 +1,89 @@
+//! Checks an exec request, and translates it for the sandbox's init.
+
+use tidepool_proto::api::ExecRequest;
+use tidepool_runtime::JobRequest;
+
+use crate::error::{HostError, Result};
+use crate::key::checked_key;
+
+/// Arguments and environment of an exec at the most, in bytes. The kernel takes no more.
+const MAX_ARGUMENTS: usize = 2 << 20;
+
+/// Validates an exec request, and generates a key if it has none.
+pub(crate) fn check_request(mut request: ExecRequest) -> Result<ExecRequest> {
+    if request.argv.is_empty() || request.argv[0].is_empty() {
+        return Err(HostError::invalid("there is no command to run"));
+    }
+    request.key = checked_key(request.key, "exec")?;
+    let strings = || request.argv.iter().chain(&request.env);
+    let bytes: usize = strings().map(|s| s.len() + 1).sum();
+    if bytes > MAX_ARGUMENTS {
+        return Err(HostError::invalid(format!(
+            "arguments and environment are over {MAX_ARGUMENTS} bytes"
+        )));
+    }
+    if strings().any(|s| s.contains('\0')) {
+        return Err(HostError::invalid(
+            "arguments and environment may not hold NUL",
+        ));
+    }
+    if let Some(bad) = request
+        .env
+        .iter()
+        .find(|e| e.find('=').is_none_or(|at| at == 0))
+    {
+        return Err(HostError::invalid(format!("{bad:?} is not KEY=VALUE")));
+    }
+    Ok(request)
+}
+
+/// Builds the job that runs the command. Its id is the idempotency key.
+pub(super) fn job_request(r: &ExecRequest) -> JobRequest {
+    let bytes = |list: &[String]| list.iter().map(|s| s.clone().into_bytes()).collect();
+    JobRequest {
+        job: r.key.clone(),
+        argv: bytes(&r.argv),
+        env: bytes(&r.env),
+        cwd: r.cwd.clone().map(String::into_bytes),
+        user: r.user.clone(),
+        tty: r.tty.map(|t| (t.cols, t.rows)),
+        stdin: r.stdin,
+        timeout_ms: r.timeout_ms,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidepool_proto::ErrorKind;
+    use tidepool_proto::turn::MAX_KEY;
+
+    use super::*;
+
+    fn request(argv: &[&str]) -> ExecRequest {
+        ExecRequest {
+            argv: argv.iter().map(|s| (*s).to_owned()).collect(),
+            ..ExecRequest::default()
+        }
+    }
+
+    #[test]
+    fn requests_are_checked() {
+        let good = check_request(request(&["ls"])).unwrap();
+        assert!(good.key.starts_with("exec-"));
+        assert!(check_request(request(&[])).is_err());
+        assert!(check_request(request(&["a\0b"])).is_err());
+        for env in ["", "X", "=x"] {
+            let r = ExecRequest {
+                env: vec![env.into()],
+                ..request(&["ls"])
+            };
+            assert!(check_request(r).is_err(), "{env:?}");
+        }
+        let long = ExecRequest {
+            key: "k".repeat(MAX_KEY + 1),
+            ..request(&["ls"])
+        };
+        assert_eq!(check_request(long).unwrap_err().kind, ErrorKind::Invalid);
+        assert!(check_request(request(&["x", &"a".repeat(MAX_ARGUMENTS)])).is_err());
+    }
+}

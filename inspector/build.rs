@@ -34,13 +34,15 @@ fn compile_all() -> Result<(), String> {
     let out = env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?;
     let out = PathBuf::from(out);
     let clang = find_working(&list_candidates("TIDEPOOL_CLANG", "clang")).ok_or(
-        "cannot find clang to compile the eBPF programs: install clang 14 or newer, or name one in TIDEPOOL_CLANG",
+        "cannot find clang to compile the eBPF programs: \
+         install clang 14 or newer, or name one in TIDEPOOL_CLANG",
     )?;
     // Optional: without it the objects are ten times as large, with their debug information.
     let strip = find_working(&list_candidates("TIDEPOOL_LLVM_STRIP", "llvm-strip"));
     if strip.is_none() {
         println!(
-            "cargo::warning=no llvm-strip found: the embedded eBPF objects keep their debug information"
+            "cargo::warning=no llvm-strip found: the embedded eBPF objects keep their debug \
+             information"
         );
     }
     for form in FORMS {

@@ -51,7 +51,8 @@ fn main() {
     takes.sort();
     let median = |v: &[Duration]| v[v.len() / 2].as_secs_f64() * 1e3;
     println!(
-        "{set}: {files} files: {:.1} ms with, {:.1} ms without, ratio of medians {:.4}, of minima {:.4}; taking {:.2} ms",
+        "{set}: {files} files: {:.1} ms with, {:.1} ms without, ratio of medians {:.4}, \
+         of minima {:.4}; taking {:.2} ms",
         median(&with),
         median(&without),
         median(&with) / median(&without),

@@ -51,7 +51,10 @@ impl Inspector {
                     Err(e) if options.probe_set.is_some() => return Err(e),
                     Err(e) => {
                         let reason = describe_chain(&e);
-                        tracing::info!(%set, error = %reason, "cannot use probe set, trying the next one");
+                        tracing::info!(
+                            %set, error = %reason,
+                            "cannot use probe set, trying the next one"
+                        );
                         fallbacks.push(format!("the {set} probe set cannot be used: {reason}"));
                         continue;
                     }

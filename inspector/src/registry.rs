@@ -106,7 +106,10 @@ impl Registry {
             None => Default::default(),
         };
         let write_notifier = WriteNotifier::new().inspect_err(|e| {
-            tracing::info!(error = %e, "cannot use fanotify, writes to the memory of sleeping processes go unseen");
+            tracing::info!(
+                error = %e,
+                "cannot use fanotify, writes to the memory of sleeping processes go unseen"
+            );
         });
         Ok(Self {
             probe_set,

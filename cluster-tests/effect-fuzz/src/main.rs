@@ -215,7 +215,8 @@ fn fuzz(arguments: &Arguments) -> Result<u64> {
         println!("{line}");
     } else {
         println!(
-            "{probe_set}: {} turns, {missed} missed, {} of {} clean turns reported as changes; {} s",
+            "{probe_set}: {} turns, {missed} missed, {} of {} clean turns reported as \
+             changes; {} s",
             counts.turns,
             counts.false_positives,
             counts.clean,

@@ -135,7 +135,8 @@ fn kill_host(
     let took = killed.elapsed();
     let steps = task.split_failover(fleet.host(asked), killed_at, took);
     eprintln!(
-        "kill {}: host-{holder}, asked host-{asked}, under way: {is_under_way}, {} ms {steps:?}, {state:?}",
+        "kill {}: host-{holder}, asked host-{asked}, under way: \
+         {is_under_way}, {} ms {steps:?}, {state:?}",
         report.kills,
         took.as_millis()
     );

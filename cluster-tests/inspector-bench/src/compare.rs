@@ -121,7 +121,8 @@ impl Compared {
     pub(crate) fn line(&self) -> String {
         let calls: u64 = self.programs.values().map(|r| r.count).sum();
         format!(
-            "{:<15} {:>7.1} ms  with {}  again without {}  reference {}  in programs {:.4} ({calls} calls)  others {:.3}, stolen {:.3}",
+            "{:<15} {:>7.1} ms  with {}  again without {}  reference {}  in programs {:.4} \
+             ({calls} calls)  others {:.3}, stolen {:.3}",
             self.workload.name(),
             self.cpu_ms[0],
             self.ratio,

@@ -30,7 +30,10 @@ pub(crate) fn load_probe_set(
         match load_object(object, options) {
             Ok(probes) => return Ok(probes),
             Err(e) => {
-                tracing::info!(set = set.name(), error = %e, "cannot load one form of the eBPF programs");
+                tracing::info!(
+                    set = set.name(), error = %e,
+                    "cannot load one form of the eBPF programs"
+                );
                 last_error = Some(e);
             }
         }
@@ -130,7 +133,10 @@ fn load_iterators(ebpf: &mut Ebpf, btf: &Btf) -> Result<bool, InspectorError> {
     })?;
     let members: &mut Iter = get_program(ebpf, MEMBER_ITERATOR)?;
     let loaded = members.load("task", btf).inspect_err(|e| {
-        tracing::info!(error = %describe_chain(e), "cannot read the tasks of one sandbox alone, reading all tasks of the host");
+        tracing::info!(
+            error = %describe_chain(e),
+            "cannot read the tasks of one sandbox alone, reading all tasks of the host"
+        );
     });
     Ok(loaded.is_ok())
 }

@@ -157,7 +157,8 @@ fn read_process_state(directory: &OwnedFd) -> io::Result<String> {
     let limits = short_hash(&read("limits")?);
     let oom = read("oom_score_adj")?;
     Ok(format!(
-        "group {} session {} terminal {} foreground {} nice {} policy {} {} signals {} {} processors {} limits {} oom {}",
+        "group {} session {} terminal {} foreground {} nice {} policy {} {} signals {} {} \
+         processors {} limits {} oom {}",
         field(5),
         field(6),
         field(7),

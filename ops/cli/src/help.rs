@@ -309,8 +309,8 @@ Example: three machines, three commands:
 
 pub(crate) const HOST_EVACUATE: &str = "\
 Move all sandboxes of a host to others before its machine is taken away, such as a spot instance. \
-A sandbox leaves when its running command has ended. Ten seconds before the deadline, commands that \
-still run are interrupted; their callers wait while they run again on the new host.
+A sandbox leaves when its running command has ended. Ten seconds before the deadline, commands \
+that still run are interrupted; their callers wait while they run again on the new host.
 
 If sandboxes remain at the deadline, the exit code is 3.";
 

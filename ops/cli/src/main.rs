@@ -78,7 +78,9 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let mut signals = signals::Signals::new()?;
     tokio::select! {
         result = dispatch(cli.command, &client, ui) => result.map(|()| 0),
-        _ = signals.next() => Err(Failure::cancelled("cancelled; the daemon may still finish the request")),
+        _ = signals.next() => {
+            Err(Failure::cancelled("cancelled; the daemon may still finish the request"))
+        }
     }
 }
 

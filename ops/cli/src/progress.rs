@@ -47,7 +47,8 @@ impl ProgressLine {
         if self.bounded != Some(bounded) {
             self.bounded = Some(bounded);
             let template = if bounded {
-                "{spinner} {msg}  {bar:30} {binary_bytes} of {binary_total_bytes} ({binary_bytes_per_sec})"
+                "{spinner} {msg}  {bar:30} {binary_bytes} of {binary_total_bytes} \
+                 ({binary_bytes_per_sec})"
             } else {
                 "{spinner} {msg}  {binary_bytes}"
             };

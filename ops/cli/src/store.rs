@@ -38,7 +38,10 @@ pub(crate) async fn connect(nodes: &[SocketAddr], identity: &Path) -> Result<Cli
             "cannot load the certificate in {}: {e}",
             identity.display()
         ))
-        .hint("create one on a node: tidepool-store issue-client --role operator --data DIR --out DIR")
+        .hint(
+            "create one on a node: \
+             tidepool-store issue-client --role operator --data DIR --out DIR",
+        )
     })?;
     Ok(Client::connect(ClientConfig::new(nodes.to_vec(), certificate)).await?)
 }

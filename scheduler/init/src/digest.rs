@@ -1,5 +1,5 @@
 //! The digest of a command, which tells a repeated request from another one with the same id.
-//! Init's `server` and the host's `operations/exec.rs` compute it.
+//! Init's `server` and the host's `operations/exec/` compute it.
 //!
 //! Turn records keep digests, so the hashed bytes must never change.
 

@@ -106,7 +106,8 @@ impl SandboxName {
             return Ok(Self(name.to_owned()));
         }
         invalid(format!(
-            "{name:?} is not a sandbox name: use 1 to 63 of a-z, 0-9, '-', '_' and '.', starting with a letter or digit"
+            "{name:?} is not a sandbox name: use 1 to 63 of a-z, 0-9, '-', '_' and '.', \
+             starting with a letter or digit"
         ))
     }
 
@@ -220,7 +221,8 @@ impl SandboxSpec {
             || self.env.iter().map(|v| v.len() + 4).sum::<usize>() > MAX_ENV_BYTES
         {
             return invalid(
-                "the environment is too large: at most 1024 variables and 32 KiB in total are possible",
+                "the environment is too large: at most 1024 variables and 32 KiB in total \
+                 are possible",
             );
         }
         for var in &self.env {
@@ -323,7 +325,8 @@ impl Layers {
             let text = path.as_os_str().as_encoded_bytes();
             if !is_plain_path(path) || text.iter().any(|b| b":,\\\n\"".contains(b)) {
                 return invalid(format!(
-                    "{} cannot be a layer: layers have plain absolute paths without ':', ',', '\\' and quotes",
+                    "{} cannot be a layer: layers have plain absolute paths without ':', ',', \
+                     '\\' and quotes",
                     path.display()
                 ));
             }

@@ -41,7 +41,8 @@ pub enum SandboxError {
     },
     /// This host lacks the init program that a checkpoint was taken with.
     #[error(
-        "this host lacks the init program {0} of the sandbox; run the Tidepool version that created it once to install it"
+        "this host lacks the init program {0} of the sandbox; \
+         run the Tidepool version that created it once to install it"
     )]
     MissingInit(String),
     /// Processes could not be dumped. The sandbox goes on, unless they were killed meanwhile.

@@ -69,7 +69,8 @@ pub(crate) async fn find_criu(program: &Path) -> std::result::Result<String, Str
         Ok(version)
     } else {
         Err(format!(
-            "version {version} is too old: install 4.2.1 or newer, which can dump containers with TCP sockets"
+            "version {version} is too old: install 4.2.1 or newer, \
+             which can dump containers with TCP sockets"
         ))
     }
 }
@@ -122,7 +123,10 @@ pub(crate) async fn cache_kernel_features(criu: &Path, state_dir: &Path) {
         write_atomically(Path::new(KERNEL_FEATURES), &features)
     });
     if let Err(e) = installed {
-        tracing::info!(error = %e, "cannot cache the kernel's features for CRIU, dumps take longer");
+        tracing::info!(
+            error = %e,
+            "cannot cache the kernel's features for CRIU, dumps take longer"
+        );
     }
 }
 

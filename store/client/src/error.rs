@@ -57,7 +57,8 @@ impl ClientError {
     pub(crate) fn unexpected_reply() -> Self {
         Self::new(
             ErrorKind::Failed,
-            "the store sent a reply of the wrong type; check that client and store have the same version",
+            "the store sent a reply of the wrong type; check that client and store have the \
+             same version",
         )
     }
 }

@@ -97,7 +97,8 @@ fn print_violation(args: &Args, outcome: &Outcome, reason: &str) {
     let nodes = args.nodes.map(|n| format!(" --nodes {n}"));
     let bug = args.bug.map(|b| format!(" --bug {b:?}"));
     eprintln!(
-        "VIOLATION in seed {seed} at step {step}: {reason}\n  replay: tidepool-store-simulation --seeds {seed}..{end} --steps {steps}{nodes}{bug} --trace",
+        "VIOLATION in seed {seed} at step {step}: {reason}\n  replay: \
+         tidepool-store-simulation --seeds {seed}..{end} --steps {steps}{nodes}{bug} --trace",
         seed = outcome.seed,
         step = outcome.steps,
         end = outcome.seed + 1,

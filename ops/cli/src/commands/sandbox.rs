@@ -493,17 +493,20 @@ fn describe_removal(done: &Removal) -> String {
             (None, true) => format!("removed {name} and its checkpoints"),
             (None, false) => {
                 format!(
-                    "removed {name}; its checkpoints are kept, `tidepool restore {name}` brings it back"
+                    "removed {name}; its checkpoints are kept, \
+                     `tidepool restore {name}` brings it back"
                 )
             }
             (Some(i), true) => format!(
-                "would remove {name} ({}), its {} and all its checkpoints; nothing could be restored",
+                "would remove {name} ({}), its {} and all its checkpoints; \
+                 nothing could be restored",
                 state_name(i.state),
                 human::count(i.turn.0, "turn", "turns"),
             ),
             (Some(i), false) => match i.checkpoint {
                 Some(checkpoint) => format!(
-                    "would remove {name} ({}); what happened since turn {} would be lost, checkpoint {} kept",
+                    "would remove {name} ({}); what happened since turn {} would be lost, \
+                     checkpoint {} kept",
                     state_name(i.state),
                     i.turn,
                     checkpoint.short(),

@@ -139,7 +139,8 @@ async fn fetch_turns(
         for turn in page.into_iter().take(TURNS_PER_PAGE as usize) {
             if turn.turn.0 < from {
                 return Err(Failure::failed(format!(
-                    "unexpected answer from the host daemon: turn {} although turns from {from} were requested",
+                    "unexpected answer from the host daemon: \
+                     turn {} although turns from {from} were requested",
                     turn.turn
                 )));
             }

@@ -113,7 +113,10 @@ async fn restore_older(
             Ok(restored) => return Ok(Some(restored)),
             Err(e) => {
                 let name = &sandbox.record.name;
-                tracing::warn!(sandbox = %name, %checkpoint, error = %e, "cannot restore an older checkpoint");
+                tracing::warn!(
+                    sandbox = %name, %checkpoint, error = %e,
+                    "cannot restore an older checkpoint"
+                );
             }
         }
     }

@@ -66,7 +66,10 @@ impl Departure<'_> {
                 return Ok(());
             }
             // The turns before are safe, and the host may be about to end.
-            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot checkpoint a sandbox that moves");
+            tracing::warn!(
+                sandbox = %sandbox.record.name, error = %e,
+                "cannot checkpoint a sandbox that moves"
+            );
         }
         // The new host fetches the last checkpoint while the processes end here, and need not wait
         // for the rest of the cleanup.
@@ -96,7 +99,10 @@ impl Departure<'_> {
         }
         while let Err(e) = self.host.launcher.tear_down(&sandbox, &mut state).await {
             let name = &sandbox.record.name;
-            tracing::warn!(sandbox = %name, error = %e, "cannot end a copy, so no other host starts one");
+            tracing::warn!(
+                sandbox = %name, error = %e,
+                "cannot end a copy, so no other host starts one"
+            );
             tokio::time::sleep(RETRY).await;
         }
         self.report_left(&reason).await;
@@ -151,7 +157,10 @@ impl Departure<'_> {
         running.local.assignment = version;
         if let Err(e) = sandbox.dir.save(&running.local) {
             // A later daemon will restore the sandbox instead of adopting it.
-            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note that a sandbox stays");
+            tracing::warn!(
+                sandbox = %sandbox.record.name, error = %e,
+                "cannot note that a sandbox stays"
+            );
         }
         true
     }

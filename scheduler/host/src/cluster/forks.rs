@@ -123,7 +123,10 @@ impl ForkBatch {
                     reason: e.message,
                 }),
                 Err(e) => {
-                    tracing::warn!(fork = %fork.name, ?addr, error = %e, "a host cannot make a fork");
+                    tracing::warn!(
+                        fork = %fork.name, ?addr, error = %e,
+                        "a host cannot make a fork"
+                    );
                     self.todo.lock().push_back(fork);
                     *self.last_refusal.lock() = e.message;
                     return;

@@ -63,7 +63,10 @@ impl LeaseKeeper {
                 }
                 Err(e) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(error = %e, "cannot renew the lease; sandboxes will stand still when it ends");
+                        tracing::warn!(
+                            error = %e,
+                            "cannot renew the lease; sandboxes will stand still when it ends"
+                        );
                     }
                     RETRY_INTERVAL
                 }

@@ -29,7 +29,10 @@ async fn keep_sharing_disk_space(host: Arc<Host>) {
         if let Err(e) = host.share_disk_space().await
             && !std::mem::replace(&mut has_warned, true)
         {
-            tracing::warn!(error = %e, "cannot share the disk space, sandboxes have only their own limits");
+            tracing::warn!(
+                error = %e,
+                "cannot share the disk space, sandboxes have only their own limits"
+            );
         }
     }
 }

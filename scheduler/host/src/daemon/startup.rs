@@ -242,7 +242,8 @@ fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig
 fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
     if !found.is_runc_safe() {
         warnings.push(format!(
-            "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, or run ops/setup",
+            "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, \
+             or run ops/setup",
             found.runc
         ));
     }
@@ -270,8 +271,13 @@ fn load_inspector(config: &Config, warnings: &mut Vec<String>) -> Result<Arc<Ins
     }
     if inspector.probes() == ProbeSet::Walk {
         warnings.push(format!(
-            "no eBPF probe is in use{}: every turn walks the sandbox's files, and processes that live through a turn are always dumped",
-            if fallbacks.is_empty() { "" } else { " since none could be loaded" }
+            "no eBPF probe is in use{}: every turn walks the sandbox's files, \
+             and processes that live through a turn are always dumped",
+            if fallbacks.is_empty() {
+                ""
+            } else {
+                " since none could be loaded"
+            }
         ));
     }
     Ok(Arc::new(inspector))

@@ -1,4 +1,4 @@
-//! Background commands: commands that outlive their caller and their host. `exec.rs` passes their
+//! Background commands: commands that outlive their caller and their host. `exec/` passes their
 //! events through a [`StartGate`]; the API sends their input and lists them.
 //!
 //! A caller acts on the start of such a command as on the result of a turn. So the start is

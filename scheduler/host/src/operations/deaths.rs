@@ -48,17 +48,26 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
     }
     if !restore_due {
         if just_died && let Err(e) = release_dead(host, sandbox, state).await {
-            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot release a dead sandbox");
+            tracing::warn!(
+                sandbox = %sandbox.record.name, error = %e,
+                "cannot release a dead sandbox"
+            );
         }
         return;
     }
     let name = &sandbox.record.name;
     match restore_if_owned(host, sandbox, state).await {
         Ok(restored) => {
-            tracing::info!(sandbox = %name, turn = %restored.turn, "restored a sandbox that ran out of memory");
+            tracing::info!(
+                sandbox = %name, turn = %restored.turn,
+                "restored a sandbox that ran out of memory"
+            );
         }
         Err(e) => {
-            tracing::error!(sandbox = %name, error = %e, "cannot restore a sandbox that ran out of memory");
+            tracing::error!(
+                sandbox = %name, error = %e,
+                "cannot restore a sandbox that ran out of memory"
+            );
             if let Some(last) = &mut sandbox.deaths.lock().last {
                 last.not_restored = Some(e.message);
             }

@@ -41,7 +41,10 @@ pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Resu
 /// still run.
 async fn remove_remains(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
     if let Err(e) = host.launcher.tear_down(sandbox, state).await {
-        tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot remove the remains of a sandbox");
+        tracing::warn!(
+            sandbox = %sandbox.record.name, error = %e,
+            "cannot remove the remains of a sandbox"
+        );
     }
 }
 

@@ -76,7 +76,8 @@ impl<'a> Restore<'a> {
         }
         if !request.force {
             return Err(HostError::conflict(format!(
-                "{0} runs here; `tidepool rollback {0}` takes it back, `restore --force` does the same",
+                "{0} runs here; `tidepool rollback {0}` takes it back, \
+                 `restore --force` does the same",
                 sandbox.record.name
             )));
         }

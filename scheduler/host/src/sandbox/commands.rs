@@ -1,4 +1,4 @@
-//! The commands under way in a sandbox, as other requests see them. `operations/exec.rs` keeps the
+//! The commands under way in a sandbox, as other requests see them. `operations/exec/` keeps the
 //! entries; requests for input and listings read them, and a move waits for the interactive ones.
 
 use parking_lot::{Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! The commands of a sandbox that have started, and whose turn has not ended. `operations/exec.rs`
+//! The commands of a sandbox that have started, and whose turn has not ended. `operations/exec/`
 //! opens and closes them, and `host/launcher.rs` reopens them after a restore or a restart of the
 //! daemon. `turn/observe.rs` counts them as processes.
 //!

@@ -222,7 +222,10 @@ impl Drop for Place {
         if let Self::Memory(path, _) = self {
             unmount(path);
             if let Err(e) = fs::remove_dir(&*path) {
-                tracing::warn!(path = %path.display(), error = %e, "process images are left behind");
+                tracing::warn!(
+                    path = %path.display(), error = %e,
+                    "process images are left behind"
+                );
             }
         }
     }

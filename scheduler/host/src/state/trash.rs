@@ -40,7 +40,10 @@ impl Trash {
         let thread = thread.spawn(move || {
             for path in paths {
                 if let Err(e) = remove_tree(&path) {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot delete removed files, the next start tries again");
+                    tracing::warn!(
+                        path = %path.display(), error = %e,
+                        "cannot delete removed files, the next start tries again"
+                    );
                 }
                 done.send_modify(|waiting| *waiting -= 1);
             }

@@ -1,5 +1,5 @@
 //! Output of commands: kept while a command runs, journaled in its turn, replayed for a repeated
-//! key. `operations/exec.rs` spools and replays it; `journal.rs` stores long model answers the same
+//! key. `operations/exec/` spools and replays it; `journal.rs` stores long model answers the same
 //! way.
 //!
 //! Memory holds at most one chunk of a stream. The chunks before it wait for the turn's end in an

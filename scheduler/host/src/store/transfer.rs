@@ -114,7 +114,8 @@ impl Store {
             Some(gone) => Err(HostError::new(
                 ErrorKind::Unavailable,
                 format!(
-                    "{} chunks, {gone} among them, were collected before they were committed: they have to be captured again",
+                    "{} chunks, {gone} among them, were collected before they were committed: \
+                     they have to be captured again",
                     pinned.missing.len()
                 ),
             )),

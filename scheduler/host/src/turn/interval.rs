@@ -1,5 +1,5 @@
 //! Checkpoints while a long command runs, so that it need not begin anew on another host.
-//! `operations/exec.rs` begins them for each command, and `host/launcher.rs` for the
+//! `operations/exec/` begins them for each command, and `host/launcher.rs` for the
 //! commands of a restored sandbox.
 
 use std::sync::Arc;

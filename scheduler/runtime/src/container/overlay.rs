@@ -151,7 +151,8 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
     // The 2 bytes are the comma before `OPTIONS` and the final zero.
     if options.len() + OPTIONS.len() + 2 > MAX_OPTION_BYTES {
         return Err(SandboxError::Invalid(format!(
-            "the paths of the layers have {} bytes in total; the kernel accepts about {MAX_OPTION_BYTES}",
+            "the paths of the layers have {} bytes in total; \
+             the kernel accepts about {MAX_OPTION_BYTES}",
             options.len()
         )));
     }

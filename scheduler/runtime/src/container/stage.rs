@@ -126,7 +126,8 @@ impl Stage<'_> {
                 Err(SandboxError::Io { source, .. }) if mount.read_only => {
                     tracing::warn!(
                         source = %mount.source.display(), error = %source,
-                        "cannot map ids of a host mount, the sandbox can read only what every user can"
+                        "cannot map ids of a host mount, \
+                         the sandbox can read only what every user can"
                     );
                 }
                 other => other?,
@@ -179,7 +180,8 @@ impl MountCopy {
         let changed = self.set_attributes(libc::MOUNT_ATTR_IDMAP, 0, descriptor.into());
         changed.context(|| {
             format!(
-                "cannot map the ids of {}; this needs Linux 5.19 and a filesystem like ext4, XFS or btrfs",
+                "cannot map the ids of {}; this needs Linux 5.19 and a filesystem like ext4, \
+                 XFS or btrfs",
                 self.source.display()
             )
         })

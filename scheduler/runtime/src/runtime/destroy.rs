@@ -33,7 +33,10 @@ impl Runtime {
             Ok(record) => Some(record),
             Err(SandboxError::NotFound(_)) => None,
             Err(e) => {
-                tracing::warn!(sandbox = %name, error = %e, "cannot read the sandbox's record, removing only its directories");
+                tracing::warn!(
+                    sandbox = %name, error = %e,
+                    "cannot read the sandbox's record, removing only its directories"
+                );
                 None
             }
         };

@@ -27,7 +27,10 @@ impl Runtime {
                     Ok(record) => remove_tree(&Stage(&record.stage).images())?,
                     Err(SandboxError::NotFound(_)) => {}
                     Err(e) => {
-                        tracing::warn!(sandbox = %name, error = %e, "cannot read the sandbox's record");
+                        tracing::warn!(
+                            sandbox = %name, error = %e,
+                            "cannot read the sandbox's record"
+                        );
                     }
                 }
             }

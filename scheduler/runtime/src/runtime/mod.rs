@@ -239,7 +239,10 @@ impl Runtime {
             let _creating = self.creating_cgroups.read().await;
             let target = self.criu_target(record, images);
             if let Err(e) = identity::renew_random_numbers() {
-                tracing::warn!(error = %e, "restored processes may draw the random numbers of another copy");
+                tracing::warn!(
+                    error = %e,
+                    "restored processes may draw the random numbers of another copy"
+                );
             }
             let init_pid = checkpoint::restore_processes(&target).await?;
             self.limit_resources(&target.record, spec);
@@ -464,7 +467,10 @@ impl Runtime {
         if matches!(&result, Err(e) if !matches!(e, SandboxError::Exists(_)))
             && let Err(e) = self.destroy(name).await
         {
-            tracing::warn!(sandbox = %name, error = %e, "cannot remove a sandbox that failed to start");
+            tracing::warn!(
+                sandbox = %name, error = %e,
+                "cannot remove a sandbox that failed to start"
+            );
         }
         result
     }

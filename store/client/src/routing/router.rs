@@ -155,7 +155,10 @@ impl Router {
             match timeout_at(deadline, self.attempt(addr, &frame)).await {
                 Ok(Ok(response::Op::NotLeader(reply))) => {
                     last_error = no_leader(GroupId(reply.group));
-                    tracing::debug!(%addr, group = reply.group, leader = reply.leader, "node does not lead the group");
+                    tracing::debug!(
+                        %addr, group = reply.group, leader = reply.leader,
+                        "node does not lead the group"
+                    );
                     let leader = NodeId::read_optional(reply.leader);
                     self.note_leader(&reply, deadline).await;
                     if relays > 0 && leader.is_some() && !self.is_reachable(leader) {
@@ -192,7 +195,10 @@ impl Router {
                 }
                 Err(_) => return Err(last_error),
             }
-            tracing::debug!(%addr, error = %last_error, attempts = attempts.count, "store request failed, retrying");
+            tracing::debug!(
+                %addr, error = %last_error, attempts = attempts.count,
+                "store request failed, retrying"
+            );
             if timeout_at(deadline, backoff.pause()).await.is_err() {
                 return Err(last_error);
             }

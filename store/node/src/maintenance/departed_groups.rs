@@ -36,7 +36,10 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 Ok(0) => {}
                 Ok(bodies) => tracing::info!(bodies, "deleted bodies of groups that left"),
                 Err(e) => {
-                    tracing::warn!(error = %e, "cannot delete bodies of groups that left, retrying");
+                    tracing::warn!(
+                        error = %e,
+                        "cannot delete bodies of groups that left, retrying"
+                    );
                     continue;
                 }
             }

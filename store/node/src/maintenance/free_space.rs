@@ -46,7 +46,10 @@ impl FreeSpace {
         match rustix::fs::statvfs(&self.dir) {
             Ok(s) => s.f_bavail.saturating_mul(s.f_frsize),
             Err(e) => {
-                tracing::error!(dir = %self.dir.display(), error = %e, "cannot read the free space");
+                tracing::error!(
+                    dir = %self.dir.display(), error = %e,
+                    "cannot read the free space"
+                );
                 0
             }
         }

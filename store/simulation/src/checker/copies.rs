@@ -27,7 +27,8 @@ impl RunningCopies {
             .find(|((id, other), until)| *id == sandbox && *other != host && **until > now_us);
         if let Some(((_, other), until)) = other {
             return Err(format!(
-                "host {host} starts sandbox {sandbox}, which runs on host {other} for another {} ms",
+                "host {host} starts sandbox {sandbox}, which runs on host {other} for \
+                 another {} ms",
                 (until - now_us) / 1000
             ));
         }

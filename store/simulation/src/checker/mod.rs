@@ -167,7 +167,8 @@ impl Checker {
         self.stats.reads += 1;
         if applied < floor {
             self.report_violation(format!(
-                "node {node} answers a read of group {group} from index {applied}, but {floor} was applied before the read began"
+                "node {node} answers a read of group {group} from index {applied}, \
+                 but {floor} was applied before the read began"
             ));
         }
     }
@@ -185,7 +186,8 @@ impl Checker {
         };
         if !reference.had_value(key, value, floor) {
             self.report_violation(format!(
-                "a client read a value of key {:?} of group {group} that the row did not have at index {floor} or later",
+                "a client read a value of key {:?} of group {group} that the row did not have at \
+                 index {floor} or later",
                 String::from_utf8_lossy(key)
             ));
         }
@@ -285,7 +287,8 @@ impl Checker {
             if let Some(name) = missing {
                 let applied = replica.applied;
                 self.report_violation(format!(
-                    "node {node} has the row of chunk {name} at index {applied} of group {group}, and a checkpoint needs it, but the node has no body"
+                    "node {node} has the row of chunk {name} at index {applied} of group {group}, \
+                     and a checkpoint needs it, but the node has no body"
                 ));
             }
         }
@@ -398,7 +401,8 @@ impl WriteObserver for Checker {
             // `from` is `None` for a raft snapshot, which must not be ahead of the reference.
             let Some(entry) = replica.entries.get(&next).filter(|_| from.is_some()) else {
                 return self.report_violation(format!(
-                    "node {node} has a state of group {group} at {index}, but no node applied entry {next}"
+                    "node {node} has a state of group {group} at {index}, \
+                     but no node applied entry {next}"
                 ));
             };
             self.stats.entries += 1;

@@ -131,7 +131,8 @@ impl NeededChunks {
         }
         match self.pinned.remove(name) {
             Some(pinned) if pinned >= round => Err(format!(
-                "the collection of round {round} deletes chunk {name}, which is pinned in round {pinned}"
+                "the collection of round {round} deletes chunk {name}, \
+                 which is pinned in round {pinned}"
             )),
             _ => Ok(()),
         }

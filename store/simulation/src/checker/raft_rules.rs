@@ -51,7 +51,8 @@ impl RaftRules {
         let highest = self.terms.entry((node, to, group)).or_default();
         if term < *highest {
             return Err(format!(
-                "node {node} sends a message of term {term} in group {group} after one of term {highest}"
+                "node {node} sends a message of term {term} in group {group} after one of \
+                 term {highest}"
             ));
         }
         *highest = term;

@@ -159,7 +159,8 @@ impl Cluster {
             };
             if !has_members(&status, &target.voters, &target.learners) {
                 return Err(format!(
-                    "node {id} has members {:?} of group {group}, which should be {target:?}: {:#?}",
+                    "node {id} has members {:?} of group {group}, \
+                     which should be {target:?}: {:#?}",
                     status.conf,
                     self.statuses(group)
                 ));

@@ -193,7 +193,8 @@ async fn set_rule(args: SetArgs, ui: Ui) -> Result<(), Failure> {
     };
     if args.clear && keep != Keep::default() {
         return Err(Failure::usage(
-            "--clear cannot be combined with --keep-last, --keep-within, --hourly, --daily or --weekly",
+            "--clear cannot be combined with --keep-last, --keep-within, --hourly, \
+             --daily or --weekly",
         ));
     }
     let mut all = fetch_rules(&client).await?;

@@ -141,7 +141,8 @@ impl<'a> Marker<'a> {
                 let count = u32::from_le_bytes(*count);
                 if count == ABSENT {
                     return Err(RequestError::corruption(format!(
-                        "chunk {name} is needed but missing: nothing is collected until it is uploaded again"
+                        "chunk {name} is needed but missing: \
+                         nothing is collected until it is uploaded again"
                     )));
                 }
                 self.marks.insert(name);

@@ -24,7 +24,10 @@ const LEAST_TRIM_BYTES: u64 = 32 << 20;
 /// The part of the kept space that one sandbox may fill in the store: a sixteenth.
 const STORE_SHARE: u64 = 16;
 /// The part of the kept space that nearly empty disks share, even if nothing is free: an eighth.
+/// Small promises share another such part.
 const SMALL_SHARE: u64 = 8;
+/// A promise of at most a sixty-fourth of the kept space is small.
+const SMALL_PROMISE: u64 = 64;
 /// Free space and disks are read again if the free space changed by more than this meanwhile.
 const STEADY_BYTES: u64 = 1 << 20;
 const READ_TRIES: usize = 8;
@@ -35,10 +38,30 @@ pub struct DiskSpace {
     dir: PathBuf,
     /// Bytes that sandboxes leave to the store.
     kept: u64,
-    /// The bytes of all live [`Promise`]s, whether they are written yet or not.
-    promised: AtomicU64,
+    promised: Mutex<Promised>,
     /// Held while rooms are read and set.
     sharing: Mutex<()>,
+}
+
+/// The bytes of live [`Promise`]s, whether they are written yet or not.
+#[derive(Debug, Default)]
+struct Promised {
+    small: u64,
+    large: u64,
+}
+
+impl Promised {
+    fn total(&self) -> u64 {
+        self.small + self.large
+    }
+
+    fn select(&mut self, is_small: bool) -> &mut u64 {
+        if is_small {
+            &mut self.small
+        } else {
+            &mut self.large
+        }
+    }
 }
 
 /// Space set aside until this is dropped. Other promises respect it at once; the disks' rooms
@@ -51,7 +74,8 @@ pub struct Promise {
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        self.space.promised.fetch_sub(self.bytes, Relaxed);
+        let is_small = self.space.is_small(self.bytes);
+        *self.space.promised.lock().select(is_small) -= self.bytes;
     }
 }
 
@@ -61,7 +85,7 @@ impl DiskSpace {
         Self {
             dir: dir.to_owned(),
             kept,
-            promised: AtomicU64::new(0),
+            promised: Mutex::default(),
             sharing: Mutex::default(),
         }
     }
@@ -77,25 +101,33 @@ impl DiskSpace {
         Ok(self.read_free_bytes()? / 4 > self.kept)
     }
 
-    /// Sets space aside for `what`. That may take up to half of the space kept for the store.
+    fn is_small(&self, bytes: u64) -> bool {
+        bytes <= self.kept / SMALL_PROMISE
+    }
+
+    /// Sets space aside for `what`. Large promises may take half of the space kept for the store.
+    /// Small ones have a part of the other half, so that large ones cannot crowd them out.
     pub fn promise(self: &Arc<Self>, bytes: u64, what: &str) -> Result<Promise> {
-        let free = self.read_free_bytes()?;
-        let promised = self.promised.fetch_add(bytes, Relaxed);
-        // From now on the promise ends when it is dropped, also by the error below.
-        let promise = Promise {
-            space: self.clone(),
-            bytes,
-        };
-        let left = free.saturating_sub(promised).saturating_sub(self.kept / 2);
+        let (free, is_small) = (self.read_free_bytes()?, self.is_small(bytes));
+        let mut promised = self.promised.lock();
+        let mut left = free.saturating_sub(promised.total() + self.kept / 2);
+        if is_small {
+            let own_part = free
+                .saturating_sub(self.kept / 4)
+                .min(self.kept / SMALL_SHARE);
+            left = left.max(own_part.saturating_sub(promised.small));
+        }
         if bytes <= left {
-            return Ok(promise);
+            *promised.select(is_small) += bytes;
+            let space = self.clone();
+            return Ok(Promise { space, bytes });
         }
         Err(HostError::new(
             ErrorKind::Unavailable,
             format!(
                 "{what} needs {} MiB on the disk of {}, which has {} MiB left for it; remove \
                  sandboxes or add space",
-                bytes >> 20,
+                bytes.div_ceil(1 << 20),
                 self.dir.display(),
                 left >> 20
             ),
@@ -138,7 +170,7 @@ impl DiskSpace {
     pub fn share(&self, disks: &[Disk]) -> Result<()> {
         let _sharing = self.sharing.lock();
         let (free, shared) = self.read_together(disks)?;
-        let promised = self.promised.load(Relaxed);
+        let promised = self.promised.lock().total();
         let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
         let taken = self.kept + promised + unwritten.sum::<u64>();
         let uses = shared.iter().map(|(_, usage)| (usage.used, usage.limit));
@@ -314,6 +346,22 @@ mod tests {
         assert_eq!(refused.kind, ErrorKind::Unavailable);
         drop(most);
         space.promise(free / 4 * 3, "a test").expect("free again");
+    }
+
+    #[test]
+    fn large_promises_leave_a_bounded_part_to_small_ones() {
+        const KEPT: u64 = 64 << 20;
+        let dir = tempfile::tempdir().expect("a directory");
+        let space = Arc::new(DiskSpace::new(dir.path(), KEPT));
+        // Large restores that have begun to write count both as promised and as used.
+        space.promised.lock().large = 1 << 60;
+        let promise = |bytes| space.promise(bytes, "a test");
+        let small = KEPT / SMALL_PROMISE;
+        promise(small + 1).expect_err("not small");
+        let granted: Vec<_> = (0..100).map_while(|_| promise(small).ok()).collect();
+        assert_eq!(granted.len() as u64 * small, KEPT / SMALL_SHARE);
+        drop(granted);
+        promise(small).expect("free again");
     }
 
     #[test]

@@ -5,8 +5,8 @@
 use std::process::Stdio;
 
 use serde_json::Value;
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::{EXIT_UNAVAILABLE, exit_code_of, id_of};
+use tidepool_cluster_tests::{TestHost, wait_until};
 
 /// Keeps 100 MiB in memory and tells when it has them.
 const HOLD_MEMORY: &str = r#"nohup python3 -c '
@@ -19,6 +19,11 @@ while ! test -e /root/held; do sleep 0.1; done"#;
 fn create_with(host: &TestHost, name: &str, limits: &[&str]) -> String {
     let create = ["sandbox", "create", name, "--image", "small"];
     id_of(&host.cli([&create, limits].concat()).json())
+}
+
+fn count_free_mib(host: &TestHost) -> u64 {
+    let disk = rustix::fs::statvfs(host.state()).expect("a file system");
+    (disk.f_bavail * disk.f_frsize) >> 20
 }
 
 fn assert_turn_commits(host: &TestHost, name: &str) {
@@ -89,6 +94,24 @@ fn sandboxes_cannot_fill_the_disk_of_the_store() {
     let refused = refused.expect("the store takes everything");
     assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("nearly full"), "{refused:?}");
+}
+
+#[test]
+fn garbage_of_removed_sandboxes_is_collected_when_the_disk_runs_short() {
+    let host = TestHost::with_disk(700);
+    host.create("neighbour");
+    run(&host, "neighbour", "echo kept > /root/kept");
+    // About 550 MiB are free, and less than 330 count as short.
+    for round in 0..10 {
+        wait_until("there is room again", || count_free_mib(&host) > 300);
+        let name = format!("hog-{round}");
+        host.create(&name);
+        run(&host, &name, "head -c 40M /dev/urandom > /root/big");
+        host.cli(["sandbox", "rm", "--forget", &name]).json();
+        assert_turn_commits(&host, "neighbour");
+    }
+    host.kill_and_restore("neighbour");
+    run(&host, "neighbour", "grep kept /root/kept");
 }
 
 #[test]

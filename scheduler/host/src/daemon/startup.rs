@@ -79,7 +79,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     host.images.sweep_images(&host.trash)?;
     take_over_sandboxes(&host).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
-    start_chores(&host);
+    start_chores(&host, store.operator.clone());
     let daemon = Daemon {
         host,
         node: tokio::sync::Mutex::new(store.node),

@@ -101,6 +101,11 @@ impl DiskSpace {
         Ok(self.read_free_bytes()? / 4 > self.kept)
     }
 
+    /// Returns whether less than twice the kept space is free.
+    pub fn is_short(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()? / 2 < self.kept)
+    }
+
     fn is_small(&self, bytes: u64) -> bool {
         bytes <= self.kept / SMALL_PROMISE
     }

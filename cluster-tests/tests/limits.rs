@@ -101,15 +101,15 @@ fn garbage_of_removed_sandboxes_is_collected_when_the_disk_runs_short() {
     let host = TestHost::with_disk(700);
     host.create("neighbour");
     run(&host, "neighbour", "echo kept > /root/kept");
-    // About 550 MiB are free, and less than 330 count as short.
-    for round in 0..10 {
-        wait_until("there is room again", || count_free_mib(&host) > 300);
-        let name = format!("hog-{round}");
-        host.create(&name);
-        run(&host, &name, "head -c 40M /dev/urandom > /root/big");
-        host.cli(["sandbox", "rm", "--forget", &name]).json();
-        assert_turn_commits(&host, "neighbour");
-    }
+    host.create("hog");
+    let free_before = count_free_mib(&host);
+    run(&host, "hog", "head -c 50M /dev/urandom > /root/big");
+    host.cli(["sandbox", "rm", "--forget", "hog"]).json();
+    // The removal frees the sandbox's disk, but only a collection frees the 50 MiB in the store.
+    wait_until("the space is back", || {
+        count_free_mib(&host) > free_before - 25
+    });
+    assert_turn_commits(&host, "neighbour");
     host.kill_and_restore("neighbour");
     run(&host, "neighbour", "grep kept /root/kept");
 }

@@ -7,12 +7,16 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statfs, statvfs};
 
 use crate::error::{Context, HostError, Result};
 use crate::state::programs::run_program;
 
+/// How long a starting daemon waits for the lock, and the pause between its attempts.
+const LOCK_TIME: Duration = Duration::from_secs(5);
+const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const EXT4_MAGIC: u64 = 0xef53;
 /// Space kept aside, so that a daemon can start and remove sandboxes after they filled the disk.
 const BALLAST: u64 = 96 << 20;
@@ -49,10 +53,7 @@ impl StateDir {
                 root.display()
             )));
         }
-        let lock = File::create(root.join("host.lock")).context("making the lock file")?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            HostError::conflict(format!("another tidepool-host holds {}", root.display()))
-        })?;
+        let lock = lock_directory(&root)?;
         let full = adjust_ballast(&root)?;
         let (fs_dir, mut note) = if is_ext4(&root)? {
             (root.join("fs"), None)
@@ -120,6 +121,21 @@ impl StateDir {
     pub fn dumps(&self) -> PathBuf {
         self.dumps.clone()
     }
+}
+
+/// Locks the state directory. Waits a little for it: a child that a killed daemon has just forked
+/// holds the lock until it runs its program.
+fn lock_directory(root: &Path) -> Result<File> {
+    let lock = File::create(root.join("host.lock")).context("making the lock file")?;
+    let deadline = Instant::now() + LOCK_TIME;
+    while flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        if Instant::now() >= deadline {
+            let text = format!("another tidepool-host holds {}", root.display());
+            return Err(HostError::conflict(text));
+        }
+        std::thread::sleep(LOCK_PAUSE);
+    }
+    Ok(lock)
 }
 
 /// Sets space aside, or frees it if the disk is full. Returns whether the disk is full.
@@ -197,4 +213,21 @@ fn mount_image(root: &Path, gib: u64) -> Result<PathBuf> {
             .arg(&at),
     )?;
     Ok(at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_of_a_killed_daemons_child_is_awaited() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let inherited = lock_directory(dir.path()).expect("free");
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(100));
+            drop(inherited);
+        });
+        let _held = lock_directory(dir.path()).expect("free again");
+        lock_directory(dir.path()).expect_err("held");
+    }
 }

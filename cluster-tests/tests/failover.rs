@@ -186,7 +186,8 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
         .command(["exec", "a", "--", "sh", "-c", script]);
     let command = command.stdout(Stdio::piped()).spawn().expect("it runs");
     std::thread::sleep(Duration::from_millis(500));
-    let evacuate = ["host", "evacuate", "host-0", "--deadline", "120s"];
+    // With less than ten seconds left, an evacuation does not wait for the command's end.
+    let evacuate = ["host", "evacuate", "host-0", "--deadline", "8s"];
     let left = fleet.host(2).cli(evacuate).json();
     assert_eq!(left["moved"], 2, "{left}");
     assert_eq!(left["remaining"], serde_json::json!([]));

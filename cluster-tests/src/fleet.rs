@@ -79,6 +79,14 @@ impl Fleet {
         self.hosts.push(host);
     }
 
+    /// Starts a host without options on the spare machine, as the package does. It is no member.
+    pub fn add_lone_host(&mut self) {
+        let netns = self.network.open(network_number(self.hosts.len()));
+        let mut host = TestHost::in_network(netns.expect("the host's namespace"), Vec::new());
+        host.start();
+        self.hosts.push(host);
+    }
+
     /// Returns the address of a host, for clients of [`Self::client`].
     pub fn addr(&self, i: usize) -> String {
         format!("{}:{PORT}", ip(network_number(i)))

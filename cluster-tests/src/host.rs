@@ -126,7 +126,7 @@ impl TestHost {
     }
 
     /// Adds an option of the daemon, for its next start.
-    pub(crate) fn add_option(&mut self, name: &str, value: impl Into<OsString>) {
+    pub fn add_option(&mut self, name: &str, value: impl Into<OsString>) {
         self.options.extend([name.into(), value.into()]);
     }
 

@@ -90,6 +90,8 @@ fn build_init() {
             "--config",
             "profile.release.lto=true",
         ])
+        // A panic of init would end its sandbox.
+        .args(["--config", "profile.release.overflow-checks=false"])
         .env("RUSTFLAGS", "-C target-feature=+crt-static");
     match cargo.status() {
         Ok(status) if status.success() => {}

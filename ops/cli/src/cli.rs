@@ -57,8 +57,8 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) socket: PathBuf,
-    /// Hosts of a cluster instead of the socket: IP:PORT or socket path; the first that answers is
-    /// asked
+    /// Hosts of a cluster instead of the socket: HOST:PORT or socket path; the first that answers
+    /// is asked
     #[arg(
         long,
         global = true,

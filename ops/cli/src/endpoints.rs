@@ -2,7 +2,6 @@
 //! opens one for each request.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::time::Duration;
 
 use tidepool_proto::error::ErrorKind;
 use tidepool_proto::wire::HOST_SERVER_NAME;
+use tidepool_startup::address::Address;
 use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::host_tls::{client_config, notice_lost_machine};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -29,7 +29,7 @@ const DEFAULT_IDENTITY: &str = "/etc/tidepool/user";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Socket(PathBuf),
-    Host(SocketAddr),
+    Host(Address),
 }
 
 impl FromStr for Endpoint {
@@ -40,7 +40,7 @@ impl FromStr for Endpoint {
             return Ok(Self::Socket(text.into()));
         }
         let addr = text.parse().map(Self::Host);
-        addr.map_err(|_| format!("{text:?} is neither IP:PORT nor the path of a socket"))
+        addr.map_err(|_| format!("{text:?} is neither HOST:PORT nor the path of a socket"))
     }
 }
 
@@ -104,7 +104,9 @@ async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Connection>, Failure> {
         }
         Endpoint::Host(addr) => {
             let tls = load_tls()?;
-            let stream = TcpStream::connect(addr).await.map_err(failed)?;
+            let addrs = addr.resolve().await;
+            let addrs = addrs.map_err(|e| Failure::unavailable(e.to_string()))?;
+            let stream = TcpStream::connect(&*addrs).await.map_err(failed)?;
             stream.set_nodelay(true).map_err(failed)?;
             notice_lost_machine(&stream).map_err(failed)?;
             let name = ServerName::try_from(HOST_SERVER_NAME).map_err(io::Error::other);
@@ -148,7 +150,8 @@ fn cannot_connect(endpoint: &Endpoint, e: &io::Error) -> Failure {
         .hint("run the command as root, or as a user with write access to the socket"),
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             Failure::unavailable(format!("no host daemon answers at {socket}: {e}"))
-                .hint("start it with: tidepool-host --state-dir /var/lib/tidepool")
+                .hint("start it with: systemctl start tidepool-host")
+                .hint("or without systemd: tidepool-host --state-dir /var/lib/tidepool")
                 .hint("if it listens on another socket, set --socket PATH or TIDEPOOL_SOCKET")
         }
         _ => Failure::unavailable(format!(

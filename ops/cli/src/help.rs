@@ -15,8 +15,7 @@ command.";
 pub(crate) const AFTER_LONG: &str = "\
 A first session:
 
-  Start the host daemon as root and check this host:
-    tidepool-host --state-dir /var/lib/tidepool &
+  As root, check this host. The package has started its daemon, tidepool-host:
     tidepool status
 
   Import a root file system as an image: a directory, a tar file or an OCI layout:

@@ -35,6 +35,7 @@ use crate::failure::Failure;
 use crate::ui::Ui;
 
 fn main() {
+    tidepool_startup::manuals::write_if_asked::<Cli>();
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(e) => {

@@ -1,9 +1,9 @@
 //! Connections to the store itself, for the operators' commands `node`, `gc`, `retention`, `scrub`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use tidepool_startup::address::{Address, resolve_any};
 use tidepool_store_client::{Client, ClientConfig, ClientError, ClientIdentity};
 
 use crate::failure::Failure;
@@ -15,11 +15,11 @@ pub(crate) struct StoreArgs {
     #[arg(
         long = "store",
         env = "TIDEPOOL_STORE",
-        value_name = "IP:PORT",
+        value_name = "HOST:PORT",
         value_delimiter = ',',
         required = true
     )]
-    pub(crate) store: Vec<SocketAddr>,
+    pub(crate) store: Vec<Address>,
     /// Directory with an operator's certificate (ca.pem, client.pem, client.key)
     #[arg(long, env = "TIDEPOOL_IDENTITY", value_name = "DIR")]
     pub(crate) identity: PathBuf,
@@ -32,7 +32,7 @@ impl StoreArgs {
 }
 
 /// Connects to the first node that answers, with the certificate in the directory `identity`.
-pub(crate) async fn connect(nodes: &[SocketAddr], identity: &Path) -> Result<Client, Failure> {
+pub(crate) async fn connect(nodes: &[Address], identity: &Path) -> Result<Client, Failure> {
     let certificate = ClientIdentity::load(identity).map_err(|e| {
         Failure::usage(format!(
             "cannot load the certificate in {}: {e}",
@@ -43,7 +43,9 @@ pub(crate) async fn connect(nodes: &[SocketAddr], identity: &Path) -> Result<Cli
              tidepool-store issue-client --role operator --data DIR --out DIR",
         )
     })?;
-    Ok(Client::connect(ClientConfig::new(nodes.to_vec(), certificate)).await?)
+    let addrs = resolve_any(nodes).await;
+    let addrs = addrs.map_err(|e| Failure::unavailable(format!("store: {e}")))?;
+    Ok(Client::connect(ClientConfig::new(addrs, certificate)).await?)
 }
 
 impl From<ClientError> for Failure {

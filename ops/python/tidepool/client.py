@@ -20,7 +20,7 @@ RETRY_TIME_S = 120
 class AsyncClient:
     """Talks to a host or a cluster, within one event loop.
 
-    `hosts` are socket paths or IP:PORT. Default: TIDEPOOL_HOSTS, then TIDEPOOL_SOCKET.
+    `hosts` are socket paths or HOST:PORT. Default: TIDEPOOL_HOSTS, then TIDEPOOL_SOCKET.
     `identity` is the directory of the client certificate. Default: TIDEPOOL_IDENTITY.
     A failed request is repeated on the next host for `retry_for` seconds.
     """

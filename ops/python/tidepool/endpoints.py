@@ -1,4 +1,4 @@
-"""The addresses of host daemons: unix sockets, or IP:PORT with mutual TLS.
+"""The addresses of host daemons: unix sockets, or HOST:PORT with mutual TLS.
 
 `client.py` finds the endpoints. `api.py` and `connections.py` connect to them.
 """
@@ -7,6 +7,7 @@ import os
 import socket
 import ssl
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -33,7 +34,7 @@ class Endpoint:
     def __init__(self, address: str, identity: Path) -> None:
         self.address = address
         self.tls = None if address.startswith("/") else load_identity(identity)
-        self.url = httpx.URL(f"https://{address}" if self.tls else f"http://{SERVER_NAME}")
+        self.url = parse_address(address) if self.tls else httpx.URL(f"http://{SERVER_NAME}")
         self.transport = httpx.AsyncHTTPTransport(
             verify=self.tls or False,
             uds=None if self.tls else address,
@@ -55,6 +56,14 @@ def find_endpoints(
     identity = Path(identity or os.getenv("TIDEPOOL_IDENTITY") or DEFAULT_IDENTITY)
     addresses = hosts.split(",") if isinstance(hosts, str) else hosts
     return [Endpoint(address.strip(), identity) for address in addresses]
+
+
+def parse_address(address: str) -> httpx.URL:
+    with suppress(httpx.InvalidURL):
+        url = httpx.URL(f"https://{address}")
+        if url.host and url.path == "/" and (url.port or 0) < 1 << 16:
+            return url
+    raise InvalidError(f"{address!r} is neither HOST:PORT nor the path of a socket")
 
 
 def load_identity(directory: Path) -> ssl.SSLContext:

@@ -1,5 +1,5 @@
 //! The daemon's options, which `main.rs` parses. The comments of their fields are the `--help`
-//! text.
+//! text. `ops/packaging/host.toml` lists them too.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use clap::{Args, Parser, ValueEnum};
 use tidepool_inspector::ProbeSet;
 use tidepool_proto::size::parse_size;
 use tidepool_scheduler_core::turn::Durability;
+use tidepool_startup::address::{Address, parse_listen_address};
 
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -121,6 +122,11 @@ impl From<DurabilityOption> for Durability {
 #[derive(Debug, Clone, Parser)]
 #[command(name = "tidepool-host", version, about)]
 pub struct Config {
+    /// TOML file whose keys are these options without their dashes. Flags and variables override
+    /// it. The service reads /etc/tidepool/host.toml.
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+
     /// Directory for everything this host keeps. On another file system than ext4, images lie in an
     /// ext4 that is made in it.
     #[arg(long, env = "TIDEPOOL_STATE_DIR", default_value = "/var/lib/tidepool")]
@@ -134,12 +140,12 @@ pub struct Config {
     )]
     pub socket: PathBuf,
 
-    /// The runc program, 1.2.8, 1.3.3, 1.4.0 or newer [default: the one that ops/setup installed,
-    /// else `runc`].
+    /// The runc program, 1.2.8, 1.3.3, 1.4.0 or newer [default: Tidepool's own if it is
+    /// installed, else `runc`].
     #[arg(long, env = "TIDEPOOL_RUNC")]
     pub runc: Option<PathBuf>,
 
-    /// The CRIU program, 4.2.1 or newer [default: the one that ops/setup installed, else `criu`].
+    /// The CRIU program, 4.2.1 or newer [default: Tidepool's own if it is installed, else `criu`].
     /// Without it, processes cannot be checkpointed.
     #[arg(long, env = "TIDEPOOL_CRIU")]
     pub criu: Option<PathBuf>,
@@ -157,10 +163,11 @@ pub struct Config {
     #[arg(
         long,
         env = "TIDEPOOL_STORE",
-        value_name = "ADDR",
+        value_name = "HOST:PORT",
+        value_delimiter = ',',
         requires = "store_identity"
     )]
-    pub store: Vec<SocketAddr>,
+    pub store: Vec<Address>,
 
     /// Directory with this host's certificate for that store, from `tidepool-store issue-client`.
     #[arg(long, value_name = "DIR")]
@@ -168,20 +175,22 @@ pub struct Config {
 
     /// Address at which the other hosts of a cluster reach this one: its API by TCP, its store node
     /// by UDP. Without it, this host is alone.
-    #[arg(long, env = "TIDEPOOL_LISTEN", value_name = "IP:PORT")]
+    #[arg(long, env = "TIDEPOOL_LISTEN", value_name = "HOST:PORT")]
+    #[arg(value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
     /// Address on which the embedded store listens [default: that of --listen, else a free port of
     /// 127.0.0.1].
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub store_listen: Option<SocketAddr>,
 
     /// Address of the model proxy for agents outside their sandbox. It asks for no credentials.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub model_listen: Option<SocketAddr>,
 
     /// Address of the E2B API, in plain HTTP.
-    #[arg(long, value_name = "IP:PORT", requires = "e2b_key")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
+    #[arg(requires = "e2b_key")]
     pub e2b: Option<SocketAddr>,
 
     /// API key that E2B clients must send, the same on all hosts. Prefer the variable: other users
@@ -195,10 +204,11 @@ pub struct Config {
     pub e2b_domain: Option<String>,
 
     /// Address at which Prometheus reads /metrics.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub metrics_listen: Option<SocketAddr>,
 
-    /// Token from `tidepool host invite`. Joins the cluster of that host at the first start.
+    /// Token from `tidepool host invite`. A host without images and sandboxes joins that cluster;
+    /// a member ignores it.
     #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
     pub join: Option<String>,
 
@@ -244,5 +254,30 @@ impl Config {
             let uname = rustix::system::uname();
             uname.nodename().to_string_lossy().into_owned()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+    use tidepool_startup::config_file::{list_keys, parse_options};
+
+    use super::*;
+
+    #[test]
+    fn packaged_file_shows_every_option_with_a_valid_value() {
+        let sample = include_str!("../../../ops/packaging/host.toml");
+        let lines = sample.lines().filter_map(|line| line.strip_prefix('#'));
+        let is_setting = |line: &&str| line.starts_with(char::is_alphabetic);
+        let text = lines.filter(is_setting).collect::<Vec<_>>().join("\n");
+        let table: toml::Table = text.parse().unwrap();
+        for (key, _) in list_keys(&Config::command()).filter(|(_, option)| !option.is_hide_set()) {
+            assert!(table.contains_key(key), "host.toml lacks {key}");
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        let arguments = ["host".into(), "--config".into(), file.path().into()];
+        let config: Config = parse_options(arguments).unwrap();
+        assert_eq!(config.limits.sandbox_memory, Some(4 << 30));
     }
 }

@@ -4,12 +4,12 @@ use std::future::IntoFuture;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use clap::Parser;
 use tidepool_host::api;
 use tidepool_host::config::Config;
 use tidepool_host::daemon::startup::{check_machine, start_daemon};
 use tidepool_host::error::Result;
 use tidepool_host::membership::lease_guard;
+use tidepool_startup::{config_file, manuals, service_manager};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -19,7 +19,10 @@ fn main() -> ExitCode {
     if arguments.next().is_some_and(|a| a == lease_guard::ARGUMENT) {
         return lease_guard::run(arguments);
     }
-    let config = Config::parse();
+    // SAFETY: no other thread has been started.
+    unsafe { service_manager::take_socket() };
+    manuals::write_if_asked::<Config>();
+    let config = config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -59,6 +62,7 @@ async fn run(config: Config) -> Result<()> {
     let listener = api::listen(&socket).await?;
     serve_e2b(&host.config).await?;
     tracing::info!(socket = %socket.display(), "ready");
+    service_manager::report_ready();
     let stop = async {
         let (mut term, mut int) = match (
             signal(SignalKind::terminate()),

@@ -3,6 +3,7 @@
 //! The host daemon fills them in and passes them to [`crate::Runtime`].
 
 use crate::error::{Result, SandboxError};
+use crate::program_paths::find_program;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -46,8 +47,8 @@ pub struct TotalLimits {
 }
 
 impl RuntimeConfig {
-    /// Finds runc and CRIU by `TIDEPOOL_RUNC` and `TIDEPOOL_CRIU`, else where `ops/setup` installs
-    /// them, else in `PATH`.
+    /// Finds runc and CRIU by `TIDEPOOL_RUNC` and `TIDEPOOL_CRIU`, else where a package or
+    /// `ops/setup` installs them, else in `PATH`.
     pub fn new(run_dir: PathBuf, state_dir: PathBuf) -> Self {
         Self {
             runc: find_program("TIDEPOOL_RUNC", "runc"),
@@ -74,17 +75,6 @@ impl RuntimeConfig {
         }
         Ok(())
     }
-}
-
-/// Finds a program by an environment variable, where `ops/setup` installs it, or in the system.
-fn find_program(variable: &str, name: &str) -> PathBuf {
-    let path_of = |variable| std::env::var_os(variable).map(PathBuf::from);
-    let cache = path_of("TIDEPOOL_CACHE")
-        .or_else(|| path_of("HOME").map(|home| home.join(".cache/tidepool")));
-    let private = cache.map(|cache| cache.join(name).join(name));
-    path_of(variable)
-        .or_else(|| private.filter(|path| path.exists()))
-        .unwrap_or_else(|| name.into())
 }
 
 /// The name of a sandbox: 1 to 63 of `a-z`, `0-9`, `-`, `_` and `.`, starting with a letter or

@@ -10,7 +10,7 @@
 //! - `network`, `container`: the parts of a sandbox
 //! - `record`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
-//! - `command`, `files`, `mount_table`, `config`, `error`
+//! - `command`, `files`, `mount_table`, `config`, `program_paths`, `error`
 //!
 //! Invariants:
 //! - The record of a sandbox is written first and removed last, so [`Runtime::destroy`] finds
@@ -63,6 +63,7 @@ mod init_client;
 mod mount_table;
 mod network;
 mod processes;
+mod program_paths;
 mod programs;
 mod record;
 mod runtime;

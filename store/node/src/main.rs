@@ -1,5 +1,6 @@
 //! The program `tidepool-store`: runs a store node alone, and prepares and administers it.
 
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,6 +9,8 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use tidepool_proto::DomainId;
+use tidepool_startup::address::{Address, parse_listen_address};
+use tidepool_startup::{config_file, manuals, service_manager};
 use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tokio::signal::unix::{SignalKind, signal};
@@ -27,14 +30,19 @@ struct Cli {
 enum Command {
     /// Run a node until SIGTERM or SIGINT. The first start creates a new cluster
     Run {
+        /// TOML file whose keys are these options without their dashes. Flags override it. The
+        /// service reads /etc/tidepool/store.toml
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
         /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
         /// Address to serve on. Port 0 picks a free port, which is printed
-        #[arg(long, default_value = "127.0.0.1:7480")]
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
+        #[arg(default_value = "127.0.0.1:7480")]
         listen: SocketAddr,
         /// Address at which nodes and clients reach this node, if it differs from --listen
-        #[arg(long)]
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
         /// Refuse writes if the disk has less free space than this, in MiB
         #[arg(long, default_value_t = 64)]
@@ -58,8 +66,8 @@ enum Command {
         #[arg(long)]
         data: PathBuf,
         /// Address of any running node of the cluster
-        #[arg(long)]
-        store: SocketAddr,
+        #[arg(long, value_name = "HOST:PORT")]
+        store: Address,
         /// Lifetime of the token, in minutes
         #[arg(long, default_value_t = 60)]
         minutes: u64,
@@ -76,10 +84,10 @@ enum Command {
         #[arg(long)]
         token: String,
         /// Address to serve on, with a fixed port
-        #[arg(long)]
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         listen: SocketAddr,
         /// Address at which nodes and clients reach this node, if it differs from --listen
-        #[arg(long)]
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
         /// Failure domain of the node, such as a rack or zone
         #[arg(long, default_value = "")]
@@ -122,12 +130,17 @@ enum RoleArg {
 }
 
 fn main() -> ExitCode {
+    // SAFETY: no other thread has been started.
+    unsafe { service_manager::take_socket() };
+    manuals::write_if_asked::<Cli>();
+    let cli = config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
+        .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .init();
-    match execute(Cli::parse()) {
+    match execute(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             tracing::error!("{e:#}");
@@ -139,6 +152,7 @@ fn main() -> ExitCode {
 fn execute(cli: Cli) -> anyhow::Result<()> {
     match cli.command {
         Command::Run {
+            config: _,
             data,
             listen,
             advertise,
@@ -161,7 +175,8 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             uses,
         } => runtime()?.block_on(async {
             let identity = Node::issue_client(&data, Role::Operator, HOUR)?;
-            let client = Client::connect(ClientConfig::new(vec![store], identity)).await?;
+            let addrs = store.resolve().await?;
+            let client = Client::connect(ClientConfig::new(addrs, identity)).await?;
             let ttl = Duration::from_secs(minutes * 60);
             println!("{}", client.issue_token(ttl, uses).await?);
             Ok(())
@@ -235,6 +250,7 @@ async fn run(cfg: NodeConfig) -> anyhow::Result<()> {
     let node = Node::start(cfg).await?;
     // Scripts that use port 0 read the address from here.
     println!("listening on {}", node.local_addr());
+    service_manager::report_ready();
     tokio::select! {
         _ = term.recv() => tracing::info!("stopping after SIGTERM"),
         _ = int.recv() => tracing::info!("stopping after SIGINT"),

@@ -1,6 +1,5 @@
 //! `tidepool node`: the nodes of the store cluster.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_proto::NodeId;
 use tidepool_proto::cluster::NodeState;
+use tidepool_startup::address::Address;
 use tidepool_store_client::{Client, NodeStatus};
 
 use crate::failure::Failure;
@@ -24,11 +24,11 @@ pub(crate) struct NodeArgs {
         long,
         global = true,
         env = "TIDEPOOL_STORE",
-        value_name = "ADDRESS",
+        value_name = "HOST:PORT",
         value_delimiter = ',',
         default_value = "127.0.0.1:7480"
     )]
-    store: Vec<SocketAddr>,
+    store: Vec<Address>,
     /// Directory with an operator's certificate
     #[arg(
         long,
@@ -139,7 +139,7 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
     ui.print_result(&nodes, || {
         let columns = [
             right("NODE"),
-            flexible("ADDRESS"),
+            flexible("HOST:PORT"),
             left("ZONE"),
             left("STATE"),
             right("REPLICAS"),

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use clap::Args;
 use serde_json::json;
 use tidepool_proto::api::SandboxInfo;
+use tidepool_startup::address::parse_listen_address;
 use tokio::net::TcpListener;
 
 use crate::args::SandboxArg;
@@ -20,7 +21,7 @@ pub(crate) struct PortArgs {
     /// TCP port on the sandbox's loopback
     port: u16,
     /// Local address; port 0 takes a free one [default: the same port of 127.0.0.1]
-    #[arg(short, long, value_name = "IP:PORT")]
+    #[arg(short, long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 }
 

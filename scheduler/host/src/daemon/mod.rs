@@ -3,6 +3,8 @@
 mod chores;
 pub mod startup;
 mod store_connection;
+mod unused_store;
+mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

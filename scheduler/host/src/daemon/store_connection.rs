@@ -1,17 +1,21 @@
 //! Connects a starting daemon to its store: a node in this process, or the nodes of `--store`.
-//! `startup.rs` calls [`StoreConnection::open`].
+//! `startup.rs` calls [`StoreConnection::open`], which waits until the store answers.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
-use tidepool_proto::{DomainId, DomainKey};
+use tidepool_proto::{DomainId, DomainKey, ErrorKind};
+use tidepool_startup::address::resolve_any;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
-use tidepool_store_node::{Node, NodeConfig, Role, role_of_identity};
+use tidepool_store_node::{Node, NodeConfig, Role, StoreError, role_of_identity};
 
+use super::unused_store::{is_store_unused, set_store_aside};
+use super::waiting::wait_for;
 use crate::config::Config;
 use crate::error::{HostError, Result};
 use crate::membership::invitation::Invitation;
+use crate::state::affiliation::{STORE_FILE, check_store};
 use crate::state::domain_key;
 use crate::state::state_dir::StateDir;
 use crate::state::synced_file::write_synced;
@@ -27,6 +31,7 @@ pub(super) struct StoreConnection {
 
 /// The lifetime of the operator certificate for the embedded store. Each start makes a new one.
 const OPERATOR_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+const KEY_FILE: &str = "domain.key";
 
 impl StoreConnection {
     /// Connects to the store of the options, or starts a node in this process. Also returns the
@@ -37,22 +42,37 @@ impl StoreConnection {
         state: &StateDir,
         listener: Option<&TcpListener>,
     ) -> Result<(Self, DomainKey)> {
-        let key_file = state.root().join("domain.key");
+        // The same port as the API, by UDP.
+        let shared = listener.and_then(|listener| listener.local_addr().ok());
+        let listen = config.store_listen.or(shared);
+        let elsewhere = config.store_identity.as_ref();
+        let separate = match elsewhere.filter(|_| !config.store.is_empty()) {
+            Some(identity) => Some(Self::connect(config, domain, identity).await?),
+            None => None,
+        };
+        match (&separate, &config.join) {
+            (Some(store), _) => leave_for_separate_store(config, state, &store.client).await?,
+            (None, Some(token)) => leave_for_cluster(token, state, listen).await?,
+            (None, None) => {}
+        }
+        let key_file = state.root().join(KEY_FILE);
         // A host that has the key has joined before, and ignores the token.
         let invitation = config.join.as_deref().filter(|_| !key_file.exists());
         let invitation = invitation.map(Invitation::decode).transpose()?;
         if let Some(invitation) = &invitation {
             invitation.check_domain(domain)?;
+            let subject = format!("the inviting host at {}", invitation.addr);
+            wait_for(&subject, || invitation.probe_host()).await?;
         }
-        let elsewhere = config.store_identity.as_ref();
-        let store = match elsewhere.filter(|_| !config.store.is_empty()) {
-            Some(identity) => Self::connect(config, domain, identity).await?,
-            None => Self::start_node(config, domain, state, listener, invitation.as_ref()).await?,
+        let store = match separate {
+            Some(store) => store,
+            None => Self::start_node(domain, state, listen, invitation.as_ref()).await?,
         };
         if let Some(invitation) = &invitation {
             let key = invitation.fetch_key(&store.identity).await?;
             write_synced(&key_file, &key, 0o600)?;
         }
+        store.wait_for_majority().await?;
         Ok((store, domain_key::load_or_create(&key_file)?))
     }
 
@@ -61,9 +81,16 @@ impl StoreConnection {
         let identity = ClientIdentity::load(identity);
         let identity = identity.map_err(|e| describe_failure("the store's certificate", &e))?;
         check_certificate(&identity, domain)?;
-        let client = ClientConfig::new(config.store.clone(), identity.clone());
+        let connect = || async {
+            // A name may appear only when its machine has started.
+            let addrs = resolve_any(&config.store).await;
+            let addrs = addrs.map_err(|e| HostError::new(ErrorKind::Unavailable, e.to_string()))?;
+            Ok(Client::connect(ClientConfig::new(addrs, identity.clone())).await?)
+        };
+        let addresses: Vec<_> = config.store.iter().map(ToString::to_string).collect();
+        let client = wait_for(&format!("the store at {}", addresses.join(", ")), connect).await?;
         Ok(Self {
-            client: Client::connect(client).await?,
+            client,
             identity,
             operator: None,
             node: None,
@@ -73,18 +100,14 @@ impl StoreConnection {
     /// Starts a store node in this process. With an invitation, a new node joins the cluster of the
     /// inviting host.
     async fn start_node(
-        config: &Config,
         domain: &DomainId,
         state: &StateDir,
-        listener: Option<&TcpListener>,
+        listen: Option<SocketAddr>,
         invitation: Option<&Invitation>,
     ) -> Result<Self> {
         let embedded = NodeConfig::embedded(state.store());
-        // The same port as the API, by UDP.
-        let shared = listener.and_then(|listener| listener.local_addr().ok());
-        let listen = config.store_listen.or(shared).unwrap_or(embedded.listen);
         let node = NodeConfig {
-            listen,
+            listen: listen.unwrap_or(embedded.listen),
             domain: domain.clone(),
             ..embedded
         };
@@ -105,6 +128,75 @@ impl StoreConnection {
             node: Some(node),
         })
     }
+
+    /// Waits until the store answers the read that the daemon begins with.
+    async fn wait_for_majority(&self) -> Result<()> {
+        let read = || async { Ok(self.client.sandboxes().await.map(drop)?) };
+        let own_failure = async {
+            match &self.node {
+                Some(node) => node.failed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            done = wait_for("a majority of the store's nodes", read) => done,
+            e = own_failure => Err(describe_failure("starting the store", &e)),
+        }
+    }
+}
+
+/// Sets the host's own store aside if it is unused and the token is not of its cluster.
+async fn leave_for_cluster(
+    token: &str,
+    state: &StateDir,
+    listen: Option<SocketAddr>,
+) -> Result<()> {
+    if !state.root().join(KEY_FILE).exists() || !state.store().exists() {
+        return Ok(());
+    }
+    let invitation = Invitation::decode(token);
+    if let Ok(invitation) = &invitation {
+        // On the directory of a node, this only compares the clusters.
+        let own = NodeConfig::embedded(state.store());
+        match Node::join(&own, &invitation.store_token).await {
+            Ok(_) => return Ok(()),
+            Err(StoreError::Config(_)) => {}
+            Err(e) => return Err(describe_failure("opening this host's store", &e)),
+        }
+    }
+    match (invitation, is_store_unused(state, listen).await?) {
+        (Ok(_), true) => set_store_aside(state, &[KEY_FILE]),
+        (Ok(_), false) => Err(HostError::conflict(format!(
+            "the token is of another cluster, and the store in {} has images, sandboxes or other \
+             nodes; to keep them, start without the token; to join, use another state directory",
+            state.root().display()
+        ))),
+        (Err(e), true) => Err(e),
+        (Err(e), false) => {
+            // The host may have joined with a token of an older version.
+            tracing::warn!(error = %e, "ignoring the token, this host's store is in use");
+            Ok(())
+        }
+    }
+}
+
+/// Sets the host's own store aside if it is unused and the host still belongs to it.
+async fn leave_for_separate_store(
+    config: &Config,
+    state: &StateDir,
+    separate: &Client,
+) -> Result<()> {
+    if !state.store().exists() || !state.root().join(STORE_FILE).exists() {
+        return Ok(());
+    }
+    let fits = check_store(state.root(), &separate.topology().await?.cluster);
+    let listen = config.store_listen.or(config.listen);
+    if fits.is_ok() || !is_store_unused(state, listen).await? {
+        return fits;
+    }
+    // Without a token the key stays: the operator may have put the domain's there.
+    let key = config.join.as_ref().map(|_| KEY_FILE);
+    set_store_aside(state, key.as_slice())
 }
 
 fn describe_failure(doing: &str, e: &dyn std::error::Error) -> HostError {

@@ -81,6 +81,13 @@ impl Invitation {
         )))
     }
 
+    /// Checks that the host that invited this one accepts connections.
+    pub(crate) async fn probe_host(&self) -> Result<()> {
+        let connected = tokio::net::TcpStream::connect(self.addr).await;
+        let unavailable = |e: std::io::Error| HostError::new(ErrorKind::Unavailable, e.to_string());
+        connected.map(drop).map_err(unavailable)
+    }
+
     /// Fetches the domain key from the host that invited this one.
     pub(crate) async fn fetch_key(&self, identity: &ClientIdentity) -> Result<[u8; 32]> {
         let request = Request::post("/v1/hosts/key").body(Body::from(hex::encode(self.secret)));

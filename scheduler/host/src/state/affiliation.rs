@@ -12,8 +12,8 @@ use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use crate::error::{Context, HostError, Result};
 use crate::state::synced_file::write_synced;
 
-const STORE_FILE: &str = "store.id";
-const DOMAIN_FILE: &str = "domain.id";
+pub(crate) const STORE_FILE: &str = "store.id";
+pub(crate) const DOMAIN_FILE: &str = "domain.id";
 
 /// Checks that the state in `dir` belongs to the store with this id. A new directory belongs to it
 /// from now on.

@@ -1,0 +1,12 @@
+//! The start of `tidepool`, `tidepool-host` and `tidepool-store`, as far as they share it.
+//!
+//! The modules do not import each other:
+//! - [`address`]: `HOST:PORT` in options
+//! - [`config_file`]: options from a TOML file
+//! - [`manuals`]: man pages and shell completions, for the packages
+//! - [`service_manager`]: messages to systemd
+
+pub mod address;
+pub mod config_file;
+pub mod manuals;
+pub mod service_manager;

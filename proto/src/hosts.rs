@@ -4,10 +4,10 @@
 //! `proto/wire/hosts.proto` defines the messages. They are operations of the requests and responses
 //! in [`crate::wire`].
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::HostId;
+use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
 
 pub use crate::messages::{
@@ -99,24 +99,27 @@ impl HostProfile {
                 misfits.push(format!("{what} {found:?} is older than {needed:?}"));
             }
         }
-        let flags: BTreeSet<&str> = other.cpu_flags.split_whitespace().collect();
-        let needed = self.cpu_flags.split_whitespace();
-        let missing: Vec<&str> = needed.filter(|flag| !flags.contains(flag)).collect();
-        if !missing.is_empty() {
-            misfits.push(format!("a CPU without {}", missing.join(", ")));
-        }
+        misfits.extend(list_cpu_misfits(&self.cpu_flags, &other.cpu_flags));
         misfits
     }
 }
 
+impl Host {
+    /// Returns whether this host can restore every dump that `origin` makes.
+    pub fn can_restore_from(&self, origin: &Self) -> bool {
+        let profile = self.profile.clone().unwrap_or_default();
+        let needed = origin.profile.as_ref();
+        needed.is_none_or(|needed| needed.list_misfits(&profile).is_empty())
+    }
+}
+
 impl Assignment {
-    /// Returns whether a host may run the sandbox and can restore its processes. `origin` is the
-    /// host that ran them last, if it is still known.
+    /// Returns whether a host may run the sandbox. `origin` is the host that ran it last, if it is
+    /// still known. Whether its processes fit, the host itself reads from the checkpoint.
     pub fn fits(&self, host: &Host, origin: Option<&Host>) -> bool {
-        let profile = host.profile.clone().unwrap_or_default();
-        let needed = origin.and_then(|origin| origin.profile.as_ref());
-        host.domain == self.domain
-            && needed.is_none_or(|needed| needed.list_misfits(&profile).is_empty())
+        let arch = |host: &Host| host.profile.as_ref().map(|profile| profile.arch.clone());
+        let needed = origin.and_then(arch);
+        host.domain == self.domain && (needed.is_none() || needed == arch(host))
     }
 
     /// Lists the hosts that failed to restore the sandbox, the most recent last.

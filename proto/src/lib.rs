@@ -31,6 +31,7 @@ pub mod api;
 pub mod body;
 pub mod cluster;
 pub mod codec;
+mod cpu;
 pub mod error;
 pub mod hosts;
 pub mod ids;

@@ -302,9 +302,14 @@ impl TurnRecord {
         w.into_bytes()
     }
 
+    /// Returns whether a stored record is sealed. A store node can write any other.
+    pub fn is_sealed(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&SEALED_VERSION)
+    }
+
     /// Decodes a record of any version. A sealed one must be of this domain.
     pub fn open(domain: &DomainKey, bytes: &[u8]) -> Result<Self, FormatError> {
-        if bytes.first() != Some(&SEALED_VERSION) {
+        if !Self::is_sealed(bytes) {
             return Self::decode(bytes);
         }
         let (header, name, body) = TurnHeader::read(bytes)?;

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiError, TurnInfo};
+use crate::ids::TurnNo;
 use crate::turn::ExitStatus;
 
 /// Runs a command in a sandbox.
@@ -118,6 +119,9 @@ pub enum ExecEvent {
     /// void.
     Started {
         key: String,
+        /// The turn that the command ends, unless another one ends first. `exit` has the final one.
+        #[serde(default)]
+        turn: TurnNo,
         /// The key was journaled before: the recorded result follows.
         replayed: bool,
         /// The command was started before, and goes on.
@@ -239,6 +243,7 @@ mod tests {
         };
         let started = |resumed| ExecEvent::Started {
             key: "k".into(),
+            turn: TurnNo(2),
             replayed: false,
             resumed,
             pid: None,

@@ -83,6 +83,9 @@ pub struct RestoreRequest {
     pub checkpoint: Option<String>,
     /// Restores even if the sandbox runs here; it is stopped first.
     pub force: bool,
+    /// Takes the checkpoint's files without its processes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub files_only: bool,
     /// If set, repeating the request restores nothing again. The restore becomes a turn.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -97,6 +100,9 @@ pub struct RestoreInfo {
     /// The restored files were read again and equal the checkpoint's tree.
     pub verified: bool,
     pub processes_restored: u32,
+    /// Why processes that lived at the checkpoint are missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processes_lost: Option<String>,
     pub fetched_bytes: u64,
     /// The part of `duration_ms` until everything was fetched and verified.
     #[serde(default)]
@@ -114,6 +120,9 @@ pub struct ForkRequest {
     /// Does not start the fork. It keeps the checkpoint, whatever becomes of its parent.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+    /// Takes the checkpoint's files without its processes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub files_only: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
     /// As in [`CreateSandbox`].
@@ -136,6 +145,9 @@ pub struct ForkMany {
     pub names: Vec<String>,
     /// As in [`ForkRequest`].
     pub checkpoint: Option<String>,
+    /// Takes the checkpoint's files without its processes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub files_only: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
     pub key: String,

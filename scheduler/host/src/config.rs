@@ -235,7 +235,12 @@ pub struct Config {
     #[arg(long, value_name = "PATTERN")]
     pub ignore: Vec<String>,
 
-    /// Tries the inspector, runc and CRIU, prints what does not work, and exits.
+    /// Accepts and seals the unsealed records in the store. The first start on the state directory
+    /// of an older release does so by itself.
+    #[arg(long)]
+    pub seal_records: bool,
+
+    /// Starts, dumps and restores a sandbox, prints what does not work, and exits.
     #[arg(long)]
     pub check: bool,
 }

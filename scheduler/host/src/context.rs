@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tidepool_inspector::Inspector;
 use tidepool_model_proxy::Upstream;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::hosts::HostProfile;
-use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
 use tidepool_scheduler_core::pages::PageIndex;
 
 use crate::config::Config;
 use crate::engine::Engine;
 use crate::error::{HostError, Result};
+use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::lease::{FreezerLock, LeaseFile};
@@ -40,6 +40,9 @@ pub struct HostContext {
     pub(crate) pages: Arc<Mutex<PageIndex>>,
     /// The properties of this machine that decide which process images it can restore.
     pub(crate) compat: Compat,
+    /// The size of a thread's registers, on CPUs on which it varies.
+    pub(crate) xsave_bytes: Option<u32>,
+    pub(crate) comebacks: Comebacks,
     pub(crate) dumps: Dumps,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
@@ -50,23 +53,6 @@ pub struct HostContext {
 }
 
 impl HostContext {
-    /// Refuses a checkpoint whose processes cannot run on this host.
-    pub(crate) fn check_fit(&self, manifest: &Manifest) -> Result<()> {
-        let Some(processes) = &manifest.processes else {
-            return Ok(());
-        };
-        let (needed, here) = (&processes.compat, &self.compat);
-        let misfits = HostProfile::from(needed).list_misfits(&here.into());
-        if misfits.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "this host cannot restore the checkpoint's processes: {}",
-            misfits.join("; ")
-        );
-        Err(HostError::new(ErrorKind::Unavailable, text))
-    }
-
     /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
     /// Returns `None` if this host is alone.
     ///

@@ -6,11 +6,12 @@ use std::process::ExitCode;
 
 use tidepool_host::api;
 use tidepool_host::config::Config;
-use tidepool_host::daemon::startup::{check_machine, start_daemon};
+use tidepool_host::daemon::check::check_machine;
+use tidepool_host::daemon::startup::start_daemon;
+use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::error::Result;
 use tidepool_host::membership::lease_guard;
 use tidepool_startup::{config_file, manuals, service_manager};
-use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
@@ -55,6 +56,7 @@ async fn run(config: Config) -> Result<()> {
     }
     let socket = config.socket.clone();
     let (daemon, tls_listener) = start_daemon(config).await?;
+    let mut signals = StopSignals::listen()?;
     let host = &daemon.host;
     api::serve_tcp(host.config.model_listen, api::model::router(host.clone())).await?;
     api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
@@ -63,25 +65,11 @@ async fn run(config: Config) -> Result<()> {
     serve_e2b(&host.config).await?;
     tracing::info!(socket = %socket.display(), "ready");
     service_manager::report_ready();
-    let stop = async {
-        let (mut term, mut int) = match (
-            signal(SignalKind::terminate()),
-            signal(SignalKind::interrupt()),
-        ) {
-            (Ok(term), Ok(int)) => (term, int),
-            _ => return std::future::pending().await,
-        };
-        tokio::select! {
-            _ = term.recv() => {}
-            _ = int.recv() => {}
-        }
-        tracing::info!("stopping; sandboxes run on");
-    };
     if let Some(listener) = tls_listener {
         let serve = axum::serve(listener, api::router(daemon.clone()));
         tokio::spawn(serve.into_future());
     }
-    let mut failed = None;
+    let (mut failed, mut stop) = (None, Stop::Daemon);
     let serve = axum::serve(listener, api::router(daemon.clone()));
     // Stopping does not wait for open responses. Turns run in their own tasks, and `shutdown` waits
     // for their commits.
@@ -91,11 +79,11 @@ async fn run(config: Config) -> Result<()> {
                 tracing::error!(error = %e, "the API stopped");
             }
         }
-        () = stop => {}
+        asked = signals.wait_for_stop() => stop = asked,
         e = daemon.wait_for_store_failure() => failed = Some(e),
     }
     let _ = std::fs::remove_file(&socket);
-    daemon.shutdown().await;
+    daemon.shutdown(stop).await;
     failed.map_or(Ok(()), Err)
 }
 

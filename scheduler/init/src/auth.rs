@@ -5,7 +5,7 @@
 //! of both, and the server with another hash. Then each direction has its own key and frame
 //! counter, so nobody can replay, reorder or reflect a frame.
 
-use crate::{MAX_FRAME, PROTOCOL_VERSION};
+use crate::{MAX_FRAME, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 
 /// The key that both ends hold.
 pub type Key = [u8; 32];
@@ -31,8 +31,8 @@ pub enum AuthError {
     NotInit,
     /// The peer speaks another version of this protocol.
     #[error(
-        "the peer speaks protocol version {0}, not {PROTOCOL_VERSION}; \
-         use the Tidepool version that created the sandbox"
+        "the peer speaks protocol version {0}, this host {OLDEST_PROTOCOL_VERSION} to \
+         {PROTOCOL_VERSION}; upgrade this host"
     )]
     Version(u8),
     /// The peer does not hold the key, or somebody changed its bytes.
@@ -43,24 +43,29 @@ pub enum AuthError {
     TooLong,
 }
 
-fn compute_mac(key: &Key, label: &str, parts: [&[u8; 32]; 2]) -> blake3::Hash {
-    let mut h = blake3::Hasher::new_keyed(key);
-    h.update(label.as_bytes());
-    h.update(&[PROTOCOL_VERSION]);
-    for p in parts {
-        h.update(p);
-    }
-    h.finalize()
-}
-
 /// The two nonces of a connection.
 #[derive(Clone, Copy)]
 pub struct Handshake {
+    version: u8,
     server: [u8; 32],
     client: [u8; 32],
 }
 
 impl Handshake {
+    /// Returns the server's version of the protocol. Both proofs cover it.
+    pub fn version(&self) -> u8 {
+        self.version
+    }
+
+    fn compute_mac(&self, key: &Key, label: &str) -> blake3::Hash {
+        let mut h = blake3::Hasher::new_keyed(key);
+        h.update(label.as_bytes());
+        h.update(&[self.version]);
+        h.update(&self.server);
+        h.update(&self.client);
+        h.finalize()
+    }
+
     /// Builds the server's first message.
     pub fn server_hello(nonce: &[u8; 32]) -> [u8; SERVER_HELLO] {
         let mut out = [0; SERVER_HELLO];
@@ -79,20 +84,21 @@ impl Handshake {
         if &hello[..VERSION_AT] != MAGIC {
             return Err(AuthError::NotInit);
         }
-        if hello[VERSION_AT] != PROTOCOL_VERSION {
-            return Err(AuthError::Version(hello[VERSION_AT]));
+        let version = hello[VERSION_AT];
+        if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
+            return Err(AuthError::Version(version));
         }
         let server = hello[NONCE_AT..]
             .try_into()
             .map_err(|_| AuthError::NotInit)?;
         let this = Self {
+            version,
             server,
             client: nonce,
         };
         let mut out = [0; CLIENT_PROOF];
         out[..32].copy_from_slice(&nonce);
-        out[32..]
-            .copy_from_slice(compute_mac(key, "client", [&this.server, &this.client]).as_bytes());
+        out[32..].copy_from_slice(this.compute_mac(key, "client").as_bytes());
         Ok((this, out))
     }
 
@@ -105,22 +111,20 @@ impl Handshake {
         let (client, tag) = proof.split_at(32);
         let client = client.try_into().map_err(|_| AuthError::Forged)?;
         let this = Self {
+            version: PROTOCOL_VERSION,
             server: nonce,
             client,
         };
         // `Hash` compares in constant time.
-        if compute_mac(key, "client", [&this.server, &this.client]) != *tag {
+        if this.compute_mac(key, "client") != *tag {
             return Err(AuthError::Forged);
         }
-        Ok((
-            this,
-            *compute_mac(key, "server", [&this.server, &this.client]).as_bytes(),
-        ))
+        Ok((this, *this.compute_mac(key, "server").as_bytes()))
     }
 
     /// Checks the server's proof.
     pub fn check_server(&self, key: &Key, proof: &[u8; SERVER_PROOF]) -> Result<(), AuthError> {
-        if compute_mac(key, "server", [&self.server, &self.client]) == *proof {
+        if self.compute_mac(key, "server") == *proof {
             Ok(())
         } else {
             Err(AuthError::Forged)
@@ -130,7 +134,7 @@ impl Handshake {
     /// Derives the seals of both directions: to the server, then to the client.
     pub fn seals(&self, key: &Key) -> (Seal, Seal) {
         let derive = |label| Seal {
-            key: *compute_mac(key, label, [&self.server, &self.client]).as_bytes(),
+            key: *self.compute_mac(key, label).as_bytes(),
             counter: 0,
         };
         (derive("to server"), derive("to client"))
@@ -242,11 +246,11 @@ mod tests {
     }
 
     #[test]
-    fn peer_with_another_protocol_version_is_refused_by_that_version() {
+    fn peer_with_a_newer_protocol_version_is_refused_by_that_version() {
         let mut hello = Handshake::server_hello(&[1; 32]);
-        hello[MAGIC.len()] = 1;
+        hello[MAGIC.len()] = 3;
         let refused = Handshake::answer_hello(&[7; 32], &hello, [2; 32]).err();
-        assert_eq!(refused, Some(AuthError::Version(1)));
+        assert_eq!(refused, Some(AuthError::Version(3)));
     }
 
     #[test]

@@ -5,16 +5,18 @@
 //! authenticated: see `docs/design/44-init-protocol.md`.
 //!
 //! [`message`] defines requests and events, [`auth`] the handshake and the frames, and [`wire`] the
-//! encoding. A connection is attached to at most one job.
+//! encoding; [`wire_v1`] is that of version 1. A connection is attached to at most one job.
 
 pub mod auth;
 mod digest;
 pub mod message;
 pub mod wire;
+pub mod wire_v1;
 
-/// The version of this protocol, which must be the same on both sides. A restored sandbox still
-/// runs the init that it was created with.
+/// The version of the protocol that this init speaks.
 pub const PROTOCOL_VERSION: u8 = 2;
+/// The oldest version that a host speaks: a sandbox keeps the init that it was started with.
+pub const OLDEST_PROTOCOL_VERSION: u8 = 1;
 /// The port of init on 127.0.0.1 inside the sandbox.
 pub const PORT: u16 = 7421;
 /// A capability that has no effect in a user namespace. Init has it and jobs do not, so the kernel

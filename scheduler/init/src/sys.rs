@@ -36,9 +36,20 @@ pub(crate) fn detach_stdio() -> io::Result<()> {
 /// Does nothing: SIGCHLD interrupts `ppoll` only if it has a handler.
 extern "C" fn on_child(_: libc::c_int) {}
 
-/// Hides this process's memory, and lets exits of children interrupt only [`wait_ready`].
+/// Ends the sandbox if SIGTERM comes from outside. A machine that shuts down would wait otherwise.
+extern "C" fn on_terminate(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
+    // SAFETY: the kernel passes a valid `info`, and a handler may call `_exit`.
+    unsafe {
+        // Only the kernel writes `SI_USER`. It shows senders of outer pid namespaces as pid 0.
+        if (*info).si_code == libc::SI_USER && (*info).si_pid() == 0 {
+            libc::_exit(0);
+        }
+    }
+}
+
+/// Hides this process's memory, and lets signals interrupt only [`wait_ready`].
 pub(crate) fn prepare_process() {
-    // SAFETY: pointers are to initialised values on this stack; the handler does nothing.
+    // SAFETY: pointers are to initialised values on this stack; the handlers touch no state.
     unsafe {
         // This memory holds the key of `auth.rs`. Jobs lack `SHIELD_CAPABILITY` and cannot read it.
         // If init lacks it too, hide the memory by making the process non-dumpable.
@@ -52,9 +63,13 @@ pub(crate) fn prepare_process() {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = on_child as *const () as libc::sighandler_t;
         libc::sigaction(libc::SIGCHLD, &action, std::ptr::null_mut());
+        action.sa_sigaction = on_terminate as *const () as libc::sighandler_t;
+        action.sa_flags = libc::SA_SIGINFO;
+        libc::sigaction(libc::SIGTERM, &action, std::ptr::null_mut());
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&mut set);
         libc::sigaddset(&mut set, libc::SIGCHLD);
+        libc::sigaddset(&mut set, libc::SIGTERM);
         libc::sigprocmask(libc::SIG_BLOCK, &set, std::ptr::null_mut());
     }
 }

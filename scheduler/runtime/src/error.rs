@@ -41,8 +41,8 @@ pub enum SandboxError {
     },
     /// This host lacks the init program that a checkpoint was taken with.
     #[error(
-        "this host lacks the init program {0} of the sandbox; \
-         run the Tidepool version that created it once to install it"
+        "the init program {0} of the sandbox is neither on this host nor in the checkpoint; \
+         upgrade a host that ran the sandbox, which then shares it"
     )]
     MissingInit(String),
     /// Processes could not be dumped. The sandbox goes on, unless they were killed meanwhile.

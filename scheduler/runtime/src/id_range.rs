@@ -27,6 +27,11 @@ impl IdRange {
     /// The ids that exist inside a sandbox, from 0 on.
     pub(crate) const SIZE: u32 = 1 << 16;
 
+    /// Returns the ids of a sandbox without a user namespace: those of the host.
+    pub(crate) fn of_host() -> Self {
+        Self { first: 0 }
+    }
+
     /// Claims a range for the sandbox with this directory.
     pub(crate) fn claim(owner: &Path) -> Result<Self> {
         match claims::claim(Path::new(CLAIMS_DIR), owner, RANGES)? {

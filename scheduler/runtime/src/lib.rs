@@ -8,7 +8,7 @@
 //! - `runtime`: [`Runtime`], the life cycle of a sandbox
 //! - `checkpoint`: process images; `init_client`: jobs
 //! - `network`, `container`: the parts of a sandbox
-//! - `record`, `programs`, `processes`: records on disk, the host's programs, `/proc`
+//! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
 //! - `command`, `files`, `mount_table`, `config`, `program_paths`, `error`
 //!
@@ -60,6 +60,7 @@ mod error;
 mod files;
 mod id_range;
 mod init_client;
+mod inits;
 mod mount_table;
 mod network;
 mod processes;
@@ -75,6 +76,7 @@ pub use container::cgroup::Usage;
 pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
+pub use inits::Inits;
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
 pub use runtime::processors::ProcessorShares;
 pub use runtime::{Capabilities, Created, Runtime, State};

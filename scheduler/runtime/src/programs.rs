@@ -1,11 +1,11 @@
-//! The programs that a host needs: `tidepool-init`, the OCI runtime and CRIU.
+//! The programs that a host needs besides init: the OCI runtime and CRIU.
 //!
-//! `Runtime::new` installs init and the CRIU plugin, and checks the versions of the others.
+//! `Runtime::new` installs the CRIU plugin, and checks the versions of the others.
 
+use crate::CRIU_PLUGIN;
 use crate::command::run_ok;
 use crate::error::{Context, Result, SandboxError};
 use crate::files::{write_atomically, write_program};
-use crate::{CRIU_PLUGIN, INIT_BINARY};
 use std::env;
 use std::ffi::OsString;
 use std::fs;
@@ -18,20 +18,6 @@ use tokio::process::Command;
 /// CRIU's cache of what the running kernel can do.
 const KERNEL_FEATURES: &str = "/run/criu.kdat";
 
-/// Returns the path of the init program with this digest, which may be absent.
-pub(crate) fn init_path(state_dir: &Path, digest: &str) -> PathBuf {
-    state_dir.join("init").join(digest).join("tidepool-init")
-}
-
-/// Installs this version's init program and returns its digest.
-///
-/// Older versions stay, because restores of their checkpoints need them.
-pub(crate) fn install_init(state_dir: &Path) -> Result<String> {
-    let digest = blake3::hash(INIT_BINARY).to_hex().to_string();
-    install(&init_path(state_dir, &digest), INIT_BINARY)?;
-    Ok(digest)
-}
-
 /// Returns the directory of this version's CRIU plugin.
 pub(crate) fn criu_plugin_dir(state_dir: &Path) -> PathBuf {
     let digest = blake3::hash(CRIU_PLUGIN).to_hex();
@@ -43,7 +29,7 @@ pub(crate) fn install_criu_plugin(state_dir: &Path) -> Result<()> {
     install(&criu_plugin_dir(state_dir).join("tidepool.so"), CRIU_PLUGIN)
 }
 
-fn install(path: &Path, program: &[u8]) -> Result<()> {
+pub(crate) fn install(path: &Path, program: &[u8]) -> Result<()> {
     if fs::read(path).is_ok_and(|b| b == program) {
         return Ok(());
     }

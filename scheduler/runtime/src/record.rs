@@ -27,11 +27,18 @@ pub(crate) struct Record {
     pub(crate) layers: Layers,
     pub(crate) netns: PathBuf,
     /// The directory with everything that its container mounts.
+    #[serde(default = "name_absent_stage")]
     pub(crate) stage: PathBuf,
+    #[serde(default = "IdRange::of_host")]
     pub(crate) ids: IdRange,
     pub(crate) cgroup: String,
     pub(crate) network: Network,
     pub(crate) criu_timeout: Duration,
+}
+
+/// Names a stage that never exists, for a sandbox of a release without stages.
+fn name_absent_stage() -> PathBuf {
+    Path::new(STAGES_DIR).join("none")
 }
 
 impl Record {

@@ -137,6 +137,25 @@ async fn run_through_restore(
     seen
 }
 
+/// A ramfs maps no ids on any kernel, like the tmpfs of Linux 6.1.
+#[tokio::test(flavor = "multi_thread")]
+async fn images_without_mapped_ids_are_restored_and_hold_no_cgroups() {
+    let host = Host::new().await;
+    let images = host.dir.path().join("images-ramfs");
+    let path = images.display();
+    common::sh(&format!(
+        "mkdir {path}; mount -t ramfs -o mode=700 ramfs {path}"
+    ));
+    let start = "sleep infinity >/dev/null 2>&1 & echo kept > /dev/shm/f";
+    let after = "pgrep -c sleep; cat /dev/shm/f";
+    let seen = run_through_restore(&host, "ramfs", start, "pgrep sleep", after).await;
+    let found = common::sh(&format!(
+        "find {path} ! -user root; grep -rl {} {path}/cgroup.img; umount {path}",
+        host.cgroup_parent
+    ));
+    assert_eq!((seen.as_str(), found.trim()), ("1\nkept", ""));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_database_continues_with_its_clock_and_locks() {
     let host = Host::new().await;

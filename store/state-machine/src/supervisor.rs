@@ -201,8 +201,15 @@ fn reassign_sandbox(
     Some((command, target))
 }
 
+/// A host that may take a sandbox.
+struct Candidate {
+    id: HostId,
+    /// It differs from the last holder, so it can take only some checkpoints.
+    is_unlike: bool,
+}
+
 /// Lists the hosts that can take a sandbox, whether they refused it or not.
-fn list_candidates(fleet: &Fleet, assignment: &Assignment) -> Vec<HostId> {
+fn list_candidates(fleet: &Fleet, assignment: &Assignment) -> Vec<Candidate> {
     let origin = match assignment.holder.is_empty() {
         true => &assignment.origin,
         false => &assignment.holder,
@@ -210,13 +217,20 @@ fn list_candidates(fleet: &Fleet, assignment: &Assignment) -> Vec<HostId> {
     let origin = find_host(fleet, origin);
     let fits =
         |host: &&Host| host_state(Some(host)) == HostState::Active && assignment.fits(host, origin);
+    let describe = |host: &Host| {
+        Some(Candidate {
+            id: read_id(&host.id)?,
+            is_unlike: origin.is_some_and(|origin| !host.can_restore_from(origin)),
+        })
+    };
     let hosts = fleet.hosts.iter().filter(fits);
-    hosts.filter_map(|host| read_id(&host.id)).collect()
+    hosts.filter_map(describe).collect()
 }
 
-/// Chooses the host with the fewest sandboxes among those that did not refuse this one.
+/// Chooses the host with the fewest sandboxes among those that did not refuse this one. Hosts like
+/// the last holder come first.
 fn choose_emptiest(
-    candidates: &[HostId],
+    candidates: &[Candidate],
     load: &BTreeMap<HostId, usize>,
     assignment: &Assignment,
 ) -> Option<HostId> {
@@ -224,14 +238,15 @@ fn choose_emptiest(
     let refused = |host: &HostId| {
         assignment.holder.is_empty() && assignment.refusals().any(|id| id == host.0)
     };
-    let willing = candidates.iter().copied().filter(|host| !refused(host));
-    willing.min_by_key(|host| (load.get(host).copied().unwrap_or(0), *host))
+    let willing = candidates.iter().filter(|host| !refused(&host.id));
+    let rank = |host: &&Candidate| (host.is_unlike, *load.get(&host.id).unwrap_or(&0), host.id);
+    willing.min_by_key(rank).map(|host| host.id)
 }
 
 /// Finds the host whose refusal is the oldest. The cause of the refusal may be gone by now.
-fn find_first_refusal(candidates: &[HostId], assignment: &Assignment) -> Option<HostId> {
+fn find_first_refusal(candidates: &[Candidate], assignment: &Assignment) -> Option<HostId> {
     let mut refusals = assignment.refusals().filter_map(read_id);
-    refusals.find(|host| candidates.contains(host))
+    refusals.find(|id| candidates.iter().any(|host| host.id == *id))
 }
 
 #[cfg(test)]
@@ -334,8 +349,18 @@ mod tests {
             kernel: "6.19".into(),
             ..HostProfile::default()
         });
-        assert_eq!(choose(&fleet), None);
+        assert_eq!(
+            choose(&fleet),
+            Some(2),
+            "the checkpoint may fit all the same"
+        );
         fleet.displaced[0].refused_by = Bytes::new();
+        fleet.hosts[2].profile = fleet.hosts[0].profile.clone();
+        fleet.load.insert(HostId([3; 16]), 9);
+        assert_eq!(choose(&fleet), Some(3), "it is like the last holder");
+        fleet.hosts[0].profile.as_mut().unwrap().arch = "aarch64".into();
+        assert_eq!(choose(&fleet), None);
+        fleet.hosts[0].profile = None;
         fleet.displaced[0].wanted = false;
         assert_eq!(choose(&fleet), None);
     }

@@ -30,6 +30,8 @@ pub(crate) struct RestoreArgs {
     /// Stop the sandbox first if it runs; changes since its last checkpoint are lost
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    parts: PartsArg,
     /// Show the effect without restoring anything
     #[arg(long)]
     dry_run: bool,
@@ -44,6 +46,8 @@ pub(crate) struct RollbackArgs {
     /// Checkpoint to return to: its id, a unique prefix of it, or @N for turn N
     #[arg(long, value_name = "CHECKPOINT", value_parser = parse_not_empty)]
     to: String,
+    #[command(flatten)]
+    parts: PartsArg,
     /// Show the effect without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -65,7 +69,16 @@ pub(crate) struct ForkArgs {
     #[arg(long, value_parser = parse_not_empty)]
     checkpoint: Option<String>,
     #[command(flatten)]
+    parts: PartsArg,
+    #[command(flatten)]
     key: KeyArg,
+}
+
+#[derive(Debug, Args)]
+struct PartsArg {
+    /// Take the checkpoint's files without its processes, which it keeps
+    #[arg(long)]
+    files_only: bool,
 }
 
 /// The output of a dry run.
@@ -85,6 +98,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
     let request = RestoreRequest {
         checkpoint: args.checkpoint,
         force: args.force,
+        files_only: args.parts.files_only,
         key: args.key.choose(client)?,
     };
     let sandbox = &args.sandbox.name;
@@ -99,6 +113,7 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
     let request = RestoreRequest {
         checkpoint: Some(args.to),
         force: true,
+        files_only: args.parts.files_only,
         key: args.key.choose(client)?,
     };
     let sandbox = &args.sandbox.name;
@@ -115,6 +130,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
     let request = ForkRequest {
         name: args.new_name,
         checkpoint: args.checkpoint,
+        files_only: args.parts.files_only,
         key: args.key.choose(client)?,
         ..ForkRequest::default()
     };
@@ -129,11 +145,15 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         count,
         names: Vec::new(),
         annotation: String::new(),
+        files_only: args.parts.files_only,
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,
     };
     let path = path(&["sandboxes", &args.sandbox.name, "forks"]);
     let forks: Forks = client.post_keyed(&path, &request).await?;
+    for fork in &forks.made {
+        warn_about_lost_processes(fork, ui);
+    }
     ui.print_result(&forks, || {
         let columns = [
             flexible("FORK"),
@@ -181,8 +201,18 @@ async fn send_restore(
     print_outcome(done, &info, ui)
 }
 
+fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
+    if let Some(why) = &info.processes_lost {
+        let (name, why) = (human::escape(&info.sandbox.name), human::escape(why));
+        ui.warn(&format!(
+            "{name} has its files, but not its processes: {why}"
+        ));
+    }
+}
+
 fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
     warn_about_gaps(&info.sandbox, ui);
+    warn_about_lost_processes(info, ui);
     if !info.verified {
         ui.warn("the restored files were not compared with the checkpoint");
     }
@@ -265,6 +295,7 @@ fn describe_plan(plan: &Plan<'_>) -> String {
         );
     }
     let processes = match found.process_tree {
+        Some(_) if plan.request.files_only => "without its processes".to_owned(),
         Some(_) => format!(
             "{} with {} of memory",
             human::count(found.process_count.into(), "process", "processes"),

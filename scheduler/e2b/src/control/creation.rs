@@ -177,6 +177,7 @@ pub(super) async fn fork_sandbox(
         // Knowing an id gives access to that sandbox's ports, so forks get random ids, not numbers.
         names: (0..count.min(MAX_FORKS)).map(|_| generate_id()).collect(),
         checkpoint: None,
+        files_only: false,
         annotation: record.encode(),
         key: generate_id(),
     };

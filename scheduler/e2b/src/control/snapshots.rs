@@ -47,6 +47,7 @@ pub(super) async fn create_snapshot(
         // `None` forks the present state.
         checkpoint: None,
         stopped: true,
+        files_only: false,
         annotation: record.encode(),
         key: generate_id(),
     };

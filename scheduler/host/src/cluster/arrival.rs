@@ -130,11 +130,9 @@ async fn list_older_checkpoints(host: &Host, sandbox: &Sandbox) -> Result<Vec<Ch
         return Ok(Vec::new());
     };
     let from = known.last_turn.0.saturating_sub(MAX_LOST_TURNS.into()) + 1;
-    let turns = client.turns(sandbox.id, TurnNo(from), MAX_LOST_TURNS);
+    let turns = (host.store).read_turns(sandbox.id, TurnNo(from), MAX_LOST_TURNS);
     let turns = turns.await?.into_iter().rev();
-    let history: Vec<CheckpointId> = turns
-        .map(|turn| Ok(host.store.open_turn(&turn)?.checkpoint))
-        .collect::<Result<_>>()?;
+    let history: Vec<CheckpointId> = turns.map(|turn| turn.record.checkpoint).collect();
     let existing = client.manifests(sandbox.id).await?;
     let existing: BTreeSet<CheckpointId> = existing.into_iter().map(|(_, id, _)| id).collect();
     let ancestors = list_ancestors(&history).into_iter();

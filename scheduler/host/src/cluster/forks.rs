@@ -75,6 +75,7 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         },
         checkpoint: Some(checkpoint.to_string()),
         stopped: false,
+        files_only: many.files_only,
         annotation: many.annotation.clone(),
         key: match many.key.as_str() {
             "" => String::new(),

@@ -51,8 +51,8 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
     if sandbox.info().state != SandboxState::Dead {
         return Ok(());
     }
-    let (_, mut manifest) = find_newest_checkpoint(host, &sandbox).await?;
-    host.check_fit(&manifest)?;
+    let (_, stored) = find_newest_checkpoint(host, &sandbox).await?;
+    let mut manifest = host.plan_restore(&sandbox.record, stored, false)?.manifest;
     if !request.with_processes {
         manifest.processes = None;
     }

@@ -61,7 +61,7 @@ impl Reconciler {
 
     /// Starts and leaves sandboxes as the assignments say, in tasks of their own.
     pub(super) fn follow_assignments(self: &Arc<Self>) {
-        if !self.has_begun.load(Ordering::Acquire) {
+        if !self.has_begun.load(Ordering::Acquire) || self.host.launcher.is_closed() {
             return;
         }
         let membership = &self.membership;

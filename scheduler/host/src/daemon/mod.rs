@@ -1,9 +1,13 @@
 //! The daemon as a whole: its start, its status and its end. `main.rs` owns the [`Daemon`].
 
+pub mod check;
 mod chores;
+mod compat;
 pub mod startup;
+pub mod stop;
 mod store_connection;
 mod unused_store;
+mod upgrade;
 mod waiting;
 
 use std::sync::Arc;
@@ -14,9 +18,11 @@ use tidepool_proto::api::*;
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 
+use self::stop::Stop;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::operations::reboot;
 
 /// How long the shutdown waits for the turn of each sandbox.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
@@ -43,8 +49,11 @@ impl Daemon {
         }
     }
 
-    /// Waits for turns that are being committed and closes the store. Sandboxes run on.
-    pub async fn shutdown(&self) {
+    /// Waits for turns that are being committed and closes the store.
+    pub async fn shutdown(&self, stop: Stop) {
+        if stop == Stop::Machine {
+            reboot::end_all_sandboxes(&self.host).await;
+        }
         for sandbox in self.host.sandboxes.list() {
             // A command that still runs does not end with the daemon.
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
@@ -74,6 +83,8 @@ impl Daemon {
         let all = host.sandboxes.describe_all();
         let running = all.iter().filter(|s| s.state == SandboxState::Running);
         let found = host.runtime.capabilities();
+        let mut warnings = self.warnings.clone();
+        warnings.extend(host.store.unsealed.describe_refusals());
         Ok(HostStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             host: host.config.choose_host_name(),
@@ -84,7 +95,7 @@ impl Daemon {
             runc: Some(found.runc.clone()),
             criu: found.criu.clone().ok(),
             kernel: host.compat.kernel.clone(),
-            warnings: self.warnings.clone(),
+            warnings,
             store,
             sandboxes_running: running.count() as u64,
             sandboxes_total: all.len() as u64,

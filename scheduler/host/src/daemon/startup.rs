@@ -1,5 +1,5 @@
 //! The start of the daemon: the store, the container runtime, the inspector, the cluster, and the
-//! sandboxes of an earlier daemon. `main.rs` calls [`start_daemon`], or [`check_machine`].
+//! sandboxes of an earlier daemon. `main.rs` calls [`start_daemon`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +10,6 @@ use axum::serve::Listener;
 use parking_lot::Mutex;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_model_proxy::Upstream;
-use tidepool_proto::manifest::Compat;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
 use tidepool_scheduler_core::pages::PageIndex;
@@ -19,7 +18,9 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::Daemon;
 use super::chores::start_chores;
+use super::compat::{read_compat, read_xsave_bytes};
 use super::store_connection::StoreConnection;
+use super::upgrade::upgrade_state;
 use crate::cluster::lease_keeper::LeaseKeeper;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
@@ -31,8 +32,10 @@ use crate::host::Host;
 use crate::membership::tls::TlsListener;
 use crate::membership::{self, Member, Membership};
 use crate::operations::deaths::handle_deaths;
+use crate::operations::reboot::bring_back_sandboxes;
 use crate::operations::recovery::{recover_sandbox, remove_unknown_sandboxes};
 use crate::state::affiliation::{check_domain, check_store};
+use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::limits::{Limits, Machine};
@@ -117,10 +120,13 @@ async fn build_context(
         key,
         cache,
         engine: engine.clone(),
+        unsealed: Arc::default(),
     };
     Ok(HostContext {
         inspector: load_inspector(&config, warnings)?,
         compat: read_compat(runtime.capabilities())?,
+        xsave_bytes: read_xsave_bytes(),
+        comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images: Images::new(store.clone(), state.images()),
         upstream: LazyLock::new(Upstream::with_native_roots),
         pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
@@ -157,6 +163,7 @@ async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
     let topology = host.store.client.topology().await?;
     check_domain(host.state.root(), &host.store.domain)?;
     check_store(host.state.root(), &topology.cluster)?;
+    upgrade_state(host).await?;
     host.sandboxes.learn_all().await?;
     remove_unknown_sandboxes(host).await?;
     let mut sandboxes = host.sandboxes.list();
@@ -173,6 +180,7 @@ async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
         // It restores this host's sandboxes that could not be adopted.
         reconciler.begin();
     }
+    bring_back_sandboxes(host).await;
     Ok(())
 }
 
@@ -227,7 +235,7 @@ fn cgroup_parent(state: &StateDir) -> String {
     format!("tidepool-{}", &tag[..8])
 }
 
-fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
+pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
     let mut runtime = RuntimeConfig::new(run, kept);
     if let Some(runc) = &config.runc {
         runtime.runc.clone_from(runc);
@@ -239,7 +247,7 @@ fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig
 }
 
 /// Warns of an OCI runtime with known security holes.
-fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
+pub(super) fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
     if !found.is_runc_safe() {
         warnings.push(format!(
             "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, \
@@ -250,7 +258,10 @@ fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
 }
 
 /// Loads the probe set of the options, or the best one that this kernel allows.
-fn load_inspector(config: &Config, warnings: &mut Vec<String>) -> Result<Arc<Inspector>> {
+pub(super) fn load_inspector(
+    config: &Config,
+    warnings: &mut Vec<String>,
+) -> Result<Arc<Inspector>> {
     let options = InspectorOptions {
         probe_set: config.probes.set(),
         ..InspectorOptions::default()
@@ -281,74 +292,4 @@ fn load_inspector(config: &Config, warnings: &mut Vec<String>) -> Result<Arc<Ins
         ));
     }
     Ok(Arc::new(inspector))
-}
-
-/// Reads the properties that decide whether this machine's processes can be restored elsewhere.
-fn read_compat(found: &Capabilities) -> Result<Compat> {
-    let uname = rustix::system::uname();
-    let info = std::fs::read_to_string("/proc/cpuinfo").context("reading /proc/cpuinfo")?;
-    let flags = info
-        .lines()
-        .find_map(|l| l.strip_prefix("flags"))
-        .unwrap_or_default();
-    let mut flags: Vec<&str> = flags
-        .trim_start_matches(['\t', ' ', ':'])
-        .split_whitespace()
-        .collect();
-    flags.sort_unstable();
-    let mut cpu_flags = flags.join(" ");
-    // The manifest bounds texts. The head of the sorted list still tells processors apart.
-    cpu_flags.truncate(4096);
-    Ok(Compat {
-        arch: uname.machine().to_string_lossy().into_owned(),
-        kernel: uname.release().to_string_lossy().into_owned(),
-        criu: found.criu.clone().unwrap_or_default(),
-        cpu_flags,
-    })
-}
-
-/// Tries everything that the daemon needs and prints what does not work.
-///
-/// # Errors
-/// `Unavailable` if there is any warning, even one with which the daemon would start.
-pub async fn check_machine(config: &Config) -> Result<()> {
-    let mut warnings = Vec::new();
-    match load_inspector(config, &mut warnings) {
-        Ok(inspector) => {
-            println!("inspector: {}", inspector.probe_set());
-            for why in inspector.fallbacks() {
-                println!("inspector: {why}");
-            }
-        }
-        Err(e) => {
-            println!("inspector: none");
-            warnings.push(e.message);
-        }
-    }
-    let dir = std::env::temp_dir().join(format!("tidepool-check-{}", std::process::id()));
-    let runtime = Runtime::new(runtime_config(config, dir.join("run"), dir.join("state"))).await;
-    let _ = std::fs::remove_dir_all(&dir);
-    match runtime {
-        Ok(runtime) => {
-            let found = runtime.capabilities();
-            println!("runc: {}", found.runc);
-            check_runc(found, &mut warnings);
-            match &found.criu {
-                Ok(version) => println!("criu: {version}"),
-                Err(why) => warnings.push(format!("processes cannot be checkpointed: {why}")),
-            }
-        }
-        Err(e) => warnings.push(format!("runc: {}", chain(&e))),
-    }
-    for warning in &warnings {
-        println!("warning: {warning}");
-    }
-    if warnings.is_empty() {
-        Ok(())
-    } else {
-        Err(HostError::new(
-            ErrorKind::Unavailable,
-            "this machine lacks what the warnings name",
-        ))
-    }
 }

@@ -5,14 +5,14 @@
 //! inspector, and connect to its init.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::{Compat, Manifest};
-use tidepool_proto::{Epoch, SandboxId, TurnNo};
+use tidepool_proto::{Epoch, ErrorKind, SandboxId, TurnNo};
 use tidepool_runtime::{Created, Layers, SandboxSpec};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -24,19 +24,36 @@ use crate::sandbox::file_job::{discard_job, is_file_job};
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::RunningProxy;
 use crate::sandbox::record::{LocalRecord, create_disk, runtime_name};
+use crate::sandbox::restore_plan::offer_files_only;
 use crate::sandbox::staging::{StagedCheckpoint, StagedImages};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
+use crate::state::boot::read_boot_id;
 use crate::turn::interval::begin_checkpoints;
 
 pub(crate) struct Launcher {
     context: Arc<HostContext>,
     /// Receives the sandboxes whose init has ended.
     deaths: UnboundedSender<SandboxId>,
+    /// The machine shuts down, so nothing starts.
+    is_closed: AtomicBool,
 }
 
 impl Launcher {
     pub(super) fn new(context: Arc<HostContext>, deaths: UnboundedSender<SandboxId>) -> Self {
-        Self { context, deaths }
+        Self {
+            context,
+            deaths,
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    /// Refuses all further starts.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     /// Starts a sandbox with init as its only process, on the files in its upper.
@@ -82,8 +99,8 @@ impl Launcher {
         staged.files.move_to(&sandbox.dir)?;
         let mut running = match &staged.images {
             Some(images) => {
-                self.restore_processes(sandbox, epoch, manifest, images, report)
-                    .await?
+                let restored = self.restore_processes(sandbox, epoch, manifest, images, report);
+                restored.await.map_err(offer_files_only)?
             }
             None => self.start_fresh(sandbox, epoch, report).await?,
         };
@@ -165,6 +182,10 @@ impl Launcher {
 
     /// Fetches the sandbox's image and makes the directories of its overlay.
     async fn prepare_layers(&self, sandbox: &Sandbox, report: &Reporter) -> Result<Layers> {
+        if self.is_closed() {
+            let text = "this host is shutting down; repeat the request later";
+            return Err(HostError::new(ErrorKind::Unavailable, text));
+        }
         let (context, record, dir) = (&self.context, &sandbox.record, &sandbox.dir);
         let image = context.images.ensure_image_unpacked(record.image, report);
         let image = image.await?;
@@ -199,6 +220,9 @@ impl Launcher {
             spec: self.context.limits.complete(spec, 0),
             pristine: None,
             oom_kills: 0,
+            boot_id: read_boot_id(),
+            has_died: false,
+            lacks_user_namespace: false,
         }
     }
 

@@ -79,6 +79,7 @@ impl Host {
     /// Opens a started sandbox to commands, and limits its disk to its share of the free space.
     pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
         sandbox.publish(state, SandboxState::Running);
+        self.comebacks.remove(sandbox.id);
         if let Err(e) = self.share_disk_space().await {
             tracing::debug!(error = %e, "cannot share the disk space yet");
         }

@@ -96,10 +96,13 @@ impl Registry {
         if let Some(sandbox) = self.get(stored.id) {
             return Ok(Some(sandbox));
         }
-        let what = format!("sandbox {}", stored.name);
-        let Some(record) = self.context.store.open_record(&what, &stored.meta)? else {
+        let store = &self.context.store;
+        let Some(record) = SandboxRecord::open(store, stored)? else {
             return Ok(None);
         };
+        if let Some(digest) = record.unsealed_turns {
+            store.unsealed.vouch_for_turns(stored.id, digest);
+        }
         let state = TurnState::new(stored.epoch, stored.last_turn);
         let sandbox = self.build_sandbox(stored.id, record, state);
         // Another task may have learned it meanwhile. The first one stays.

@@ -13,7 +13,7 @@ use crate::sandbox::record::{SandboxRecord, check_annotation};
 pub(crate) async fn list_annotations(host: &Host) -> Result<Vec<Annotation>> {
     let mut all = Vec::new();
     for stored in host.store.client.sandboxes().await? {
-        let record = host.store.open_record(&stored.name, &stored.meta)?;
+        let record = SandboxRecord::open(&host.store, &stored)?;
         let complete = record.filter(|_| stored.last_turn > TurnNo(0));
         all.extend(complete.map(|record| build_annotation(&stored, record)));
     }
@@ -52,7 +52,7 @@ async fn load_record(host: &Host, which: &str) -> Result<(StoredSandbox, Sandbox
     }
     let absent = || HostError::not_found(format!("there is no sandbox {which:?}"));
     let stored = stored.ok_or_else(absent)?;
-    let record = host.store.open_record(&stored.name, &stored.meta)?;
+    let record = SandboxRecord::open(&host.store, &stored)?;
     Ok((stored, record.ok_or_else(absent)?))
 }
 

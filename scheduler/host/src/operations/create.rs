@@ -85,6 +85,7 @@ async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxReco
         init_nonce: rand::random(),
         created_ms: now_ms(),
         lineage: Vec::new(),
+        unsealed_turns: None,
     })
 }
 

@@ -107,6 +107,13 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
     let reason = find_death_reason(host, local);
     tracing::warn!(sandbox = %sandbox.record.name, ?reason, "sandbox died");
     sandbox.deaths.lock().record(reason, now_ms());
+    let dead = LocalRecord {
+        has_died: true,
+        ..local.clone()
+    };
+    if let Err(e) = sandbox.dir.save(&dead) {
+        tracing::debug!(sandbox = %sandbox.record.name, error = %e, "cannot note a death");
+    }
 }
 
 fn find_death_reason(host: &Host, local: &LocalRecord) -> DeathReason {

@@ -21,7 +21,9 @@ use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
+use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::PIN_AGAIN;
 use crate::turn::record::build_host_record;
 
@@ -45,7 +47,15 @@ pub(crate) async fn fork_sandbox(
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,
         None => take_newest_checkpoint(host, &parent, &report).await?,
     };
-    host.check_fit(&manifest)?;
+    let RestorePlan {
+        mut manifest,
+        notes,
+    } = host.plan_restore(&parent.record, manifest, request.files_only)?;
+    if notes.lacks_processes.is_some() {
+        // The notes tell of processes and commands that the fork never had.
+        let spec = host.store.open_spec(&manifest)?;
+        manifest.spec = host.store.seal_spec(&spec, &CheckpointNotes::default());
+    }
     let record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     let fork = match register_sandbox(host, record).await {
         Ok(fork) => fork,
@@ -90,6 +100,7 @@ pub(crate) async fn fork_sandbox(
         turn: FIRST_TURN,
         verified: true,
         processes_restored,
+        processes_lost: notes.lacks_processes,
         fetched_bytes,
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
@@ -123,6 +134,7 @@ fn build_record(
         init_nonce: manifest.init_nonce,
         created_ms: now_ms(),
         lineage: extend_lineage(parent, manifest.turn),
+        unsealed_turns: None,
     })
 }
 

@@ -17,13 +17,8 @@ pub(crate) async fn list_turns(
     limit: u32,
 ) -> Result<Vec<TurnInfo>> {
     let id = host.sandboxes.find(which)?.id;
-    let records = host.store.client.turns(id, from, limit).await?;
-    let describe = |stored: &Vec<u8>| {
-        let record = host.store.open_turn(stored)?;
-        let bytes = stored.len();
-        Ok(StoredTurn { record, bytes }.info())
-    };
-    records.iter().map(describe).collect()
+    let turns = host.store.read_turns(id, from, limit).await?;
+    Ok(turns.iter().map(StoredTurn::info).collect())
 }
 
 /// Lists a sandbox's checkpoints, oldest first.

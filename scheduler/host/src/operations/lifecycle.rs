@@ -47,6 +47,7 @@ pub(crate) async fn stop_sandbox(host: &Host, which: &str) -> Result<()> {
     if sandbox.running_here(&mut state).is_ok() {
         take_last_checkpoint(host, &sandbox, &mut state).await?;
     }
+    host.comebacks.remove(sandbox.id);
     host.launcher.tear_down(&sandbox, &mut state).await?;
     host.claims.stop_assignment(sandbox.id).await
 }
@@ -59,7 +60,8 @@ pub(crate) async fn remove_sandbox(
 ) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
     let mut state = sandbox.turn_state.lock().await;
-    // This cancels a restore that is due after lack of memory.
+    // This cancels a restore that is due after lack of memory, or after a reboot.
+    host.comebacks.remove(sandbox.id);
     *sandbox.deaths.lock() = Deaths::default();
     if delete_checkpoints {
         if state.running.is_none()

@@ -14,6 +14,7 @@ pub(crate) mod history;
 pub(crate) mod lifecycle;
 mod lineage;
 pub(crate) mod merge;
+pub(crate) mod reboot;
 pub(crate) mod recovery;
 mod repeated;
 pub(crate) mod restore;

@@ -14,6 +14,7 @@ use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::operations::deaths::record_death;
 use crate::operations::lifecycle::delete_sandbox;
+use crate::operations::reboot::{is_of_earlier_boot, note_comeback};
 use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, TurnState};
 
@@ -55,6 +56,12 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
     };
     if local.epoch != state.epoch {
         // Another host took over, or a restore was cut short: this copy can never commit again.
+        return Ok(false);
+    }
+    if is_of_earlier_boot(sandbox, &local) {
+        if !local.has_died {
+            note_comeback(host, &local)?;
+        }
         return Ok(false);
     }
     let name = runtime_name(sandbox.id)?;

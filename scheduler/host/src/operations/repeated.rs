@@ -75,6 +75,7 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         sandbox,
         verified: true,
         processes_restored: 0,
+        processes_lost: None,
         fetched_bytes: 0,
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,

@@ -11,25 +11,32 @@ use std::time::{Duration, Instant};
 
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::turn::Verdict;
+use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
 use tidepool_proto::{CheckpointId, GcRound, TurnNo};
 use tidepool_store_client::Commit;
 
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::key::check_key;
-use crate::operations::checkpoint::find_newest_checkpoint;
+use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
+use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::record::build_host_record;
 
+const LOST_COMMAND: &str =
+    "tidepool: the sandbox was restored without its processes while this command ran\n";
+
 /// The checkpoint that a restore leads to.
 struct Target {
     checkpoint: CheckpointId,
-    manifest: Manifest,
+    /// The manifest as the store has it.
+    stored: Manifest,
+    plan: RestorePlan,
+    files_only: bool,
     /// The request asks for the checkpoint that is newest when the sandbox starts.
     is_newest: bool,
     /// The idempotency key of the request, or empty.
@@ -112,14 +119,14 @@ impl<'a> Restore<'a> {
         // deletion.
         host.launcher.tear_down(sandbox, state).await?;
         sandbox.publish(state, SandboxState::Starting);
-        let size = target.manifest.upper_bytes;
+        let size = target.stored.upper_bytes;
         self.report.progress("making room", 0, None);
         host.trash
             .wait_for_space(size + host.limits.kept_disk_bytes)
             .await;
         let earlier = sandbox.staged_ahead.lock().await.take();
         let earlier = earlier.map(|ahead| ahead.checkpoint);
-        let staged = host.stage(sandbox.id, &target.manifest, earlier, &self.report);
+        let staged = host.stage(sandbox.id, &target.plan.manifest, earlier, &self.report);
         let restored = match staged.await {
             Ok(staged) => self.switch_to(state, target, staged).await,
             Err(e) => Err(e),
@@ -134,7 +141,7 @@ impl<'a> Restore<'a> {
     async fn replace_running(&self, request: &RestoreRequest) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
         let target = self.find_target(request).await?;
-        let staged = host.stage(sandbox.id, &target.manifest, None, &self.report);
+        let staged = host.stage(sandbox.id, &target.plan.manifest, None, &self.report);
         let staged = staged
             .await
             .context(format!("restoring {}", sandbox.record.name))?;
@@ -202,14 +209,15 @@ impl<'a> Restore<'a> {
         let (host, sandbox) = (self.host, self.sandbox);
         let since = Instant::now();
         let which = request.checkpoint.as_deref();
-        let (checkpoint, manifest) = match which {
+        let (checkpoint, stored) = match which {
             Some(which) => host.store.resolve_checkpoint(sandbox.id, which).await?,
             None => find_newest_checkpoint(host, sandbox).await?,
         };
-        host.check_fit(&manifest)?;
         Ok(Target {
             checkpoint,
-            manifest,
+            plan: host.plan_restore(&sandbox.record, stored.clone(), request.files_only)?,
+            stored,
+            files_only: request.files_only,
             is_newest: which.is_none(),
             key: request.key.clone(),
             since,
@@ -243,16 +251,21 @@ impl<'a> Restore<'a> {
         }
         host.publish_running(sandbox, state).await;
         sandbox.set_capture_error(None);
+        if target.plan.notes.lacks_processes.is_some() {
+            // The next restore must not try the processes again. `capture_error` shows a failure.
+            let _ = take_checkpoint(host, sandbox, state).await;
+        }
         if let Some(death) = &mut sandbox.deaths.lock().last {
             death.not_restored = None;
         }
-        let processes = target.manifest.processes.as_ref();
+        let processes = target.plan.manifest.processes.as_ref();
         Ok(RestoreInfo {
             sandbox: sandbox.info(),
             checkpoint: target.checkpoint,
-            turn: target.manifest.turn,
+            turn: target.stored.turn,
             verified: true,
             processes_restored: processes.map_or(0, |p| p.count),
+            processes_lost: target.plan.notes.lacks_processes,
             fetched_bytes,
             fetch_ms: target.fetch_time.as_millis() as u64,
             duration_ms: target.since.elapsed().as_millis() as u64,
@@ -274,10 +287,11 @@ impl<'a> Restore<'a> {
             && *newest != target.checkpoint
         {
             // Turns were committed while the checkpoint was fetched.
-            (target.checkpoint, target.manifest) = (*newest, newer.clone());
+            target.plan = host.plan_restore(&sandbox.record, newer.clone(), target.files_only)?;
+            (target.checkpoint, target.stored) = (*newest, newer.clone());
             let earlier = Some(staged);
             staged = host
-                .stage(sandbox.id, &target.manifest, earlier, &self.report)
+                .stage(sandbox.id, &target.plan.manifest, earlier, &self.report)
                 .await?;
         }
         let fetched = staged.fetched;
@@ -285,16 +299,19 @@ impl<'a> Restore<'a> {
         let running = host.launcher.start_staged(
             sandbox,
             state.epoch,
-            &target.manifest,
+            &target.plan.manifest,
             staged,
             &self.report,
         );
         state.running = Some(running.await?);
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
-        state.previous = Some((target.checkpoint, target.manifest.clone()));
+        state.previous = Some((target.checkpoint, target.stored.clone()));
         let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
         if goes_back || !target.key.is_empty() {
             self.record_restore(state, target).await?;
+        }
+        if target.plan.notes.lacks_processes.is_some() {
+            self.journal_lost_jobs(state, target).await?;
         }
         Ok(fetched)
     }
@@ -315,7 +332,37 @@ impl<'a> Restore<'a> {
         let newest = host.store.newest_turn(sandbox.id).await?;
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
-        let (key, sealed) = host.store.seal_turn(sandbox.id, &record);
+        self.commit_record(state, &record).await
+    }
+
+    /// Ends the commands that were lost with their processes as killed. The files hold a part of
+    /// their work, so a repeated request must not run them again.
+    async fn journal_lost_jobs(&self, state: &mut TurnState, target: &Target) -> Result<()> {
+        let (store, id) = (&self.host.store, self.sandbox.id);
+        for key in &target.plan.notes.open_jobs {
+            if store.find_turn(id, key).await?.is_some() {
+                continue;
+            }
+            let (turn, command) = (TurnNo(state.turn.0 + 1), "(lost command)".into());
+            let mut record =
+                build_host_record(turn, key, command, Verdict::Clean, target.checkpoint);
+            record.result = Some(ExecResult {
+                status: ExitStatus::Signal(libc::SIGKILL as u8),
+                stdout: Output::Inline(Vec::new()),
+                stderr: Output::Inline(LOST_COMMAND.into()),
+                truncated: true,
+                request: None,
+            });
+            self.commit_record(state, &record).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits a turn that names an existing checkpoint.
+    async fn commit_record(&self, state: &mut TurnState, record: &TurnRecord) -> Result<()> {
+        let (host, sandbox) = (self.host, self.sandbox);
+        let (turn, checkpoint) = (record.turn, record.checkpoint);
+        let (key, sealed) = host.store.seal_turn(sandbox.id, record);
         let commit = Commit {
             sandbox: sandbox.id,
             epoch: state.epoch,

@@ -16,6 +16,7 @@ pub(crate) mod order;
 pub(crate) mod origin;
 pub(crate) mod proxy;
 pub mod record;
+pub(crate) mod restore_plan;
 pub(crate) mod staging;
 
 use std::sync::Arc;
@@ -43,6 +44,7 @@ use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
+use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::staging::StagedAhead;
 
 /// A sandbox that the store knows, whether it runs here or not.
@@ -89,6 +91,7 @@ struct Public {
     init: Option<InitClient>,
     proxy: Option<Proxy>,
     oom_kills: u64,
+    lacks_user_namespace: bool,
 }
 
 /// The state that the end of a turn changes.
@@ -195,6 +198,7 @@ impl Sandbox {
                 init: None,
                 proxy: None,
                 oom_kills: 0,
+                lacks_user_namespace: false,
             }),
             id,
             record,
@@ -225,6 +229,10 @@ impl Sandbox {
             p.state = SandboxState::Dead;
         }
         let p = p.clone();
+        let mut not_covered = not_covered(&self.record);
+        if p.lacks_user_namespace {
+            not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
+        }
         SandboxInfo {
             id: self.id,
             name: self.record.name.clone(),
@@ -238,7 +246,7 @@ impl Sandbox {
             checkpoint_bytes: p.checkpoint_bytes,
             created_ms: self.record.created_ms,
             capture_error: p.capture_error,
-            not_covered: not_covered(&self.record),
+            not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
             last_death: self.deaths.lock().last(),
@@ -268,6 +276,7 @@ impl Sandbox {
         p.init = running.map(|r| r.init.clone());
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
+        p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
     }
 
     /// Returns the client of the sandbox's init, if the sandbox runs here.

@@ -12,6 +12,9 @@ use std::sync::Arc;
 use tidepool_scheduler_core::capture_policy::ProcessChanges;
 use tokio_util::sync::DropGuard;
 
+/// The most keys that fit into a manifest.
+const MAX_LISTED: usize = 512;
+
 #[derive(Debug, Default)]
 struct OpenJob {
     /// The last process images hold the job and its input.
@@ -50,6 +53,12 @@ impl OpenJobs {
 
     pub(crate) fn remove(&mut self, key: &str) {
         self.0.remove(key);
+    }
+
+    /// Lists the keys of the jobs that cannot resume from files.
+    pub(crate) fn list_unresumable(&self) -> Vec<String> {
+        let jobs = self.0.iter().filter(|(_, job)| job.resume_key.is_none());
+        jobs.map(|(key, _)| key.clone()).take(MAX_LISTED).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

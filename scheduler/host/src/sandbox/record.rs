@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::{DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
+use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::origin::Origin;
 use crate::state::sandbox_disk::Disk;
 use crate::state::synced_file::write_synced;
 use crate::state::trash::Trash;
+use crate::store::transfer::Store;
+use crate::store::unsealed::TurnsDigest;
 
 const MAX_ANNOTATION_BYTES: usize = 128 << 10;
 
@@ -51,6 +54,16 @@ pub struct SandboxRecord {
     /// The states from which it and its ancestors were forked, its own first.
     #[serde(default)]
     pub lineage: Vec<ForkPoint>,
+    /// Vouches for the turns that a release before sealing wrote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsealed_turns: Option<TurnsDigest>,
+}
+
+impl SandboxRecord {
+    /// Opens the record of a stored sandbox. None if it is of another domain, or not sealed.
+    pub(crate) fn open(store: &Store, stored: &StoredSandbox) -> Result<Option<Self>> {
+        store.open_record(&format!("sandbox {}", stored.name), &stored.meta)
+    }
 }
 
 /// The end of a turn from which a fork began.
@@ -83,6 +96,15 @@ pub struct LocalRecord {
     /// Processes that the kernel killed for lack of memory, and that init outlived.
     #[serde(default)]
     pub oom_kills: u64,
+    /// The boot of the machine in which it was started.
+    #[serde(default)]
+    pub boot_id: Option<String>,
+    /// It died while its machine ran on, so a reboot does not bring it back.
+    #[serde(default)]
+    pub has_died: bool,
+    /// A release without user namespaces started it. No host could restore a dump of it.
+    #[serde(default)]
+    pub lacks_user_namespace: bool,
 }
 
 /// The directory of one sandbox on this host.
@@ -107,7 +129,7 @@ impl SandboxDir {
         self.0.join("merged")
     }
 
-    fn local(&self) -> PathBuf {
+    pub(crate) fn local(&self) -> PathBuf {
         self.0.join("local.json")
     }
 
@@ -134,6 +156,10 @@ impl SandboxDir {
         // The overlay is still mounted if the runtime's record of the sandbox was lost.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         while rustix::mount::unmount(self.merged(), flags).is_ok() {}
+        // An upgrade links the directory of a sandbox without a disk here.
+        if let Ok(linked) = std::fs::read_link(self.disk().root()) {
+            Self(linked).discard(trash)?;
+        }
         trash.discard(&self.0)
     }
 }

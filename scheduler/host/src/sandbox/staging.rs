@@ -15,10 +15,12 @@ use crate::context::HostContext;
 use crate::error::{Context, Result};
 use crate::progress::Reporter;
 use crate::sandbox::record::{SandboxDir, create_disk};
+use crate::sandbox::restore_plan::offer_files_only;
 use crate::state::dumps::DumpDir;
 use crate::state::free_space::Promise;
 use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
+use crate::store::old_inits::fetch_old_init;
 
 /// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
 const FIXED_IMAGES: u64 = 1 << 20;
@@ -83,8 +85,12 @@ impl HostContext {
         };
         let (images, from_images) = match (images, &manifest.processes) {
             (None, Some(processes)) => {
-                let (images, fetched) = self.stage_images(processes, report).await?;
-                (Some(images), fetched)
+                let staged = async {
+                    let (images, fetched) = self.stage_images(processes, report).await?;
+                    self.install_init(manifest, &images).await?;
+                    Ok((Some(images), fetched))
+                };
+                staged.await.map_err(offer_files_only)?
             }
             (images, _) => (images, 0),
         };
@@ -157,6 +163,20 @@ impl HostContext {
             .await
             .context("restoring process images")?;
         Ok((StagedImages { dir, tree }, fetched))
+    }
+
+    /// Makes sure that this host has the init program that the images were dumped with.
+    async fn install_init(&self, manifest: &Manifest, images: &StagedImages) -> Result<()> {
+        let Some(digest) = self.store.open_spec(manifest)?.init else {
+            return Ok(());
+        };
+        let inits = self.runtime.inits();
+        if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
+            && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
+        {
+            return Err(missing.into());
+        }
+        Ok(())
     }
 
     /// Fetches process images, and indexes their pages: the next dump then sends only changed ones.

@@ -10,6 +10,7 @@ use tidepool_proto::sealed::KeyId;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 
 use crate::error::{Context, HostError, Result};
+use crate::state::layout::locate_old_sandboxes;
 use crate::state::synced_file::write_synced;
 
 pub(crate) const STORE_FILE: &str = "store.id";
@@ -41,7 +42,7 @@ pub(crate) fn check_domain(dir: &Path, domain: &DomainId) -> Result<()> {
     let known = match std::fs::read_to_string(&path) {
         Ok(known) => known,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            if !dir.join(STORE_FILE).exists() {
+            if !dir.join(STORE_FILE).exists() && !locate_old_sandboxes(dir).exists() {
                 return write_synced(&path, domain.as_str().as_bytes(), 0o600);
             }
             // An older version made the directory. Its sandboxes are in the default domain.

@@ -1,10 +1,13 @@
 //! The state directory, the domain key, and the host's limits on disk, memory and processes.
 
 pub(crate) mod affiliation;
+pub(crate) mod boot;
+pub(crate) mod comebacks;
 pub mod domain_key;
 pub mod dumps;
 pub mod free_space;
 pub(crate) mod freed_memory;
+pub(crate) mod layout;
 pub(crate) mod lease;
 pub mod limits;
 mod loop_device;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statfs, statvfs};
 
 use crate::error::{Context, HostError, Result};
+use crate::state::layout;
 use crate::state::programs::run_program;
 
 /// How long a starting daemon waits for the lock, and the pause between its attempts.
@@ -30,6 +31,8 @@ pub struct StateDir {
     dumps: PathBuf,
     /// A warning for the user, if an ext4 image is used or the disk is full.
     pub note: Option<String>,
+    /// An older release left this state.
+    pub(crate) needs_upgrade: bool,
     _lock: File,
 }
 
@@ -55,6 +58,15 @@ impl StateDir {
         }
         let lock = lock_directory(&root)?;
         let full = adjust_ballast(&root)?;
+        // Every release makes `fs` at its first start.
+        if !root
+            .join("fs")
+            .try_exists()
+            .context("looking for older state")?
+        {
+            layout::mark_present(&root)?;
+        }
+        let needs_upgrade = layout::needs_upgrade(&root)?;
         let (fs_dir, mut note) = if is_ext4(&root)? {
             (root.join("fs"), None)
         } else {
@@ -83,6 +95,7 @@ impl StateDir {
             fs: fs_dir,
             dumps,
             note,
+            needs_upgrade,
             _lock: lock,
         })
     }

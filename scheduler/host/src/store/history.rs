@@ -43,10 +43,11 @@ impl Store {
                 .parse()
                 .map_err(|_| HostError::invalid(format!("{which:?} is not a turn such as @3")))?;
             let stored = self.client.turn_by_number(id, TurnNo(turn)).await?;
-            let record = stored.map(|stored| self.open_turn(&stored)).transpose()?;
-            let record = record
-                .filter(|r| r.turn.0 == turn)
-                .ok_or_else(|| HostError::not_found(format!("there is no turn {turn}")))?;
+            let missing = || HostError::not_found(format!("there is no turn {turn}"));
+            let record = self.open_turn(id, &stored.ok_or_else(missing)?).await?;
+            if record.turn.0 != turn {
+                return Err(missing());
+            }
             return Ok((
                 record.checkpoint,
                 self.manifest(id, record.checkpoint).await?,
@@ -101,7 +102,7 @@ impl Store {
                 "the newest turn's record is missing",
             ));
         };
-        self.open_turn(newest).map(Some)
+        self.open_turn(id, newest).await.map(Some)
     }
 
     /// Compares two file trees of the store.

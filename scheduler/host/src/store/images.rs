@@ -26,6 +26,9 @@ use crate::store::transfer::{PIN_AGAIN, Store, Upload, Uploaded};
 const IMPORT_PREFIX: &str = "import-";
 const FETCH_PREFIX: &str = "fetch-";
 
+/// Begins the names of images that hosts keep for themselves. No user's image can have such a name.
+pub(crate) const HIDDEN_PREFIX: &str = ".";
+
 const MAX_LABEL: usize = 100;
 const MAX_TAG: usize = 27;
 
@@ -38,8 +41,8 @@ fn is_image_name(name: &str) -> bool {
     valid_label(label, MAX_LABEL) && tag.is_none_or(|tag| valid_label(tag, MAX_TAG))
 }
 
-/// Checks the request of an import. Returns its source.
-fn check_import_request(request: &ImportImage) -> Result<PathBuf> {
+/// Checks the request of an import.
+fn check_import_request(request: &ImportImage) -> Result<()> {
     if !is_image_name(&request.name) {
         return Err(HostError::invalid(format!(
             "invalid image name {:?}: use NAME or NAME:TAG, of letters, digits and . _ -, each \
@@ -60,7 +63,7 @@ fn check_import_request(request: &ImportImage) -> Result<PathBuf> {
             "{source} does not exist on this host"
         )));
     }
-    Ok(source)
+    Ok(())
 }
 
 /// The images of the store, and their unpacked copies on this host.
@@ -84,6 +87,7 @@ impl Images {
         let records = self.store.client.images().await?;
         let opened = records
             .iter()
+            .filter(|(name, _)| !name.starts_with(HIDDEN_PREFIX))
             .map(|(name, stored)| self.open_image(name, stored));
         opened.filter_map(Result::transpose).collect()
     }
@@ -105,7 +109,17 @@ impl Images {
 
     /// Imports an image. Importing the same content under the same name again is fine.
     pub async fn import_image(&self, request: ImportImage, report: Reporter) -> Result<ImageInfo> {
-        let source = check_import_request(&request)?;
+        check_import_request(&request)?;
+        self.import_unchecked(request, report).await
+    }
+
+    /// Imports an image under any name.
+    pub(super) async fn import_unchecked(
+        &self,
+        request: ImportImage,
+        report: Reporter,
+    ) -> Result<ImageInfo> {
+        let source = PathBuf::from(&request.source);
         let _unpacking = self.unpacking.lock().await;
         let staged = StagingDir::create(&self.dir, IMPORT_PREFIX)?;
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));

@@ -12,6 +12,7 @@ use tokio::sync::OnceCell;
 
 use crate::error::{HostError, Result};
 use crate::store::output::{read_journaled, store_bytes};
+use crate::store::records::StoredTurn;
 use crate::store::transfer::{Store, Upload, Uploaded};
 
 /// The journal of one running copy of a sandbox.
@@ -53,12 +54,8 @@ impl Journal {
             return Ok(());
         };
         let first = first.max(TurnNo((last.0 + 1).saturating_sub(REPLAY_TURNS)));
-        let client = &store.client;
-        for stored in client
-            .turns(self.sandbox, first, REPLAY_TURNS as u32)
-            .await?
-        {
-            let record = store.open_turn(&stored)?;
+        let turns = store.read_turns(self.sandbox, first, REPLAY_TURNS as u32);
+        for StoredTurn { record, .. } in turns.await? {
             if let Some(answer) = record.conversation.answer {
                 // `false` means unclaimed: no agent waits for this answer yet.
                 self.answers.lock().insert(record.turn, answer, false);

@@ -1,9 +1,12 @@
 //! The daemon's side of the store: chunks, images, turns, checkpoints, output and model answers.
 
+pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
 pub mod history;
 pub mod images;
 pub(crate) mod journal;
+pub(crate) mod old_inits;
 pub(crate) mod output;
 pub(crate) mod records;
 pub mod transfer;
+pub(crate) mod unsealed;

@@ -4,18 +4,18 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidepool_proto::api::TurnInfo;
-use tidepool_proto::manifest::Manifest;
 use tidepool_proto::sealed::SealedRecord;
 use tidepool_proto::turn::{TurnRecord, hide_key};
-use tidepool_proto::{ErrorKind, SandboxId};
-use tidepool_runtime::SandboxSpec;
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
 
 use crate::error::{HostError, Result, chain};
 use crate::state::affiliation::check_domain_key;
 use crate::store::transfer::Store;
 
-/// The first byte of a record that an older version wrote without sealing it.
-const JSON: u8 = b'{';
+/// Returns whether a description is plain JSON, as releases before sealing wrote it.
+pub(crate) fn is_unsealed(stored: &[u8]) -> bool {
+    stored.starts_with(b"{")
+}
 
 impl Store {
     /// Seals the record of a turn. Returns its idempotency key in the hashed form that the store
@@ -26,8 +26,27 @@ impl Store {
         (hidden, record.seal(key, sandbox, rand::random()))
     }
 
-    pub(crate) fn open_turn(&self, stored: &[u8]) -> Result<TurnRecord> {
+    pub(crate) async fn open_turn(&self, sandbox: SandboxId, stored: &[u8]) -> Result<TurnRecord> {
+        if !TurnRecord::is_sealed(stored) {
+            let checked = self.unsealed.check_turn(&self.client, sandbox, stored);
+            checked.await?;
+        }
         Ok(TurnRecord::open(&self.key, stored)?)
+    }
+
+    /// Reads up to `limit` turns, from the number `from` on.
+    pub(crate) async fn read_turns(
+        &self,
+        sandbox: SandboxId,
+        from: TurnNo,
+        limit: u32,
+    ) -> Result<Vec<StoredTurn>> {
+        let mut turns = Vec::new();
+        for stored in self.client.turns(sandbox, from, limit).await? {
+            let (record, bytes) = (self.open_turn(sandbox, &stored).await?, stored.len());
+            turns.push(StoredTurn { record, bytes });
+        }
+        Ok(turns)
     }
 
     /// Finds the turn with an idempotency key.
@@ -37,14 +56,14 @@ impl Store {
         key: &str,
     ) -> Result<Option<StoredTurn>> {
         let hidden = hide_key(&self.key, sandbox, key);
-        let stored = self.client.turn_by_key(sandbox, &hidden).await?;
-        let open = |stored: Vec<u8>| {
-            Ok(StoredTurn {
-                record: self.open_turn(&stored)?,
-                bytes: stored.len(),
-            })
-        };
-        stored.map(open).transpose()
+        if let Some(stored) = self.client.turn_by_key(sandbox, &hidden).await? {
+            let (record, bytes) = (self.open_turn(sandbox, &stored).await?, stored.len());
+            return Ok(Some(StoredTurn { record, bytes }));
+        }
+        match self.unsealed.find_key(&self.client, sandbox, key).await? {
+            Some(turn) => Ok(self.read_turns(sandbox, turn, 1).await?.pop()),
+            None => Ok(None),
+        }
     }
 
     /// Seals the description of a sandbox or an image.
@@ -55,7 +74,7 @@ impl Store {
     }
 
     /// Opens the description of `what`, a sandbox or an image. None if it belongs to another
-    /// domain.
+    /// domain, or is not sealed.
     pub(crate) fn open_record<T: DeserializeOwned>(
         &self,
         what: &str,
@@ -65,25 +84,19 @@ impl Store {
             let text = format!("the record of {what} cannot be read: {why}");
             HostError::new(ErrorKind::Corruption, text)
         };
-        let plain = if stored.first() == Some(&JSON) {
-            stored.to_vec()
-        } else {
-            let sealed = SealedRecord::decode(stored).map_err(|e| damaged(chain(&e)))?;
-            if sealed.domain != self.domain {
-                return Ok(None);
-            }
-            check_domain_key(&self.key, what, sealed.key)?;
-            let opened = sealed.open(&self.key);
-            opened.map_err(|e| damaged(chain(&e)))?
-        };
+        if is_unsealed(stored) {
+            self.unsealed.note_refusal(what);
+            return Ok(None);
+        }
+        self.unsealed.forget_refusal(what);
+        let sealed = SealedRecord::decode(stored).map_err(|e| damaged(chain(&e)))?;
+        if sealed.domain != self.domain {
+            return Ok(None);
+        }
+        check_domain_key(&self.key, what, sealed.key)?;
+        let plain = sealed.open(&self.key).map_err(|e| damaged(chain(&e)))?;
         let record = serde_json::from_slice(&plain);
         record.map(Some).map_err(|e| damaged(e.to_string()))
-    }
-
-    /// Reads the specification of a checkpoint's sandbox.
-    pub(crate) fn open_spec(&self, manifest: &Manifest) -> Result<SandboxSpec> {
-        let spec = self.open_record("a checkpoint's sandbox", &manifest.spec)?;
-        spec.ok_or_else(|| HostError::not_found("the checkpoint belongs to another domain"))
     }
 }
 

@@ -27,6 +27,7 @@ use crate::engine::{Engine, Priority, Stage};
 use crate::error::{HostError, Result, chain};
 use crate::state::free_space::TurnShare;
 use crate::store::chunk_cache::ChunkCache;
+use crate::store::unsealed::Unsealed;
 
 /// The most names in one pin request.
 const BATCH_NAMES: usize = 512;
@@ -51,6 +52,7 @@ pub struct Store {
     pub key: DomainKey,
     pub cache: Option<Arc<ChunkCache>>,
     pub(crate) engine: Arc<Engine>,
+    pub(crate) unsealed: Arc<Unsealed>,
 }
 
 /// How much an upload sent.

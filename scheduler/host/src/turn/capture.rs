@@ -13,6 +13,7 @@ use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_scheduler_core::capture_policy::{ProcessPlan, decide};
 
 use crate::error::Result;
+use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::turn::files::{CaptureContext, CapturedFiles, UnfrozenFiles};
 use crate::turn::frozen::Settling;
 use crate::turn::observe::summarize_effects;
@@ -24,6 +25,8 @@ pub(crate) struct Capture {
     /// The process image of the new checkpoint: a new one, or that of the previous checkpoint.
     /// `None` if the checkpoint holds files only.
     pub(crate) processes: Option<ProcessImage>,
+    /// Why the checkpoint has no image of the processes that live.
+    pub(crate) lacks_processes: Option<String>,
     /// The process image is a new one.
     pub(crate) dumped: bool,
     /// The observation at the instant of the capture.
@@ -48,7 +51,12 @@ impl CaptureContext<'_> {
         let mut plan = decide(&summarize_effects(&observation, self.running, previous));
         let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
         let (mut files, mut reasons) = (None, Vec::new());
-        if self.command.is_files_only {
+        let mut lacks_processes = None;
+        if self.running.local.lacks_user_namespace {
+            process_plan = ProcessPlan::Drop;
+            let has_processes = observation.processes.alive > 0 || !self.running.jobs.is_empty();
+            lacks_processes = has_processes.then(|| NO_USER_NAMESPACE.to_owned());
+        } else if self.command.is_files_only {
             process_plan = ProcessPlan::Drop;
             plan.reasons = vec!["the agent can resume from its files".into()];
         } else if needs_files && process_plan != ProcessPlan::Dump {
@@ -77,6 +85,7 @@ impl CaptureContext<'_> {
             return Ok(Capture {
                 files,
                 processes: kept_image,
+                lacks_processes,
                 dumped: false,
                 observation,
                 settling: None,
@@ -96,6 +105,7 @@ impl CaptureContext<'_> {
         Ok(Capture {
             files: Some(frozen.files),
             processes,
+            lacks_processes,
             dumped: needs_dump,
             observation: frozen.observation,
             settling: frozen.settling,

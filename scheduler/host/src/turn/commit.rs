@@ -36,7 +36,7 @@ impl NewTurn<'_> {
         uploaded: Uploaded,
     ) -> Result<CommittedTurn> {
         let (sandbox, sent) = (self.sandbox, uploaded.sent);
-        let change = self.compare_with_previous()?;
+        let change = self.compare_with_previous(host)?;
         let paths = self.list_changed_paths(host, &change).await;
         let checkpoint = self.build_checkpoint(host, &change);
         let _slot = match checkpoint {

@@ -111,7 +111,7 @@ impl Sandbox {
 
         let turn = NewTurn {
             sandbox: self,
-            local: &running.local,
+            running,
             epoch: state.epoch,
             number,
             previous,

@@ -12,8 +12,8 @@ use tidepool_proto::{CheckpointId, Epoch, TreeId, TurnNo};
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
-use crate::sandbox::record::LocalRecord;
-use crate::sandbox::{Sandbox, not_covered, shorten};
+use crate::sandbox::{RunningSandbox, Sandbox, not_covered, shorten};
+use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::Sent;
 use crate::turn::capture::Capture;
 use crate::turn::command::FinishedCommand;
@@ -34,7 +34,7 @@ pub(crate) struct EndOfCommand {
 /// A turn that is captured and not committed yet.
 pub(crate) struct NewTurn<'a> {
     pub(crate) sandbox: &'a Sandbox,
-    pub(crate) local: &'a LocalRecord,
+    pub(crate) running: &'a RunningSandbox,
     pub(crate) epoch: Epoch,
     pub(crate) number: TurnNo,
     pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
@@ -87,14 +87,17 @@ pub(crate) fn build_host_record(
 }
 
 impl NewTurn<'_> {
-    pub(crate) fn compare_with_previous(&self) -> Result<StateChange> {
+    pub(crate) fn compare_with_previous(&self, host: &HostContext) -> Result<StateChange> {
         let (capture, previous) = (self.capture, self.previous.map(|(_, manifest)| manifest));
         let captured = capture.files.as_ref();
         let upper = captured
             .map(|f| f.captured.tree)
             .or(previous.map(|m| m.upper));
         let upper = upper.ok_or_else(|| HostError::failed("there is no file tree to commit"))?;
-        let processes_changed = previous.is_none_or(|m| m.processes != capture.processes);
+        let noted = previous.map(|m| host.store.open_notes(m)).transpose()?;
+        let lacked = noted.and_then(|notes| notes.lacks_processes);
+        let processes_changed = previous.is_none_or(|m| m.processes != capture.processes)
+            || lacked.is_some() != capture.lacks_processes.is_some();
         let mut change = StateChange {
             verdict: Verdict::of(previous.is_none_or(|m| m.upper != upper), processes_changed),
             upper,
@@ -151,7 +154,7 @@ impl NewTurn<'_> {
         if change.verdict == Verdict::Clean && self.previous.is_some() {
             return None;
         }
-        let record = &self.sandbox.record;
+        let (record, local) = (&self.sandbox.record, &self.running.local);
         let manifest = Manifest {
             sandbox: self.sandbox.id,
             epoch: self.epoch,
@@ -164,8 +167,8 @@ impl NewTurn<'_> {
             image: record.image,
             upper: change.upper,
             processes: self.capture.processes.clone(),
-            spec: host.store.seal_record(&self.local.spec),
-            init_nonce: self.local.init_nonce,
+            spec: host.store.seal_spec(&local.spec, &self.build_notes(host)),
+            init_nonce: local.init_nonce,
             upper_bytes: change.upper_bytes,
         };
         let encoded = manifest.encode();
@@ -174,6 +177,15 @@ impl NewTurn<'_> {
             manifest,
             encoded,
         })
+    }
+
+    fn build_notes(&self, host: &HostContext) -> CheckpointNotes {
+        let capture = self.capture;
+        CheckpointNotes {
+            xsave_bytes: capture.processes.as_ref().and(host.xsave_bytes),
+            lacks_processes: capture.lacks_processes.clone(),
+            open_jobs: self.running.jobs.list_unresumable(),
+        }
     }
 
     pub(crate) fn build_record(
@@ -237,6 +249,8 @@ fn build_evidence(
 ) -> Evidence {
     let observation = &capture.observation;
     // `not_covered` lists state that a restore loses, such as connections to other hosts.
+    let lacks = capture.lacks_processes.iter();
+    not_covered.splice(..0, lacks.map(|why| format!("processes: {why}")));
     let outside = observation.around.outside.iter();
     not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
     let differs = observation.differs.as_deref().unwrap_or_default();

@@ -2,13 +2,12 @@
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
+use super::mapped_images::give_images_to;
 use super::{dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork};
 use crate::container::runc::CriuRun;
-use crate::error::{Context, Result, SandboxError, blocking};
+use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
 use crate::processes::{find_field, list_threads, read_lossy};
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 /// Dumps all processes into `target.images`. A user's file that has a name which CRIU needs gets
@@ -118,7 +117,8 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
     }
     let (layers, images) = (record.layers.clone(), target.images.clone());
     blocking(move || {
-        give_to_root(&images)?;
+        // No id range may get into a checkpoint.
+        give_images_to(&images, 0)?;
         link_remaps::save(&layers, &images)
     })
     .await
@@ -131,16 +131,6 @@ async fn wait_for_death(target: &CriuTarget) {
     while !is_dead() {
         tokio::time::sleep(DEATH_POLL).await;
     }
-}
-
-/// Gives images to the host's root, so that no id range gets into a checkpoint.
-fn give_to_root(images: &Path) -> Result<()> {
-    let cannot_give = || format!("cannot change the owner of images in {}", images.display());
-    for entry in fs::read_dir(images).context(cannot_give)? {
-        let path = entry.context(cannot_give)?.path();
-        std::os::unix::fs::lchown(&path, Some(0), Some(0)).context(cannot_give)?;
-    }
-    Ok(())
 }
 
 /// Refuses processes that cannot be dumped, saves their record locks, and configures CRIU.

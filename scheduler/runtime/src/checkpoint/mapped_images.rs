@@ -21,13 +21,16 @@ const MAGIC_LEN: usize = 8;
 pub(super) struct MappedImages {
     dir: PathBuf,
     images: PathBuf,
+    /// The source of the mount, if its files belong to root inside until the restore ends.
+    lent: Option<PathBuf>,
 }
 
 impl MappedImages {
     pub(super) fn mount(images: &Path, record: &Record) -> Result<Self> {
         let userns_image = find_user_namespace_image(images)?;
         let dir = Stage(&record.stage).images();
-        let this = Self {
+        let mut this = Self {
+            lent: None,
             images: dir.join("all"),
             dir,
         };
@@ -38,7 +41,12 @@ impl MappedImages {
         let new = this.dir.join("new-description");
         fs::write(&new, encode_user_namespace(&old, record.ids)).context(cannot_create)?;
         let copy = MountCopy::new(images)?;
-        copy.map_ids(user_namespace::create(record.ids)?.as_fd())?;
+        if let Err(e) = copy.map_ids(user_namespace::create(record.ids)?.as_fd()) {
+            // A tmpfs maps ids only from Linux 6.3 on.
+            tracing::debug!(error = %e, "changing the owner of process images");
+            this.lent = Some(images.to_owned());
+            give_images_to(images, record.ids.root_id())?;
+        }
         copy.attach(&this.images)?;
         let at = this
             .images
@@ -58,7 +66,20 @@ impl Drop for MappedImages {
         if let Err(e) = remove_tree(&self.dir) {
             tracing::warn!(error = %e, "cannot unmount process images after a restore");
         }
+        if let Some(Err(e)) = self.lent.as_ref().map(|images| give_images_to(images, 0)) {
+            tracing::warn!(error = %e, "cannot take process images back after a restore");
+        }
     }
+}
+
+/// Sets the owner and the group of a directory of images, and of its files.
+pub(super) fn give_images_to(images: &Path, id: u32) -> Result<()> {
+    let cannot_give = || format!("cannot change the owner of images in {}", images.display());
+    let give = |path: &Path| std::os::unix::fs::lchown(path, Some(id), Some(id));
+    for entry in fs::read_dir(images).context(cannot_give)? {
+        give(&entry.context(cannot_give)?.path()).context(cannot_give)?;
+    }
+    give(images).context(cannot_give)
 }
 
 /// Finds the image that describes the user namespace.
@@ -72,9 +93,7 @@ fn find_user_namespace_image(images: &Path) -> Result<PathBuf> {
         }
     }
     Err(SandboxError::Restore {
-        reason: "its processes were dumped without a user namespace; \
-                 restore it with the Tidepool version that created it"
-            .into(),
+        reason: "they were dumped without a user namespace".into(),
         log: String::new(),
     })
 }

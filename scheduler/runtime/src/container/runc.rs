@@ -26,6 +26,9 @@ const MAX_OPEN_FILES: u64 = 1 << 20;
 const ROOT_ID_VARIABLE: &str = "TIDEPOOL_ROOT_ID";
 /// Names the directory of CRIU's plugins.
 const PLUGIN_DIR_VARIABLE: &str = "CRIU_LIBS_DIR";
+/// Keeps the host's cgroup layout out of dumps, so that hosts with cgroup v1 and v2 share them.
+/// Restored processes inherit their cgroup from CRIU, which the OCI runtime puts there.
+const IGNORE_CGROUPS: [&str; 2] = ["--manage-cgroups-mode", "ignore"];
 
 /// Runs the OCI runtime. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -117,6 +120,7 @@ impl Runc {
         let _ = fs::remove_file(&log);
         let mut command = self.command_inside(record, &log, || Ok(()))?;
         command.args(["checkpoint", "--leave-running", "--file-locks"]);
+        command.args(IGNORE_CGROUPS);
         command.arg("--image-path").arg(criu.images);
         command.arg("--work-path").arg(criu.work);
         command.arg(record.name.as_str());
@@ -134,6 +138,7 @@ impl Runc {
         let mut command = self.command_inside(record, &log, raise_hard_limits)?;
         command.args(["restore", "--detach", "--file-locks", "--bundle"]);
         command.arg(bundle).arg("--image-path").arg(criu.images);
+        command.args(IGNORE_CGROUPS);
         command.arg("--work-path").arg(criu.work);
         command.arg("--pid-file").arg(&pid_file);
         command.arg(record.name.as_str());

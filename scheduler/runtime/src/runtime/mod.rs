@@ -18,6 +18,7 @@ use crate::error::{Context, Result, SandboxError, blocking};
 use crate::files::write_atomically;
 use crate::id_range::IdRange;
 use crate::init_client::InitClient;
+use crate::inits::{self, Inits};
 use crate::network::{nat, netns};
 use crate::processes::{self, Process};
 use crate::programs;
@@ -27,7 +28,7 @@ use std::io::{PipeReader, Write};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
@@ -37,6 +38,8 @@ use tokio::sync::RwLock;
 
 /// Time that init has to listen after a start.
 const INIT_START_TIME: Duration = Duration::from_secs(20);
+/// Room for init among process images, also for another version's.
+const INIT_BYTES: u64 = 2 * crate::INIT_BINARY.len() as u64;
 
 /// A created or restored sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +91,7 @@ pub struct Runtime {
     /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
-    init_digest: String,
+    inits: Inits,
 }
 
 impl Runtime {
@@ -101,9 +104,9 @@ impl Runtime {
         let state_dir = config.state_dir.clone();
         let install = move || {
             programs::install_criu_plugin(&state_dir)?;
-            programs::install_init(&state_dir)
+            Inits::open(&state_dir)
         };
-        let init_digest = blocking(install).await?;
+        let inits = blocking(install).await?;
         let capabilities = Capabilities {
             runc: programs::find_runc(&config.runc).await?,
             criu: programs::find_criu(&config.criu).await,
@@ -118,7 +121,7 @@ impl Runtime {
             records,
             creating_cgroups: Arc::default(),
             capabilities,
-            init_digest,
+            inits,
         })
     }
 
@@ -131,7 +134,12 @@ impl Runtime {
     ///
     /// Keep it with a checkpoint, and put it into [`SandboxSpec::init`] to restore.
     pub fn init_digest(&self) -> &str {
-        &self.init_digest
+        self.inits.own_digest()
+    }
+
+    /// Returns the init programs of this host.
+    pub fn inits(&self) -> &Inits {
+        &self.inits
     }
 
     /// Creates a sandbox. Its init waits for [`Self::start`], so an inspector can attach first.
@@ -200,9 +208,11 @@ impl Runtime {
         if !was_frozen {
             self.set_frozen(name, true).await?;
         }
+        let (init, all_images) = (Stage(&record.stage).init(), images.to_owned());
         let dumped = checkpoint::dump_processes(&self.criu_target(record, images)).await;
         self.set_frozen(name, was_frozen).await?;
-        dumped
+        dumped?;
+        blocking(move || inits::add_to_images(&init, &all_images)).await
     }
 
     /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
@@ -210,14 +220,15 @@ impl Runtime {
         let (this, name) = (self.clone(), name.clone());
         blocking(move || {
             let cgroup = this.load_running(&name)?.cgroup;
-            checkpoint::estimate_images(&this.cgroups, &cgroup)
+            Ok(checkpoint::estimate_images(&this.cgroups, &cgroup)? + INIT_BYTES)
         })
         .await
     }
 
     /// Creates a sandbox from process images and the layers that belong to them. It runs at once.
     ///
-    /// Its name may differ from the original's. On failure nothing is left behind.
+    /// Its name may differ from the original's. Its init must be installed: see
+    /// [`Inits::install_from`]. On failure nothing is left behind.
     pub async fn restore(
         &self,
         name: &SandboxName,
@@ -413,7 +424,8 @@ impl Runtime {
             let bundle = this.records.claim_name(&name)?;
             spec.validate()?;
             layers.validate()?;
-            let init = this.find_init(&spec)?;
+            let digest = spec.init.as_deref().unwrap_or(this.init_digest());
+            let init = this.inits.find(digest)?;
             let ids = IdRange::claim(&bundle)?;
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;
@@ -495,16 +507,6 @@ impl Runtime {
             return Err(SandboxError::NotRunning(name.to_string()));
         }
         Ok(record)
-    }
-
-    fn find_init(&self, spec: &SandboxSpec) -> Result<PathBuf> {
-        let digest = spec.init.as_deref().unwrap_or(&self.init_digest);
-        let path = programs::init_path(&self.config.state_dir, digest);
-        if path.is_file() {
-            Ok(path)
-        } else {
-            Err(SandboxError::MissingInit(digest.to_owned()))
-        }
     }
 
     fn require_criu(&self) -> Result<()> {

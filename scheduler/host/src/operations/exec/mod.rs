@@ -17,9 +17,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
+use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
     SandboxError, SignalScope,
@@ -264,7 +264,8 @@ impl Exec {
         }
         // A background command counts as resumed: its start was committed, so the output that the
         // client already has stays valid.
-        self.send_started(true, self.request.background, None).await;
+        self.send_started(Some(turn), self.request.background, None)
+            .await;
         for (stream, output) in [
             (Stream::Stdout, &result.stdout),
             (Stream::Stderr, &result.stderr),
@@ -278,11 +279,13 @@ impl Exec {
         })
     }
 
-    async fn send_started(&self, replayed: bool, resumed: bool, pid: Option<u32>) {
+    /// Tells the client of the start. `journaled` is the turn whose result is replayed.
+    async fn send_started(&self, journaled: Option<TurnNo>, resumed: bool, pid: Option<u32>) {
         let key = self.request.key.clone();
         let started = ExecEvent::Started {
             key,
-            replayed,
+            turn: journaled.unwrap_or_else(|| TurnNo(self.sandbox.info().turn.0 + 1)),
+            replayed: journaled.is_some(),
             resumed,
             pid,
         };
@@ -291,7 +294,7 @@ impl Exec {
 
     /// Ends a command that has no program to run as a shell would: with a message and this code.
     async fn fail_as_shell(&self, code: u8, why: &str) -> CommandOutput {
-        self.send_started(false, false, None).await;
+        self.send_started(None, false, None).await;
         let message = format!("tidepool: {why}\n");
         let event = output_event(Stream::Stderr, 0, message.as_bytes());
         let _ = self.tx.send(event).await;
@@ -316,7 +319,7 @@ impl Exec {
         let every = self.request.checkpoint_every_ms.map(Duration::from_millis);
         let _checkpoints = begin_checkpoints(&self.host, &self.sandbox, every);
         self.set_control(&job);
-        self.send_started(false, !job.new, Some(job.pid)).await;
+        self.send_started(None, !job.new, Some(job.pid)).await;
         let (mut stdout, mut stderr) = (self.create_spool(), self.create_spool());
         let mut needs_client = self.request.stdin && !self.request.background;
         loop {
@@ -427,7 +430,7 @@ impl Exec {
             }
             tokio::time::sleep(ATTACH_PAUSE).await;
         };
-        self.send_started(false, true, Some(job.pid)).await;
+        self.send_started(None, true, Some(job.pid)).await;
         while let Some(event) = job.events.recv().await {
             let event = match event {
                 JobEvent::Stdout { offset, data } => output_event(Stream::Stdout, offset, &data),

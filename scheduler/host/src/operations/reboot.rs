@@ -1,0 +1,152 @@
+//! Sandboxes over a reboot of their machine. The daemon's shutdown calls [`end_all_sandboxes`], and
+//! its start [`bring_back_sandboxes`].
+//!
+//! In a cluster, the store's assignments say which sandboxes should run, here or elsewhere. A host
+//! that is alone keeps that in its state directory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::api::{DeathReason, RestoreRequest, SandboxDeath, SandboxState};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use crate::clock::now_ms;
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::operations::checkpoint::take_last_checkpoint;
+use crate::operations::lifecycle::set_paused;
+use crate::operations::restore::Restore;
+use crate::progress::Reporter;
+use crate::sandbox::record::{LocalRecord, runtime_name};
+use crate::sandbox::{Sandbox, TurnState};
+use crate::state::boot::{is_older_than_boot, read_boot_id};
+use crate::state::comebacks::Comeback;
+
+/// How long the shutdown waits for an agent to finish reading a response.
+const RESPONSE_TIME: Duration = Duration::from_secs(5);
+/// How long it waits for the last checkpoint of a sandbox.
+const COMMIT_TIME: Duration = Duration::from_secs(240);
+/// Sandboxes that start at the same time. More would only slow each other down.
+const MAX_STARTS: usize = 4;
+
+/// Commits the state of every sandbox and ends it, because the machine shuts down.
+pub(crate) async fn end_all_sandboxes(host: &Host) {
+    host.launcher.close();
+    let mut sandboxes = host.sandboxes.list();
+    sandboxes.retain(|s| s.info().state != SandboxState::Dead || s.dir.0.exists());
+    let end = async |sandbox: &Arc<Sandbox>| {
+        if let Err(e) = end_sandbox(host, sandbox).await {
+            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot end a sandbox");
+        }
+    };
+    futures::future::join_all(sandboxes.iter().map(end)).await;
+}
+
+async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
+    let boundary = sandbox.order.add_boundary();
+    let _ = timeout(RESPONSE_TIME, boundary.begin_capture()).await;
+    let ended = timeout(COMMIT_TIME, async {
+        let mut state = sandbox.turn_state.lock().await;
+        if let Ok(running) = sandbox.running_here(&mut state) {
+            note_comeback(host, &running.local)?;
+            commit_last_state(host, sandbox, &mut state).await;
+        }
+        host.launcher.tear_down(sandbox, &mut state).await
+    });
+    if let Ok(ended) = ended.await {
+        return ended;
+    }
+    host.runtime.kill(&runtime_name(sandbox.id)?).await?;
+    Err(HostError::failed("its last checkpoint took too long"))
+}
+
+/// Takes the last checkpoint. After a failure, the sandbox comes back from the one before.
+async fn commit_last_state(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
+    let committed = match &host.membership {
+        Some(membership) if !membership.has_lease() => {
+            Err(HostError::failed("this host cannot reach its cluster"))
+        }
+        _ => take_last_checkpoint(host, sandbox, state).await,
+    };
+    let name = &sandbox.record.name;
+    match committed {
+        Ok(()) => tracing::info!(sandbox = %name, turn = %state.turn, "committed for the shutdown"),
+        Err(e) => tracing::error!(
+            sandbox = %name, error = %e,
+            "cannot commit for the shutdown, changes since the last turn are lost"
+        ),
+    }
+}
+
+/// Returns whether a sandbox was started before this boot.
+pub(crate) fn is_of_earlier_boot(sandbox: &Sandbox, local: &LocalRecord) -> bool {
+    match &local.boot_id {
+        Some(_) => local.boot_id != read_boot_id(),
+        None => is_older_than_boot(&sandbox.dir.local()),
+    }
+}
+
+/// Notes that a sandbox is to be restored when the daemon starts.
+pub(crate) fn note_comeback(host: &Host, local: &LocalRecord) -> Result<()> {
+    if host.membership.is_some() {
+        return Ok(());
+    }
+    let (epoch, paused) = (local.epoch, local.paused);
+    host.comebacks.save(local.id, Comeback { epoch, paused })
+}
+
+/// Restores the noted sandboxes in the background. Commands for them wait from now on.
+pub(crate) async fn bring_back_sandboxes(host: &Arc<Host>) {
+    let starts = Arc::new(Semaphore::new(MAX_STARTS));
+    for sandbox in host.sandboxes.list() {
+        let (host, starts) = (host.clone(), starts.clone());
+        let (is_locked, locked) = oneshot::channel::<()>();
+        tokio::spawn(async move {
+            if let Err(e) = bring_back(&host, &sandbox, &starts, is_locked).await {
+                let name = &sandbox.record.name;
+                tracing::error!(sandbox = %name, error = %e, "cannot restore after a reboot");
+                sandbox.deaths.lock().last = Some(SandboxDeath {
+                    reason: DeathReason::Killed,
+                    at_ms: now_ms(),
+                    not_restored: Some(e.message),
+                });
+            }
+        });
+        let _ = locked.await;
+    }
+}
+
+/// Restores a sandbox if it is noted. Drops `is_locked` once no command can get ahead of that.
+async fn bring_back(
+    host: &Host,
+    sandbox: &Arc<Sandbox>,
+    starts: &Semaphore,
+    is_locked: oneshot::Sender<()>,
+) -> Result<()> {
+    let Some(comeback) = host.comebacks.load(sandbox.id)? else {
+        return Ok(());
+    };
+    let state = sandbox.lock_dead().await;
+    let Some(mut state) = state.filter(|state| state.epoch == comeback.epoch) else {
+        host.comebacks.remove(sandbox.id);
+        return Ok(());
+    };
+    sandbox.publish(&state, SandboxState::Starting);
+    drop(is_locked);
+    let _start = starts.acquire().await;
+    let restore = Restore::new(host, sandbox, Reporter::silent());
+    if let Err(e) = restore.revive(&mut state, &RestoreRequest::default()).await {
+        sandbox.publish(&state, SandboxState::Dead);
+        // The failed restore may have taken an epoch. The next start tries again.
+        let epoch = state.epoch;
+        let again = Comeback { epoch, ..comeback };
+        return host.comebacks.save(sandbox.id, again).and(Err(e));
+    }
+    drop(state);
+    tracing::info!(sandbox = %sandbox.record.name, "restored after a reboot");
+    if comeback.paused {
+        set_paused(host, &sandbox.id.to_string(), true).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Decides which parts of a checkpoint this host restores, before anything changes. Restores, forks
+//! and moves call [`HostContext::plan_restore`].
+
+use tidepool_proto::ErrorKind;
+use tidepool_proto::hosts::HostProfile;
+use tidepool_proto::manifest::{Compat, Manifest};
+
+use crate::context::HostContext;
+use crate::error::{HostError, Result};
+use crate::sandbox::record::SandboxRecord;
+use crate::store::checkpoint_notes::CheckpointNotes;
+use crate::store::records::is_unsealed;
+
+/// Why the processes of release 1415aa3 stay behind: `docs/design/45-user-namespaces.md`.
+pub(crate) const NO_USER_NAMESPACE: &str =
+    "a release without user namespaces started them, and they cannot move into one";
+
+/// A checkpoint as it is going to be restored.
+pub(crate) struct RestorePlan {
+    /// The stored manifest, without processes that stay behind.
+    pub(crate) manifest: Manifest,
+    /// Its notes. `lacks_processes` also tells of those that stay behind.
+    pub(crate) notes: CheckpointNotes,
+}
+
+impl HostContext {
+    /// Plans the restore of a checkpoint of the sandbox with `record`.
+    ///
+    /// # Errors
+    /// Unavailable if its processes cannot run on this host.
+    pub(crate) fn plan_restore(
+        &self,
+        record: &SandboxRecord,
+        mut manifest: Manifest,
+        files_only: bool,
+    ) -> Result<RestorePlan> {
+        let mut notes = self.store.open_notes(&manifest)?;
+        let is_old = is_unsealed(&manifest.spec);
+        if (is_old || files_only) && manifest.processes.take().is_some() {
+            let asked = "only the files were restored";
+            notes.lacks_processes = Some(if is_old { NO_USER_NAMESPACE } else { asked }.into());
+        }
+        if is_old {
+            // A store node could have written that specification, but not the record's.
+            manifest.spec = self.store.seal_spec(&record.spec, &notes);
+        }
+        if let Some(processes) = &manifest.processes {
+            self.check_fit(&processes.compat, &notes)?;
+        }
+        Ok(RestorePlan { manifest, notes })
+    }
+
+    fn check_fit(&self, needed: &Compat, notes: &CheckpointNotes) -> Result<()> {
+        let mut misfits = HostProfile::from(needed).list_misfits(&(&self.compat).into());
+        if let Some((dumped, here)) = notes.xsave_bytes.zip(self.xsave_bytes)
+            && dumped != here
+        {
+            misfits.push(format!(
+                "a CPU with {here} bytes of registers (xsave), not {dumped}"
+            ));
+        }
+        if misfits.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "this host cannot restore the checkpoint's processes: {}",
+            misfits.join("; ")
+        );
+        Err(offer_files_only(HostError::new(
+            ErrorKind::Unavailable,
+            text,
+        )))
+    }
+}
+
+/// Adds the way out to an error that concerns only the processes of a checkpoint.
+pub(crate) fn offer_files_only(e: HostError) -> HostError {
+    let offer = "`tidepool restore --files-only` brings the files back without them";
+    HostError::new(e.kind, format!("{}; {offer}", e.message))
+}

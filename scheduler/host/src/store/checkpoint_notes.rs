@@ -1,0 +1,60 @@
+//! The sealed part of a manifest: the sandbox's specification, and notes for a restore. Turns write
+//! it, and `sandbox/restore_plan.rs` reads it.
+//!
+//! The notes are further fields of the specification's JSON, which older releases ignore.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidepool_proto::manifest::Manifest;
+use tidepool_runtime::SandboxSpec;
+
+use crate::error::{HostError, Result};
+use crate::store::records::is_unsealed;
+use crate::store::transfer::Store;
+
+/// The facts about a checkpoint that its manifest has no field for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct CheckpointNotes {
+    /// The size of a thread's registers on the CPU of the process image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) xsave_bytes: Option<u32>,
+    /// Why the checkpoint has no image of the processes that lived.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) lacks_processes: Option<String>,
+    /// The keys of commands that had begun and had no turn yet. The files hold part of their work.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) open_jobs: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct NotedSpec<'a> {
+    #[serde(flatten)]
+    spec: &'a SandboxSpec,
+    #[serde(flatten)]
+    notes: &'a CheckpointNotes,
+}
+
+impl Store {
+    /// Builds [`Manifest::spec`].
+    pub(crate) fn seal_spec(&self, spec: &SandboxSpec, notes: &CheckpointNotes) -> Vec<u8> {
+        self.seal_record(&NotedSpec { spec, notes })
+    }
+
+    /// Reads the specification of a checkpoint's sandbox.
+    pub(crate) fn open_spec(&self, manifest: &Manifest) -> Result<SandboxSpec> {
+        self.open_part(manifest)
+    }
+
+    pub(crate) fn open_notes(&self, manifest: &Manifest) -> Result<CheckpointNotes> {
+        if is_unsealed(&manifest.spec) {
+            return Ok(CheckpointNotes::default());
+        }
+        self.open_part(manifest)
+    }
+
+    fn open_part<T: DeserializeOwned>(&self, manifest: &Manifest) -> Result<T> {
+        let part = self.open_record("a checkpoint's sandbox", &manifest.spec)?;
+        part.ok_or_else(|| HostError::not_found("the checkpoint belongs to another domain"))
+    }
+}

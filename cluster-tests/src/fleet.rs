@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::network::{TestNetwork, ip, spawn_in};
 use crate::output::EXIT_NOT_FOUND;
+use crate::release::Release;
 use crate::{CommandOutput, TestHost, issue_certificate};
 
 /// How long the store may take to create its replicas.
@@ -40,6 +41,19 @@ impl Fleet {
 
     /// Like [`Self::new`], with further options for the daemon of each host.
     pub fn with_options(hosts: usize, options: impl Fn(usize) -> Vec<OsString>) -> Self {
+        Self::start(hosts, None, options)
+    }
+
+    /// Like [`Self::new`], with the daemons and the command line of a release.
+    pub fn of_release(hosts: usize, release: &Release) -> Self {
+        Self::start(hosts, Some(release), |_| Vec::new())
+    }
+
+    fn start(
+        hosts: usize,
+        release: Option<&Release>,
+        options: impl Fn(usize) -> Vec<OsString>,
+    ) -> Self {
         let mut fleet = Self {
             hosts: Vec::new(),
             // One spare machine, for `add_host_without_store`.
@@ -53,6 +67,7 @@ impl Fleet {
             };
             let options = [join, options(i)].concat();
             let mut host = fleet.prepare(network_number(i), options);
+            host.use_release(release);
             host.start();
             fleet.hosts.push(host);
         }
@@ -217,6 +232,7 @@ impl Drop for Fleet {
         // The store needs a majority of its nodes, so all hosts clean up together.
         for host in &mut self.hosts {
             host.kill();
+            host.use_release(None);
         }
         self.start_daemons();
         let Some(first) = self.hosts.first() else {

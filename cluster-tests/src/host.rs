@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, id_of};
+use crate::release::Release;
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,9 +31,13 @@ pub struct TestHost {
     dir: tempfile::TempDir,
     daemon: Option<Child>,
     /// Replaces the installed CRIU.
-    criu: Option<PathBuf>,
+    pub criu: Option<PathBuf>,
     /// Further options of the daemon.
     options: Vec<OsString>,
+    /// The release of the daemon at its next start. `None` for this checkout.
+    pub daemon_release: Option<Release>,
+    /// The release of the command line.
+    pub client_release: Option<Release>,
     /// The daemon's network namespace, if it is not that of the test.
     netns: Option<File>,
     /// The state directory is a separate file system.
@@ -74,6 +79,19 @@ impl TestHost {
         host
     }
 
+    /// Like [`TestHost::new`], with the daemon and the command line of a release.
+    pub fn of_release(release: &Release) -> Self {
+        let mut host = Self::prepare();
+        host.use_release(Some(release));
+        host.start();
+        host.import_small();
+        host
+    }
+
+    pub(crate) fn use_release(&mut self, release: Option<&Release>) {
+        (self.daemon_release, self.client_release) = (release.cloned(), release.cloned());
+    }
+
     /// Prepares a host in a network namespace. Its daemon does not run yet.
     pub(crate) fn in_network(netns: File, options: Vec<OsString>) -> Self {
         let mut host = Self::prepare();
@@ -112,6 +130,8 @@ impl TestHost {
             daemon: None,
             criu: None,
             options: Vec::new(),
+            daemon_release: None,
+            client_release: None,
             netns: None,
             has_disk: false,
             needs_cleaning: true,
@@ -189,7 +209,7 @@ impl TestHost {
             .append(true)
             .open(self.dir.path().join("log"))
             .expect("a log file");
-        let mut command = Command::new(program("tidepool-host"));
+        let mut command = prepare_program(&self.daemon_release, "tidepool-host");
         command
             .arg("--state-dir")
             .arg(self.state())
@@ -224,9 +244,19 @@ impl TestHost {
 
     /// Ends the daemon with SIGTERM.
     pub fn stop(&mut self) {
+        self.end_by_signal("-TERM");
+    }
+
+    /// Tells the daemon that the machine shuts down, and waits for its end.
+    pub fn shut_down(&mut self) {
+        self.end_by_signal("-PWR");
+    }
+
+    fn end_by_signal(&mut self, signal: &str) {
         if let Some(mut daemon) = self.daemon.take() {
             let pid = daemon.id().to_string();
-            Command::new("kill").arg(&pid).status().expect("kill runs");
+            let sent = Command::new("kill").args([signal, &pid]).status();
+            sent.expect("kill runs");
             daemon.wait().expect("it ends");
         }
     }
@@ -241,7 +271,7 @@ impl TestHost {
 
     /// Prepares a run of the command line with `--json`.
     pub fn command<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
-        let mut command = Command::new(program("tidepool"));
+        let mut command = prepare_program(&self.client_release, "tidepool");
         command
             // It would override the socket, and send the command to a real cluster.
             .env_remove("TIDEPOOL_HOSTS")
@@ -400,6 +430,13 @@ impl TestHost {
     }
 }
 
+fn prepare_program(release: &Option<Release>, name: &str) -> Command {
+    match release {
+        Some(release) => release.command(name),
+        None => Command::new(program(name)),
+    }
+}
+
 /// Returns whether a process has pid 1 in its own pid namespace.
 fn is_init(pid: &u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -423,6 +460,7 @@ impl Drop for TestHost {
         }
         self.kill();
         self.criu = None;
+        self.use_release(None);
         // Start a new daemon on the same state, and remove all sandboxes through it.
         self.spawn();
         let mut answered = false;

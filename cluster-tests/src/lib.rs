@@ -7,7 +7,8 @@
 //! - [`load`]: writers and readers on a store, which check every acknowledged turn
 //! - [`host`]: a host daemon with its own state; [`cluster`]: store nodes on a network of their own
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
-//! - [`store`]: a single store process
+//! - [`store`]: a single store process; [`release`]: the programs of a released version
+//! - [`counter`]: a server whose memory tests follow
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`signals`]: a clean shutdown of long runs on a signal
 //!
@@ -19,12 +20,14 @@ pub mod agents;
 pub mod api;
 pub mod clients;
 pub mod cluster;
+pub mod counter;
 pub mod fleet;
 pub mod host;
 pub mod load;
 pub mod network;
 pub mod output;
 pub mod random;
+pub mod release;
 pub mod signals;
 pub mod store;
 

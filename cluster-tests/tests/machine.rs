@@ -1,0 +1,117 @@
+//! A host as a machine: its check, its shutdown and its reboot. `guests/` does the same with real
+//! reboots of stock kernels.
+
+use std::process::Command;
+
+use serde_json::Value;
+use tidepool_cluster_tests::counter::{ask_counter, start_counter};
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, run_command, wait_until};
+
+fn check_machine(options: &[&str]) -> CommandOutput {
+    let mut command = Command::new(program("tidepool-host"));
+    command
+        .arg("--check")
+        .args(options)
+        .output()
+        .unwrap()
+        .into()
+}
+
+fn read_state(host: &TestHost, sandbox: &str) -> Value {
+    host.cli(["sandbox", "show", sandbox]).json()["state"].clone()
+}
+
+#[test]
+fn check_restores_a_sandbox_and_fits_on_one_screen() {
+    let checked = check_machine(&[]);
+    assert_eq!(checked.code, 0, "{checked:?}");
+    assert!(checked.stdout.contains("sandbox: restored"), "{checked:?}");
+    let lines = checked.stdout.lines().chain(checked.stderr.lines());
+    assert!(lines.count() <= 24, "{checked:?}");
+}
+
+#[test]
+fn check_fails_with_a_criu_that_only_knows_its_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let criu = dir.path().join("criu").display().to_string();
+    let script = r#"printf '#!/bin/sh\necho Version: 4.2.1\n' >"$0"; chmod +x "$0""#;
+    run_command("sh", &["-c", script, &criu]);
+    let checked = check_machine(&["--criu", &criu]);
+    assert_eq!(checked.code, 12, "{checked:?}");
+    assert!(
+        checked.stdout.contains("warning: cannot checkpoint"),
+        "{checked:?}"
+    );
+}
+
+#[test]
+fn shutdown_commits_sandboxes_and_the_next_start_brings_them_back() {
+    let mut host = TestHost::new();
+    let ids = ["a", "paused", "stopped"].map(|name| id_of(&host.create(name)));
+    start_counter(&host, "a");
+    host.touch_inside(&ids[0], "/root/after-the-last-turn");
+    host.cli(["sandbox", "pause", "paused"]).json();
+    host.cli(["sandbox", "rm", "stopped"]).json();
+    host.shut_down();
+    assert_eq!(host.find_leftovers(&ids), [""; 0]);
+
+    host.start();
+    assert_eq!(ask_counter(&host, "a"), Some(2));
+    let found = host.exec("a", "test -e /root/after-the-last-turn");
+    assert_eq!(exit_code_of(&found), Some(0));
+    wait_until("it is paused", || read_state(&host, "paused") == "paused");
+    assert_eq!(read_state(&host, "stopped"), "dead");
+
+    // A sandbox that its user ends afterwards stays so.
+    host.cli(["sandbox", "rm", "a"]).json();
+    host.stop();
+    host.start();
+    assert_eq!(read_state(&host, "a"), "dead");
+}
+
+#[test]
+fn sandboxes_that_ran_come_back_after_a_power_failure() {
+    let mut host = TestHost::new();
+    let ids = ["a", "killed"].map(|name| id_of(&host.create(name)));
+    start_counter(&host, "a");
+    host.kill_sandbox(&ids[1]);
+    wait_until("its death is noted", || {
+        let local = std::fs::read_to_string(host.sandbox_dir(&ids[1]).join("local.json"));
+        local.unwrap().contains(r#""has_died":true"#)
+    });
+    host.kill();
+    host.kill_sandbox(&ids[0]);
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+    for id in &ids {
+        let path = host.sandbox_dir(id).join("local.json");
+        let local = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(path, local.replace(boot.trim(), "the-boot-before")).unwrap();
+    }
+    host.start();
+    assert_eq!(ask_counter(&host, "a"), Some(2));
+    assert_eq!(read_state(&host, "killed"), "dead");
+}
+
+#[test]
+fn init_ends_on_sigterm_from_outside_only() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    host.exec("a", "kill -TERM 1");
+    assert_eq!(stdout_of(&host.exec("a", "echo alive")), "alive\n");
+    run_command("kill", &[host.processes(&id)[0].to_string()]);
+    host.wait_until_dead("a");
+}
+
+#[test]
+fn sandbox_of_a_host_that_shuts_down_goes_on_elsewhere_with_its_last_changes() {
+    let mut fleet = Fleet::new(3);
+    let id = id_of(&fleet.host(0).create("a"));
+    start_counter(fleet.host(0), "a");
+    fleet.host(0).touch_inside(&id, "/root/late");
+    fleet.host_mut(0).shut_down();
+    assert_eq!(fleet.host(0).processes(&id), [0u32; 0]);
+    assert_eq!(ask_counter(fleet.host(1), "a"), Some(2));
+    let found = fleet.host(1).exec("a", "test -e /root/late");
+    assert_eq!(exit_code_of(&found), Some(0));
+}

@@ -1,0 +1,134 @@
+//! The two promises of a release: its programs keep working, and its stored data opens whole.
+//!
+//! A released daemon writes a state, and the present one takes it over. The release's command line
+//! does the checks, unless they concern something new.
+
+mod agent;
+mod operator;
+mod rolling;
+mod state;
+
+use serde_json::Value;
+use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::counter::ask_counter;
+use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::release::Release;
+
+use crate::operator::Operator;
+use crate::state::WrittenState;
+
+/// The release without user namespaces and sealed records, with init protocol 1.
+const FIRST: &str = "1415aa3";
+/// The newest release.
+const LAST: &str = "b337477";
+
+fn upgrade_daemon(host: &mut TestHost) {
+    host.stop();
+    host.daemon_release = None;
+    host.start();
+}
+
+/// Runs the present command line.
+fn run_present<const N: usize>(host: &mut TestHost, args: [&str; N]) -> (Value, String) {
+    let release = host.client_release.take();
+    let output = host.cli(args);
+    host.client_release = release;
+    (output.json(), output.stderr)
+}
+
+/// Deletes the init programs of other versions, which a new host would not have.
+fn delete_old_inits(host: &mut TestHost) {
+    host.stop();
+    std::fs::remove_dir_all(host.state().join("runtime/init")).unwrap();
+    host.start();
+}
+
+#[test]
+fn state_of_the_last_release_opens_whole_and_its_clients_work() {
+    let release = Release::find(LAST);
+    let mut host = TestHost::of_release(&release);
+    let written = WrittenState::write(&host, &release);
+    upgrade_daemon(&mut host);
+    written.check(&host, &release);
+    state::check_python_client(&host, &release);
+    for name in ["running", "paused", "stopped", "fork"] {
+        host.cli(["sandbox", "rm", name]).json();
+    }
+
+    // These checkpoints lack their init. The upgrade has put it into the store.
+    delete_old_inits(&mut host);
+    for (name, next) in [("stopped", 3), ("fork", 4)] {
+        host.cli(["restore", name]).json();
+        assert_eq!(ask_counter(&host, name), Some(next), "{name}");
+        host.cli(["sandbox", "rm", name]).json();
+    }
+
+    // New checkpoints carry it, also those of an adopted sandbox.
+    assert_eq!(Operator::connect(&host, &release).remove_hidden_images(), 1);
+    for (name, next) in [("running", 3), ("stopped", 4)] {
+        delete_old_inits(&mut host);
+        host.cli(["restore", name]).json();
+        assert_eq!(ask_counter(&host, name), Some(next), "{name}");
+        host.cli(["sandbox", "rm", name]).json();
+    }
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn state_of_the_first_release_opens_and_its_clients_work() {
+    let release = Release::find(FIRST);
+    let mut host = TestHost::of_release(&release);
+    let written = WrittenState::write(&host, &release);
+    upgrade_daemon(&mut host);
+    written.check(&host, &release);
+    assert_eq!(Operator::connect(&host, &release).count_unsealed(), 0);
+
+    // Its processes cannot move into a user namespace. Their files can, and the user is told.
+    let shown = host.cli(["sandbox", "show", "running"]).json();
+    let uncovered = shown["not_covered"].to_string();
+    assert!(uncovered.contains("user namespaces"), "{shown}");
+    host.exec("running", "echo later >> /root/note");
+    let (forked, _) = run_present(&mut host, ["fork", "stopped", "new"]);
+    assert!(forked["processes_lost"].is_string(), "{forked}");
+    assert_eq!(stdout_of(&host.exec("new", "cat /root/note")), "stopped\n");
+    for (name, note) in [("stopped", "stopped\n"), ("running", "running\nlater\n")] {
+        let (restored, said) = run_present(&mut host, ["restore", "--force", name]);
+        assert!(restored["processes_lost"].is_string(), "{restored}");
+        assert!(said.contains("but not its processes"), "{said}");
+        assert_eq!(stdout_of(&host.exec(name, "cat /root/note")), note);
+        assert_eq!(ask_counter(&host, name), None);
+    }
+
+    let list = host.cli(["sandbox", "list"]).json();
+    let ids: Vec<String> = list.as_array().unwrap().iter().map(id_of).collect();
+    for id in &ids {
+        host.cli(["sandbox", "rm", "--forget", id]).json();
+    }
+    assert_eq!(host.find_leftovers(&ids), [""; 0]);
+    let old_dirs = std::fs::read_dir(host.state().join("fs/sandboxes"));
+    assert_eq!(old_dirs.unwrap().count(), 0);
+}
+
+#[test]
+fn unsealed_records_are_refused_after_the_upgrade() {
+    let release = Release::find(LAST);
+    let mut host = TestHost::of_release(&release);
+    let created = host.create("honest");
+    upgrade_daemon(&mut host);
+    Operator::connect(&host, &release).forge_sandbox(&host, "forged");
+    host.stop();
+    host.start();
+    let refused = host.cli(["restore", "forged"]);
+    assert!(refused.stderr.contains("no sandbox"), "{refused:?}");
+    let status = host.cli(["status"]).json();
+    let warnings = status["warnings"].to_string();
+    assert!(warnings.contains("sandbox forged"), "{status}");
+
+    // The forged turn would lead the next restore back to an earlier state.
+    host.exec("honest", "echo new > /root/note");
+    Operator::connect(&host, &release).forge_turn(&created);
+    let refused = host.cli(["restore", "--force", "honest"]);
+    assert!(refused.stderr.contains("unsealed"), "{refused:?}");
+    assert_eq!(host.processes(&id_of(&created)).len(), 1, "it runs on");
+    host.cli(["sandbox", "rm", "--forget", "honest"]).json();
+}

@@ -136,6 +136,8 @@ fn host_with_a_sandbox_refuses_another_cluster_and_founds_its_own() {
     ]);
     let output = CommandOutput::from(exec.output().unwrap());
     assert_eq!(output.stdout, "1\nkept\n", "{output:?}");
+    assert_eq!(hosts[0]["sandboxes"], 1, "{hosts}");
+    assert!(host.log().contains("adopted"));
 }
 
 #[test]

@@ -102,7 +102,8 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
 async fn invite_hosts(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
     let request = InviteHosts { minutes, uses };
     let invitation: HostInvitation = client.post(&path(&["hosts"]), Some(&request)).await?;
-    ui.note("run this on the new host: tidepool-host --listen IP:PORT --join TOKEN");
+    ui.note("on the new host, set `listen` and `join` in /etc/tidepool/host.toml and restart it");
+    ui.note("without the service, run: tidepool-host --listen HOST:PORT --join TOKEN");
     ui.print_result(&invitation, || invitation.token.clone())
 }
 

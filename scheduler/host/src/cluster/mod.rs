@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`lease_keeper`] | renews the lease, and with it learns this host's assignments |
+//! | [`founding`] | claims the sandboxes that ran here before the host had a cluster |
 //! | [`reconciler`] | compares the assignments with the sandboxes that run here |
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
@@ -16,6 +17,7 @@ pub(crate) mod exec;
 pub(crate) mod fleet;
 pub(crate) mod forks;
 pub(crate) mod forwarding;
+pub(crate) mod founding;
 pub(crate) mod lease_keeper;
 pub(crate) mod prefetch;
 pub(crate) mod readiness;

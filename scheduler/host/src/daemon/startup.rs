@@ -21,6 +21,7 @@ use super::chores::start_chores;
 use super::compat::{read_compat, read_xsave_bytes};
 use super::store_connection::StoreConnection;
 use super::upgrade::upgrade_state;
+use crate::cluster::founding::claim_lone_sandboxes;
 use crate::cluster::lease_keeper::LeaseKeeper;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
@@ -190,6 +191,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
         host: host.clone(),
         membership: membership.clone(),
     };
+    claim_lone_sandboxes(host, membership).await?;
     keeper.register_first().await?;
     let reconciler = Reconciler::new(host.clone(), membership.clone());
     tokio::spawn(keeper.run(reconciler.clone()));
@@ -251,7 +253,7 @@ pub(super) fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
     if !found.is_runc_safe() {
         warnings.push(format!(
             "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, \
-             or run ops/setup",
+             or a newer package of Tidepool",
             found.runc
         ));
     }

@@ -72,7 +72,10 @@ impl Host {
 
     pub(crate) fn require_membership(&self) -> Result<&Membership> {
         self.membership.as_deref().ok_or_else(|| {
-            HostError::conflict("this host is alone; start its daemon with --listen IP:PORT")
+            HostError::conflict(
+                "this host is alone; set `listen` in its configuration file, or start its daemon \
+                 with --listen HOST:PORT",
+            )
         })
     }
 

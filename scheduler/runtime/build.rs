@@ -47,6 +47,15 @@ fn build_criu_plugin() {
     }
 }
 
+/// Of the outer build's flags, init gets those with which `ops/package` hides the source paths.
+fn list_init_flags() -> Vec<String> {
+    let outer = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
+    let outer = outer.split('\x1f');
+    let remaps = outer.filter(|flag| flag.starts_with("--remap-path-prefix="));
+    let flags = ["-C", "target-feature=+crt-static"].into_iter();
+    flags.chain(remaps).map(str::to_owned).collect()
+}
+
 fn build_init() {
     let init = require_env("CARGO_MANIFEST_DIR").join("../init");
     let out = require_env("OUT_DIR");
@@ -92,7 +101,7 @@ fn build_init() {
         ])
         // A panic of init would end its sandbox.
         .args(["--config", "profile.release.overflow-checks=false"])
-        .env("RUSTFLAGS", "-C target-feature=+crt-static");
+        .env("CARGO_ENCODED_RUSTFLAGS", list_init_flags().join("\x1f"));
     match cargo.status() {
         Ok(status) if status.success() => {}
         Ok(status) => fail(&format!("cargo ended with {status}")),

@@ -6,10 +6,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
+use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{
     EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
-use tidepool_cluster_tests::{Fleet, TestHost, program, run_command, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, program, run_command, wait_until};
 
 /// Starts the ticker, a process that appends a line to a file every 0.1 s.
 const TICKER: &str = "(while sleep 0.1; do echo >> /root/ticks; done) >/dev/null 2>&1 &";
@@ -222,13 +223,27 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     write_picky_runc(&runc);
     let mut fleet = Fleet::with_options(3, |_| vec!["--runc".into(), runc.clone().into()]);
     let create = ["sandbox", "create", "--image", "small"];
-    for arguments in [&["stays"][..], &["goes-back", "--accept-older"]] {
+    let stays = &["stays", "--if-unrestorable=wait"][..];
+    for arguments in [stays, &["goes-back", "--accept-older"], &["keeps-files"]] {
         fleet.host(0).cli([&create[..], arguments].concat()).json();
         fleet.host(0).exec(arguments[0], "echo 1 > /root/f");
         let start = "echo 2 > /root/f; sh -c 'sleep 1000; true' unrestorable >/dev/null 2>&1 &";
         fleet.host(0).exec(arguments[0], start);
     }
     fleet.kill_machine(0);
+    // By default a sandbox is never stranded, so the first command gets its answer.
+    let kept = fleet
+        .host(1)
+        .exec("keeps-files", "cat /root/f; pgrep sleep");
+    assert_eq!(stdout_of(&kept), "2\n", "{kept}");
+    let shown = fleet.host(1).cli(["sandbox", "show", "keeps-files"]).json();
+    assert!(
+        shown["processes_lost"]
+            .to_string()
+            .contains("still has them"),
+        "{shown}"
+    );
+
     // A host goes back to an older checkpoint only at its second try.
     let read = ["exec", "goes-back", "--", "cat", "/root/f"];
     wait_until("it goes back", || fleet.host(1).cli(read).code == 0);
@@ -254,6 +269,89 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     });
     let old = fleet.host(1).exec("stays", "cat /root/f");
     assert_eq!(stdout_of(&old), "1\n", "{old}");
+}
+
+#[test]
+fn running_sandbox_goes_on_if_the_processes_of_its_restore_fail() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let runc = dir.path().join("runc");
+    write_picky_runc(&runc);
+    let mut host = TestHost::with_options(["--runc".into(), runc.into()]);
+    let id = id_of(&host.create("a"));
+    start_counter(&host, "a");
+    host.exec(
+        "a",
+        "sh -c 'sleep 1000; true' unrestorable >/dev/null 2>&1 &",
+    );
+    let pids = host.processes(&id);
+    for next in [2, 3] {
+        let failed = host.cli(["restore", "--force", "a"]);
+        assert!(failed.stderr.contains("runs on as before"), "{failed:?}");
+        assert_eq!(host.processes(&id), pids);
+        assert_eq!(ask_counter(&host, "a"), Some(next));
+        // The next daemon adopts it under its new epoch.
+        host.stop();
+        host.start();
+    }
+    host.cli(["rollback", "a", "--to=@3"]).json();
+    host.stop();
+    host.start();
+    assert_eq!(ask_counter(&host, "a"), Some(2));
+    host.cli(["sandbox", "rm", "a"]).json();
+    assert_eq!(host.find_leftovers(&[id]), [""; 0]);
+}
+
+fn send_signal(signal: &str, pid: u32) {
+    run_command("kill", &[signal, &pid.to_string()]);
+}
+
+/// Returns the CRIU that is writing the memory of a sandbox, if one is.
+fn find_dumping_criu(host: &TestHost, id: &str) -> Option<u32> {
+    let dumps = std::fs::read_dir(host.dump_dir()).ok()?;
+    dumps
+        .flatten()
+        .find(|dir| dir.path().join("images/pages-1.img").exists())?;
+    let status = std::fs::read_to_string(format!("/proc/{}/status", host.processes(id).first()?));
+    let status = status.ok()?;
+    let tracer = status
+        .lines()
+        .find_map(|line| line.strip_prefix("TracerPid:"))?;
+    tracer.trim().parse().ok().filter(|pid| *pid != 0)
+}
+
+#[test]
+fn lease_that_lapses_during_a_dump_harms_neither_the_sandbox_nor_its_neighbour() {
+    let fleet = Fleet::new(1);
+    let host = fleet.host(0);
+    let id = id_of(&host.create("a"));
+    host.create("neighbour");
+    start_counter(host, "a");
+    let large = "python3 -c 'import os, time; x = b\"x\" * (400 << 20); os.fork() or time.sleep(999)' \
+        >/dev/null 2>&1";
+    let mut turn = host.command(["exec", "a", "--", "sh", "-c", large]);
+    let turn = turn.stdout(Stdio::piped()).spawn().expect("it runs");
+    let mut criu = None;
+    wait_until("CRIU dumps", || {
+        criu = find_dumping_criu(host, &id);
+        criu.is_some()
+    });
+    let criu = criu.expect("it was found");
+    send_signal("-STOP", criu);
+    send_signal("-STOP", host.daemon_pid());
+    wait_until("the guard has frozen the host", || {
+        let lease = std::fs::read(host.state().join("lease")).expect("a lease file");
+        lease.get(8) == Some(&1)
+    });
+    send_signal("-CONT", host.daemon_pid());
+    let answered = host.exec("neighbour", "echo here");
+    send_signal("-CONT", criu);
+    assert_eq!(stdout_of(&answered), "here\n", "{answered}");
+    let turn = CommandOutput::wait_for(turn).json();
+    assert_eq!(
+        turn["turn"]["evidence"]["not_covered"],
+        serde_json::json!([])
+    );
+    assert_eq!(ask_counter(host, "a"), Some(2));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidepool_cluster_tests::output::{
-    EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of,
+    EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
 use tidepool_cluster_tests::{TestHost, rootfs};
 
@@ -27,9 +27,50 @@ open("/tmp/traced", "w").close(); time.sleep(1000)' >/dev/null 2>&1 &
 for i in $(seq 100); do test -e /tmp/traced && exit; sleep 0.05; done; exit 9"#;
 
 #[test]
-fn process_that_cannot_be_dumped_fails_the_turn_and_the_sandbox_keeps_running() {
+fn process_that_cannot_be_dumped_leaves_files_and_results_committed() {
     let host = TestHost::new();
     host.create("a");
+    host.exec("a", "sleep infinity >/dev/null 2>&1 &");
+    let traced = host.exec("a", TRACED);
+    let uncovered = traced["turn"]["evidence"]["not_covered"].to_string();
+    assert!(uncovered.contains("traced"), "{traced}");
+    let worked = host.cli(["exec", "a", "--", "sh", "-c", "echo work >/root/f; exit 7"]);
+    assert_eq!(worked.code, 7, "{worked:?}");
+    assert!(
+        worked.stderr.contains("but not the processes"),
+        "{worked:?}"
+    );
+    let shown = host.cli(["sandbox", "show", "a"]).json();
+    assert!(
+        shown["lacks_processes"].to_string().contains("traced"),
+        "{shown}"
+    );
+    let lost = host.cli(["fork", "a", "b", "--checkpoint=@4"]).json();
+    assert!(
+        lost["processes_lost"].to_string().contains("traced"),
+        "{lost}"
+    );
+    assert_eq!(
+        stdout_of(&host.exec("b", "cat /root/f; pgrep sleep")),
+        "work\n"
+    );
+
+    // Once the obstacle is gone, checkpoints are whole again.
+    host.exec(
+        "a",
+        "pkill -9 python3; while pgrep python3; do sleep 0.01; done",
+    );
+    let restored = host.kill_and_restore("a");
+    assert_eq!(restored["processes_lost"], Value::Null, "{restored}");
+    assert_eq!(restored["sandbox"]["lacks_processes"], Value::Null);
+    assert_eq!(stdout_of(&host.exec("a", "pgrep -c sleep")), "1\n");
+}
+
+#[test]
+fn process_that_cannot_be_dumped_fails_the_turn_on_request_and_the_sandbox_keeps_running() {
+    let host = TestHost::new();
+    host.cli(["sandbox", "create", "a", "small", "--require-processes"])
+        .json();
     let good = host.exec("a", "echo kept > /root/kept");
     let failed = host.cli(["exec", "a", "--key", "k", "--", "sh", "-c", TRACED]);
     assert_eq!(failed.code, 1, "{failed:?}");

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::output::id_of;
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 
 /// A user without any rights.
 const NOBODY: &str = "65534";
@@ -61,4 +61,68 @@ fn root_inside_cannot_change_devices_of_the_host() {
     let after = std::fs::metadata("/dev/null").expect("there").permissions();
     std::fs::set_permissions("/dev/null", before.clone()).expect("as it was");
     assert_eq!(after, before);
+}
+
+#[test]
+fn setuid_program_gives_root_inside_only_also_after_restores() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    host.exec("a", "cp /bin/bash /tmp/bash; chmod 4755 /tmp/bash");
+    let as_nobody = |script: &str| {
+        let args = [
+            "exec",
+            "a",
+            "--user",
+            NOBODY,
+            "--",
+            "/tmp/bash",
+            "-pc",
+            script,
+        ];
+        stdout_of(&host.cli(args).json())
+    };
+    as_nobody("(sleep infinity; true) >/dev/null 2>&1 &");
+    for _ in 0..2 {
+        assert_eq!(host.kill_and_restore("a")["processes_restored"], 2);
+        let seen =
+            as_nobody("id -u; grep CapEff /proc/self/status; head -c1 /proc/1/environ; true");
+        assert_eq!(seen, "0\nCapEff:\t00000000a80425fb\n");
+    }
+    for pid in host.processes(&id) {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it lives");
+        let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
+        let mut ids = ids.expect("user ids").split_whitespace();
+        assert!(
+            ids.all(|id| id.parse::<u32>().unwrap() >= 0x7000_0000),
+            "{status}"
+        );
+    }
+}
+
+#[test]
+fn nested_namespaces_work_only_on_request_and_their_changes_are_kept() {
+    let host = TestHost::new();
+    host.create("plain");
+    host.cli(["sandbox", "create", "a", "small", "--nested-namespaces"])
+        .json();
+    let confined = "unshare --map-root-user --mount --pid --net --fork --mount-proc sh -ec \
+        'mount -t tmpfs none /tmp; echo $$ >> /root/pids'";
+    assert_eq!(exit_code_of(&host.exec("plain", confined)), Some(1));
+    host.exec("a", "sleep infinity >/dev/null 2>&1 &");
+    for expected in ["1\n", "1\n1\n"] {
+        assert_eq!(exit_code_of(&host.exec("a", confined)), Some(0));
+        assert_eq!(host.kill_and_restore("a")["processes_restored"], 1);
+        assert_eq!(stdout_of(&host.exec("a", "cat /root/pids")), expected);
+    }
+    // Nothing covers `/proc` here, but its files of the host belong to the host's root.
+    let reach = "head -c1 /proc/kcore || test -w /proc/sysrq-trigger || \
+        test -w /proc/sys/kernel/core_pattern || echo refused";
+    assert_eq!(stdout_of(&host.exec("a", reach)), "refused\n");
+
+    // CRIU cannot dump a process that stays in such a namespace. The turn says so.
+    let stays = "unshare --map-root-user sh -c 'touch /root/up; exec sleep infinity' \
+        >/dev/null 2>&1 & until test -e /root/up; do sleep 0.01; done";
+    let turn = host.exec("a", stays);
+    let uncovered = turn["turn"]["evidence"]["not_covered"].to_string();
+    assert!(uncovered.contains("processes: "), "{turn}");
 }

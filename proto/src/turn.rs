@@ -102,8 +102,21 @@ pub struct Evidence {
 
 /// Begins the line about processes that the kernel killed for lack of memory.
 const OUT_OF_MEMORY: &str = "out of memory: ";
+/// Begins the line about processes that a checkpoint lacks.
+const LACKS_PROCESSES: &str = "processes: ";
 
 impl Evidence {
+    /// Describes why a checkpoint lacks its processes, as a line of `not_covered`.
+    pub fn describe_lack_of_processes(why: &str) -> String {
+        format!("{LACKS_PROCESSES}{why}")
+    }
+
+    /// Returns the reason in the line of [`Self::describe_lack_of_processes`], if there is one.
+    pub fn lacks_processes(&self) -> Option<&str> {
+        let mut lines = self.not_covered.iter();
+        lines.find_map(|line| line.strip_prefix(LACKS_PROCESSES))
+    }
+
     /// Describes processes that the kernel killed for lack of memory, as a line of `processes`.
     pub fn describe_oom_kills(killed: u64) -> String {
         let noun = if killed == 1 { "process" } else { "processes" };

@@ -90,6 +90,9 @@ pub(crate) fn exit(status: Option<ExitStatus>) -> String {
 /// Summarises the observations behind a verdict on one line: totals, the first path and reason.
 pub(crate) fn evidence(e: &Evidence) -> String {
     let mut parts = Vec::new();
+    if e.lacks_processes().is_some() {
+        parts.push("processes not saved".to_owned());
+    }
     if e.paths_total > 0 {
         let mut text = count(e.paths_total, "path", "paths");
         if let Some(first) = e.paths.first() {

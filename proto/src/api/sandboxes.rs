@@ -38,16 +38,36 @@ pub struct CreateSandbox {
     /// URLs of model services by their name, instead of the public ones or beside them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub model_urls: BTreeMap<String, String>,
-    /// If no host can restore the newest checkpoint after a failure, restore an older one. The
-    /// turns after it are lost.
+    /// Makes [`Fallback::Older`] the default of `if_unrestorable`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_older: bool,
+    /// Default: [`Fallback::Files`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_unrestorable: Option<Fallback>,
+    /// A turn fails if its processes cannot be dumped, instead of committing its files alone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub require_processes: bool,
+    /// Lets programs such as bubblewrap make namespaces and mounts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub nested_namespaces: bool,
     /// The text of its [`Annotation`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
     /// If set, repeating the request makes no second sandbox: it answers with the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+/// The way on after a failure, if no host can restore the processes of the newest checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Fallback {
+    /// Restore its files without processes.
+    Files,
+    /// Restore an older checkpoint, whole. The turns after it are lost.
+    Older,
+    /// Try again now and then, until a user decides.
+    Wait,
 }
 
 /// A host directory mounted into a sandbox.
@@ -100,6 +120,12 @@ pub struct SandboxInfo {
     /// The error of the last capture, if it failed. The sandbox runs on, but its newest state is
     /// not safe yet.
     pub capture_error: Option<String>,
+    /// Why the newest checkpoint has only the files, although processes lived.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks_processes: Option<String>,
+    /// Why its last restore on this host left processes behind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processes_lost: Option<String>,
     /// State that no checkpoint covers, such as `host directory /data at /mnt`.
     pub not_covered: Vec<String>,
     /// Lines of gitignore syntax: the daemon's rules, the agent's and the sandbox's own. Changes of

@@ -1,5 +1,6 @@
 //! The parts of a host that a turn needs. They know neither other sandboxes nor other hosts.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -53,13 +54,13 @@ pub struct HostContext {
 }
 
 impl HostContext {
-    /// Waits for a valid lease. The lease guard thaws nothing until the returned value is dropped.
-    /// Returns `None` if this host is alone.
+    /// Waits for a valid lease. The lease guard does not thaw the sandbox with this directory
+    /// until the returned value is dropped. Returns `None` if this host is alone.
     ///
     /// # Errors
     /// `Unavailable` if the lease was lost. Waiting could deadlock: to get a new lease, the host
     /// may have to end a sandbox that the caller has locked.
-    pub(crate) async fn lock_freezer(&self) -> Result<Option<FreezerLock>> {
+    pub(crate) async fn lock_freezer(&self, sandbox_dir: &Path) -> Result<Option<FreezerLock>> {
         let Some(lease) = &self.lease else {
             return Ok(None);
         };
@@ -69,7 +70,7 @@ impl HostContext {
             }
         };
         tokio::select! {
-            lock = lease.keep_thawed() => lock.map(Some),
+            lock = lease.keep_thawed(sandbox_dir) => lock.map(Some),
             () = lost => {
                 let text = "this host lost its lease, and others may run its sandboxes";
                 Err(HostError::new(ErrorKind::Unavailable, text))

@@ -11,6 +11,8 @@ use tidepool_proto::api::ApiError;
 pub struct HostError {
     pub kind: ErrorKind,
     pub message: String,
+    /// Only the processes of a checkpoint cannot be restored, and waiting is unlikely to help.
+    pub(crate) concerns_processes: bool,
 }
 
 /// The daemon's result.
@@ -22,6 +24,7 @@ impl HostError {
         Self {
             kind,
             message: message.into(),
+            concerns_processes: false,
         }
     }
 
@@ -43,7 +46,16 @@ impl HostError {
 
     /// Puts the failed action before the message.
     pub fn context(self, doing: impl Display) -> Self {
-        Self::new(self.kind, format!("{doing}: {}", self.message))
+        let message = format!("{doing}: {}", self.message);
+        Self { message, ..self }
+    }
+
+    /// Marks a lasting obstacle to a restore of processes, whatever its kind.
+    pub(crate) fn about_processes(self) -> Self {
+        Self {
+            concerns_processes: true,
+            ..self
+        }
     }
 
     /// Converts it to the API's error.

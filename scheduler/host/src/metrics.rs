@@ -23,6 +23,8 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 pub(crate) struct Metrics {
     turns: Family<Labels<1>, Counter>,
     answers: Family<Labels<1>, Counter>,
+    pub(crate) turns_without_processes: Counter,
+    pub(crate) restores_without_processes: Counter,
     sent_bytes: Counter,
     /// The logical bytes that a full checkpoint at every turn would have had.
     full_bytes: Counter,
@@ -51,6 +53,18 @@ impl Metrics {
         Self {
             turns: add_metric(r, "turns", "Boundaries", Family::default()),
             answers: add_metric(r, "answers", "Answers to agents", Family::default()),
+            turns_without_processes: add_metric(
+                r,
+                "turns_without_processes",
+                "Turns that saved files, but not the living processes",
+                Counter::default(),
+            ),
+            restores_without_processes: add_metric(
+                r,
+                "restores_without_processes",
+                "Restores that left processes behind",
+                Counter::default(),
+            ),
             sent_bytes: add_metric(r, "sent_bytes", "Sent to the store", Counter::default()),
             full_bytes: add_metric(
                 r,

@@ -173,6 +173,9 @@ pub struct SandboxSpec {
     pub network: Network,
     /// The host's files and directories inside.
     pub mounts: Vec<HostMount>,
+    /// Whether its programs may make namespaces and mounts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub nested_namespaces: bool,
     /// The time limit of CRIU in seconds; 120 if absent.
     pub criu_timeout_s: Option<u64>,
     /// The digest of its init program ([`crate::Runtime::init_digest`]); if absent, this host's

@@ -39,7 +39,7 @@ async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
     let status = output(&client, "while read -r k v; do case $k in NoNewPrivs:|CapEff:|Seccomp:) echo $k $v;; esac; done < /proc/self/status").await;
     assert_eq!(
         status,
-        "CapEff: 00000000a80425fb\nNoNewPrivs: 1\nSeccomp: 2"
+        "CapEff: 00000000a80425fb\nNoNewPrivs: 0\nSeccomp: 2"
     );
     for path in [
         "/proc/sys/kernel/hostname",

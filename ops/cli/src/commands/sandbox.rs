@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_proto::api::{
-    Arrival, CreateSandbox, DeathReason, MountSpec, MoveSandbox, SandboxInfo, SandboxLimits,
-    SandboxState,
+    Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, SandboxInfo,
+    SandboxLimits, SandboxState,
 };
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
@@ -109,9 +109,38 @@ pub(crate) struct SandboxOptions {
     /// URL of a model service (anthropic, openai, gemini) instead of the public one; repeatable
     #[arg(long, value_name = "SERVICE=URL", requires = "agent", value_parser = parse_model_url)]
     model_url: Vec<(String, String)>,
-    /// After a failure, go back to an older checkpoint if no host can restore the newest
-    #[arg(long)]
+    /// The way on after a failure, if no host can restore the newest processes [default: files]
+    #[arg(long, value_enum, value_name = "WAY")]
+    if_unrestorable: Option<FallbackOption>,
+    /// The same as --if-unrestorable older
+    #[arg(long, conflicts_with = "if_unrestorable")]
     accept_older: bool,
+    /// Fail a turn whose processes cannot be dumped, instead of committing its files alone
+    #[arg(long)]
+    require_processes: bool,
+    /// Let programs such as bubblewrap make namespaces and mounts; they reach more of the kernel
+    #[arg(long)]
+    nested_namespaces: bool,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum FallbackOption {
+    /// Restore the newest files without processes
+    Files,
+    /// Restore an older checkpoint, whole; later turns are lost
+    Older,
+    /// Try again now and then
+    Wait,
+}
+
+impl From<FallbackOption> for Fallback {
+    fn from(option: FallbackOption) -> Self {
+        match option {
+            FallbackOption::Files => Self::Files,
+            FallbackOption::Older => Self::Older,
+            FallbackOption::Wait => Self::Wait,
+        }
+    }
 }
 
 impl SandboxOptions {
@@ -129,6 +158,9 @@ impl SandboxOptions {
             agent: self.agent,
             model_urls: self.model_url.into_iter().collect(),
             accept_older: self.accept_older,
+            if_unrestorable: self.if_unrestorable.map(Fallback::from),
+            require_processes: self.require_processes,
+            nested_namespaces: self.nested_namespaces,
             ..CreateSandbox::default()
         }
     }
@@ -243,6 +275,9 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     if s.capture_error.is_some() {
         notes.push("last capture failed".to_owned());
     }
+    if s.lacks_processes.is_some() {
+        notes.push("processes not saved".to_owned());
+    }
     if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
         notes.push(reason_name(death.reason).to_owned());
     }
@@ -279,6 +314,12 @@ fn describe(s: &SandboxInfo) -> String {
     ];
     if let Some(why) = &s.capture_error {
         rows.push(("capture failed", human::escape(why)));
+    }
+    if let Some(why) = &s.lacks_processes {
+        rows.push(("processes not saved", human::escape(why)));
+    }
+    if let Some(why) = &s.processes_lost {
+        rows.push(("processes lost", human::escape(why)));
     }
     if let Some(death) = &s.last_death {
         let mut text = format!(

@@ -418,6 +418,13 @@ impl Exec {
                 turn.turn
             ));
         }
+        if let Some(why) = turn.evidence.lacks_processes() {
+            self.ui.warn(&format!(
+                "turn {} saved the files, but not the processes: {}",
+                turn.turn,
+                human::escape(why)
+            ));
+        }
         if let Some(killed) = turn.evidence.oom_kills() {
             self.ui.note(&format!(
                 "{}; see --memory of `tidepool sandbox create`",

@@ -23,7 +23,6 @@ use crate::host::Host;
 use crate::operations::files::Files;
 use crate::operations::{background, lifecycle};
 use crate::sandbox::file_job::FileResult;
-use crate::sandbox::record::runtime_name;
 
 type WithHost = State<Arc<Host>>;
 
@@ -120,7 +119,7 @@ async fn open_port(
     }
     let mut server = match host
         .runtime
-        .connect_inside(&runtime_name(sandbox.id)?, port)
+        .connect_inside(&sandbox.runtime_name()?, port)
         .await
     {
         Ok(server) => server,

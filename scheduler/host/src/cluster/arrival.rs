@@ -1,8 +1,8 @@
 //! Restores a sandbox that the store has assigned to this host. `reconciler.rs` calls this.
 //!
-//! A host that fails hands the sandbox to the next one. When all have failed, the sandbox is
-//! stranded: `sandbox show` says why, and the hosts try again now and then. A host that fails again
-//! goes back to an older checkpoint, if the sandbox accepts that.
+//! A host that fails hands the sandbox to the next one. The last one restores the files alone, if
+//! the sandbox accepts that. Otherwise it is stranded: `sandbox show` says why, and the hosts try
+//! again now and then. A host that fails again goes back to an older checkpoint, if that is accepted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use tidepool_proto::{CheckpointId, ErrorKind, HostId, SandboxId, TurnNo};
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::fallback::revive_or_keep_files;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -56,9 +57,13 @@ pub(super) async fn start_assigned(
         }
     }
     let began_ms = now_ms();
-    let restore = Restore::new(host, &sandbox, Reporter::silent());
-    let newest = RestoreRequest::default();
-    let (restored, went_back) = match restore.revive(&mut state, &newest).await {
+    let revived = if host.locator().has_untried_host(assignment).await? {
+        let restore = Restore::new(host, &sandbox, Reporter::silent());
+        restore.revive(&mut state, &RestoreRequest::default()).await
+    } else {
+        revive_or_keep_files(host, &sandbox, &mut state).await
+    };
+    let (restored, went_back) = match revived {
         Ok(restored) => (restored, None),
         Err(e) if may_go_back(&sandbox, me, assignment, &e) => {
             let why = shorten(&e.message, MAX_REASON);
@@ -92,7 +97,8 @@ pub(super) async fn start_assigned(
 /// `error`.
 fn may_go_back(sandbox: &Sandbox, me: HostId, assignment: &Assignment, error: &HostError) -> bool {
     // An unavailable store may answer at the next try.
-    let is_lasting = matches!(error.kind, ErrorKind::Corruption | ErrorKind::Failed);
+    let is_lasting =
+        error.concerns_processes || matches!(error.kind, ErrorKind::Corruption | ErrorKind::Failed);
     let has_tried_before = assignment.refusals().any(|id| id == me.0);
     sandbox.record.accept_older && is_lasting && has_tried_before
 }

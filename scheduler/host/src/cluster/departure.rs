@@ -18,7 +18,6 @@ use crate::host::Host;
 use crate::membership::Membership;
 use crate::operations::checkpoint::take_last_checkpoint;
 use crate::sandbox::order::Boundary;
-use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 
 /// How long this host waits for the new host to fetch a checkpoint.
@@ -78,7 +77,7 @@ impl Departure<'_> {
             // Unlocked as soon as this copy has ended, also if the new host takes longer.
             let mut state = state;
             state.running = None;
-            host.runtime.kill(&runtime_name(self.id)?).await?;
+            host.runtime.kill(&sandbox.runtime_name()?).await?;
             self.report_left(reason).await;
             host.launcher.tear_down(&sandbox, &mut state).await
         };

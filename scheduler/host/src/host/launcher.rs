@@ -23,7 +23,7 @@ use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::RunningProxy;
-use crate::sandbox::record::{LocalRecord, create_disk, runtime_name};
+use crate::sandbox::record::{LocalRecord, create_disk};
 use crate::sandbox::restore_plan::offer_files_only;
 use crate::sandbox::staging::{StagedCheckpoint, StagedImages};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
@@ -66,7 +66,7 @@ impl Launcher {
         report.progress("starting", 0, None);
         let runtime = &self.context.runtime;
         let _container = sandbox.container.lock().await;
-        let name = runtime_name(sandbox.id)?;
+        let name = sandbox.runtime_name()?;
         let layers = self.prepare_layers(sandbox, report).await?;
         // No restored process needs an older init, so use that of this build.
         let spec = SandboxSpec {
@@ -141,7 +141,7 @@ impl Launcher {
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
         let _container = sandbox.container.lock().await;
-        let name = runtime_name(sandbox.id)?;
+        let name = sandbox.runtime_name()?;
         self.context.runtime.destroy(&name).await?;
         sandbox.dir.discard(&self.context.trash)?;
         sandbox.publish(state, SandboxState::Dead);
@@ -161,7 +161,7 @@ impl Launcher {
         let context = &self.context;
         let _container = sandbox.container.lock().await;
         let layers = self.prepare_layers(sandbox, report).await?;
-        let name = runtime_name(sandbox.id)?;
+        let name = sandbox.runtime_name()?;
         let spec = context.store.open_spec(manifest)?;
         let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
         let created = context
@@ -223,6 +223,7 @@ impl Launcher {
             boot_id: read_boot_id(),
             has_died: false,
             lacks_user_namespace: false,
+            has_second_name: sandbox.has_second_name.load(Ordering::Relaxed),
         }
     }
 
@@ -252,7 +253,7 @@ impl Launcher {
         observed: ObservedSandbox,
         local: LocalRecord,
     ) -> Result<RunningSandbox> {
-        let (name, key) = (runtime_name(sandbox.id)?, self.derive_init_key(&local));
+        let (name, key) = (sandbox.runtime_name()?, self.derive_init_key(&local));
         let init = self.context.runtime.connect(&name, &key).await?;
         let init_pid = created.init_pid as u32;
         Ok(RunningSandbox {

@@ -123,7 +123,7 @@ impl Locator<'_> {
     }
 
     /// Returns whether another host may still restore a sandbox that its holder cannot restore.
-    async fn has_untried_host(&self, assignment: &Assignment) -> Result<bool> {
+    pub(crate) async fn has_untried_host(&self, assignment: &Assignment) -> Result<bool> {
         let hosts = self.store.client.hosts().await?;
         let origin = hosts.iter().find(|host| host.id == assignment.origin);
         Ok(hosts.iter().any(|host| {

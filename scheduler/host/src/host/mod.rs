@@ -10,6 +10,7 @@
 
 pub(crate) mod launcher;
 pub(crate) mod locator;
+pub(crate) mod predecessor;
 pub(crate) mod registry;
 
 use std::ops::Deref;

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use tidepool_runtime::SandboxFreezer;
 
 use crate::error::{Context, HostError, Result};
-use crate::state::lease::{LeaseFile, now};
+use crate::state::lease::{FreezerLock, LeaseFile, now};
 
 /// The first argument of a `tidepool-host` that is a guard. The lease's directory and the
 /// sandboxes' cgroup follow.
@@ -119,17 +119,22 @@ fn guard(dir: &Path, cgroup_parent: &str) -> Result<()> {
         last_needed = Instant::now();
         if is_frozen {
             // Do not thaw during a capture. Do not block either: the lease may end again.
-            let Some(_alone) = lease.try_lock_alone() else {
+            if !freezer.thaw_all(|name| lock_sandbox(dir, name)) {
                 std::thread::sleep(FREEZE_AGAIN);
                 continue;
-            };
-            freezer.thaw_all();
+            }
             print_failure(lease.set_held(false));
             is_frozen = false;
         }
         std::thread::sleep(left.min(LEASE_POLL));
     }
     Ok(())
+}
+
+/// Takes the freezer lock of the sandbox whose cgroup has this name, which begins with its id.
+fn lock_sandbox(state_dir: &Path, cgroup_name: &str) -> Option<FreezerLock> {
+    let id = cgroup_name.split('-').next().unwrap_or_default();
+    FreezerLock::try_lock_alone(&state_dir.join("sandboxes").join(id))
 }
 
 fn print_failure(done: Result<()>) {

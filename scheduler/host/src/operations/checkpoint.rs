@@ -26,8 +26,13 @@ pub(crate) async fn take_checkpoint(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<TurnInfo> {
-    let request = FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into());
-    sandbox.end_turn(host, state, request, None).await
+    sandbox
+        .end_turn(host, state, describe_checkpoint(), None)
+        .await
+}
+
+fn describe_checkpoint() -> FinishedCommand {
+    FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
 }
 
 /// Checkpoints a copy that is about to end. If commands run, it stays frozen afterwards: the next
@@ -37,21 +42,31 @@ pub(crate) async fn take_last_checkpoint(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<()> {
+    take_last_turn(host, sandbox, state, describe_checkpoint()).await
+}
+
+/// Like [`take_last_checkpoint`], with another occasion.
+pub(crate) async fn take_last_turn(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    turn: FinishedCommand,
+) -> Result<()> {
     let running = sandbox.running_here(state)?;
     if running.local.paused || running.jobs.is_empty() {
-        return take_checkpoint(host, sandbox, state).await.map(drop);
+        return sandbox.end_turn(host, state, turn, None).await.map(drop);
     }
     sandbox
         .run_hook(&running.init, Hook::BeforeCheckpoint)
         .await;
     let name = running.name.clone();
-    let freezer = host.lock_freezer().await?;
+    let freezer = host.lock_freezer(&sandbox.dir.0).await?;
     host.runtime.pause(&name).await?;
     drop(freezer);
     sandbox.set_state(SandboxState::Paused);
-    let taken = take_checkpoint(host, sandbox, state).await;
+    let taken = sandbox.end_turn(host, state, turn, None).await;
     if taken.is_err() {
-        let _freezer = host.lock_freezer().await?;
+        let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
         host.runtime.resume(&name).await?;
         sandbox.set_state(SandboxState::Running);
     }

@@ -10,7 +10,6 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::file_job::is_file_job;
-use crate::sandbox::record::runtime_name;
 use crate::sandbox::{Sandbox, shorten};
 
 /// Lists the commands under way in a sandbox, oldest first.
@@ -51,7 +50,7 @@ async fn describe_detached(
     sandbox: &Sandbox,
     jobs: &[JobInfo],
 ) -> Result<Vec<ExecInfo>> {
-    let processes = host.runtime.processes(&runtime_name(sandbox.id)?).await?;
+    let processes = host.runtime.processes(&sandbox.runtime_name()?).await?;
     let describe = |job: &JobInfo| {
         let process = processes
             .iter()

@@ -70,12 +70,19 @@ async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxReco
     let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;
     IgnoreRules::new(&rules).map_err(HostError::invalid)?;
     list_services(&request.model_urls)?;
+    let fallback = match request.if_unrestorable {
+        Some(fallback) => fallback,
+        None if request.accept_older => Fallback::Older,
+        None => Fallback::Files,
+    };
     Ok(SandboxRecord {
         name: request.name,
         ignore: request.ignore,
         agent: request.agent,
         model_urls: request.model_urls,
-        accept_older: request.accept_older,
+        accept_older: fallback == Fallback::Older,
+        accept_files: fallback == Fallback::Files,
+        require_processes: request.require_processes,
         annotation: request.annotation,
         origin,
         image_name: image.name,
@@ -151,6 +158,7 @@ fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec>
             (true, true) => Network::PrivateNat,
         },
         mounts: mounts.collect(),
+        nested_namespaces: request.nested_namespaces,
         ..SandboxSpec::default()
     })
 }

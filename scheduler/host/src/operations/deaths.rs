@@ -10,8 +10,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::operations::restore::Restore;
-use crate::progress::Reporter;
+use crate::operations::fallback::revive_or_keep_files;
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
 use crate::turn::observe::count_oom_kills;
@@ -98,8 +97,7 @@ async fn restore_if_owned(
     if known.is_none_or(|known| known.epoch != state.epoch) {
         return Err(HostError::conflict("another host has taken it over"));
     }
-    let restore = Restore::new(host, sandbox, Reporter::silent());
-    restore.revive(state, &RestoreRequest::default()).await
+    revive_or_keep_files(host, sandbox, state).await
 }
 
 /// Records why a sandbox died. Call [`handle_death`] afterwards.

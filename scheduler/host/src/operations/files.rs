@@ -89,7 +89,7 @@ impl Files {
         }
         let operation = if query.archive { "unpack" } else { "write" };
         let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
-        let turn = FinishedCommand::new(checked_key(query.key.clone(), "write")?, description);
+        let turn = FinishedCommand::of_work(checked_key(query.key.clone(), "write")?, description);
         if self.is_committed(&turn).await? {
             // A repeated request writes nothing. `None` discards the upload.
             send_content(content, None).await?;

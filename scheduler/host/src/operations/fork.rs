@@ -129,6 +129,8 @@ fn build_record(
         agent: parent.record.agent.clone(),
         model_urls: parent.record.model_urls.clone(),
         accept_older: parent.record.accept_older,
+        accept_files: parent.record.accept_files,
+        require_processes: parent.record.require_processes,
         annotation: request.annotation.clone(),
         origin,
         init_nonce: manifest.init_nonce,

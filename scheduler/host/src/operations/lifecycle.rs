@@ -19,7 +19,7 @@ pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result
     }
     let mut state = sandbox.turn_state.lock().await;
     let running = sandbox.running_here(&mut state)?;
-    let _freezer = host.lock_freezer().await?;
+    let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
     let was_paused = std::mem::replace(&mut running.local.paused, paused);
     // Saved first: after a crash, the daemon resumes a frozen sandbox unless this is set.
     if let Err(e) = sandbox.dir.save(&running.local) {

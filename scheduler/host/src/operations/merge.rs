@@ -199,7 +199,7 @@ impl SandboxMerge {
         // The inspector ignores the daemon's writes. Take the index away, so that the next turn
         // reads all files.
         let index = running.index.take();
-        let _freezer = self.host.lock_freezer().await?;
+        let _freezer = self.host.lock_freezer(&self.sandbox.dir.0).await?;
         runtime.pause(&running.name).await?;
         let merged = self.write_difference(running, index, trees).await;
         let resumed = runtime.resume(&running.name).await.map_err(HostError::from);
@@ -244,7 +244,8 @@ impl SandboxMerge {
         started_ms: u64,
     ) -> Result<TurnInfo> {
         let theirs = self.theirs.0.short();
-        let mut turn = FinishedCommand::new(key, format!("(merge of {} at {theirs})", self.from));
+        let mut turn =
+            FinishedCommand::of_work(key, format!("(merge of {} at {theirs})", self.from));
         turn.started_ms = started_ms;
         self.sandbox.end_turn(&self.host, state, turn, None).await
     }

@@ -8,6 +8,7 @@ pub(crate) mod commands;
 pub(crate) mod create;
 pub(crate) mod deaths;
 pub(crate) mod exec;
+pub(crate) mod fallback;
 pub(crate) mod files;
 pub(crate) mod fork;
 pub(crate) mod history;

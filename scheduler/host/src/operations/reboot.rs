@@ -7,21 +7,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::api::{DeathReason, RestoreRequest, SandboxDeath, SandboxState};
+use tidepool_proto::api::{DeathReason, SandboxDeath, SandboxState};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::operations::checkpoint::take_last_checkpoint;
+use crate::key::generate_key;
+use crate::operations::checkpoint::take_last_turn;
+use crate::operations::fallback::revive_or_keep_files;
 use crate::operations::lifecycle::set_paused;
-use crate::operations::restore::Restore;
-use crate::progress::Reporter;
-use crate::sandbox::record::{LocalRecord, runtime_name};
+use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
 use crate::state::comebacks::Comeback;
+use crate::turn::command::FinishedCommand;
 
 /// How long the shutdown waits for an agent to finish reading a response.
 const RESPONSE_TIME: Duration = Duration::from_secs(5);
@@ -57,7 +58,7 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
     if let Ok(ended) = ended.await {
         return ended;
     }
-    host.runtime.kill(&runtime_name(sandbox.id)?).await?;
+    host.runtime.kill(&sandbox.runtime_name()?).await?;
     Err(HostError::failed("its last checkpoint took too long"))
 }
 
@@ -67,7 +68,10 @@ async fn commit_last_state(host: &Host, sandbox: &Sandbox, state: &mut TurnState
         Some(membership) if !membership.has_lease() => {
             Err(HostError::failed("this host cannot reach its cluster"))
         }
-        _ => take_last_checkpoint(host, sandbox, state).await,
+        _ => {
+            let turn = FinishedCommand::of_work(generate_key("shutdown"), "(shutdown)".into());
+            take_last_turn(host, sandbox, state, turn).await
+        }
     };
     let name = &sandbox.record.name;
     match committed {
@@ -135,8 +139,7 @@ async fn bring_back(
     sandbox.publish(&state, SandboxState::Starting);
     drop(is_locked);
     let _start = starts.acquire().await;
-    let restore = Restore::new(host, sandbox, Reporter::silent());
-    if let Err(e) = restore.revive(&mut state, &RestoreRequest::default()).await {
+    if let Err(e) = revive_or_keep_files(host, sandbox, &mut state).await {
         sandbox.publish(&state, SandboxState::Dead);
         // The failed restore may have taken an epoch. The next start tries again.
         let epoch = state.epoch;

@@ -5,6 +5,7 @@
 //! unfinished creations, sandboxes with an older epoch, and those that the store does not know.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::SandboxState;
@@ -15,7 +16,7 @@ use crate::host::Host;
 use crate::operations::deaths::record_death;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::reboot::{is_of_earlier_boot, note_comeback};
-use crate::sandbox::record::runtime_name;
+use crate::sandbox::record::SandboxDir;
 use crate::sandbox::{Sandbox, TurnState};
 
 /// Takes over a sandbox, or removes its remains from this host.
@@ -27,6 +28,9 @@ pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Resu
         return delete_sandbox(host, sandbox, &mut state).await;
     }
     state.previous = host.store.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
+    if let Some((_, manifest)) = &state.previous {
+        sandbox.set_lacks_processes(host.store.open_notes(manifest)?.lacks_processes);
+    }
     match adopt_sandbox(host, sandbox, &mut state).await {
         Ok(true) => tracing::info!(sandbox = %name, turn = %state.turn, "adopted"),
         Ok(false) => remove_remains(host, sandbox, &mut state).await,
@@ -64,7 +68,7 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         }
         return Ok(false);
     }
-    let name = runtime_name(sandbox.id)?;
+    let name = sandbox.runtime_name()?;
     let created = match host.runtime.state(&name).await? {
         State::Running(created) => created,
         State::Paused(created) => {
@@ -96,16 +100,17 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
     Ok(true)
 }
 
-/// Ends and removes sandboxes that the store does not know.
+/// Ends and removes sandboxes that the store does not know, and instances that were set aside.
 pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
-    let known: Vec<String> = host
-        .sandboxes
-        .list()
-        .iter()
-        .map(|s| s.id.to_string())
-        .collect();
+    let (mut known, mut instances) = (Vec::new(), Vec::new());
+    for sandbox in host.sandboxes.list() {
+        let is_second = sandbox.dir.load()?.is_some_and(|l| l.has_second_name);
+        sandbox.has_second_name.store(is_second, Ordering::Relaxed);
+        known.push(sandbox.id.to_string());
+        instances.push(sandbox.runtime_name()?);
+    }
     for name in host.runtime.names()? {
-        if !known.iter().any(|k| k == name.as_str()) {
+        if !instances.contains(&name) {
             tracing::warn!(%name, "removing a sandbox that the store does not know");
             host.runtime.destroy(&name).await?;
         }
@@ -114,7 +119,7 @@ pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
     for entry in std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))? {
         let entry = entry.context("reading the sandboxes' directory")?;
         if !known.iter().any(|k| entry.file_name() == k.as_str()) {
-            host.trash.discard(&entry.path())?;
+            SandboxDir(entry.path()).discard(&host.trash)?;
         }
     }
     Ok(())

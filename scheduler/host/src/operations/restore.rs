@@ -1,8 +1,8 @@
 //! Restores and rollbacks: from a checkpoint to a running sandbox. The API calls them; failovers,
 //! moves and deaths from lack of memory use [`Restore::revive`].
 //!
-//! A checkpoint is fetched and verified beside the sandbox that runs; only then does the old one
-//! end. The restore takes a new epoch before it starts anything, so that the old one can no longer
+//! A checkpoint is fetched and verified beside the sandbox that runs. The old one is frozen then,
+//! and ends only when the new one runs. The restore takes a new epoch before it starts anything, so that the old one can no longer
 //! commit.
 
 use std::sync::Arc;
@@ -17,7 +17,9 @@ use tidepool_store_client::Commit;
 
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
+use crate::host::predecessor::Predecessor;
 use crate::key::check_key;
+use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
@@ -157,13 +159,30 @@ impl<'a> Restore<'a> {
         }
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
-        if !target.is_newest {
-            *sandbox.rolled_back.lock() = Some(state.epoch);
+        let (rolls_back, epoch) = (!target.is_newest, state.epoch);
+        let old = Predecessor::set_aside(host, sandbox, &mut state).await?;
+        let earlier_rollback = *sandbox.rolled_back.lock();
+        if rolls_back {
+            *sandbox.rolled_back.lock() = Some(epoch);
         }
-        host.launcher.tear_down(sandbox, &mut state).await?;
-        let switched = self.switch_to(&mut state, target, staged);
-        let switched = switched.await;
-        switched.context(format!("restoring {}", sandbox.record.name))
+        let switched = self.switch_to(&mut state, target, staged).await;
+        let name = &sandbox.record.name;
+        match (switched, old) {
+            (Err(e), Some(old)) => {
+                *sandbox.rolled_back.lock() = earlier_rollback;
+                let outcome = match old.put_back(&mut state).await {
+                    Ok(()) => "it runs on as before".into(),
+                    Err(lost) => format!("it has ended: {lost}"),
+                };
+                Err(e.context(format!("restoring {name} failed, and {outcome}")))
+            }
+            (switched, old) => {
+                if let Some(old) = old {
+                    old.end().await;
+                }
+                switched.context(format!("restoring {name}"))
+            }
+        }
     }
 
     /// Takes the right to run the sandbox here, and notes the version of its assignment.
@@ -251,7 +270,10 @@ impl<'a> Restore<'a> {
         }
         host.publish_running(sandbox, state).await;
         sandbox.set_capture_error(None);
+        sandbox.set_lacks_processes(None);
+        sandbox.set_processes_lost(target.plan.notes.lacks_processes.clone());
         if target.plan.notes.lacks_processes.is_some() {
+            METRICS.restores_without_processes.inc();
             // The next restore must not try the processes again. `capture_error` shows a failure.
             let _ = take_checkpoint(host, sandbox, state).await;
         }

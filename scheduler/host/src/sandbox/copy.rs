@@ -122,7 +122,7 @@ impl Sandbox {
 
 /// Returns whether a process has ended or has SIGKILL pending. A killed init looks alive until all
 /// other processes of its sandbox have ended.
-fn is_killed(pid: u32) -> bool {
+pub(crate) fn is_killed(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
     let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

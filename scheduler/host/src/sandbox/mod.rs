@@ -20,7 +20,7 @@ pub(crate) mod restore_plan;
 pub(crate) mod staging;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tidepool_fs::TreeIndex;
@@ -43,7 +43,7 @@ use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningProxy};
-use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord};
+use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::staging::StagedAhead;
 
@@ -76,6 +76,8 @@ pub struct Sandbox {
     pub(crate) taken_disk_space: Arc<AtomicU64>,
     /// The version of the assignment under which it was started here; 0 without a cluster.
     pub(crate) assignment: AtomicU64,
+    /// See [`LocalRecord::has_second_name`].
+    pub(crate) has_second_name: AtomicBool,
 }
 
 /// The part of the state that can be read while a turn is taken.
@@ -87,6 +89,8 @@ struct Public {
     checkpoint: Option<CheckpointId>,
     checkpoint_bytes: u64,
     capture_error: Option<String>,
+    lacks_processes: Option<String>,
+    processes_lost: Option<String>,
     init_pid: Option<u32>,
     init: Option<InitClient>,
     proxy: Option<Proxy>,
@@ -194,6 +198,8 @@ impl Sandbox {
                 checkpoint: None,
                 checkpoint_bytes: 0,
                 capture_error: None,
+                lacks_processes: None,
+                processes_lost: None,
                 init_pid: None,
                 init: None,
                 proxy: None,
@@ -215,6 +221,7 @@ impl Sandbox {
             rolled_back: Mutex::default(),
             taken_disk_space: Arc::default(),
             assignment: AtomicU64::default(),
+            has_second_name: AtomicBool::default(),
         };
         Arc::new(sandbox)
     }
@@ -246,6 +253,8 @@ impl Sandbox {
             checkpoint_bytes: p.checkpoint_bytes,
             created_ms: self.record.created_ms,
             capture_error: p.capture_error,
+            lacks_processes: p.lacks_processes,
+            processes_lost: p.processes_lost,
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
@@ -306,6 +315,19 @@ impl Sandbox {
 
     pub(crate) fn set_capture_error(&self, error: Option<String>) {
         self.public.lock().capture_error = error;
+    }
+
+    pub(crate) fn set_lacks_processes(&self, why: Option<String>) {
+        self.public.lock().lacks_processes = why;
+    }
+
+    pub(crate) fn set_processes_lost(&self, why: Option<String>) {
+        self.public.lock().processes_lost = why;
+    }
+
+    /// Returns the name of its present instance in the container runtime.
+    pub(crate) fn runtime_name(&self) -> Result<SandboxName> {
+        name_instance(self.id, self.has_second_name.load(Ordering::Relaxed))
     }
 
     /// Locks the state of a dead sandbox. Returns nothing if it runs, or was restored meanwhile.

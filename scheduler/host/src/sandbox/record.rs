@@ -41,6 +41,12 @@ pub struct SandboxRecord {
     /// An older checkpoint may be restored if no host can restore the newest.
     #[serde(default)]
     pub accept_older: bool,
+    /// The newest files may be restored alone if no host can restore the processes.
+    #[serde(default)]
+    pub accept_files: bool,
+    /// A turn fails if its processes cannot be dumped.
+    #[serde(default)]
+    pub require_processes: bool,
     /// A client's text. `Sandbox::record` is never updated, so read the current one from the store.
     #[serde(default)]
     pub annotation: String,
@@ -105,6 +111,9 @@ pub struct LocalRecord {
     /// A release without user namespaces started it. No host could restore a dump of it.
     #[serde(default)]
     pub lacks_user_namespace: bool,
+    /// An instance that starts beside its predecessor takes the other of two names in the runtime.
+    #[serde(default)]
+    pub has_second_name: bool,
 }
 
 /// The directory of one sandbox on this host.
@@ -183,7 +192,8 @@ pub(crate) async fn create_disk(dir: &SandboxDir, limit: u64) -> Result<()> {
     .await?
 }
 
-/// The sandbox's name in the container runtime.
-pub(crate) fn runtime_name(id: SandboxId) -> Result<SandboxName> {
-    Ok(SandboxName::new(&id.to_string())?)
+/// Names an instance of a sandbox in the container runtime.
+pub(crate) fn name_instance(id: SandboxId, is_second: bool) -> Result<SandboxName> {
+    let suffix = if is_second { "-2" } else { "" };
+    Ok(SandboxName::new(&format!("{id}{suffix}"))?)
 }

@@ -15,6 +15,10 @@ use crate::store::records::is_unsealed;
 pub(crate) const NO_USER_NAMESPACE: &str =
     "a release without user namespaces started them, and they cannot move into one";
 
+/// Ends every error of a restore of processes.
+pub(crate) const FILES_ONLY_OFFER: &str =
+    "; `tidepool restore --files-only` brings the files back without them";
+
 /// A checkpoint as it is going to be restored.
 pub(crate) struct RestorePlan {
     /// The stored manifest, without processes that stay behind.
@@ -66,15 +70,17 @@ impl HostContext {
             "this host cannot restore the checkpoint's processes: {}",
             misfits.join("; ")
         );
-        Err(offer_files_only(HostError::new(
-            ErrorKind::Unavailable,
-            text,
-        )))
+        let misfit = HostError::new(ErrorKind::Unavailable, text);
+        Err(offer_files_only(misfit.about_processes()))
     }
 }
 
 /// Adds the way out to an error that concerns only the processes of a checkpoint.
 pub(crate) fn offer_files_only(e: HostError) -> HostError {
-    let offer = "`tidepool restore --files-only` brings the files back without them";
-    HostError::new(e.kind, format!("{}; {offer}", e.message))
+    let is_lasting = matches!(e.kind, ErrorKind::Failed | ErrorKind::Corruption);
+    HostError {
+        message: format!("{}{FILES_ONLY_OFFER}", e.message),
+        concerns_processes: e.concerns_processes || is_lasting,
+        ..e
+    }
 }

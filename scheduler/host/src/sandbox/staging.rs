@@ -12,7 +12,7 @@ use tidepool_proto::{SandboxId, TreeId};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::HostContext;
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
 use crate::sandbox::record::{SandboxDir, create_disk};
 use crate::sandbox::restore_plan::offer_files_only;
@@ -174,7 +174,7 @@ impl HostContext {
         if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
             && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
         {
-            return Err(missing.into());
+            return Err(HostError::from(missing).about_processes());
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! The end of this host's lease, which the daemon writes and the lease guard reads.
 //!
 //! The file `lease` holds two numbers: the lease's end, and whether the guard keeps sandboxes
-//! frozen. The daemon takes a shared lock on it to freeze; the guard an exclusive one to thaw.
+//! frozen. The daemon takes a shared lock on a sandbox's directory to freeze it; the guard an
+//! exclusive one to thaw it.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -92,29 +93,36 @@ impl LeaseFile {
         }
     }
 
-    /// Like [`Self::wait_until_valid`], then takes the freezer lock. While that lives, the guard
-    /// can still freeze sandboxes, but cannot thaw one that the caller has frozen.
-    pub(crate) async fn keep_thawed(&self) -> Result<FreezerLock> {
+    /// Like [`Self::wait_until_valid`], then takes the freezer lock of a sandbox. While that lives,
+    /// the guard can still freeze the sandbox, but cannot thaw it after the caller has frozen it.
+    pub(crate) async fn keep_thawed(&self, sandbox_dir: &Path) -> Result<FreezerLock> {
         loop {
             self.wait_until_valid().await;
-            let file = open(&self.path)?;
-            if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() && !self.is_held() {
-                return Ok(FreezerLock(file));
+            let dir = File::open(sandbox_dir);
+            let dir = dir.context(format!("opening {}", sandbox_dir.display()))?;
+            // A guard of an older release outlives an upgrade, and locks the lease file instead.
+            let files = vec![dir, open(&self.path)?];
+            let lock = |file| flock(file, FlockOperation::NonBlockingLockShared).is_ok();
+            if files.iter().all(lock) && !self.is_held() {
+                return Ok(FreezerLock(files));
             }
         }
     }
-
-    /// Takes the freezer lock exclusively. Returns `None` if the lock is in use.
-    pub(crate) fn try_lock_alone(&self) -> Option<FreezerLock> {
-        let file = open(&self.path).ok()?;
-        let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
-        locked.is_ok().then_some(FreezerLock(file))
-    }
 }
 
-/// The right to freeze and thaw sandboxes.
+/// The right to freeze and thaw one sandbox.
 #[derive(Debug)]
-pub(crate) struct FreezerLock(#[expect(dead_code, reason = "its lock ends with it")] File);
+pub(crate) struct FreezerLock(#[expect(dead_code, reason = "their locks end with it")] Vec<File>);
+
+impl FreezerLock {
+    /// Takes the lock of a sandbox exclusively. Returns `None` if it is in use.
+    pub(crate) fn try_lock_alone(sandbox_dir: &Path) -> Option<Self> {
+        // Without a directory, the daemon cannot have the lock either.
+        let dirs = Vec::from_iter(File::open(sandbox_dir));
+        let lock = |dir| flock(dir, FlockOperation::NonBlockingLockExclusive).is_ok();
+        dirs.iter().all(lock).then_some(Self(dirs))
+    }
+}
 
 fn open(path: &Path) -> Result<File> {
     let mut options = OpenOptions::new();
@@ -136,9 +144,12 @@ mod tests {
         lease.set_held(true).unwrap();
         let other = LeaseFile::open(dir.path()).unwrap();
         assert!(other.is_valid() && other.is_held());
-        let wait = lease.keep_thawed();
+        let wait = lease.keep_thawed(dir.path());
         assert!(tokio::time::timeout(POLL * 3, wait).await.is_err());
         other.set_held(false).unwrap();
-        lease.keep_thawed().await.unwrap();
+        let _locked = lease.keep_thawed(dir.path()).await.unwrap();
+        assert!(FreezerLock::try_lock_alone(dir.path()).is_none());
+        let other = tempfile::tempdir().unwrap();
+        assert!(FreezerLock::try_lock_alone(other.path()).is_some());
     }
 }

@@ -100,13 +100,14 @@ impl CaptureContext<'_> {
         // The freeze is over: the upload delays no process.
         let processes = match frozen.dump {
             Some(dump) => Some(self.upload_process_image(dump).await?),
-            None => kept_image,
+            // The last image does not fit the files any more if a new one was needed.
+            None => kept_image.filter(|_| !needs_dump),
         };
         Ok(Capture {
             files: Some(frozen.files),
+            dumped: needs_dump && processes.is_some(),
             processes,
-            lacks_processes,
-            dumped: needs_dump,
+            lacks_processes: lacks_processes.or(frozen.dump_failure),
             observation: frozen.observation,
             settling: frozen.settling,
             frozen_for: frozen.duration,

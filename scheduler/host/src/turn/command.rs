@@ -18,6 +18,9 @@ pub(crate) struct FinishedCommand {
     pub(crate) priority: Priority,
     /// The checkpoint leaves processes out: its agent can resume from files.
     pub(crate) is_files_only: bool,
+    /// The turn's work would be lost without a commit, so a failed dump commits the files alone.
+    /// Other turns fail then: the last whole checkpoint serves a running command better.
+    pub(crate) must_commit: bool,
 }
 
 impl FinishedCommand {
@@ -30,6 +33,15 @@ impl FinishedCommand {
             output: None,
             priority: Priority::new(Urgency::Waiting),
             is_files_only: false,
+            must_commit: false,
+        }
+    }
+
+    /// Like [`Self::new`], for a turn that has done work for its caller.
+    pub(crate) fn of_work(key: String, command: String) -> Self {
+        Self {
+            must_commit: true,
+            ..Self::new(key, command)
         }
     }
 }

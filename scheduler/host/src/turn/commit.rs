@@ -11,6 +11,7 @@ use tidepool_store_client::Commit;
 use crate::context::HostContext;
 use crate::engine::Stage;
 use crate::error::{HostError, Result};
+use crate::metrics::METRICS;
 use crate::sandbox::record::SandboxRecord;
 use crate::store::records::StoredTurn;
 use crate::store::transfer::{PIN_AGAIN, Uploaded};
@@ -63,6 +64,9 @@ impl NewTurn<'_> {
         };
         commit_turn(host, &sandbox.record, commit, &uploaded.names).await?;
         sandbox.metrics.count_turn(record.verdict, &record.stats);
+        if record.evidence.lacks_processes().is_some() {
+            METRICS.turns_without_processes.inc();
+        }
         Ok(CommittedTurn {
             info: StoredTurn { record, bytes }.info(),
             checkpoint,

@@ -13,9 +13,11 @@ use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::ProcessImage;
 use tidepool_proto::{ChunkName, ErrorKind};
+use tidepool_runtime::SandboxError;
 
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
+use crate::sandbox::copy::is_killed;
 use crate::state::dumps::DumpDir;
 use crate::turn::files::{CaptureContext, CapturedFiles};
 use crate::turn::observe::{merge_file_effects, observe_turn, take_file_effects};
@@ -29,6 +31,8 @@ const CUT_AGAIN: usize = 3;
 pub(crate) struct FrozenCapture {
     pub(crate) files: CapturedFiles,
     pub(crate) dump: Option<ProcessDump>,
+    /// Why the dump that was asked for is missing.
+    pub(crate) dump_failure: Option<String>,
     pub(crate) observation: Observation,
     pub(crate) duration: Duration,
     /// None if the sandbox was paused before and stays so.
@@ -71,7 +75,7 @@ impl CaptureContext<'_> {
             return self.capture_while_frozen(before, dump_dir).await;
         }
         // Waits for a valid lease, and keeps the lease guard from thawing the sandbox meanwhile.
-        let freezer = self.host.lock_freezer().await?;
+        let freezer = self.host.lock_freezer(&self.sandbox.dir.0).await?;
         let since = Instant::now();
         runtime.pause(name).await?;
         let captured = self.capture_while_frozen(before, dump_dir).await;
@@ -112,7 +116,7 @@ impl CaptureContext<'_> {
             .cloned()
             .collect();
         observation.happened.extend(earlier);
-        let mut process_dump = None;
+        let (mut process_dump, mut dump_failure) = (None, None);
         if let Some(dir) = dump_dir {
             // An answer that has waited too long passes even during a capture. A dump must not
             // hold an agent with half an answer.
@@ -123,12 +127,14 @@ impl CaptureContext<'_> {
             let (runtime, name) = (&self.host.runtime, &self.running.name);
             let bytes = runtime.estimate_images(name).await?;
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;
-            runtime.checkpoint(name, &dir.path()).await?;
+            let alive = observation.processes.alive;
+            match runtime.checkpoint(name, &dir.path()).await {
+                Ok(()) => process_dump = Some(ProcessDump { dir, alive }),
+                Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),
+            }
             // CRIU works inside the sandbox's root: what it touched there is dirty too.
             let touched = take_file_effects(self.host, self.running).await?;
             observation.files = merge_file_effects(&observation.files, touched);
-            let alive = observation.processes.alive;
-            process_dump = Some(ProcessDump { dir, alive });
         }
         let files = self.capture_files(&observation.files).await?;
         let files = files.ok_or_else(|| {
@@ -139,11 +145,24 @@ impl CaptureContext<'_> {
         Ok(FrozenCapture {
             files,
             dump: process_dump,
+            dump_failure,
             observation,
             // `capture_frozen` fills in these two after the thaw.
             duration: Duration::ZERO,
             settling: None,
         })
+    }
+
+    /// Returns the reason of a failed dump if the turn goes on with its files, or else the error.
+    fn accept_dump_failure(&self, error: SandboxError) -> Result<String> {
+        let may_go_on = self.command.must_commit
+            && !self.sandbox.record.require_processes
+            && !is_killed(self.running.init_pid);
+        match error {
+            SandboxError::Dump { reason, .. } if may_go_on => Ok(reason),
+            missing @ SandboxError::MissingCriu { .. } if may_go_on => Ok(missing.to_string()),
+            other => Err(other.into()),
+        }
     }
 
     /// Starts a watch that tells wake-ups by the thaw from real work. Without a watch, every living

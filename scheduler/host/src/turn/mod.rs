@@ -57,6 +57,9 @@ impl Sandbox {
             state.forget_observations();
         }
         self.set_capture_error(ended.as_ref().err().map(|e| e.message.clone()));
+        if let Ok(turn) = &ended {
+            self.set_lacks_processes(turn.evidence.lacks_processes().map(String::from));
+        }
         self.publish(state, self.info().state);
         ended.map_err(|e| self.explain_failure(state, e))
     }

@@ -12,7 +12,7 @@ use tidepool_scheduler_core::capture_policy::{
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result, chain};
-use crate::sandbox::record::{LocalRecord, runtime_name};
+use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox};
 
 /// Reads what happened in the sandbox since the last turn.
@@ -146,7 +146,7 @@ pub(crate) fn summarize_effects(
 /// Counts all processes that the kernel killed in a sandbox for lack of memory. 0 if nothing is
 /// left of the sandbox.
 pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
-    let name = runtime_name(local.id).ok();
+    let name = name_instance(local.id, local.has_second_name).ok();
     name.and_then(|name| host.runtime.count_oom_kills(&name).ok())
         .unwrap_or_default()
 }

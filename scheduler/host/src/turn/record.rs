@@ -23,6 +23,8 @@ use crate::turn::files::MAX_CHANGES;
 const SAMPLES: usize = 6;
 /// Longest path or reason in evidence, in bytes.
 const SAMPLE_LEN: usize = 80;
+/// Longest reason of a failed dump in a record, in bytes.
+const MAX_REASON: usize = 1024;
 
 /// The moment at which a command ended.
 #[derive(Debug, Clone, Copy)]
@@ -183,7 +185,7 @@ impl NewTurn<'_> {
         let capture = self.capture;
         CheckpointNotes {
             xsave_bytes: capture.processes.as_ref().and(host.xsave_bytes),
-            lacks_processes: capture.lacks_processes.clone(),
+            lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),
         }
     }
@@ -249,8 +251,6 @@ fn build_evidence(
 ) -> Evidence {
     let observation = &capture.observation;
     // `not_covered` lists state that a restore loses, such as connections to other hosts.
-    let lacks = capture.lacks_processes.iter();
-    not_covered.splice(..0, lacks.map(|why| format!("processes: {why}")));
     let outside = observation.around.outside.iter();
     not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
     let differs = observation.differs.as_deref().unwrap_or_default();
@@ -262,13 +262,15 @@ fn build_evidence(
     let mut happened = observation.happened.clone();
     happened.extend(differs.iter().cloned());
     let paths: Vec<String> = paths.iter().map(|c| c.path.clone()).collect();
+    let lack = capture.lacks_processes.as_deref();
+    let lack = lack.map(|why| Evidence::describe_lack_of_processes(&shorten(why, MAX_REASON)));
     Evidence {
         paths: sample(&paths),
         paths_total: paths.len() as u64,
         processes: sample(&happened),
         processes_total: happened.len() as u64,
         reasons: sample(&list_reasons(capture, change)),
-        not_covered: sample(&not_covered),
+        not_covered: lack.into_iter().chain(sample(&not_covered)).collect(),
     }
 }
 

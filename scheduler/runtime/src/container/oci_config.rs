@@ -151,6 +151,8 @@ pub(crate) fn build(
     if let Some(bytes) = spec.memory_bytes {
         resources["memory"] = json!({"limit": bytes});
     }
+    // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
+    let covers_proc = !spec.nested_namespaces;
     json!({
         "ociVersion": "1.0.2",
         "process": {
@@ -164,7 +166,8 @@ pub(crate) fn build(
                 "effective": capabilities,
                 "permitted": capabilities,
             },
-            "noNewPrivileges": true,
+            // Set-id programs such as sudo give only the ids and capabilities of the sandbox.
+            "noNewPrivileges": false,
         },
         "root": {"path": stage.root(), "readonly": false},
         "hostname": spec.hostname_or(&record.name),
@@ -182,9 +185,9 @@ pub(crate) fn build(
                 {"type": "mount"},
             ],
             "resources": resources,
-            "seccomp": seccomp::build_profile(),
-            "maskedPaths": MASKED_FILES,
-            "readonlyPaths": READ_ONLY_PATHS,
+            "seccomp": seccomp::build_profile(spec.nested_namespaces),
+            "maskedPaths": if covers_proc { MASKED_FILES } else { &[] },
+            "readonlyPaths": if covers_proc { READ_ONLY_PATHS } else { &[] },
         },
     })
 }

@@ -83,6 +83,9 @@ const UNAVAILABLE: &[&str] = &[
     "pkey_alloc",
 ];
 
+/// The calls of programs that confine others. They need a user namespace of their own first.
+const NESTING: &str = "clone mount mount_setattr pivot_root sethostname setns umount2 unshare";
+
 /// All flags of `clone` for new namespaces, which would give capabilities over more of the kernel.
 const CLONE_NAMESPACES: u64 = 0x7E02_0000;
 
@@ -102,7 +105,7 @@ const SOCKET_FAMILIES: [i32; 5] = [
 const MISSING_FAMILIES: [i32; 2] = [libc::AF_ALG, libc::AF_VSOCK];
 
 /// Builds the `linux.seccomp` part of an OCI configuration.
-pub(super) fn build_profile() -> Value {
+pub(super) fn build_profile(nested_namespaces: bool) -> Value {
     let architectures: &[&str] = if cfg!(target_arch = "x86_64") {
         &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"]
     } else if cfg!(target_arch = "aarch64") {
@@ -112,6 +115,8 @@ pub(super) fn build_profile() -> Value {
     };
     let allowed = [FILES, MEMORY_AND_WAITING, PROCESSES, SOCKETS_AND_CLOCKS];
     let allowed = allowed.iter().flat_map(|names| names.split_whitespace());
+    let nesting = NESTING.split_whitespace().filter(|_| nested_namespaces);
+    let allowed = allowed.chain(nesting);
     let mut rules = vec![
         json!({"names": allowed.collect::<Vec<_>>(), "action": "SCMP_ACT_ALLOW"}),
         json!({"names": UNAVAILABLE, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}),

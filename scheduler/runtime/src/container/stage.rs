@@ -88,7 +88,11 @@ impl Stage<'_> {
 
     /// Mounts the root file system, which is mounted at `merged`, and the init program.
     pub(crate) fn add_programs(self, merged: &Path, init: &Path) -> Result<()> {
-        MountCopy::new(merged)?.attach(&self.root())?;
+        let root = MountCopy::new(merged)?;
+        // Only the sandbox reaches this mount, and its files have the sandbox's ids.
+        let allowed = root.set_attributes(0, libc::MOUNT_ATTR_NOSUID, 0);
+        allowed.context(|| "cannot allow set-id programs in the sandbox".into())?;
+        root.attach(&self.root())?;
         MountCopy::new(init)?.attach(&self.init())
     }
 

@@ -337,6 +337,18 @@ impl Runtime {
         Ok(self.records.get(name)?.layers)
     }
 
+    /// Notes that the directory with a sandbox's own layers was renamed.
+    pub fn note_moved_layers(&self, name: &SandboxName, from: &Path, to: &Path) -> Result<()> {
+        let mut record = self.records.get(name)?;
+        let layers = &mut record.layers;
+        for dir in [&mut layers.upper, &mut layers.work, &mut layers.merged] {
+            if let Ok(inside) = dir.strip_prefix(from) {
+                *dir = to.join(inside);
+            }
+        }
+        self.records.save(&record)
+    }
+
     /// Changes files in the mounted root of a sandbox, so that its processes see the changes.
     ///
     /// `edit` gets the root's path and the host's ids of the sandbox. The files that it makes

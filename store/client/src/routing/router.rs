@@ -25,6 +25,7 @@ use super::topology::ClusterMap;
 use crate::config::ClientConfig;
 use crate::connection::exchange::AttemptError;
 use crate::connection::pool::ConnectionPool;
+use crate::connection::transport::MAX_STREAMS;
 use crate::error::ClientError;
 use crate::futures::BoxFuture;
 
@@ -48,6 +49,8 @@ pub(crate) struct Router {
     /// The time of the last request for the map. The lock lets one caller at a time request it.
     map_requested_at: Mutex<Option<Instant>>,
     in_flight: Semaphore,
+    /// Leases have their own permits, so that they never wait behind uploads.
+    leases_in_flight: Semaphore,
 }
 
 /// How a call treats the reply that a node does not lead the group.
@@ -73,6 +76,7 @@ impl Router {
             config,
             map_requested_at: Mutex::default(),
             in_flight: Semaphore::new(MAX_IN_FLIGHT),
+            leases_in_flight: Semaphore::new(MAX_STREAMS as usize - MAX_IN_FLIGHT),
         })
     }
 
@@ -152,7 +156,12 @@ impl Router {
         loop {
             let addr = self.nodes.choose_address(route, &mut attempts);
             attempts.count += 1;
-            match timeout_at(deadline, self.attempt(addr, &frame)).await {
+            match timeout_at(
+                deadline,
+                self.attempt(addr, &frame, self.choose_lane(&request)),
+            )
+            .await
+            {
                 Ok(Ok(response::Op::NotLeader(reply))) => {
                     last_error = no_leader(GroupId(reply.group));
                     tracing::debug!(
@@ -217,7 +226,12 @@ impl Router {
             relays,
             ..request.clone()
         })?;
-        match timeout_at(deadline, self.attempt(addr, &frame)).await {
+        match timeout_at(
+            deadline,
+            self.attempt(addr, &frame, self.choose_lane(request)),
+        )
+        .await
+        {
             Ok(Ok(response::Op::NotLeader(_))) => Ok(None),
             Ok(Ok(reply)) => Ok(Some(reply)),
             Ok(Err(AttemptError::Final(e))) => Err(e),
@@ -273,7 +287,7 @@ impl Router {
             }
         };
         loop {
-            let error = match self.attempt(addr, &frame).await {
+            let error = match self.attempt(addr, &frame, &self.in_flight).await {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptError::Unreachable(e)) => e,
                 Err(AttemptError::Final(e) | AttemptError::Retry(e)) => return Err(e),
@@ -288,8 +302,22 @@ impl Router {
         }
     }
 
-    async fn attempt(&self, addr: SocketAddr, frame: &Bytes) -> Result<response::Op, AttemptError> {
-        let _permit = self.in_flight.acquire().await.map_err(|_| {
+    fn choose_lane(&self, request: &Request) -> &Semaphore {
+        match request.op {
+            Some(request::Op::RenewLease(_) | request::Op::RegisterHost(_)) => {
+                &self.leases_in_flight
+            }
+            _ => &self.in_flight,
+        }
+    }
+
+    async fn attempt(
+        &self,
+        addr: SocketAddr,
+        frame: &Bytes,
+        lane: &Semaphore,
+    ) -> Result<response::Op, AttemptError> {
+        let _permit = lane.acquire().await.map_err(|_| {
             AttemptError::Final(ClientError::new(
                 ErrorKind::Unavailable,
                 "the store client is closed",

@@ -167,7 +167,7 @@ impl Exec {
         let command = FinishedCommand {
             started_ms,
             output: Some(output),
-            ..FinishedCommand::new(key.clone(), self.describe())
+            ..FinishedCommand::of_work(key.clone(), self.describe())
         };
         let ended = sandbox.end_turn(host, state, command, Some(boundary)).await;
         sandbox.metrics.count_delay(ended_at.elapsed());

@@ -1,0 +1,107 @@
+//! A running instance that a restore is about to replace. `operations/restore.rs` sets it aside,
+//! frozen, and ends it only once its successor runs. Otherwise it goes on as if nothing happened.
+//!
+//! A daemon that starts in between finds no `local.json` for it, and removes it.
+
+use std::sync::atomic::Ordering;
+
+use tidepool_proto::api::SandboxState;
+
+use crate::error::{Context, Result};
+use crate::host::Host;
+use crate::sandbox::record::SandboxDir;
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+
+pub(crate) struct Predecessor<'a> {
+    host: &'a Host,
+    sandbox: &'a Sandbox,
+    running: RunningSandbox,
+    /// Its directory while the successor has the sandbox's own.
+    dir: SandboxDir,
+}
+
+impl<'a> Predecessor<'a> {
+    /// Freezes the running instance and frees its place. Returns `None` after ending one that
+    /// could not go on anyway.
+    pub(crate) async fn set_aside(
+        host: &'a Host,
+        sandbox: &'a Sandbox,
+        state: &mut TurnState,
+    ) -> Result<Option<Self>> {
+        let mut is_frozen = false;
+        if let Ok(running) = sandbox.running_here(state)
+            && !running.local.lacks_user_namespace
+        {
+            let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
+            is_frozen = host.runtime.pause(&running.name).await.is_ok();
+        }
+        let Some(running) = state.running.take_if(|_| is_frozen) else {
+            host.launcher.tear_down(sandbox, state).await?;
+            return Ok(None);
+        };
+        let tag = hex::encode(rand::random::<[u8; 8]>());
+        let this = Self {
+            host,
+            sandbox,
+            running,
+            dir: SandboxDir(sandbox.dir.0.with_extension(tag)),
+        };
+        sandbox.publish(state, SandboxState::Starting);
+        if let Err(e) = this.move_files(&sandbox.dir, &this.dir) {
+            // A full disk may refuse the new name. Ending the instance frees space.
+            tracing::warn!(error = %e, "cannot set a sandbox aside, ending it before its restore");
+            this.end().await;
+            host.launcher.tear_down(sandbox, state).await?;
+            return Ok(None);
+        }
+        sandbox.has_second_name.fetch_not(Ordering::Relaxed);
+        Ok(Some(this))
+    }
+
+    fn move_files(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()> {
+        std::fs::rename(&from.0, &to.0).context(format!("moving {}", from.0.display()))?;
+        let runtime = &self.host.runtime;
+        Ok(runtime.note_moved_layers(&self.running.name, &from.0, &to.0)?)
+    }
+
+    /// Ends the instance. Only logs a failure, since its successor runs all the same.
+    pub(crate) async fn end(self) {
+        let (host, name) = (self.host, self.running.name.clone());
+        drop(self.running);
+        let ended = async {
+            host.runtime.destroy(&name).await?;
+            self.dir.discard(&host.trash)
+        };
+        if let Err(e) = ended.await {
+            tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
+        }
+    }
+
+    /// Lets the instance go on, under the epoch that the failed restore has taken.
+    pub(crate) async fn put_back(mut self, state: &mut TurnState) -> Result<()> {
+        let (host, sandbox) = (self.host, self.sandbox);
+        let local = &mut self.running.local;
+        (local.epoch, local.assignment) = (state.epoch, sandbox.assignment.load(Ordering::Relaxed));
+        let (is_second, paused) = (local.has_second_name, local.paused);
+        let put_back = async {
+            host.launcher.tear_down(sandbox, state).await?;
+            self.move_files(&self.dir, &sandbox.dir)?;
+            sandbox.has_second_name.store(is_second, Ordering::Relaxed);
+            sandbox.dir.save(&self.running.local)?;
+            if !paused {
+                let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
+                host.runtime.resume(&self.running.name).await?;
+            }
+            Ok(())
+        };
+        if let Err(e) = put_back.await {
+            self.end().await;
+            return Err(e);
+        }
+        state.running = Some(self.running);
+        // The restore may have committed a turn before it failed.
+        state.forget_observations();
+        sandbox.publish(state, SandboxState::of_running(paused));
+        Ok(())
+    }
+}

@@ -1,0 +1,47 @@
+//! Restores that no user watches, on the last host that can try: after a failover, a reboot or
+//! lack of memory. They keep a sandbox's files if its processes cannot be restored.
+
+use std::sync::Arc;
+
+use tidepool_proto::api::{RestoreInfo, RestoreRequest};
+
+use crate::error::Result;
+use crate::host::Host;
+use crate::operations::restore::Restore;
+use crate::progress::Reporter;
+use crate::sandbox::restore_plan::FILES_ONLY_OFFER;
+use crate::sandbox::{Sandbox, TurnState};
+
+/// Restores the newest checkpoint of a dead sandbox. If its processes fail twice, restores its
+/// files alone, provided that the sandbox accepts that.
+pub(crate) async fn revive_or_keep_files(
+    host: &Host,
+    sandbox: &Arc<Sandbox>,
+    state: &mut TurnState,
+) -> Result<RestoreInfo> {
+    let restore = Restore::new(host, sandbox, Reporter::silent());
+    let mut request = RestoreRequest::default();
+    let mut reason = String::new();
+    for _ in 0..2 {
+        match restore.revive(state, &request).await {
+            // CRIU does not tell a full disk from a lasting cause.
+            Err(e)
+                if e.concerns_processes
+                    && sandbox.record.accept_files
+                    && !host.disk_space.is_short()? =>
+            {
+                reason = e.message.replace(FILES_ONLY_OFFER, "");
+            }
+            restored => return restored,
+        }
+    }
+    request.files_only = true;
+    let restored = restore.revive(state, &request).await?;
+    tracing::error!(
+        sandbox = %sandbox.record.name, checkpoint = %restored.checkpoint, error = reason,
+        "cannot restore processes, restored the files alone"
+    );
+    let whole = restored.checkpoint.short();
+    sandbox.set_processes_lost(Some(format!("{reason}; checkpoint {whole} still has them")));
+    Ok(restored)
+}

@@ -3,7 +3,7 @@
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
 use super::mapped_images::give_images_to;
-use super::{dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork};
+use super::{databases, dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork};
 use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
@@ -142,6 +142,7 @@ fn prepare_dump(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
         .into_iter()
         .try_for_each(refuse_traced_thread)?;
     record_locks::save(&record_locks::list(&pids), &target.images)?;
+    databases::save(&pids, &target.images)?;
     let freezer = match target.cgroups.v1_freezer_dir(&target.record.cgroup) {
         Some(cgroup) => CriuFreezer::start(&cgroup, target.bundle.join("criu-freezer"))?,
         None => None,

@@ -6,12 +6,14 @@
 mod criu;
 mod criu_freezer;
 mod criu_log;
+mod databases;
 mod dev_tty;
 mod dump;
 mod image_size;
 mod inotify_paths;
 mod link_remaps;
 mod mapped_images;
+mod memory_scan;
 mod names_aside;
 mod ptrace;
 mod record_locks;

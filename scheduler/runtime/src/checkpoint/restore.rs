@@ -4,7 +4,7 @@ use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::mapped_images::MappedImages;
 use super::ptrace::StoppedThreads;
 use super::record_locks::{self, RecordLock};
-use super::{link_remaps, names_aside};
+use super::{databases, link_remaps, names_aside};
 use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
 use crate::files::write_script;
@@ -17,7 +17,8 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
     recreate_dir(&work)?;
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
     let locks = record_locks::load(&target.images)?;
-    let freezes_first = !locks.is_empty() || !conflicts.is_empty();
+    let open_databases = databases::load(&target.images)?;
+    let freezes_first = !locks.is_empty() || !conflicts.is_empty() || !open_databases.is_empty();
     if !conflicts.is_empty() {
         names_aside::move_names_aside(&target.bundle, conflicts).await?;
     }
@@ -47,6 +48,12 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
     };
     if freezes_first {
         names_aside::move_names_back(&target.bundle).await?;
+        let (cgroups, cgroup) = (target.cgroups.clone(), record.cgroup.clone());
+        blocking(move || {
+            cgroups.set_frozen(&cgroup, true)?;
+            databases::renumber(&open_databases, &cgroups.list_processes(&cgroup)?)
+        })
+        .await?;
         let target = target.clone();
         blocking(move || thaw_with_locks(&target, &locks)).await?;
     }

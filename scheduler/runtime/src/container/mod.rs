@@ -1,6 +1,7 @@
 //! The container of a sandbox: its root file system, cgroup, OCI configuration and the OCI runtime.
 
 pub(crate) mod cgroup;
+pub(crate) mod git_config;
 pub(crate) mod identity;
 pub(crate) mod oci_config;
 pub(crate) mod overlay;

@@ -9,6 +9,7 @@ pub(crate) mod processors;
 use crate::checkpoint::{self, CriuTarget, move_names_back};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
+use crate::container::git_config::write_git_config;
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
@@ -153,6 +154,7 @@ impl Runtime {
         key: &Key,
     ) -> Result<Created> {
         let create = async {
+            let is_new = fs::read_dir(&layers.upper).is_ok_and(|mut all| all.next().is_none());
             let record = self
                 .create_resources(name, spec, layers, UserNamespace::Host)
                 .await?;
@@ -160,7 +162,11 @@ impl Runtime {
             let (hostname, network) = (spec.hostname_or(name).to_owned(), spec.network);
             blocking(move || {
                 run_as_root_inside(ids, || {
-                    overlay::write_network_files(&root, &hostname, network)
+                    overlay::write_network_files(&root, &hostname, network)?;
+                    if is_new {
+                        write_git_config(&root).context(|| "cannot write /etc/gitconfig".into())?;
+                    }
+                    Ok(())
                 })
             })
             .await?;

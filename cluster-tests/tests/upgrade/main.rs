@@ -9,10 +9,10 @@ mod rolling;
 mod state;
 
 use serde_json::Value;
-use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::counter::ask_counter;
+use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
+use tidepool_cluster_tests::{StoreProcess, TestHost, issue_certificate, run_command};
 
 use crate::operator::Operator;
 use crate::state::WrittenState;
@@ -71,6 +71,39 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
         assert_eq!(ask_counter(&host, name), Some(next), "{name}");
         host.cli(["sandbox", "rm", name]).json();
     }
+}
+
+/// During a rolling upgrade, a sandbox can fail over to a host that still waits for its turn.
+#[test]
+fn host_of_the_last_release_restores_a_new_checkpoint_in_its_own_cgroup() {
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let (data, identity) = (dir.path().join("data"), dir.path().join("identity"));
+    let store = StoreProcess::start(&data, "127.0.0.1:0");
+    issue_certificate(&data, "host", &identity);
+    let options = [
+        "--store",
+        &store.addr,
+        "--store-identity",
+        identity.to_str().unwrap(),
+    ];
+    let mut new = TestHost::with_options(options.map(Into::into));
+    let mut old = new.start_second();
+    old.stop();
+    old.daemon_release = Some(Release::find(LAST));
+    old.start();
+    let id = id_of(&old.create("a"));
+    start_counter(&old, "a");
+    old.cli(["sandbox", "rm", "a"]).json();
+    new.stop();
+    let [from, to] = [&old, &new].map(|host| host.state().join("runtime"));
+    run_command("cp", &["-aT".as_ref(), from.as_os_str(), to.as_os_str()]);
+    new.start();
+    new.cli(["restore", "a"]).json();
+    assert_eq!(ask_counter(&new, "a"), Some(2));
+    new.cli(["sandbox", "rm", "a"]).json();
+    old.cli(["restore", "a"]).json();
+    assert_eq!(old.processes(&id).len(), 2);
+    assert_eq!(ask_counter(&old, "a"), Some(3));
 }
 
 #[test]

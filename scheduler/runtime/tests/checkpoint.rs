@@ -150,7 +150,7 @@ async fn images_without_mapped_ids_are_restored_and_hold_no_cgroups() {
     let after = "pgrep -c sleep; cat /dev/shm/f";
     let seen = run_through_restore(&host, "ramfs", start, "pgrep sleep", after).await;
     let found = common::sh(&format!(
-        "find {path} ! -user root; grep -rl {} {path}/cgroup.img; umount {path}",
+        "find {path} ! -user root; grep -rl {} {path}; umount {path}",
         host.cgroup_parent
     ));
     assert_eq!((seen.as_str(), found.trim()), ("1\nkept", ""));

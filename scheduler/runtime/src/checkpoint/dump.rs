@@ -3,7 +3,9 @@
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
 use super::mapped_images::give_images_to;
-use super::{databases, dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork};
+use super::{
+    cgroup_sets, databases, dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork,
+};
 use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
@@ -117,6 +119,7 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
     }
     let (layers, images) = (record.layers.clone(), target.images.clone());
     blocking(move || {
+        cgroup_sets::remove_cgroups(&images)?;
         // No id range may get into a checkpoint.
         give_images_to(&images, 0)?;
         link_remaps::save(&layers, &images)

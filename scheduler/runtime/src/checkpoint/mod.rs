@@ -3,6 +3,7 @@
 //! The OCI runtime runs CRIU, because it knows the container's mounts and cgroups. The modules
 //! beside `dump` and `restore` make up for what CRIU cannot do alone.
 
+mod cgroup_sets;
 mod criu;
 mod criu_freezer;
 mod criu_log;

@@ -275,7 +275,8 @@ pub(super) fn load_inspector(
         )
     })?;
     let fallbacks = inspector.fallbacks();
-    if !fallbacks.is_empty() {
+    // The report of a check has them already.
+    if !fallbacks.is_empty() && !config.check {
         tracing::info!(
             "probes: {} ({})",
             inspector.probe_set(),

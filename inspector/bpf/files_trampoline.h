@@ -4,7 +4,8 @@
 // directory; the device tells them apart. The functions are entered before the change is made, so
 // an event can be ahead of its change, as with the other sets.
 //
-// Needs Linux 6.6: before, some of the functions had other arguments.
+// Needs Linux 6.1: before, some of the functions had other arguments. The two hooks for ACLs exist
+// from 6.2 on, and the loader leaves them out before.
 #include "outside.h"
 
 #define MAY_WRITE 0x2
@@ -35,7 +36,7 @@ static __always_inline void log_inode(const struct inode *inode)
 #define DENTRY(n) log_inode(((const struct dentry *)ctx[n])->d_inode)
 #define FILE(n) log_inode(((const struct file *)ctx[n])->f_inode)
 
-// Names. A new file is found through its directory.
+// Names.
 ENTRY(security_inode_create) { INODE(0); return 0; }
 ENTRY(security_inode_symlink) { INODE(0); return 0; }
 ENTRY(security_inode_mkdir) { INODE(0); return 0; }
@@ -44,6 +45,10 @@ ENTRY(security_inode_rmdir) { INODE(0); return 0; }
 ENTRY(security_inode_unlink) { INODE(0); DENTRY(1); return 0; }
 ENTRY(security_inode_link) { DENTRY(0); INODE(1); return 0; }
 ENTRY(security_inode_rename) { INODE(0); DENTRY(1); INODE(2); DENTRY(3); return 0; }
+
+// A new inode gets its first name. File systems use one of these two; a look-up uses neither.
+ENTRY(d_instantiate) { INODE(1); return 0; }
+ENTRY(d_instantiate_new) { INODE(1); return 0; }
 
 // Attributes, truncation.
 ENTRY(security_inode_setattr) { DENTRY(1); return 0; }

@@ -112,7 +112,8 @@ static __always_inline struct sandbox *find_cell(u32 inum)
 }
 
 #if DIRECT
-// Levels that are read by plain loads. This needs the flexible array of levels of Linux 6.5.
+// Levels that are read by plain loads. This needs the flexible array of levels of Linux 6.5, which
+// later releases of 6.1 have too.
 #define NEAR 2
 
 // The verifier accepts a constant offset from a typed pointer.

@@ -25,9 +25,13 @@ enum owner {
 	UNKNOWN = -3,      // not found within the limits
 };
 
+// The next two functions are global, so the verifier checks each once instead of at every call and
+// in every round of a loop. A global function cannot take kernel pointers, only their addresses.
+
 // Finds the upper above one name: its cell, NO_UPPER or UNKNOWN.
-static __always_inline int find_upper_above(const struct dentry *dentry, u32 dev)
+__noinline int find_upper_above(u64 dentry_address, u32 dev)
 {
+	const struct dentry *dentry = (const struct dentry *)dentry_address;
 	const struct dentry *parent;
 	struct upper key = { .dev = dev };
 	u32 *found;
@@ -46,8 +50,9 @@ static __always_inline int find_upper_above(const struct dentry *dentry, u32 dev
 }
 
 // Finds the upper of an inode through at most `NAMES` of its names: its cell, or an `enum owner`.
-static __noinline int find_owner(const struct inode *inode, u32 dev)
+__noinline int find_owner(u64 inode_address, u32 dev)
 {
+	const struct inode *inode = (const struct inode *)inode_address;
 	const void *alias;
 	int at, unknown = 0;
 	u32 names, offset;
@@ -60,7 +65,7 @@ static __noinline int find_owner(const struct inode *inode, u32 dev)
 		return UNKNOWN;
 	alias = BPF_CORE_READ(inode, i_dentry.first);
 	for (names = 0; names < NAMES && alias; names++) {
-		at = find_upper_above(alias - offset, dev);
+		at = find_upper_above((u64)alias - offset, dev);
 		if (at >= 0)
 			return at;
 		if (at == UNKNOWN)
@@ -79,7 +84,20 @@ static __noinline int find_owner(const struct inode *inode, u32 dev)
 // The bit of a device in `devices`. A shared bit only costs needless searches.
 static __always_inline u32 device_bit(u32 dev)
 {
-	return (dev & 0xfff) | (dev >> 20 & 7) << 12;
+	u32 bit = (dev & 0xfff) | (dev >> 20 & 7) << 12;
+
+	// The verifier of Linux 6.1 loses the bound at the `|`. The barrier keeps the mask in the code.
+	asm volatile("" : "+r"(bit));
+	return bit & 0x7fff;
+}
+
+// The address of a kernel object as a number. After a cast, the verifier would still see a pointer.
+static __always_inline u64 address_of(const void *object)
+{
+	u64 address = 0;
+
+	bpf_probe_read_kernel(&address, sizeof(address), &object);
+	return address;
 }
 
 static __always_inline void log_host_write(struct task_struct *task, const struct inode *inode, u32 dev)
@@ -106,7 +124,7 @@ static __always_inline void log_host_write(struct task_struct *task, const struc
 	word = *(volatile u64 *)&outside->generation << 32 | (u32)ino;
 	if (is_known_dev && *(volatile u64 *)&outside->known[ino & (KNOWN - 1)] == word && !(ino >> 32))
 		return;
-	at = find_owner(inode, dev);
+	at = find_owner(address_of(inode), dev);
 	now = bpf_ktime_get_ns();
 	switch (at) {
 	case NO_UPPER:

@@ -15,9 +15,9 @@ pub enum InspectorError {
     Unsupported {
         /// The missing feature or permission, as a sentence.
         what: String,
-        /// The loader's own error.
+        /// The loader's own error, if there was one.
         #[source]
-        source: Box<dyn Error + Send + Sync>,
+        source: Option<Box<dyn Error + Send + Sync>>,
     },
     /// The embedded eBPF object lacks a program or map that this library expects.
     #[error("the embedded eBPF object lacks {0}; rebuild tidepool-inspector")]
@@ -93,9 +93,30 @@ impl InspectorError {
         };
         Self::Unsupported {
             what: what.to_owned(),
-            source: Box::new(e),
+            source: Some(Box::new(e)),
         }
     }
+
+    /// The kernel lacks something, and no error of a call says more than `what`.
+    pub(crate) fn lacking(what: String) -> Self {
+        Self::Unsupported { what, source: None }
+    }
+
+    /// The reason why a probe set cannot be used, in one line.
+    pub(crate) fn describe_briefly(&self) -> String {
+        let text = match self {
+            Self::Unsupported { what, source } => match source.as_deref() {
+                Some(source) => format!("{what}: {}", find_root_cause(source)),
+                None => what.clone(),
+            },
+            other => describe_chain(other),
+        };
+        text.lines().next().unwrap_or_default().to_owned()
+    }
+}
+
+fn find_root_cause<'a>(e: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    e.source().map_or(e, find_root_cause)
 }
 
 /// The error number of the first `io::Error` in a chain of errors, if it has one.

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::ebpf::loader::load_probe_set;
+use crate::ebpf::loader::Loader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
 use crate::effects::{Effects, Mark, SandboxSlot, Target};
-use crate::error::{InspectorError, describe_chain};
+use crate::error::InspectorError;
 use crate::files::mappings::{SharedMapping, shared_writable_mappings};
 use crate::processes::tasks::TaskTable;
 use crate::registry::{Activity, Registry, lock};
@@ -39,6 +39,7 @@ impl Inspector {
     /// [`InspectorError::Unsupported`] if the chosen probe set cannot be used. Without a choice
     /// this never happens, since [`ProbeSet::Walk`] needs nothing.
     pub fn load(options: &InspectorOptions) -> Result<Self, InspectorError> {
+        let mut loader = Loader::new(options);
         let mut fallbacks = Vec::new();
         for set in ProbeSet::ALL {
             if options.probe_set.is_some_and(|wanted| wanted != set) {
@@ -46,12 +47,12 @@ impl Inspector {
             }
             let probes = match set {
                 ProbeSet::Walk => None,
-                _ => match load_probe_set(set, options) {
+                _ => match loader.load_probe_set(set) {
                     Ok(probes) => Some(probes),
                     Err(e) if options.probe_set.is_some() => return Err(e),
                     Err(e) => {
-                        let reason = describe_chain(&e);
-                        tracing::info!(
+                        let reason = e.describe_briefly();
+                        tracing::debug!(
                             %set, error = %reason,
                             "cannot use probe set, trying the next one"
                         );
@@ -81,7 +82,7 @@ impl Inspector {
         self.lock().probe_set()
     }
 
-    /// Why better probe sets are not in use, one sentence each.
+    /// Why better probe sets are not in use, one line each.
     #[must_use]
     pub fn fallbacks(&self) -> Vec<String> {
         self.fallbacks.clone()

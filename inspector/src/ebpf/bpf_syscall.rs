@@ -1,15 +1,22 @@
-//! Commands of bpf(2) that aya does not offer: counting skipped runs, and an iterator over one
-//! task. `probes` calls them.
+//! Commands of bpf(2) that aya does not offer: counting skipped runs, an iterator over one task,
+//! and a trial of trampolines. `probes` and `loader` call them.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+use aya_obj::generated::bpf_attr;
+
+const BPF_PROG_LOAD: libc::c_long = 5;
 const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
 const BPF_LINK_CREATE: libc::c_long = 28;
 const BPF_ITER_CREATE: libc::c_long = 33;
 /// `BPF_TRACE_ITER` of `enum bpf_attach_type`.
 const TRACE_ITER: u32 = 28;
+/// `BPF_TRACE_FENTRY` of `enum bpf_attach_type`.
+const TRACE_FENTRY: u32 = 24;
+/// `BPF_PROG_TYPE_TRACING` of `enum bpf_prog_type`.
+const PROG_TYPE_TRACING: u32 = 26;
 
 /// The member of `union bpf_attr` for info commands.
 #[repr(C)]
@@ -105,6 +112,28 @@ pub(crate) fn run_iterator(link: BorrowedFd<'_>) -> io::Result<File> {
     let fd = unsafe { bpf(BPF_ITER_CREATE, &raw mut attr) }?;
     // SAFETY: a new descriptor that nothing else owns.
     Ok(unsafe { File::from_raw_fd(fd) })
+}
+
+/// Loads and drops an empty program for the entry of the kernel function with this BTF id.
+///
+/// # Errors
+/// The kernel's error, which is `EPERM` if it forbids trampolines.
+pub(crate) fn try_trampoline(function: u32) -> io::Result<()> {
+    // r0 = 0; exit
+    let code: [[u8; 8]; 2] = [[0xb7, 0, 0, 0, 0, 0, 0, 0], [0x95, 0, 0, 0, 0, 0, 0, 0]];
+    // SAFETY: the union holds only integers.
+    let mut attr: bpf_attr = unsafe { std::mem::zeroed() };
+    attr.__bindgen_anon_3.prog_type = PROG_TYPE_TRACING;
+    attr.__bindgen_anon_3.expected_attach_type = TRACE_FENTRY;
+    attr.__bindgen_anon_3.attach_btf_id = function;
+    attr.__bindgen_anon_3.insn_cnt = 2;
+    attr.__bindgen_anon_3.insns = code.as_ptr() as u64;
+    attr.__bindgen_anon_3.license = c"Dual MIT/GPL".as_ptr() as u64;
+    // SAFETY: `code` has `insn_cnt` instructions and outlives the call.
+    let fd = unsafe { bpf(BPF_PROG_LOAD, &raw mut attr) }?;
+    // SAFETY: a new descriptor that nothing else owns.
+    drop(unsafe { OwnedFd::from_raw_fd(fd) });
+    Ok(())
 }
 
 /// Calls bpf(2).

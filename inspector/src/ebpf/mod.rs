@@ -6,6 +6,7 @@
 
 mod bpf_syscall;
 pub(crate) mod host_writes;
+mod kernel_types;
 pub(crate) mod loader;
 pub(crate) mod log_reader;
 mod mapped_array;

@@ -11,11 +11,11 @@ pub enum ProbeSet {
     Ctime,
     /// eBPF on ext4 tracepoints. Reports dirty inodes, on ext4 only. Needs Linux 6.2 or newer.
     Ext4,
-    /// eBPF on VFS and security functions. Reports dirty inodes on any file system. Needs Linux 6.6
+    /// eBPF on VFS and security functions. Reports dirty inodes on any file system. Needs Linux 6.1
     /// or newer, with eBPF trampolines allowed.
     Trampoline,
     /// eBPF on system calls. Reports only whether files may have changed, not which. Needs Linux
-    /// 6.5 or newer on x86-64.
+    /// 6.5 or newer, or a recent 6.1, on x86-64.
     Syscalls,
     /// No eBPF. Every reading reports that any file may have changed. Tasks are read from `/proc`.
     Walk,

@@ -11,8 +11,8 @@ use tidepool_inspector::{
 };
 use tidepool_inspector_testing::create_scratch_dir;
 
-use crate::cases::{CASES, Case};
-use crate::sandbox::{Watched, inode, start_sandbox};
+use crate::cases::Case;
+use crate::sandbox::{Watched, inode, list_possible_cases, start_sandbox};
 use crate::sets::with_each_inode_set;
 
 pub(crate) fn every_operation_dirties_its_path() -> Result<()> {
@@ -29,15 +29,14 @@ pub(crate) fn inodes_of(files: &FileEffects) -> Option<HashSet<u64>> {
 /// Runs every case with one probe set that names inodes.
 pub(crate) fn check_every_operation(options: &InspectorOptions) -> Result<()> {
     let mut watched = Watched::start(options)?;
-    let failures: Vec<String> = CASES
-        .iter()
+    let failures: Vec<String> = list_possible_cases()
         .filter_map(|case| {
             check_operation(&mut watched, case)
                 .err()
                 .map(|e| format!("{}: {e:?}", case.name))
         })
         .collect();
-    println!("{} operations", CASES.len());
+    println!("{} operations", list_possible_cases().count());
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())
 }

@@ -14,7 +14,7 @@ use tidepool_inspector::{
 };
 use tidepool_inspector_testing::{HANG_TIMEOUT, TestSandbox, create_scratch_dir};
 
-use crate::cases::CASES;
+use crate::cases::{CASES, Case};
 
 /// Starts a sandbox with the files of all cases in its lower layer.
 pub(crate) fn start_sandbox() -> Result<TestSandbox> {
@@ -147,9 +147,20 @@ fn paths_by_inode(upper: &Path) -> Result<HashMap<u64, Vec<String>>> {
 /// Whether the kernel has multigrain time stamps (6.13): after a stat, the next change of a file
 /// gets a new change time even within the same clock tick.
 fn has_multigrain_stamps() -> bool {
+    is_linux_at_least(6, 13)
+}
+
+/// The cases that a sandbox can run on this kernel. An overlay has `O_TMPFILE` from Linux 6.10.
+pub(crate) fn list_possible_cases() -> impl Iterator<Item = &'static Case> {
+    let has_tmpfile = is_linux_at_least(6, 10);
+    let is_possible = move |case: &&Case| has_tmpfile || !case.name.starts_with("tmpfile");
+    CASES.iter().filter(is_possible)
+}
+
+pub(crate) fn is_linux_at_least(major: u32, minor: u32) -> bool {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut parts = release.split('.').map_while(|p| p.parse::<u32>().ok());
-    (parts.next(), parts.next()) >= (Some(6), Some(13))
+    (parts.next(), parts.next()) >= (Some(major), Some(minor))
 }
 
 /// The inode of a path, without following a symbolic link.

@@ -5,9 +5,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use tidepool_inspector::{FileEffects, Inspector, InspectorError, InspectorOptions, ProbeSet};
 
-use crate::cases::CASES;
 use crate::files::{check_every_operation, inodes_of};
-use crate::sandbox::{Watched, inode, start_sandbox};
+use crate::sandbox::{Watched, inode, is_linux_at_least, list_possible_cases, start_sandbox};
 
 fn only(set: ProbeSet) -> InspectorOptions {
     InspectorOptions {
@@ -17,7 +16,12 @@ fn only(set: ProbeSet) -> InspectorOptions {
 }
 
 /// Runs a test with the probe sets `ctime` and `ext4`, and with `ext4` as old kernels get it.
+///
+/// On a kernel that is too old for `ctime`, it runs the test with the set that a host would choose.
 pub(crate) fn with_each_inode_set(test: impl Fn(&InspectorOptions) -> Result<()>) -> Result<()> {
+    if !is_linux_at_least(6, 13) {
+        return test(&InspectorOptions::default());
+    }
     for (set, plainest_form) in [
         (ProbeSet::Ctime, false),
         (ProbeSet::Ext4, false),
@@ -52,7 +56,7 @@ pub(crate) fn syscalls_set_reports_possible_changes() -> Result<()> {
     // Something may have been mapped before the first reading.
     watched.take()?;
     let mut failures = Vec::new();
-    for case in CASES {
+    for case in list_possible_cases() {
         // A mapping or an io_uring would make all later readings report `Everything`.
         // `syscalls_set_reports_mapped_files` tests them.
         if ["mapping", "store", "io_uring"]

@@ -1,0 +1,119 @@
+# shellcheck shell=bash
+# The steps of the guest test. `main` runs each in a subshell that ends at the first failed command.
+
+# shellcheck source=cluster-tests/guests/inside/keeper.sh
+. /input/inside/keeper.sh
+
+# Far longer than any wait for an event. Ends a hang.
+HANG_SECONDS=600
+SCREEN_LINES=24
+SCREEN_COLUMNS=80
+
+# expect_equal SUBJECT EXPECTED ACTUAL
+expect_equal() {
+    [ "$2" != "$3" ] || return 0
+    echo "$1: expected '$2', found '$3'" >&2
+    return 1
+}
+
+# read_field NAME: prints the first string or number of this name in the JSON on stdin.
+read_field() { grep --only-matching --perl-regexp "\"$1\": *\"?\\K[^\",}]*" | sed -n 1p; }
+
+read_daemon_pid() { systemctl show --property MainPID --value tidepool-host; }
+
+report_probe_set() {
+    local status
+    status="$(tidepool status --json)"
+    echo "$status"
+    echo "@probe_set $(read_field probe_set <<<"$status")"
+}
+
+# The disk comes from the oldest kernel, which shut down while the keeper ran.
+step_upgrade() {
+    wait_for_keeper
+    check_word
+}
+
+# Returns the disk of the oldest kernel to the state of a server that never had Tidepool.
+step_uninstall() {
+    tidepool sandbox rm keeper
+    dpkg --purge tidepool
+    rm -rf /var/lib/tidepool /root/session "$WORD_FILE"
+}
+
+step_install() {
+    expect_equal "the file system of cgroups" cgroup2fs "$(stat -f -c %T /sys/fs/cgroup)"
+    dpkg --install /input/tidepool.deb
+    systemctl is-active tidepool-host
+    report_probe_set
+}
+
+step_check() {
+    local output status=0
+    output="$(tidepool-host --check 2>&1)" || status=$?
+    echo "$output"
+    expect_equal "the exit status" 0 "$status"
+    [ "$(fold --width "$SCREEN_COLUMNS" <<<"$output" | wc -l)" -le "$SCREEN_LINES" ]
+}
+
+step_session() {
+    mkdir session
+    cd session || return
+    cp -a /input/debian .
+    bash -e -v /input/session.sh
+    expect_equal "the copied file" hello "$(<note)"
+    expect_equal "the file from the fork's server" hello "$(
+        tidepool exec copy -- bash -c 'exec 3<>/dev/tcp/127.0.0.1/8000 &&
+            printf "GET /root/note HTTP/1.0\r\n\r\n" >&3 && cat <&3' | tail -n 1
+    )"
+    tidepool sandbox rm copy
+}
+
+step_restart() {
+    local daemon keeper
+    start_keeper
+    daemon="$(read_daemon_pid)"
+    keeper="$(find_keeper_pid)"
+    systemctl restart tidepool-host
+    [ "$(read_daemon_pid)" != "$daemon" ]
+    expect_equal "the keeper's pid" "$keeper" "$(find_keeper_pid)"
+    check_word
+}
+
+# The last step of the first boot.
+step_remember() {
+    start_keeper
+    change_word_without_turn
+}
+
+# The first step of the second boot.
+step_reboot() {
+    systemctl is-active tidepool-host
+    report_probe_set
+    wait_for_keeper
+    check_word
+    tidepool sandbox rm keeper
+}
+
+step_fuzz() {
+    local result
+    # These seeds add writes by the host, busy processes, IPC objects and mounts, in turn.
+    result="$(/input/tidepool-effect-fuzz --seeds 1..6 --turns 40 --json)" || {
+        echo "$result"
+        return 1
+    }
+    echo "$result"
+    echo "@probe_set $(read_field probe_set <<<"$result")"
+    expect_equal "the fuzzer's turns" 200 "$(read_field turns <<<"$result")"
+    expect_equal "the missed changes" 0 "$(read_field missed <<<"$result")"
+}
+
+# The inspector's own tests of changed files. Many build machines cannot run them with trampolines.
+step_effects() {
+    /input/effects every_operation reading_dirties _rearm overflow_ host_write file_moved
+}
+
+# For debugging: a root shell on the third serial port, until it exits.
+step_shell() {
+    setsid --ctty --wait bash -i <>/dev/ttyS2 >&0 2>&0 || true
+}

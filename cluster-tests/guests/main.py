@@ -1,0 +1,92 @@
+"""`ops/test --guests`: tests the package on Debian's stock kernels. See docs/kernels.md."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from machine import Machine
+from plan import DEFAULT_STEPS, OLDEST, PROBE_SETS, STEPS
+from suite import Suite
+
+HERE = Path(__file__).resolve().parent
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="ops/test --guests",
+        description="Tests the package on Debian's stock kernels, in emulated machines.",
+        epilog="TIDEPOOL_DEB names a package to test. Without it, ops/package builds one.",
+    )
+    suites = list(PROBE_SETS)
+    parser.add_argument("--kernels", nargs="+", choices=suites, default=suites, help="default: all")
+    parser.add_argument("--steps", nargs="+", choices=STEPS, help="default: the first six")
+    parser.add_argument(
+        "--jobs", type=int, choices=[1, 2, 3], default=2, help="guests at a time; default: 2"
+    )
+    parser.add_argument("--logs", type=Path, help="keep the logs there, also after a success")
+    arguments = parser.parse_args()
+    arguments.kernels = [suite for suite in suites if suite in arguments.kernels]
+    can_upgrade = OLDEST in arguments.kernels and len(arguments.kernels) > 1
+    if arguments.steps is None:
+        arguments.steps = [step for step in DEFAULT_STEPS if step != "upgrade" or can_upgrade]
+    elif "upgrade" in arguments.steps and not can_upgrade:
+        parser.error(f"the step upgrade needs {OLDEST} and a newer kernel")
+    return arguments
+
+
+def make(script: str, *arguments: str) -> Path:
+    """Runs a make-* script of this directory, and returns the path that it prints."""
+    output = subprocess.check_output([HERE / f"make-{script}", *arguments], text=True)
+    return Path(output.strip())
+
+
+def run_guests(arguments: argparse.Namespace, disks: Path, logs: Path) -> dict[str, object]:
+    input_disk = make("input", str(disks), *arguments.steps)
+    qemu = make("qemu")
+    machines = {
+        suite: Machine(qemu, make("kernel", suite), disks / suite, input_disk)
+        for suite in arguments.kernels
+    }
+    fresh_disk = make("system") / "disk"
+    print(f"guests: the logs are in {logs}", file=sys.stderr)
+    suite = Suite(machines, arguments.steps, logs)
+    began = time.monotonic()
+    asyncio.run(suite.run(fresh_disk, arguments.jobs))
+    return {**suite.summarize(), "seconds": round(time.monotonic() - began)}
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    # Unwinding ends the guests and removes their disks.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    logs: Path = arguments.logs or Path(tempfile.mkdtemp(prefix="tidepool-guest-logs."))
+    logs.mkdir(parents=True, exist_ok=True)
+    passed = False
+    try:
+        # The disks take gigabytes, and /tmp may be in memory.
+        with tempfile.TemporaryDirectory(prefix="tidepool-guests.", dir="/var/tmp") as disks:
+            summary = run_guests(arguments, Path(disks), logs)
+        print(json.dumps(summary))
+        passed = bool(summary["passed"])
+    except subprocess.CalledProcessError as error:
+        print(f"error: cannot prepare the guests: {error}", file=sys.stderr)
+    except KeyboardInterrupt:
+        print("interrupted", file=sys.stderr)
+        return 130
+    finally:
+        if arguments.logs is None and (passed or not any(logs.iterdir())):
+            shutil.rmtree(logs)
+    return 0 if passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,28 @@
+"""Decides which steps run in which boot of a kernel. `inside/steps.sh` has the steps themselves."""
+
+from __future__ import annotations
+
+# The Debian suites, oldest first, and the probe set that the daemon has to choose on their kernels.
+PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
+OLDEST = next(iter(PROBE_SETS))
+DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "fuzz"]
+STEPS = [*DEFAULT_STEPS, "effects", "shell"]
+
+
+def continues_oldest(suite: str, chosen: list[str]) -> bool:
+    """Whether the kernel boots the disk that the first boot of the oldest kernel leaves."""
+    return "upgrade" in chosen and suite != OLDEST
+
+
+def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
+    """Returns the steps of each boot: one boot, and a second one for `reboot`."""
+    first: list[str] = [step for step in ("check", "session", "restart") if step in chosen]
+    if "reboot" in chosen or ("upgrade" in chosen and suite == OLDEST):
+        first.append("remember")
+    if first or "shell" in chosen:
+        first.insert(0, "install")
+    if continues_oldest(suite, chosen):
+        first = ["upgrade", *(["uninstall", *first] if first else [])]
+    # The newer kernels wait for the first boot of the oldest, so the long fuzzer comes last.
+    last: list[str] = [step for step in ("fuzz", "effects", "shell") if step in chosen]
+    return [first, ["reboot", *last]] if "reboot" in chosen else [first + last]

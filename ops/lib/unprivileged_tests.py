@@ -26,10 +26,12 @@ PRIVILEGED = [
     "scheduler/fs:edits",
     "scheduler/fs:images",
     "scheduler/fs:overlay",
+    "scheduler/fs:paths",
     "scheduler/fs:roundtrip",
     "scheduler/runtime:*",
     "store/node:disk",
 ]
+PRIVILEGED_UNIT_TESTS = ["write_to_memory_of_another_process_is_reported"]
 
 
 def label_target(package: Path, name: str) -> str:
@@ -61,6 +63,7 @@ def run_cargo(options: list[str]) -> None:
     # Never by package: cargo compiles dependencies again for another choice of packages.
     command = ["cargo", "test", "--workspace", f"--config=target.'cfg(all())'.runner={runner}"]
     command += ["--lib", "--bins", *(f"--test={name}" for name in sorted(names)), *options]
+    command += ["--", *(f"--skip={name}" for name in PRIVILEGED_UNIT_TESTS)]
     os.execvpe("cargo", command, {**os.environ, "TIDEPOOL_SKIPPED_TESTS": " ".join(skipped)})
 
 

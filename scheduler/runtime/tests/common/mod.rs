@@ -37,6 +37,7 @@ const PROGRAMS: &[&str] = &[
     "ls",
     "mkdir",
     "mv",
+    "pgrep",
     "ps",
     "python3",
     "pwd",

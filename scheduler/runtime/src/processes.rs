@@ -124,6 +124,15 @@ pub(crate) fn list_threads(pids: &[i32]) -> Vec<i32> {
     threads
 }
 
+/// Returns the thread under which `/proc` shows the memory and the files of a process: its main
+/// thread, or the oldest other one if that has ended.
+pub(crate) fn find_living_thread(pid: i32) -> i32 {
+    if !has_ended(pid) {
+        return pid;
+    }
+    list_threads(&[pid]).first().copied().unwrap_or(pid)
+}
+
 /// Returns whether a process holds nothing any more. A zombie counts: only its parent can reap it.
 pub(crate) fn has_ended(pid: i32) -> bool {
     let state = read_task_state(Path::new(&format!("/proc/{pid}")));
@@ -224,7 +233,7 @@ fn parse_mapping(line: &[u8]) -> Option<MappedFile> {
 
 /// Lists the files that a process holds. Fails if the process has ended or cannot be read.
 pub fn open_files(pid: i32) -> io::Result<Vec<HeldFile>> {
-    let mut held = Vec::new();
+    let (pid, mut held) = (find_living_thread(pid), Vec::new());
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let Some(fd) = entry?.file_name().to_str().and_then(|n| n.parse().ok()) else {
             continue;

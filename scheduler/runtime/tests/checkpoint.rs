@@ -295,7 +295,7 @@ assert watch.poll(120)";
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restored_terminal_stays_open_and_tcp_connection_closes() {
+async fn restored_terminal_stays_open_and_tcp_connection_to_the_host_closes() {
     let host = Host::new().await;
     let (name, client) = host.sandbox("terminal").await;
     let shell = JobRequest {
@@ -310,11 +310,12 @@ async fn restored_terminal_stays_open_and_tcp_connection_closes() {
         .await
         .expect("typed");
     eventually(&client, "test -e /tmp/ready").await;
+    let server = host.runtime.listen_inside(&name, 9001).await;
+    let _server = server.expect("listening");
     exec(
         &client,
         "python3 -c '
 import socket
-server = socket.create_server((\"127.0.0.1\", 9001))
 client = socket.create_connection((\"127.0.0.1\", 9001))
 open(\"/tmp/up\", \"w\").close()
 print(\"got\", client.recv(10), flush=True)

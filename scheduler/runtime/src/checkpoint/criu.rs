@@ -11,13 +11,13 @@ use crate::record::Record;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// - `tcp-close`: a restored sandbox finds its TCP connections closed, because their other ends are
-///   gone. The running sandbox keeps them.
+/// - `tcp-close`: CRIU restores TCP connections as closed, and `tcp` rebuilds the inner ones. The
+///   running sandbox keeps all of them.
 /// - `file-locks`: without it, every process that uses a database fails the dump.
 /// - `link-remap`, `ghost-limit`: dump open files that have lost their name.
 /// - `force-irmap`: finds watched files again by name.
 /// - `network-lock skip`: nothing needs protection from packets, because connections are closed.
-/// - `skip-in-flight`: drops connections that nobody has accepted yet; clients connect again.
+/// - `skip-in-flight`: ignores connections that nobody has accepted yet; `tcp` saves inner ones.
 const CRIU_OPTIONS: &str = "\
 tcp-close
 file-locks

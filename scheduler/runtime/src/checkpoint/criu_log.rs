@@ -30,6 +30,14 @@ const EXPLANATIONS: &[(&[&str], &str)] = &[
         "a process holds a unix socket whose other end is outside the sandbox",
     ),
     (
+        &["unix: Unable too cut"],
+        "the relative address of a unix socket is not the end of its path; bind an absolute one",
+    ),
+    (
+        &["Can't dump that handle"],
+        "a process watches a file that has no name any more",
+    ),
+    (
         &["inotify"],
         "a process watches files whose names cannot be found",
     ),

@@ -7,7 +7,7 @@
 use super::memory_scan::{ProcessMemory, WordPair};
 use crate::error::{Context, Result};
 use crate::files::{read_json, write_atomically};
-use crate::processes::{Process, read_process};
+use crate::processes::{Process, find_living_thread, read_process};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -47,7 +47,7 @@ pub(super) fn save(host_pids: &[i32], images: &Path) -> Result<()> {
 }
 
 fn list_databases(process: &Process) -> Vec<OpenDatabase> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", process.pid));
+    let entries = fs::read_dir(format!("/proc/{}/fd", find_living_thread(process.pid)));
     let describe = |entry: fs::DirEntry| {
         let fd = entry.file_name().to_str()?.parse().ok()?;
         let file = fs::metadata(entry.path()).ok()?;

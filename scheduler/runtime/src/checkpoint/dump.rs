@@ -2,14 +2,17 @@
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
+use super::frozen_sandbox::FrozenSandbox;
 use super::mapped_images::give_images_to;
-use super::{
-    cgroup_sets, databases, dev_tty, inotify_paths, link_remaps, names_aside, record_locks, vfork,
-};
-use crate::container::runc::CriuRun;
-use crate::error::{Result, SandboxError, blocking};
+use super::survey::Survey;
+use super::{cgroup_sets, databases, dev_tty, link_remaps, names_aside, record_locks, tcp, vfork};
+use crate::container::cgroup::Cgroups;
+use crate::container::runc::{Cover, CriuRun};
+use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
 use crate::processes::{find_field, list_threads, read_lossy};
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 /// Dumps all processes into `target.images`. A user's file that has a name which CRIU needs gets
@@ -20,6 +23,22 @@ pub(crate) async fn dump_processes(target: &CriuTarget) -> Result<()> {
     dumped
 }
 
+/// Puts right what a daemon that died during a dump has left in a frozen sandbox.
+pub(crate) async fn undo_interrupted_dump(
+    bundle: &Path,
+    cgroups: &Cgroups,
+    cgroup: &str,
+) -> Result<()> {
+    names_aside::move_names_back(&bundle.join(WORK_DIR)).await?;
+    names_aside::move_names_back(bundle).await?;
+    let read_sandbox =
+        || FrozenSandbox::read(&cgroups.list_processes(cgroup).map_err(io::Error::other)?);
+    tcp::reset_interrupted(bundle, read_sandbox)
+        .context(|| "cannot reset the connections of an interrupted dump".into())
+}
+
+/// CRIU's work directory in the bundle. It also has the note of sockets that are renamed.
+const WORK_DIR: &str = "dump";
 /// CRIU's words for a signal that reached a process just before CRIU could block it.
 const INTERRUPTED: &str = "task interruption";
 /// Limit of retries after a signal interrupted a dump.
@@ -90,19 +109,38 @@ async fn replace_dev_tty(target: &CriuTarget) -> Result<()> {
 }
 
 async fn run_dump(target: &CriuTarget) -> Result<()> {
-    let work = target.bundle.join("dump");
+    let work = target.bundle.join(WORK_DIR);
+    names_aside::move_names_back(&work).await?;
     recreate_dir(&work)?;
     let owned_target = target.clone();
-    // Serves CRIU the list of threads until it is dropped.
-    let _freezer = blocking(move || prepare_dump(&owned_target)).await?;
+    // The freezer serves CRIU the list of threads until it is dropped.
+    let (survey, _freezer) = blocking(move || prepare_dump(&owned_target)).await?;
+    let dumped = match names_aside::move_names(&work, survey.renames().to_vec()).await {
+        Ok(()) => run_criu(target, &work, survey.covers()).await,
+        failed => failed,
+    };
+    names_aside::move_names_back(&work).await?;
+    let (layers, images) = (target.record.layers.clone(), target.images.clone());
+    blocking(move || {
+        dumped?;
+        cgroup_sets::remove_cgroups(&images)?;
+        // No id range may get into a checkpoint.
+        give_images_to(&images, 0)?;
+        link_remaps::save(&layers, &images)?;
+        survey.finish()
+    })
+    .await
+}
+
+async fn run_criu(target: &CriuTarget, work: &Path, covers: &[Cover]) -> Result<()> {
     let record = &target.record;
     let criu = CriuRun {
         images: &target.images,
-        work: &work,
+        work,
         time_limit: record.criu_timeout,
     };
     let dumped = tokio::select! {
-        dumped = target.runc.checkpoint(record, &target.bundle, criu) => dumped,
+        dumped = target.runc.checkpoint(record, &target.bundle, criu, covers) => dumped,
         () = wait_for_death(target) => {
             return Err(SandboxError::Dump {
                 reason: "its processes were killed meanwhile".into(),
@@ -117,14 +155,7 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
             log: failure.log,
         });
     }
-    let (layers, images) = (record.layers.clone(), target.images.clone());
-    blocking(move || {
-        cgroup_sets::remove_cgroups(&images)?;
-        // No id range may get into a checkpoint.
-        give_images_to(&images, 0)?;
-        link_remaps::save(&layers, &images)
-    })
-    .await
+    Ok(())
 }
 
 /// Waits until a sandbox has no process left. If its processes are killed during a dump, they
@@ -136,9 +167,9 @@ async fn wait_for_death(target: &CriuTarget) {
     }
 }
 
-/// Refuses processes that cannot be dumped, saves their record locks, and configures CRIU.
-/// Returns `None` if CRIU can use the real freezer cgroup.
-fn prepare_dump(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
+/// Refuses processes that cannot be dumped, saves what CRIU would lose, and configures CRIU.
+/// Returns no freezer if CRIU can use the real freezer cgroup.
+fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;
     list_threads(&pids)
@@ -146,24 +177,22 @@ fn prepare_dump(target: &CriuTarget) -> Result<Option<CriuFreezer>> {
         .try_for_each(refuse_traced_thread)?;
     record_locks::save(&record_locks::list(&pids), &target.images)?;
     databases::save(&pids, &target.images)?;
+    let survey = Survey::take(target, &pids, &target.bundle.join(WORK_DIR))?;
     let freezer = match target.cgroups.v1_freezer_dir(&target.record.cgroup) {
         Some(cgroup) => CriuFreezer::start(&cgroup, target.bundle.join("criu-freezer"))?,
         None => None,
     };
-    write_dump_config(target, &pids, freezer.as_ref())?;
-    Ok(freezer)
+    write_dump_config(target, &survey, freezer.as_ref())?;
+    Ok((survey, freezer))
 }
 
 fn write_dump_config(
     target: &CriuTarget,
-    pids: &[i32],
+    survey: &Survey,
     freezer: Option<&CriuFreezer>,
 ) -> Result<()> {
     let layers = &target.record.layers;
-    let mut config = String::new();
-    for path in inotify_paths::find(pids, &layers.merged)? {
-        config.push_str(&format!("irmap-scan-path {}\n", path.display()));
-    }
+    let mut config = survey.config.clone();
     let script = target.bundle.join("at-dump.sh");
     link_remaps::write_dump_script(&script, layers, &target.images)?;
     config.push_str(&format!("action-script {}\n", script.display()));

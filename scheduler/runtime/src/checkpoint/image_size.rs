@@ -3,9 +3,11 @@
 //! CRIU writes the pages of each process, even those that processes share after a fork. So the
 //! images of a sandbox can be much larger than its memory.
 
+use super::frozen_sandbox::FrozenSandbox;
+use super::tcp::count_queued_bytes;
 use crate::container::cgroup::Cgroups;
 use crate::error::Result;
-use crate::processes::{find_deleted_files, find_field, read_lossy};
+use crate::processes::{find_deleted_files, find_field, find_living_thread, read_lossy};
 use std::collections::BTreeMap;
 
 /// Room for the descriptions of a process: its mappings, descriptors and threads.
@@ -16,15 +18,23 @@ const SANDBOX_BYTES: u64 = 8 << 20;
 /// Estimates the size of the images of all processes in a cgroup.
 pub(crate) fn estimate_images(cgroups: &Cgroups, cgroup: &str) -> Result<u64> {
     let pids = cgroups.list_processes(cgroup)?;
-    let own: u64 = pids.iter().map(|pid| read_own_memory(*pid)).sum();
+    let threads: Vec<i32> = pids.iter().map(|pid| find_living_thread(*pid)).collect();
+    let own: u64 = threads.iter().map(|pid| read_own_memory(*pid)).sum();
     let shared = cgroups.read_shared_memory(cgroup).unwrap_or_default();
     // CRIU copies deleted files that are still open, each once.
-    let deleted: BTreeMap<_, _> = pids
+    let deleted: BTreeMap<_, _> = threads
         .iter()
         .flat_map(|pid| find_deleted_files(*pid))
         .collect();
     let files = shared + deleted.values().sum::<u64>();
-    Ok(own + files + pids.len() as u64 * PROCESS_BYTES + SANDBOX_BYTES)
+    // The sandbox may run, and close a socket meanwhile.
+    let queued = FrozenSandbox::read(&pids).and_then(|sandbox| count_queued_bytes(&sandbox));
+    Ok(
+        own + files
+            + queued.unwrap_or_default()
+            + pids.len() as u64 * PROCESS_BYTES
+            + SANDBOX_BYTES,
+    )
 }
 
 /// Reads how much memory of a process belongs to no file.

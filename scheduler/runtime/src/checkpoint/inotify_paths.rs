@@ -1,50 +1,77 @@
 //! Paths of the files that processes watch by inotify.
 //!
 //! The kernel knows a watched file by its inode, and overlayfs cannot turn that back into a name.
-//! CRIU searches for the name if it knows where to look, so `dump` gives it these paths.
+//! `survey` finds the names and gives them to CRIU as its cache of such searches. Unlike CRIU's
+//! configuration, that file can hold any path.
 
-use crate::error::{Context, Result};
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use super::frozen_sandbox::{FrozenSandbox, kernel_device};
+use super::image_format::{Image, Message};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Directory entries to look at. Beyond that CRIU reports by itself that it finds no name.
 const MAX_ENTRIES: usize = 4_000_000;
+/// The cache in CRIU's work directory, and its magic numbers.
+const CACHE: &str = "irmap-cache";
+const CACHE_MAGIC: [u32; 2] = [0x5510_5940, 0x5700_4059];
 
 /// A watched inode: the device as the kernel numbers it, and the inode number.
-type Inode = (u64, u64);
+pub(super) type Inode = (u64, u64);
 
-/// Finds paths inside the sandbox at or below which CRIU should search for watched files.
-/// A path that CRIU's configuration cannot express is replaced by its nearest plain ancestor. If
-/// that is `/`, it is dropped, and CRIU may find no name.
-pub(super) fn find(pids: &[i32], root: &Path) -> Result<Vec<PathBuf>> {
-    let watched: BTreeSet<Inode> = pids.iter().flat_map(|pid| read_watches(*pid)).collect();
-    if watched.is_empty() {
-        return Ok(Vec::new());
+/// Writes the paths of watched files into CRIU's work directory, and returns lines for its
+/// configuration. `root` is the host's path of the sandbox's root; `removed` has paths that lead to
+/// removed directories.
+pub(super) fn write_cache(
+    sandbox: &FrozenSandbox,
+    root: &Path,
+    removed: &BTreeMap<Inode, PathBuf>,
+    work: &Path,
+) -> io::Result<&'static str> {
+    let mut watched = BTreeSet::new();
+    for inotify in &sandbox.inotifies {
+        let info = sandbox.read_fdinfo(*inotify)?;
+        watched.extend(info.lines().filter_map(parse_watch));
     }
-    find_below(root, watched)
+    if watched.is_empty() {
+        return Ok("");
+    }
+    let device = kernel_device(fs::metadata(root)?.dev());
+    let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
+    watched.retain(|inode| inode.0 == device && !removed.contains_key(inode));
+    let paths = find_below(root, watched)?;
+    let entries = paths.iter().chain(removed).map(|((device, inode), path)| {
+        let mut entry = Message::from_numbers(&[(1, *device), (2, *inode)]);
+        entry.set_bytes(3, path.as_os_str().as_bytes());
+        entry
+    });
+    let cache = Image {
+        magic: CACHE_MAGIC,
+        entries: entries.collect(),
+    };
+    fs::write(work.join(CACHE), cache.encode())?;
+    // `/dev` and `/dev/shm` are file systems of their own: let CRIU search them.
+    Ok(if watches_other_device {
+        "irmap-scan-path /dev\n"
+    } else {
+        ""
+    })
 }
 
-fn read_watches(pid: i32) -> Vec<Inode> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(format!("/proc/{pid}/fd"))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        if !fs::read_link(entry.path()).is_ok_and(|l| l.as_os_str() == "anon_inode:inotify") {
-            continue;
+/// Discards the events that the host's own work on files has caused in a restored sandbox.
+pub(super) fn discard_events(sandbox: &FrozenSandbox) -> io::Result<()> {
+    let mut buffer = vec![0; 64 << 10];
+    for inotify in &sandbox.inotifies {
+        let mut queue = fs::File::from(sandbox.duplicate(*inotify)?);
+        let mut waiting = rustix::io::ioctl_fionread(&queue)?;
+        while waiting > 0 {
+            waiting = waiting.saturating_sub(queue.read(&mut buffer)?.max(1) as u64);
         }
-        let Some(fd) = entry.file_name().to_str().map(str::to_owned) else {
-            continue;
-        };
-        let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
-        found.extend(info.lines().filter_map(parse_watch));
     }
-    found
+    Ok(())
 }
 
 /// Parses a line like `inotify wd:1 ino:9e7e sdev:800013 mask:...`, all in hexadecimal.
@@ -57,60 +84,44 @@ fn parse_watch(line: &str) -> Option<Inode> {
     Some((hex("sdev:")?, hex("ino:")?))
 }
 
-/// Converts a device number to the kernel's own encoding, which `fdinfo` shows.
-fn kernel_device(dev: u64) -> u64 {
-    (u64::from(libc::major(dev)) << 20) | u64::from(libc::minor(dev))
-}
-
-fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> Result<Vec<PathBuf>> {
-    let cannot_search = || format!("cannot search {} for watched files", root.display());
-    let top = fs::metadata(root).context(cannot_search)?;
-    let device = kernel_device(top.dev());
-    // CRIU finds the root by itself, and the walk below would search the whole tree for it.
-    watched.remove(&(device, top.ino()));
-    let mut paths = Vec::new();
-    let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
-    watched.retain(|(dev, _)| *dev == device);
+/// Finds the paths inside the sandbox of watched files.
+fn find_below(root: &Path, mut watched: BTreeSet<Inode>) -> io::Result<BTreeMap<Inode, PathBuf>> {
+    let mut paths = BTreeMap::new();
+    let top = fs::metadata(root)?;
+    let top = (kernel_device(top.dev()), top.ino());
+    if watched.remove(&top) {
+        paths.insert(top, "/.".into());
+    }
     let mut dirs = vec![root.to_owned()];
     let mut seen = 0;
     while let Some(dir) = dirs.pop() {
         // An entry that vanishes meanwhile has no name to find.
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
             if watched.is_empty() || seen > MAX_ENTRIES {
-                break;
+                return Ok(paths);
             }
             seen += 1;
             let Ok(meta) = entry.metadata() else { continue };
-            if watched.remove(&(kernel_device(meta.dev()), meta.ino()))
+            let inode = (kernel_device(meta.dev()), meta.ino());
+            if watched.remove(&inode)
                 && let Ok(inside) = entry.path().strip_prefix(root)
             {
-                paths.push(nearest_plain_path(&Path::new("/").join(inside)));
+                let path = Path::new("/").join(inside);
+                // CRIU would watch the link's target after a restore, or fail if there is none.
+                if meta.is_symlink() {
+                    return Err(io::Error::other(format!(
+                        "a process watches the symbolic link {} itself; let it watch the directory",
+                        path.display()
+                    )));
+                }
+                paths.insert(inode, path);
             }
             if meta.is_dir() {
                 dirs.push(entry.path());
             }
         }
     }
-    if watches_other_device {
-        // `/dev` and `/dev/shm` are file systems of their own: let CRIU search them.
-        paths.push("/dev".into());
-    }
-    // CRIU searches the paths in order, each with everything below it: so put deep paths first.
-    paths.retain(|p| p != Path::new("/"));
-    paths.sort_by_cached_key(|p| (Reverse(p.components().count()), p.clone()));
-    paths.dedup();
     Ok(paths)
-}
-
-/// Returns the path, or the nearest directory above it that CRIU's configuration can express.
-fn nearest_plain_path(path: &Path) -> PathBuf {
-    let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-+@".contains(b);
-    let mut path = path;
-    while !path.as_os_str().as_bytes().iter().all(plain) {
-        let Some(parent) = path.parent() else { break };
-        path = parent;
-    }
-    path.to_owned()
 }
 
 #[cfg(test)]
@@ -126,20 +137,21 @@ mod tests {
     }
 
     #[test]
-    fn watched_file_is_found_by_its_path_or_the_nearest_plain_directory() {
+    fn watched_file_is_found_by_its_path_and_a_watched_link_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         for d in ["a/b", "c d/e"] {
             fs::create_dir_all(dir.path().join(d)).expect("made");
         }
         fs::write(dir.path().join("a/b/file"), "").expect("made");
+        std::os::unix::fs::symlink("a", dir.path().join("link")).expect("made");
         let inode = |p: &str| {
-            let m = fs::metadata(dir.path().join(p)).expect("there");
+            let m = fs::symlink_metadata(dir.path().join(p)).expect("there");
             (kernel_device(m.dev()), m.ino())
         };
-        let watched = BTreeSet::from([inode("a"), inode("a/b/file"), inode("c d/e")]);
-        let found = find_below(dir.path(), watched).expect("searched");
-        assert_eq!(found, vec![PathBuf::from("/a/b/file"), "/a".into()]);
-        let found = find_below(dir.path(), BTreeSet::from([(1, 1)])).expect("searched");
-        assert_eq!(found, vec![PathBuf::from("/dev")]);
+        let paths = ["a", "a/b/file", "c d/e"];
+        let found = find_below(dir.path(), paths.map(inode).into()).expect("searched");
+        let expected = paths.map(|p| (inode(p), Path::new("/").join(p)));
+        assert_eq!(found, expected.into());
+        assert!(find_below(dir.path(), [inode("link")].into()).is_err());
     }
 }

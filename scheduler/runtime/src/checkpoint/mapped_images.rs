@@ -4,14 +4,18 @@
 //! shows all images with mapped ids and replaces that file: see
 //! `docs/design/45-user-namespaces.md`.
 
+use super::images::Edit;
 use crate::container::stage::{MountCopy, Stage};
 use crate::container::user_namespace;
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
 use crate::mount_table::remove_tree;
 use crate::record::Record;
+use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// The length of the two magic numbers before an image's only message.
@@ -26,7 +30,11 @@ pub(super) struct MappedImages {
 }
 
 impl MappedImages {
-    pub(super) fn mount(images: &Path, record: &Record) -> Result<Self> {
+    pub(super) fn mount(
+        images: &Path,
+        edits: &BTreeMap<String, Edit>,
+        record: &Record,
+    ) -> Result<Self> {
         let userns_image = find_user_namespace_image(images)?;
         let dir = Stage(&record.stage).images();
         let mut this = Self {
@@ -52,7 +60,41 @@ impl MappedImages {
             .images
             .join(userns_image.file_name().unwrap_or_default());
         MountCopy::new(&new)?.cover(&at)?;
+        if !edits.is_empty() {
+            let shown = this.show_edits(edits);
+            shown.context(|| format!("cannot edit images in {}", this.dir.display()))?;
+        }
         Ok(this)
+    }
+
+    /// Switches to a directory with the edited images, and with links to all others.
+    fn show_edits(&mut self, edits: &BTreeMap<String, Edit>) -> io::Result<()> {
+        let edited = self.dir.join("edited");
+        let set_mode =
+            |path: &Path, mode| fs::set_permissions(path, PermissionsExt::from_mode(mode));
+        fs::create_dir(&edited)?;
+        set_mode(&self.dir, 0o755)?;
+        set_mode(&edited, 0o755)?;
+        // Relative, because restored processes read images after they have changed their root.
+        let all = Path::new("..").join(self.images.file_name().unwrap_or_default());
+        for entry in fs::read_dir(&self.images)? {
+            let name = entry?.file_name();
+            if !name.to_str().is_some_and(|name| edits.contains_key(name)) {
+                symlink(all.join(&name), edited.join(&name))?;
+            }
+        }
+        for (name, edit) in edits {
+            let path = edited.join(name);
+            match edit {
+                Edit::CopyOf(other) => symlink(all.join(other), path)?,
+                Edit::Content(image) => {
+                    fs::write(&path, image.encode())?;
+                    set_mode(&path, 0o644)?;
+                }
+            }
+        }
+        self.images = edited;
+        Ok(())
     }
 
     /// Returns the directory with the images.

@@ -1,7 +1,8 @@
 //! Process images: dump the processes of a sandbox, and restore a sandbox from them.
 //!
 //! The OCI runtime runs CRIU, because it knows the container's mounts and cgroups. The modules
-//! beside `dump` and `restore` make up for what CRIU cannot do alone.
+//! beside `dump` and `restore` make up for what CRIU cannot do alone: see
+//! `docs/design/48-repairs.md`.
 
 mod cgroup_sets;
 mod criu;
@@ -10,20 +11,37 @@ mod criu_log;
 mod databases;
 mod dev_tty;
 mod dump;
+mod file_metadata;
+mod frozen_sandbox;
+mod image_format;
 mod image_size;
+mod images;
 mod inotify_paths;
 mod link_remaps;
+mod main_threads;
 mod mapped_images;
 mod memory_scan;
 mod names_aside;
+mod proc_files;
 mod ptrace;
+mod queued_bytes;
 mod record_locks;
+mod removed_dirs;
+mod repair;
+mod repairs;
 mod restore;
+mod sessions;
+mod socket_files;
+mod sockets;
+mod stand_ins;
+mod survey;
+mod tcp;
+mod unix_clients;
+mod unix_sockets;
 mod vfork;
 
 pub(crate) use criu::{CriuTarget, write_criu_config};
-pub(crate) use dump::dump_processes;
+pub(crate) use dump::{dump_processes, undo_interrupted_dump};
 pub(crate) use image_size::estimate_images;
-pub(crate) use names_aside::move_names_back;
 pub(crate) use restore::restore_processes;
 pub(crate) use vfork::freeze_for_dump;

@@ -76,12 +76,23 @@ fn is_held(path: &Path, root: &Path, pids: &[i32]) -> bool {
 
 /// Gives files other names until [`move_names_back`].
 pub(super) async fn move_names_aside(bundle: &Path, files: Vec<PathBuf>) -> Result<()> {
-    let mut moved = read_note(bundle)?;
-    let before = moved.len();
-    for own in files {
+    let renames = files.into_iter().map(|own| {
         let mut name = OsString::from(".tidepool-");
         name.push(own.file_name().unwrap_or_default());
         let aside = own.with_file_name(name);
+        (own, aside)
+    });
+    move_names(bundle, renames.collect()).await
+}
+
+/// Moves each first path to the second until [`move_names_back`].
+pub(super) async fn move_names(bundle: &Path, renames: Vec<(PathBuf, PathBuf)>) -> Result<()> {
+    if renames.is_empty() {
+        return Ok(());
+    }
+    let mut moved = read_note(bundle)?;
+    let before = moved.len();
+    for (own, aside) in renames {
         moved.push(MovedName { own, aside });
     }
     let json = serde_json::to_vec(&moved).context(|| "cannot encode moved names".into())?;
@@ -93,7 +104,7 @@ pub(super) async fn move_names_aside(bundle: &Path, files: Vec<PathBuf>) -> Resu
 }
 
 /// Gives moved files their own names back. Fine if there are none.
-pub(crate) async fn move_names_back(bundle: &Path) -> Result<()> {
+pub(super) async fn move_names_back(bundle: &Path) -> Result<()> {
     let moved = read_note(bundle)?;
     if moved.is_empty() {
         return Ok(());

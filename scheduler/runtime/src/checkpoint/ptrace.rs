@@ -4,19 +4,26 @@
 //! its next own instruction. CRIU works in the same way.
 //!
 //! `restore` uses this to make processes take their lost record locks again, and `dev_tty` to make
-//! them open their terminal again.
+//! them open their terminal again. The repairs of `survey` and `repair` make other calls.
 
 use super::criu_freezer::is_stopped;
+use super::frozen_sandbox::duplicate_from;
 use super::record_locks::RecordLock;
 use crate::error::{Context, Result};
-use crate::processes::list_threads;
+use crate::processes::{has_ended, list_threads};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use std::io;
 use std::marker::PhantomData;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 /// Limit of the wait for a thread's stop. A killed thread may never report one.
 const STOP_TIME: Duration = Duration::from_secs(30);
 const STOP_POLL: Duration = Duration::from_micros(50);
+
+/// Whether stopped threads can be made to run system calls on this processor.
+pub(super) const CAN_CALL: bool = cfg!(target_arch = "x86_64");
 
 /// A descriptor of a process.
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +44,7 @@ pub(super) struct StoppedThreads {
 }
 
 /// A system call in a stopped thread, with everything that it overwrites: registers, blocked
-/// signals, a word of code and four words of the stack.
+/// signals, a word of code and some words of the stack.
 #[cfg(target_arch = "x86_64")]
 struct InjectedCall {
     pid: i32,
@@ -46,7 +53,7 @@ struct InjectedCall {
     /// The address and the original content of the overwritten code.
     code: (u64, i64),
     /// The same for the stack.
-    stack: (u64, [i64; 4]),
+    stack: (u64, Vec<i64>),
 }
 
 fn check_errno(r: libc::c_long) -> io::Result<libc::c_long> {
@@ -101,6 +108,66 @@ impl StoppedThreads {
     }
 }
 
+impl StoppedThreads {
+    /// Makes a stopped thread run a system call with up to four plain arguments.
+    pub(super) fn call(&self, tid: i32, number: i64, arguments: &[i64]) -> io::Result<i64> {
+        self.call_with(tid, number, arguments, &mut [])
+    }
+
+    /// Gives a stopped process an open file of the host, in place of its descriptor `fd`.
+    pub(super) fn replace_descriptor(
+        &self,
+        pid: i32,
+        fd: i32,
+        file: &OwnedFd,
+        closes_on_exec: bool,
+    ) -> io::Result<()> {
+        let (mut pair, at) = ([0], self.find_scratch(pid)?);
+        let arguments = [libc::AF_UNIX.into(), libc::SOCK_DGRAM.into(), 0, at];
+        self.call_with(pid, libc::SYS_socketpair, &arguments, &mut pair)?;
+        let (outer, inner) = (pair[0] & 0xffff_ffff, pair[0] >> 32);
+        let sent = duplicate_from(pid, outer as i32).and_then(|outer| send_file(&outer, file));
+        self.call(pid, libc::SYS_close, &[outer])?;
+        // `struct msghdr` without data, then room for a control message with one descriptor.
+        let mut message = [0, 0, 0, 0, at + 56, 24, 0, 0, 0, -1];
+        let arguments = [inner, at, libc::MSG_DONTWAIT.into()];
+        let received =
+            sent.and_then(|()| self.call_with(pid, libc::SYS_recvmsg, &arguments, &mut message));
+        self.call(pid, libc::SYS_close, &[inner])?;
+        received?;
+        let new = i64::from(message[9] as i32);
+        let flags = if closes_on_exec { libc::O_CLOEXEC } else { 0 };
+        let moved = self.call(pid, libc::SYS_dup3, &[new, fd.into(), flags.into()]);
+        moved.and(self.call(pid, libc::SYS_close, &[new])).map(drop)
+    }
+
+    /// Kills a stopped process of one thread, and waits until its parent can reap it.
+    pub(super) fn kill(&mut self, pid: i32) -> io::Result<()> {
+        let index = self.threads.iter().position(|tid| *tid == pid);
+        self.threads.remove(index.ok_or(io::ErrorKind::NotFound)?);
+        // SAFETY: no pointers. The pid is not reused while this thread traces the process.
+        check_errno(unsafe { libc::kill(pid, libc::SIGKILL) }.into())?;
+        while libc::WIFSTOPPED(wait_for_change(pid)?) {}
+        Ok(())
+    }
+
+    /// Kills all stopped threads, so that none runs again.
+    pub(super) fn kill_all(&self) {
+        for tid in &self.threads {
+            // SAFETY: as above. The id of a thread stands for its process.
+            unsafe { libc::kill(*tid, libc::SIGKILL) };
+        }
+    }
+}
+
+fn send_file(socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let (files, mut control) = ([file.as_fd()], SendAncillaryBuffer::new(&mut space));
+    control.push(SendAncillaryMessage::ScmRights(&files));
+    rustix::net::sendmsg(socket, &[], &mut control, SendFlags::DONTWAIT)?;
+    Ok(())
+}
+
 impl Drop for StoppedThreads {
     fn drop(&mut self) {
         for tid in &self.threads {
@@ -113,6 +180,14 @@ impl Drop for StoppedThreads {
 
 /// Waits until a traced thread stops, and returns its status.
 fn wait_for_stop(tid: i32) -> io::Result<libc::c_int> {
+    match wait_for_change(tid)? {
+        status if libc::WIFSTOPPED(status) => Ok(status),
+        _ => Err(io::Error::other("it ended instead of stopping")),
+    }
+}
+
+/// Waits until a traced thread stops or ends, and returns its status.
+fn wait_for_change(tid: i32) -> io::Result<libc::c_int> {
     let until = Instant::now() + STOP_TIME;
     let mut status = 0;
     while Instant::now() < until {
@@ -120,8 +195,7 @@ fn wait_for_stop(tid: i32) -> io::Result<libc::c_int> {
         let found = unsafe { libc::waitpid(tid, &mut status, libc::__WALL | libc::WNOHANG) };
         match check_errno(found.into())? {
             0 => std::thread::sleep(STOP_POLL),
-            _ if libc::WIFSTOPPED(status) => return Ok(status),
-            _ => return Err(io::Error::other("it ended instead of stopping")),
+            _ => return Ok(status),
         }
     }
     Err(io::ErrorKind::TimedOut.into())
@@ -140,7 +214,7 @@ impl StoppedThreads {
         };
         // `struct flock`: type and origin (start of the file), start, length, unused pid.
         let flock = [i64::from(kind), lock.start, lock.len, 0];
-        let locked = self.inject_calls(pid, |call| {
+        let locked = self.inject_calls(pid, flock.len(), |call| {
             let flock = call.write_data(&flock)?;
             call.run(
                 libc::SYS_fcntl,
@@ -154,7 +228,7 @@ impl StoppedThreads {
     pub(super) fn reopen_descriptor(&self, old: OpenDescriptor, path: &str) -> io::Result<()> {
         let mut words = [[0; 8]; 4];
         words.as_flattened_mut()[..path.len()].copy_from_slice(path.as_bytes());
-        self.inject_calls(old.pid, |call| {
+        self.inject_calls(old.pid, words.len(), |call| {
             let path = call.write_data(&words.map(i64::from_ne_bytes))?;
             let flags = old.flags | libc::O_NOCTTY;
             let new = call.run(libc::SYS_open, [path, flags.into(), 0])?;
@@ -165,16 +239,58 @@ impl StoppedThreads {
         })
     }
 
-    /// Lends the main thread of a process to `work`, and puts its state back afterwards.
+    /// Returns the address at which [`Self::call_with`] puts its memory.
+    pub(super) fn find_scratch(&self, tid: i32) -> io::Result<i64> {
+        Ok(InjectedCall::registers(tid)?.rsp as i64 & !7)
+    }
+
+    /// As [`Self::call`], with memory that the call may read and write.
+    pub(super) fn call_with(
+        &self,
+        tid: i32,
+        number: i64,
+        arguments: &[i64],
+        memory: &mut [i64],
+    ) -> io::Result<i64> {
+        let mut all = [0; 4];
+        all[..arguments.len()].copy_from_slice(arguments);
+        self.inject_calls(tid, memory.len(), |call| {
+            let at = call.write_data(memory)? as u64;
+            let result = call.run(number, all)?;
+            for (n, word) in (0u64..).zip(memory) {
+                *word = InjectedCall::peek(tid, at + 8 * n)?;
+            }
+            Ok(result)
+        })
+    }
+
+    /// Makes a main thread end, while the other threads of its process stay.
+    pub(super) fn end_main_thread(&mut self, pid: i32) -> io::Result<()> {
+        InjectedCall::prepare(pid, 0)?.enter_exit()?;
+        self.threads.retain(|tid| *tid != pid);
+        // SAFETY: no pointers into this program's memory.
+        check_errno(unsafe { libc::ptrace(libc::PTRACE_DETACH, pid, 0usize, 0usize) })?;
+        let until = Instant::now() + STOP_TIME;
+        while !has_ended(pid) {
+            if Instant::now() > until {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            std::thread::sleep(STOP_POLL);
+        }
+        Ok(())
+    }
+
+    /// Lends a thread and some words of its stack to `work`, and puts its state back afterwards.
     fn inject_calls<T>(
         &self,
         pid: i32,
+        words: usize,
         work: impl FnOnce(&InjectedCall) -> io::Result<T>,
     ) -> io::Result<T> {
         if !self.threads.contains(&pid) {
             return Err(io::Error::other("its main thread has ended"));
         }
-        let call = InjectedCall::prepare(pid)?;
+        let call = InjectedCall::prepare(pid, words)?;
         let result = work(&call);
         call.restore()?;
         result
@@ -194,6 +310,21 @@ impl StoppedThreads {
 
     /// Fails, for the same reason.
     pub(super) fn reopen_descriptor(&self, _: OpenDescriptor, _: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Fails, for the same reason.
+    pub(super) fn end_main_thread(&mut self, _: i32) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Fails, for the same reason.
+    pub(super) fn find_scratch(&self, _: i32) -> io::Result<i64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Fails, for the same reason.
+    pub(super) fn call_with(&self, _: i32, _: i64, _: &[i64], _: &mut [i64]) -> io::Result<i64> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
@@ -263,13 +394,13 @@ impl InjectedCall {
     /// Saves what the call overwrites.
     ///
     /// All threads of the process stand still, so any place will do if it is restored afterwards.
-    fn prepare(pid: i32) -> io::Result<Self> {
+    fn prepare(pid: i32, words: usize) -> io::Result<Self> {
         let registers = Self::registers(pid)?;
         if registers.cs != Self::CODE_64 {
             return Err(io::Error::other("it is not a 64-bit program"));
         }
         let (code, stack) = (registers.rip & !7, registers.rsp & !7);
-        let mut words = [0; 4];
+        let mut words = vec![0; words];
         for (n, word) in (0u64..).zip(&mut words) {
             *word = Self::peek(pid, stack + 8 * n)?;
         }
@@ -283,15 +414,15 @@ impl InjectedCall {
     }
 
     /// Writes data for a system call into the process, and returns its address.
-    fn write_data(&self, words: &[i64; 4]) -> io::Result<i64> {
+    fn write_data(&self, words: &[i64]) -> io::Result<i64> {
         for (n, word) in (0u64..).zip(words) {
             Self::poke(self.pid, self.stack.0 + 8 * n, *word)?;
         }
         Ok(self.stack.0 as i64)
     }
 
-    /// Runs a system call, and returns its result.
-    fn run(&self, number: libc::c_long, arguments: [i64; 3]) -> io::Result<i64> {
+    /// Lets the thread run to the entry of a system call.
+    fn enter(&self, number: libc::c_long, arguments: &[i64]) -> io::Result<()> {
         let pid = self.pid;
         Self::poke(pid, self.code.0, Self::SYSCALL)?;
         let mut registers = self.registers;
@@ -299,14 +430,27 @@ impl InjectedCall {
         registers.rax = number as u64;
         // -1 means "not in a system call", so the kernel restarts none.
         registers.orig_rax = u64::MAX;
-        [registers.rdi, registers.rsi, registers.rdx] = arguments.map(|a| a as u64);
+        let argument = |index| arguments.get(index).map_or(0, |a: &i64| *a as u64);
+        [registers.rdi, registers.rsi, registers.rdx, registers.r10] = [0, 1, 2, 3].map(argument);
+        registers.r8 = 0;
         Self::set_registers(pid, &registers)?;
         // CRIU resends the signals that were pending at the dump. Block them during this call.
         Self::set_blocked_signals(pid, u64::MAX)?;
-        // The process stops at the entry and at the exit of the call.
+        self.run_to_call_stop()
+    }
+
+    /// Leaves the thread at the entry of `exit`, with the code of its process as it was.
+    fn enter_exit(&self) -> io::Result<()> {
+        self.enter(libc::SYS_exit, &[0])?;
+        Self::poke(self.pid, self.code.0, self.code.1)
+    }
+
+    /// Runs a system call, and returns its result.
+    fn run<const N: usize>(&self, number: libc::c_long, arguments: [i64; N]) -> io::Result<i64> {
+        self.enter(number, &arguments)?;
+        // The process stops again at the exit of the call.
         self.run_to_call_stop()?;
-        self.run_to_call_stop()?;
-        let result = Self::registers(pid)?.rax as i64;
+        let result = Self::registers(self.pid)?.rax as i64;
         if result < 0 {
             Err(io::Error::from_raw_os_error(
                 i32::try_from(-result).unwrap_or(libc::EIO),

@@ -5,7 +5,7 @@
 
 use crate::error::{Context, Result, SandboxError};
 use crate::files::{read_json, write_atomically};
-use crate::processes::{Process, read_process};
+use crate::processes::{Process, find_living_thread, read_process};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;
@@ -88,7 +88,7 @@ pub(super) fn find_missing(saved: &[RecordLock], host_pids: &[i32]) -> Result<Ve
 
 fn read_locks(owner: &Process) -> Vec<RecordLock> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(format!("/proc/{}/fdinfo", owner.pid))
+    for entry in fs::read_dir(format!("/proc/{}/fdinfo", find_living_thread(owner.pid)))
         .into_iter()
         .flatten()
         .flatten()

@@ -3,7 +3,9 @@
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::mapped_images::MappedImages;
 use super::ptrace::StoppedThreads;
-use super::record_locks::{self, RecordLock};
+use super::record_locks::{self, MissingLock, RecordLock};
+use super::repair::{PendingRepairs, fail_restore};
+use super::sockets::run_on_own_thread;
 use super::{databases, link_remaps, names_aside};
 use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
@@ -18,7 +20,12 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
     let locks = record_locks::load(&target.images)?;
     let open_databases = databases::load(&target.images)?;
-    let freezes_first = !locks.is_empty() || !conflicts.is_empty() || !open_databases.is_empty();
+    let prepared = target.clone();
+    let (repairs, edited) = blocking(move || PendingRepairs::prepare(&prepared)).await?;
+    let freezes_first = !locks.is_empty()
+        || !conflicts.is_empty()
+        || !open_databases.is_empty()
+        || !repairs.is_empty();
     if !conflicts.is_empty() {
         names_aside::move_names_aside(&target.bundle, conflicts).await?;
     }
@@ -28,7 +35,8 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
     }
     let prepared = target.clone();
     // Unmounted when it is dropped.
-    let images = blocking(move || MappedImages::mount(&prepared.images, &prepared.record)).await?;
+    let mount = move || MappedImages::mount(&prepared.images, edited.edits(), &prepared.record);
+    let images = blocking(mount).await?;
     let criu = CriuRun {
         images: images.path(),
         work: &work,
@@ -55,13 +63,15 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
         })
         .await?;
         let target = target.clone();
-        blocking(move || thaw_with_locks(&target, &locks)).await?;
+        // A thread of its own: only the end of their tracer releases threads that were killed.
+        let repair = move || Ok(repair_and_thaw(&target, &repairs, &locks));
+        blocking(move || run_on_own_thread(repair).map_err(fail_restore)?).await?;
     }
     Ok(init_pid)
 }
 
 /// Makes CRIU leave the processes frozen. Before they run, files that were moved aside get their
-/// names back, and lost file locks are taken again.
+/// names back, the repairs are made, and lost file locks are taken again.
 fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
     let script = target.bundle.join("at-restore.sh");
     let freeze = target.cgroups.build_freeze_script(&target.record.cgroup)?;
@@ -73,23 +83,42 @@ fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
     write_criu_config(&target.bundle, &config).map(drop)
 }
 
-/// Thaws the processes. None runs before it holds its file locks again.
-fn thaw_with_locks(target: &CriuTarget, saved: &[RecordLock]) -> Result<()> {
+/// Thaws the processes. None runs before all are repaired and hold their file locks again.
+fn repair_and_thaw(
+    target: &CriuTarget,
+    repairs: &PendingRepairs,
+    saved: &[RecordLock],
+) -> Result<()> {
     let cgroup = &target.record.cgroup;
     // The script of `freeze_before_resume` only requested the freeze. This waits for it.
     target.cgroups.set_frozen(cgroup, true)?;
     let pids = target.cgroups.list_processes(cgroup)?;
     let missing = record_locks::find_missing(saved, &pids)?;
     let thaw = || target.cgroups.set_frozen(cgroup, false);
-    if missing.is_empty() {
+    if missing.is_empty() && !repairs.needs_calls() {
+        repairs.apply(target, &pids, None)?;
         return thaw();
     }
     // The threads run only when `stopped` is dropped, at the end of this function.
-    let stopped = StoppedThreads::stop(&pids, thaw)?;
-    for lock in &missing {
-        stopped.take_lock(lock.host_pid, &lock.lock)?;
+    let mut stopped = StoppedThreads::stop(&pids, thaw)?;
+    let repaired = repairs
+        .apply(target, &pids, Some(&mut stopped))
+        .and_then(|()| take_locks(&stopped, &missing))
+        .and_then(|()| repairs.end_main_threads(&pids, &mut stopped))
+        .and_then(|()| require_locks(saved, &pids));
+    if repaired.is_err() {
+        stopped.kill_all();
     }
-    match record_locks::find_missing(saved, &pids)?.first() {
+    repaired
+}
+
+fn take_locks(stopped: &StoppedThreads, missing: &[MissingLock]) -> Result<()> {
+    let mut missing = missing.iter();
+    missing.try_for_each(|lock| stopped.take_lock(lock.host_pid, &lock.lock))
+}
+
+fn require_locks(saved: &[RecordLock], pids: &[i32]) -> Result<()> {
+    match record_locks::find_missing(saved, pids)?.first() {
         None => Ok(()),
         Some(lost) => Err(SandboxError::Restore {
             reason: format!(

@@ -94,6 +94,8 @@ pub(crate) fn create(path: &Path) -> Result<()> {
         // Container engines do the same: a sandbox may use every port of its own network.
         let _ = fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
         let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647");
+        // CRIU cannot dump MPTCP sockets. Programs that try them, like Go's, fall back to TCP.
+        let _ = fs::write("/proc/sys/net/mptcp/enabled", "0");
         Ok(())
     })
 }

@@ -6,7 +6,7 @@ mod destroy;
 mod interrupted;
 pub(crate) mod processors;
 
-use crate::checkpoint::{self, CriuTarget, move_names_back};
+use crate::checkpoint::{self, CriuTarget};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::git_config::write_git_config;
@@ -291,8 +291,8 @@ impl Runtime {
 
     /// Thaws a frozen sandbox.
     pub async fn resume(&self, name: &SandboxName) -> Result<()> {
-        // A daemon that died during a dump may have left files moved aside.
-        move_names_back(&self.records.dir(name)).await?;
+        let (bundle, cgroup) = (self.records.dir(name), self.records.get(name)?.cgroup);
+        checkpoint::undo_interrupted_dump(&bundle, &self.cgroups, &cgroup).await?;
         self.set_frozen(name, false).await
     }
 

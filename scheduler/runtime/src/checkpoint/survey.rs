@@ -1,0 +1,178 @@
+//! The host's work around one run of CRIU's dump: it finds the state that needs a repair, and
+//! refuses the state that no restore could bring back. `dump` calls this.
+
+use super::criu::CriuTarget;
+use super::frozen_sandbox::FrozenSandbox;
+use super::images::Images;
+use super::main_threads::FoundProcesses;
+use super::ptrace::{CAN_CALL, StoppedThreads};
+use super::queued_bytes::QueuedBytes;
+use super::removed_dirs::FoundDirs;
+use super::repairs::Repairs;
+use super::socket_files::FoundFiles;
+use super::stand_ins::PlannedTree;
+use super::unix_clients::{self, AcceptQueue, WaitingClient};
+use super::{inotify_paths, proc_files, tcp};
+use crate::container::runc::Cover;
+use crate::error::{Result, SandboxError};
+use crate::network::netns;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The findings in a frozen sandbox before CRIU dumps it.
+pub(super) struct Survey {
+    /// Lines for CRIU's configuration.
+    pub(super) config: String,
+    processes: FoundProcesses,
+    dirs: FoundDirs,
+    socket_files: FoundFiles,
+    tcp_connections: Vec<tcp::Connection>,
+    clients: DetachedClients,
+}
+
+/// Clients of unix sockets that are disconnected for the dump. Dropping this connects them again.
+struct DetachedClients {
+    target: CriuTarget,
+    sandbox: FrozenSandbox,
+    clients: Vec<WaitingClient<Vec<u8>>>,
+}
+
+/// Any failure here concerns only the processes, so the caller may still save the files.
+fn refuse(error: io::Error) -> SandboxError {
+    SandboxError::Dump {
+        reason: error.to_string(),
+        log: String::new(),
+    }
+}
+
+impl Survey {
+    /// `work` is CRIU's work directory.
+    pub(super) fn take(target: &CriuTarget, pids: &[i32], work: &Path) -> Result<Self> {
+        // The thread also suits `ptrace`: only the end of their tracer releases killed threads.
+        netns::run_inside(&target.record.netns, || {
+            Self::take_inside(target, pids, work).map_err(refuse)
+        })
+    }
+
+    fn take_inside(target: &CriuTarget, pids: &[i32], work: &Path) -> io::Result<Self> {
+        let (record, sandbox) = (&target.record, FrozenSandbox::read(pids)?);
+        sandbox.refuse_nested_namespaces()?;
+        let processes = FoundProcesses::find(&sandbox, work)?;
+        let dirs = FoundDirs::find(&sandbox, record.ids)?;
+        let scan = inotify_paths::write_cache(&sandbox, &record.layers.merged, &dirs.links, work)?;
+        let socket_files = FoundFiles::find(&sandbox, record)?;
+        let queues = unix_clients::find_queues(&sandbox, &socket_files.list_listeners())?;
+        let queued = QueuedBytes::new(&target.images);
+        let tcp_connections = tcp::save_connections(&sandbox, &target.bundle, &queued)?;
+        let mut clients = DetachedClients {
+            target: target.clone(),
+            sandbox,
+            clients: Vec::new(),
+        };
+        clients.detach(&queues, pids)?;
+        Ok(Self {
+            config: dirs.build_config() + scan,
+            processes,
+            dirs,
+            socket_files,
+            tcp_connections,
+            clients,
+        })
+    }
+
+    /// Lists files of sockets, with the paths that they need while CRIU runs.
+    pub(super) fn renames(&self) -> &[(PathBuf, PathBuf)] {
+        &self.socket_files.renames
+    }
+
+    /// Lists the mounts that make CRIU's view of `/proc`.
+    pub(super) fn covers(&self) -> &[Cover] {
+        &self.processes.covers
+    }
+
+    /// Checks the images that CRIU has written, and adds the list of repairs to them.
+    pub(super) fn finish(self) -> Result<()> {
+        self.write_repairs().map_err(refuse)
+    }
+
+    fn write_repairs(self) -> io::Result<()> {
+        let DetachedClients {
+            target,
+            sandbox,
+            clients,
+        } = &self.clients;
+        let (mut images, queued) = (
+            Images::new(&target.images),
+            QueuedBytes::new(&target.images),
+        );
+        let main_threads = self.processes.rename_images(&target.images)?;
+        for process in &main_threads {
+            process.edit_images(&mut images)?;
+        }
+        let (removed_dirs, moved_files) = self.dirs.match_images(sandbox, &images)?;
+        let unix_clients = clients.iter().map(|client| client.save(&queued));
+        let repairs = Repairs {
+            main_threads,
+            removed_dirs,
+            moved_files,
+            proc_files: proc_files::find(sandbox, &images, target.record.ids)?,
+            socket_files: self.socket_files.match_images(sandbox, &images)?,
+            unix_clients: unix_clients.collect::<io::Result<_>>()?,
+            tcp_connections: self.tcp_connections,
+        };
+        if (PlannedTree::read(&images)?.needs_repair() || repairs.needs_calls()) && !CAN_CALL {
+            let text =
+                "their sessions, threads, sockets or files in /proc can be restored only on x86-64";
+            return Err(io::Error::other(text));
+        }
+        repairs.save(&target.images)
+    }
+}
+
+impl DetachedClients {
+    /// Empties the queues. No process runs meanwhile, and the sandbox is frozen again afterwards.
+    fn detach(&mut self, queues: &[AcceptQueue], pids: &[i32]) -> io::Result<()> {
+        if queues.is_empty() {
+            return Ok(());
+        }
+        let CriuTarget {
+            cgroups, record, ..
+        } = &self.target;
+        let set_frozen = |frozen| cgroups.set_frozen(&record.cgroup, frozen);
+        let stopped = StoppedThreads::stop(pids, || set_frozen(false)).inspect_err(|_| {
+            let _ = set_frozen(true);
+        });
+        let stopped = stopped.map_err(io::Error::other)?;
+        let mut detach_all = || {
+            let present = cgroups.list_processes(&record.cgroup);
+            let all_stopped = present.and_then(|pids| stopped.require_all_of(&pids));
+            all_stopped.map_err(io::Error::other)?;
+            let mut queues = queues.iter();
+            queues
+                .try_for_each(|q| q.detach(&self.sandbox, &stopped, record.ids, &mut self.clients))
+        };
+        let detached = detach_all().map_err(|e| {
+            io::Error::other(format!("cannot save the clients of a unix socket: {e}"))
+        });
+        set_frozen(true).map_err(io::Error::other).and(detached)
+    }
+}
+
+impl Drop for DetachedClients {
+    fn drop(&mut self) {
+        if self.clients.is_empty() {
+            return;
+        }
+        let record = &self.target.record;
+        let connected = netns::run_inside(&record.netns, || {
+            let results = self.clients.iter();
+            let results = results.map(|client| client.connect(&self.sandbox, record.ids));
+            // One failure must not keep the other clients from their server.
+            let errors: Vec<io::Error> = results.filter_map(Result::err).collect();
+            errors.into_iter().next().map(refuse).map_or(Ok(()), Err)
+        });
+        if let Err(error) = connected {
+            tracing::warn!(%error, "cannot connect the client of a unix socket after a dump");
+        }
+    }
+}

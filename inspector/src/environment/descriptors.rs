@@ -8,7 +8,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, RecvFlags, SocketType};
@@ -19,6 +20,8 @@ use super::entries::short_hash;
 /// The most bytes hashed for each pipe or unix socket: the default capacity of a pipe.
 const MAX_PEEK: usize = 64 << 10;
 const TCP_ESTABLISHED: u8 = 1;
+/// The request that opens the file of a bound unix socket as a mere location.
+const SIOCUNIXFILE: libc::Ioctl = 0x89E0;
 /// The number of counters that `SO_MEMINFO` returns.
 const SK_MEMINFO_VARS: usize = 9;
 
@@ -80,7 +83,13 @@ pub(super) fn describe_socket(fd: &OwnedFd, connections: &mut Connections) -> io
             let text = "a unix socket holds datagrams, and only the first can be seen";
             return Err(io::Error::other(text));
         }
-        Ok(AddressFamily::UNIX) => state.push_str(&describe_unix_socket(fd, waiting)),
+        Ok(AddressFamily::UNIX) if has_waiting_client(fd) => {
+            state.push_str(&describe_unseen("waiting clients"));
+        }
+        Ok(AddressFamily::UNIX) => {
+            state.push_str(&describe_socket_file(fd)?);
+            state.push_str(&describe_unix_socket(fd, waiting));
+        }
         _ => {}
     }
     Ok(state)
@@ -128,15 +137,45 @@ fn get_option<T>(fd: &OwnedFd, level: i32, name: i32, into: &mut T) -> bool {
     unsafe { libc::getsockopt(fd.as_raw_fd(), level, name, at, &raw mut len) == 0 }
 }
 
-/// Hashes the contents of a unix socket, as far as one peek gets. For a listening socket, reports
-/// whether a connection waits.
-fn describe_unix_socket(fd: &OwnedFd, waiting: Option<u64>) -> String {
-    if rustix::net::sockopt::socket_acceptconn(fd) == Ok(true) {
-        let mut ready = [PollFd::new(fd, PollFlags::IN)];
-        let now = Timespec::default();
-        let waits = poll(&mut ready, Some(&now)) == Ok(1);
-        return if waits { " connecting" } else { "" }.into();
+/// Describes state that cannot be read. The text differs each time, so it always counts as changed.
+fn describe_unseen(what: &str) -> String {
+    static READINGS: AtomicU64 = AtomicU64::new(0);
+    format!(
+        " unseen {what} {}",
+        READINGS.fetch_add(1, Ordering::Relaxed)
+    )
+}
+
+fn has_waiting_client(fd: &OwnedFd) -> bool {
+    let mut ready = [PollFd::new(fd, PollFlags::IN)];
+    rustix::net::sockopt::socket_acceptconn(fd) == Ok(true)
+        && poll(&mut ready, Some(&Timespec::default())) == Ok(1)
+}
+
+/// Describes the file of a bound unix socket. Process images hold its names and permissions.
+fn describe_socket_file(fd: &OwnedFd) -> io::Result<String> {
+    // SAFETY: the request has no argument, and returns a new descriptor.
+    let file = match unsafe { libc::ioctl(fd.as_raw_fd(), SIOCUNIXFILE) } {
+        -1 => return Ok(String::new()),
+        // SAFETY: nothing else owns that descriptor.
+        raw => unsafe { OwnedFd::from_raw_fd(raw) },
+    };
+    let status = rustix::fs::fstat(&file)?;
+    let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let path = path.as_os_str().as_encoded_bytes();
+    let known_names = if path.ends_with(b" (deleted)") { 0 } else { 1 };
+    if status.st_nlink > known_names {
+        return Ok(describe_unseen("links"));
     }
+    let (mode, user, group) = (status.st_mode, status.st_uid, status.st_gid);
+    Ok(format!(
+        " file {} {mode:o} {user} {group}",
+        short_hash(path)
+    ))
+}
+
+/// Hashes the contents of a unix socket, as far as one peek gets.
+fn describe_unix_socket(fd: &OwnedFd, waiting: Option<u64>) -> String {
     // Peeking at an empty socket, or at any `SEQPACKET` socket, would take a pending error away
     // from the sandbox.
     let is_packet = rustix::net::sockopt::socket_type(fd) == Ok(SocketType::SEQPACKET);

@@ -156,9 +156,12 @@ fn read_process_state(directory: &OwnedFd) -> io::Result<String> {
     };
     let limits = short_hash(&read("limits")?);
     let oom = read("oom_score_adj")?;
+    // Another process may rename or remove these directories. A zombie has none.
+    let [cwd, root] = ["cwd", "root"].map(|name| read_link_at(directory, name).unwrap_or_default());
+    let directories = short_hash(format!("{cwd}\0{root}").as_bytes());
     Ok(format!(
         "group {} session {} terminal {} foreground {} nice {} policy {} {} signals {} {} \
-         processors {} limits {} oom {}",
+         processors {} limits {} oom {} directories {directories}",
         field(5),
         field(6),
         field(7),
@@ -337,6 +340,35 @@ mod tests {
         let before = state_of(&listener);
         let _client = UnixStream::connect(&path).expect("a connection");
         assert_ne!(before, state_of(&listener));
+        assert_ne!(state_of(&listener), state_of(&listener), "more may come");
+    }
+
+    #[test]
+    fn new_name_of_its_file_changes_unix_listener() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let at = |name| dir.path().join(name);
+        let listener = std::os::unix::net::UnixListener::bind(at("old")).expect("a listener");
+        let bound = state_of(&listener);
+        assert_eq!(bound, state_of(&listener));
+        std::fs::rename(at("old"), at("new")).expect("renamed");
+        assert_ne!(bound, state_of(&listener));
+        std::fs::hard_link(at("new"), at("link")).expect("linked");
+        assert_ne!(state_of(&listener), state_of(&listener), "a link may move");
+    }
+
+    #[test]
+    fn removal_of_its_directory_changes_process() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut command = std::process::Command::new("cat");
+        let command = command
+            .current_dir(&dir)
+            .stdin(std::process::Stdio::piped());
+        let mut child = command.spawn().expect("started");
+        let process = open_directory(format!("/proc/{}", child.id())).expect("a directory");
+        let before = read_process_state(&process).expect("read");
+        dir.close().expect("removed");
+        assert_ne!(before, read_process_state(&process).expect("read"));
+        child.wait().expect("ended");
     }
 
     #[test]

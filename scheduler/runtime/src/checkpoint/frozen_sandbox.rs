@@ -38,6 +38,8 @@ pub(super) struct FrozenSandbox {
     pub(super) without_main_thread: BTreeMap<i32, i32>,
     /// The descriptors of each socket, by its inode.
     pub(super) sockets: BTreeMap<u64, Vec<Descriptor>>,
+    /// Duplicates that processes have sent, because the host could not take them.
+    pub(super) fetched: BTreeMap<Descriptor, OwnedFd>,
     pub(super) inotifies: Vec<Descriptor>,
     epolls: Vec<Descriptor>,
     watches: OnceLock<Watches>,
@@ -69,6 +71,7 @@ impl FrozenSandbox {
             pids: BTreeMap::new(),
             without_main_thread: BTreeMap::new(),
             sockets: BTreeMap::new(),
+            fetched: BTreeMap::new(),
             inotifies: Vec::new(),
             epolls: Vec::new(),
             watches: OnceLock::new(),
@@ -124,6 +127,9 @@ impl FrozenSandbox {
 
     /// Duplicates a descriptor into this process. Both share the open file.
     pub(super) fn duplicate(&self, descriptor: Descriptor) -> io::Result<OwnedFd> {
+        if let Some(file) = self.fetched.get(&descriptor) {
+            return file.try_clone();
+        }
         duplicate_from(self.find_host_pid(descriptor.pid)?, descriptor.fd)
     }
 

@@ -4,7 +4,7 @@
 //! which another thread, the *deputy*, is the process. A restore starts a main thread too, and ends
 //! it before anything runs: see `docs/design/48-repairs.md`. `survey` and `repair` call this.
 
-use super::frozen_sandbox::FrozenSandbox;
+use super::frozen_sandbox::{Descriptor, FrozenSandbox};
 use super::image_format::{Image, Message};
 use super::images::{Edit, Images, core, tree};
 use super::ptrace::StoppedThreads;
@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 
 /// Limit of the mounts in CRIU's view of `/proc`.
 const MAX_COVERS: usize = 4096;
+/// Limit of the sockets of such processes. The host holds them all during the dump.
+const MAX_SOCKETS: usize = 512;
 /// Tags of a process's blocked signals and name.
 const PROCESS_BLOCKED: u32 = 5;
 const PROCESS_NAME: u32 = 6;
@@ -56,6 +58,31 @@ fn read_id(status: &str, field: &str) -> io::Result<i32> {
 
 fn read_status(tid: i32) -> String {
     read_lossy(format!("/proc/{tid}/status")).unwrap_or_default()
+}
+
+/// Lists the sockets of processes without a main thread. Before Linux 6.9, the host cannot
+/// duplicate their descriptors.
+pub(super) fn list_hidden_sockets(sandbox: &FrozenSandbox) -> io::Result<Vec<Descriptor>> {
+    let mut hidden: Vec<Descriptor> = sandbox.sockets.values().map(|all| all[0]).collect();
+    hidden.retain(|holder| sandbox.without_main_thread.contains_key(&holder.pid));
+    if hidden.len() > MAX_SOCKETS {
+        let text = format!("processes without a main thread hold more than {MAX_SOCKETS} sockets");
+        return Err(io::Error::other(text));
+    }
+    Ok(hidden)
+}
+
+/// Makes the deputies send these sockets to the host.
+pub(super) fn fetch_sockets(
+    sandbox: &mut FrozenSandbox,
+    hidden: &[Descriptor],
+    stopped: &StoppedThreads,
+) -> io::Result<()> {
+    for holder in hidden {
+        let file = stopped.fetch_descriptor(sandbox.find_host_pid(holder.pid)?, holder.fd)?;
+        sandbox.fetched.insert(*holder, file);
+    }
+    Ok(())
 }
 
 impl FoundProcesses {

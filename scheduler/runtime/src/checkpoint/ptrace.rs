@@ -11,11 +11,16 @@ use super::frozen_sandbox::duplicate_from;
 use super::record_locks::RecordLock;
 use crate::error::{Context, Result};
 use crate::processes::{has_ended, list_threads};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
 use std::io;
 use std::marker::PhantomData;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
 /// Limit of the wait for a thread's stop. A killed thread may never report one.
@@ -141,6 +146,27 @@ impl StoppedThreads {
         moved.and(self.call(pid, libc::SYS_close, &[new])).map(drop)
     }
 
+    /// Makes a stopped thread send a descriptor to the calling thread, which must be in the same
+    /// network namespace.
+    pub(super) fn fetch_descriptor(&self, tid: i32, fd: i32) -> io::Result<OwnedFd> {
+        // Words of a `sockaddr_un`: the family, the zero of an abstract address, and a random name.
+        let address = [i64::from(libc::AF_UNIX), rand::random()];
+        let name = address.map(i64::to_ne_bytes);
+        let name = SocketAddr::from_abstract_name(&name.as_flattened()[3..])?;
+        let mailbox = UnixDatagram::bind_addr(&name)?;
+        let at = self.find_scratch(tid)?;
+        let rights = i64::from(libc::SOL_SOCKET) | i64::from(libc::SCM_RIGHTS) << 32;
+        // `struct msghdr` without data, a control message with one descriptor, and the address.
+        let header = [at + 80, 16, 0, 0, at + 56, 24, 0];
+        let mut message = [&header[..], &[20, rights, fd.into()], &address].concat();
+        let arguments = [libc::AF_UNIX.into(), libc::SOCK_DGRAM.into(), 0];
+        let socket = self.call(tid, libc::SYS_socket, &arguments)?;
+        let arguments = [socket, at, libc::MSG_DONTWAIT.into()];
+        let sent = self.call_with(tid, libc::SYS_sendmsg, &arguments, &mut message);
+        sent.and(self.call(tid, libc::SYS_close, &[socket]))?;
+        receive_file(&mailbox)
+    }
+
     /// Kills a stopped process of one thread, and waits until its parent can reap it.
     pub(super) fn kill(&mut self, pid: i32) -> io::Result<()> {
         let index = self.threads.iter().position(|tid| *tid == pid);
@@ -158,6 +184,18 @@ impl StoppedThreads {
             unsafe { libc::kill(*tid, libc::SIGKILL) };
         }
     }
+}
+
+fn receive_file(socket: &UnixDatagram) -> io::Result<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+    rustix::net::recvmsg(socket, &mut [], &mut control, flags)?;
+    let file = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    });
+    file.ok_or_else(|| io::Error::other("a process did not send its descriptor"))
 }
 
 fn send_file(socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {

@@ -12,7 +12,7 @@ use super::repairs::Repairs;
 use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
-use super::{inotify_paths, proc_files, tcp};
+use super::{inotify_paths, main_threads, proc_files, tcp};
 use crate::container::runc::Cover;
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
@@ -55,8 +55,14 @@ impl Survey {
     }
 
     fn take_inside(target: &CriuTarget, pids: &[i32], work: &Path) -> io::Result<Self> {
-        let (record, sandbox) = (&target.record, FrozenSandbox::read(pids)?);
+        let (record, mut sandbox) = (&target.record, FrozenSandbox::read(pids)?);
         sandbox.refuse_nested_namespaces()?;
+        let hidden = main_threads::list_hidden_sockets(&sandbox)?;
+        if !hidden.is_empty() {
+            with_stopped_threads(target, |stopped| {
+                main_threads::fetch_sockets(&mut sandbox, &hidden, stopped)
+            })?;
+        }
         let processes = FoundProcesses::find(&sandbox, work)?;
         let dirs = FoundDirs::find(&sandbox, record.ids)?;
         let scan = inotify_paths::write_cache(&sandbox, &record.layers.merged, &dirs.links, work)?;
@@ -69,7 +75,7 @@ impl Survey {
             sandbox,
             clients: Vec::new(),
         };
-        clients.detach(&queues, pids)?;
+        clients.detach(&queues)?;
         Ok(Self {
             config: dirs.build_config() + scan,
             processes,
@@ -129,32 +135,42 @@ impl Survey {
     }
 }
 
+/// Runs `work` while all threads can make system calls. None runs any of its own code, and the
+/// sandbox is frozen again afterwards.
+fn with_stopped_threads(
+    target: &CriuTarget,
+    work: impl FnOnce(&StoppedThreads) -> io::Result<()>,
+) -> io::Result<()> {
+    let (cgroups, cgroup) = (&target.cgroups, &target.record.cgroup);
+    let list = || cgroups.list_processes(cgroup);
+    let stopped =
+        list().and_then(|p| StoppedThreads::stop(&p, || cgroups.set_frozen(cgroup, false)));
+    let done = match &stopped {
+        Ok(stopped) => {
+            let all_stopped = list().and_then(|pids| stopped.require_all_of(&pids));
+            all_stopped
+                .map_err(io::Error::other)
+                .and_then(|()| work(stopped))
+        }
+        Err(e) => Err(io::Error::other(e.to_string())),
+    };
+    cgroups
+        .set_frozen(cgroup, true)
+        .map_err(io::Error::other)
+        .and(done)
+}
+
 impl DetachedClients {
-    /// Empties the queues. No process runs meanwhile, and the sandbox is frozen again afterwards.
-    fn detach(&mut self, queues: &[AcceptQueue], pids: &[i32]) -> io::Result<()> {
+    fn detach(&mut self, queues: &[AcceptQueue]) -> io::Result<()> {
         if queues.is_empty() {
             return Ok(());
         }
-        let CriuTarget {
-            cgroups, record, ..
-        } = &self.target;
-        let set_frozen = |frozen| cgroups.set_frozen(&record.cgroup, frozen);
-        let stopped = StoppedThreads::stop(pids, || set_frozen(false)).inspect_err(|_| {
-            let _ = set_frozen(true);
+        let (ids, mut queues) = (self.target.record.ids, queues.iter());
+        let detached = with_stopped_threads(&self.target, |stopped| {
+            queues.try_for_each(|q| q.detach(&self.sandbox, stopped, ids, &mut self.clients))
         });
-        let stopped = stopped.map_err(io::Error::other)?;
-        let mut detach_all = || {
-            let present = cgroups.list_processes(&record.cgroup);
-            let all_stopped = present.and_then(|pids| stopped.require_all_of(&pids));
-            all_stopped.map_err(io::Error::other)?;
-            let mut queues = queues.iter();
-            queues
-                .try_for_each(|q| q.detach(&self.sandbox, &stopped, record.ids, &mut self.clients))
-        };
-        let detached = detach_all().map_err(|e| {
-            io::Error::other(format!("cannot save the clients of a unix socket: {e}"))
-        });
-        set_frozen(true).map_err(io::Error::other).and(detached)
+        detached
+            .map_err(|e| io::Error::other(format!("cannot save the clients of a unix socket: {e}")))
     }
 }
 

@@ -171,3 +171,21 @@ os.close(99)
 checkpoint()";
     check_refusal(program, "fdinfo/99").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_in_transit_at_the_death_of_a_daemon_is_reset() {
+    let program = r#"
+client, peer = connect_pair()
+with open('/tmp/note', 'w') as note:
+    note.write('[{"pid": %d, "fd": %d}]' % (os.getpid(), client.fileno()))
+checkpoint()
+expect_error(errno.ECONNRESET, peer.recv, 1)"#;
+    let host = Host::new().await;
+    let (name, client) = start_program(&host, program).await;
+    let note = output(&client, "cat /tmp/note").await;
+    host.runtime.pause(&name).await.expect("paused");
+    let bundle = host.dir.path().join("run/sandboxes").join(name.as_str());
+    std::fs::write(bundle.join("tcp-in-transit.json"), note).expect("written");
+    host.runtime.resume(&name).await.expect("resumed");
+    finish_program(&client, "original").await;
+}

@@ -124,17 +124,17 @@ fn host_without_criu_commits_files_and_refuses_processes() {
         status["warnings"].to_string().contains("/nonexistent/criu"),
         "{status}"
     );
-    host.create("a");
+    let start_process = "setsid sleep 1000 >/dev/null 2>&1 & until pgrep -x sleep; do :; done";
+    host.create("lenient");
+    let committed = host.exec("lenient", start_process);
+    let uncovered = committed["turn"]["evidence"]["not_covered"].to_string();
+    assert!(uncovered.contains("CRIU"), "{committed}");
+
+    host.cli(["sandbox", "create", "a", "small", "--require-processes"])
+        .json();
     let files = host.exec("a", "echo 1 > /root/f");
     assert_eq!(files["turn"]["verdict"], "files");
-    let refused = host.cli([
-        "exec",
-        "a",
-        "--",
-        "sh",
-        "-c",
-        "setsid sleep 1000 >/dev/null 2>&1 & until pgrep -x sleep; do :; done",
-    ]);
+    let refused = host.cli(["exec", "a", "--", "sh", "-c", start_process]);
     assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("CRIU"), "{refused:?}");
     assert_eq!(

@@ -48,7 +48,14 @@ impl<'a> Neighbour<'a> {
     pub(crate) fn create(context: &'a Context<'a>, seed: u64) -> Result<Self> {
         let mount = format!("{}:/mnt:ro", context.program_dir.display());
         let words = [
-            "sandbox", "create", NAME, "--image", "small", "--mount", &mount,
+            "sandbox",
+            "create",
+            NAME,
+            "--image",
+            "small",
+            "--mount",
+            &mount,
+            "--require-processes",
         ];
         let created = context.request(&words, HANG_TIMEOUT);
         ensure!(

@@ -72,6 +72,7 @@ impl Host {
                 target: PROGRAM_DIR.into(),
                 read_only: true,
             }],
+            require_processes: true,
             ..CreateSandbox::default()
         };
         let created: SandboxInfo = self.api.follow("/v1/sandboxes", &request)?;

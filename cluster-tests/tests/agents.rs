@@ -101,6 +101,38 @@ fn mini_swe_agent_outlives_kills() {
     run_with_kills(&TestAgent::install("mini-swe-agent"), Task::Server);
 }
 
+/// Runs one step whose tool call streams for `stream_time`. The agent must not ask for it twice.
+fn run_slow_tool_call(agent: &TestAgent, stream_time: Duration) {
+    let host = TestHost::new();
+    let model = ScriptedModel::start(Behavior {
+        stream_time,
+        ..Behavior::new(Script::parse("echo once >> log"), LATENCY..=LATENCY)
+    });
+    CommandOutput::wait_for(agent.start(&host, "a", &model)).json();
+    assert_eq!(Task::read_log(&host, "a"), "once\n");
+    assert_eq!(model.count_requests(0), 1);
+}
+
+#[test]
+fn codex_with_only_its_own_key_variable_waits_for_a_slow_tool_call() {
+    let mut agent = TestAgent::install("codex");
+    agent.options.retain(|o| !o.contains("_API_KEY="));
+    let limit = "model_providers.tidepool.stream_idle_timeout_ms=5000";
+    agent.command.splice(1..1, ["-c".into(), limit.into()]);
+    let agent = agent.with_option(format!("--env=CODEX_API_KEY={API_KEY}"));
+    run_slow_tool_call(&agent, Duration::from_secs(7));
+}
+
+#[test]
+#[ignore = "takes six minutes: ops/test --long"]
+fn claude_code_and_codex_wait_for_a_tool_call_of_330_seconds() {
+    std::thread::scope(|scope| {
+        for agent in ["claude", "codex"].map(TestAgent::install) {
+            scope.spawn(move || run_slow_tool_call(&agent, Duration::from_secs(330)));
+        }
+    });
+}
+
 #[test]
 fn resumable_agent_outlives_kills_without_a_dump() {
     let resume = format!("--resume=touch /root/resumed; {PLAIN_COMMAND}");
@@ -229,4 +261,23 @@ fn agent_outside_gets_a_long_answer_again_after_a_restore_and_leaves_no_key() {
         .arg(host.state().join("store"));
     // `grep` exits with 1 if it finds nothing.
     assert_eq!(found.status().expect("grep runs").code(), Some(1));
+}
+
+#[test]
+fn restart_of_the_daemon_replays_nothing_to_a_sandbox_that_lived_on() {
+    let mut host = TestHost::new();
+    let model = start_script("true");
+    let [url, ..] = model.options();
+    host.cli(["sandbox", "create", "a", "small", "--agent=other", &url])
+        .json();
+    let ask = |host: &TestHost| {
+        let line = "POST /v1/sandboxes/a/model/anthropic/v1/messages";
+        send_request(host, line, r#"{"tools": [{"name": "Bash"}]}"#)
+    };
+    ask(&host);
+    host.kill();
+    host.start();
+    let again = ask(&host);
+    assert!(again.contains("200 OK"), "{again}");
+    assert_eq!(model.count_requests(0), 2, "{again}");
 }

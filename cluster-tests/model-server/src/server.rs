@@ -26,6 +26,7 @@ use crate::script::Script;
 const MAX_REQUEST: usize = 64 << 20;
 /// Long enough to send the start of an answer.
 const SEND_TIME: Duration = Duration::from_millis(50);
+const KEEP_ALIVE_TIME: Duration = Duration::from_millis(500);
 
 /// The moment at which a connection breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -40,6 +41,8 @@ pub struct Behavior {
     pub script: Script,
     /// How long the model thinks.
     pub latency: RangeInclusive<Duration>,
+    /// How long a stream pauses with keep-alives, after the start of its tool call.
+    pub stream_time: Duration,
     /// Entry `n` says where the `n`th request with tools breaks, whichever step it asks for.
     /// `None`, or no entry, gives a whole answer.
     pub breaks: Vec<Option<Break>>,
@@ -54,6 +57,7 @@ impl Behavior {
         Self {
             script,
             latency,
+            stream_time: Duration::ZERO,
             breaks: Vec::new(),
             seed: 0,
             before_thinking: None,
@@ -115,6 +119,10 @@ impl ModelServer {
         let id = format!("{:016x}", rand::random::<u64>());
         let model = request["model"].as_str().unwrap_or("scripted");
         let (kind, text) = if api.wants_stream(&path, &request) {
+            if !self.behavior.stream_time.is_zero() && matches!(step, Step::Run(_)) {
+                let events = api.stream(&id, model, &step);
+                return Ok(stream_slowly(api, events, self.behavior.stream_time));
+            }
             ("text/event-stream", api.stream(&id, model, &step).concat())
         } else {
             (
@@ -152,6 +160,29 @@ impl ModelServer {
 }
 
 type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, io::Error>;
+
+/// Builds a stream that pauses for `time` after the start of its tool call.
+fn stream_slowly(api: ModelApi, mut events: Vec<String>, time: Duration) -> Response<Body> {
+    let call = events.iter().position(|event| event.contains("\"call_"));
+    let rest = events.split_off(call.map_or(0, |at| at + 1)).concat();
+    let keep_alive = match api {
+        ModelApi::AnthropicMessages => "event: ping\ndata: {\"type\": \"ping\"}\n\n",
+        ModelApi::OpenAiResponses => "event: keepalive\ndata: {\"type\":\"keepalive\"}\n\n",
+        ModelApi::OpenAiChat | ModelApi::Gemini => "\n\n",
+    };
+    let start = tokio::time::Instant::now();
+    let pauses = (0..).map(|n| n * KEEP_ALIVE_TIME).skip(1);
+    let pauses = pauses.take_while(move |pause| *pause < time);
+    let parts = [(Duration::ZERO, events.concat())]
+        .into_iter()
+        .chain(pauses.map(move |pause| (pause, keep_alive.to_owned())))
+        .chain([(time, rest)]);
+    let frames = futures::stream::iter(parts).then(move |(after, text)| async move {
+        tokio::time::sleep_until(start + after).await;
+        Ok(Frame::data(Bytes::from(text)))
+    });
+    respond("text/event-stream", Vec::new()).map(|_| StreamBody::new(frames).boxed_unsync())
+}
 
 /// Builds an answer. An error among its parts breaks the connection there.
 fn respond(kind: &'static str, parts: Vec<io::Result<String>>) -> Response<Body> {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::json;
 use tidepool_model_proxy::{
-    Answer, AnswerGate, EndOfTurn, Meaning, ModelProxy, ProxyError, Services, TurnKeeper,
-    TurnRequest, Upstream,
+    Answer, AnswerGate, Egress, EndOfTurn, Meaning, ModelProxy, ProxyError, ProxyLimits,
+    ProxySettings, Services, TurnKeeper, TurnRequest, Upstream,
 };
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::{Behavior, Break, ModelServer};
@@ -43,6 +43,7 @@ impl TurnKeeper for ManualKeeper {
     async fn begin_boundary(
         &self,
         request: &TurnRequest,
+        _: Option<SocketAddr>,
     ) -> Result<EndOfTurn<ManualGate>, ProxyError> {
         let journaled = self.journal.lock().get(&request.meaning).cloned();
         let (captured, committed) = (oneshot::channel(), oneshot::channel());
@@ -57,6 +58,10 @@ impl TurnKeeper for ManualKeeper {
         };
         Ok(EndOfTurn { gate, journaled })
     }
+
+    fn count_unrecognized(&self, path: &str) {
+        panic!("{path} is not recognised");
+    }
 }
 
 impl AnswerGate for ManualGate {
@@ -64,13 +69,21 @@ impl AnswerGate for ManualGate {
         let _ = (&mut self.captured).await;
     }
 
+    fn mark_complete(&mut self) {}
+
     async fn release(&mut self, answer: Answer, _: Instant) -> Result<(), ProxyError> {
         self.keeper.journal.lock().insert(self.meaning, answer);
         let _ = (&mut self.committed).await;
         Ok(())
     }
 
-    async fn finish(self) {}
+    async fn finish(self, _: impl Future<Output = ()> + Send) {}
+
+    async fn abandon(self, answer: impl Future<Output = Option<(Answer, Instant)>> + Send) {
+        if let Some((answer, _)) = answer.await {
+            self.keeper.journal.lock().insert(self.meaning, answer);
+        }
+    }
 }
 
 struct Rig {
@@ -81,6 +94,10 @@ struct Rig {
 
 impl Rig {
     async fn start(breaks: Vec<Option<Break>>) -> Self {
+        Self::with_limits(breaks, ProxyLimits::default()).await
+    }
+
+    async fn with_limits(breaks: Vec<Option<Break>>, limits: ProxyLimits) -> Self {
         let model = ModelServer::new(Behavior {
             breaks,
             ..Behavior::new(Script::parse("echo 1"), Duration::ZERO..=Duration::ZERO)
@@ -92,7 +109,13 @@ impl Rig {
         let keeper = ManualKeeper::default();
         let mut services = Services::default();
         services.set("anthropic", &url).unwrap();
-        let proxy = ModelProxy::new(Upstream::with_native_roots(), services, &[], keeper.clone());
+        let settings = ProxySettings {
+            upstream: Upstream::new(&Egress::from_env()),
+            services,
+            side_tasks: &[],
+            limits,
+        };
+        let proxy = ModelProxy::new(settings, keeper.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         tokio::spawn(proxy.serve(listener));
@@ -178,7 +201,12 @@ async fn answer_waits_for_the_capture_and_tool_calls_for_the_commit() {
     let text = agent.read_to("Next step.").await;
     assert!(!text.contains("tool_use"), "{text}");
     let text = agent.read_to("\"content_block_stop\"}\n\n\r\n").await;
-    assert!(agent.gets_nothing().await, "{text}");
+    assert!(!text.contains("tool_use"), "{text}");
+    let text = agent.read_to("event: ping").await;
+    assert!(
+        text.contains("event: ping") && !text.contains("tool_use"),
+        "{text}"
+    );
     committed.send(()).unwrap();
     let all = agent.read_to("message_stop").await;
     assert!(all.contains("echo 1"), "{all}");
@@ -225,4 +253,72 @@ async fn broken_connections_of_the_model_break_those_of_the_agent() {
     let mut agent = rig.ask().await;
     rig.capture().await.send(()).unwrap();
     assert!(agent.read_to("message_stop").await.contains("echo 1"));
+}
+
+#[tokio::test]
+async fn response_that_its_client_abandons_before_the_first_byte_is_journaled() {
+    let rig = Rig::start(Vec::new()).await;
+    let agent = rig.ask().await;
+    while rig.model.asked().is_empty() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    drop(agent);
+    while rig.keeper.journal.lock().is_empty() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let again = rig.ask().await.read_to("message_stop").await;
+    assert!(again.contains("echo 1"), "{again}");
+    assert_eq!(rig.model.asked().len(), 1);
+}
+
+#[tokio::test]
+async fn connection_beyond_the_limit_gets_a_status_that_names_it() {
+    let limits = ProxyLimits {
+        connections: 1,
+        ..ProxyLimits::default()
+    };
+    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let _first = rig.ask().await;
+    let refused = rig.ask().await.read_to("close some").await;
+    assert!(refused.starts_with("HTTP/1.1 503"), "{refused}");
+    assert!(refused.contains("limit of 1 connections"), "{refused}");
+}
+
+#[tokio::test]
+async fn idle_connection_expires_and_one_that_waits_for_its_response_does_not() {
+    let limits = ProxyLimits {
+        idle_time: Duration::from_secs(1),
+        ..ProxyLimits::default()
+    };
+    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let mut waiting = rig.ask().await;
+    let committed = rig.capture().await;
+    let mut idle = TcpStream::connect(rig.proxy).await.unwrap();
+    let request = b"GET /anthropic/v1/models HTTP/1.1\r\nhost: x\r\n\r\n";
+    idle.write_all(request).await.unwrap();
+    let mut until_closed = String::new();
+    idle.read_to_string(&mut until_closed).await.unwrap();
+    assert!(until_closed.starts_with("HTTP/1.1 200"), "{until_closed}");
+    committed.send(()).unwrap();
+    assert!(waiting.read_to("message_stop").await.contains("echo 1"));
+}
+
+#[tokio::test]
+async fn request_beyond_the_memory_limit_gets_a_status_that_names_it() {
+    let limits = ProxyLimits {
+        memory_bytes: 1 << 20,
+        ..ProxyLimits::default()
+    };
+    let rig = Rig::with_limits(Vec::new(), limits).await;
+    let mut waiting = Vec::new();
+    // Each turn counts as 128 KiB, and its bodies.
+    for _ in 0..7 {
+        waiting.push(rig.ask().await);
+    }
+    while rig.keeper.turns.lock().len() < 7 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let refused = rig.ask().await.read_to("have ended").await;
+    assert!(refused.starts_with("HTTP/1.1 429"), "{refused}");
+    assert!(refused.contains("limit of 1 MiB"), "{refused}");
 }

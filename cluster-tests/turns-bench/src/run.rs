@@ -144,7 +144,7 @@ impl Run<'_> {
             exec.args(["--resume", PLAIN_COMMAND]);
         }
         let mut command = self.agent.command.clone();
-        self.find_profile()?.complete_command(&mut command);
+        self.find_profile()?.complete_command(&mut command, &[]);
         exec.args(&self.agent.options).arg("--").args(command);
         Ok(exec.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
     }

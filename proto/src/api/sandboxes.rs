@@ -165,6 +165,12 @@ pub struct Activity {
     pub replayed_answers: u64,
     /// Answers that an agent got although their checkpoint or journal entry was late or had failed.
     pub unprotected_answers: u64,
+    /// POSTs and WebSockets that the model proxy passed on without knowing them. They end no turn.
+    #[serde(default)]
+    pub unrecognized_requests: u64,
+    /// The path of the last of these, without its query.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unrecognized_path: Option<String>,
 }
 
 impl Activity {

@@ -82,6 +82,35 @@ pub struct AnswerOptions {
     pub checkpoint_limit: humantime::Duration,
 }
 
+/// How the model proxy reaches model services.
+#[derive(Debug, Clone, Args)]
+pub struct ModelOptions {
+    /// URL of a model service for all sandboxes, such as openai=http://gpu:8000. May be repeated
+    #[arg(long, value_name = "SERVICE=URL")]
+    pub model_url: Vec<String>,
+
+    /// API key of a model service: SERVICE=file:PATH or SERVICE=env:VARIABLE. Sandboxes get a
+    /// placeholder, which the proxy replaces. May be repeated
+    #[arg(long, value_name = "SERVICE=SOURCE")]
+    pub model_key: Vec<String>,
+
+    /// PEM file with further root certificates for model services. May be repeated
+    #[arg(long, value_name = "FILE")]
+    pub model_ca: Vec<PathBuf>,
+
+    /// How long an unused connection of an agent to the model proxy stays open
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_idle_limit)]
+    pub model_idle_limit: humantime::Duration,
+}
+
+fn parse_idle_limit(text: &str) -> Result<humantime::Duration, String> {
+    let limit = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    if !(1..=24 * 3600).contains(&limit.as_secs()) {
+        return Err("choose a time from 1s to 24h".into());
+    }
+    Ok(limit.into())
+}
+
 /// The choice of a [`Durability`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum DurabilityOption {
@@ -185,7 +214,8 @@ pub struct Config {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub store_listen: Option<SocketAddr>,
 
-    /// Address of the model proxy for agents outside their sandbox. It asks for no credentials.
+    /// Address of the model proxy for agents outside their sandbox. It asks for no credentials,
+    /// and its clients can use the keys of --model-key.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub model_listen: Option<SocketAddr>,
 
@@ -226,6 +256,9 @@ pub struct Config {
 
     #[command(flatten)]
     pub answers: AnswerOptions,
+
+    #[command(flatten)]
+    pub models: ModelOptions,
 
     /// Probe set that watches sandboxes. `auto` takes the best one that this kernel allows.
     #[arg(long, env = "TIDEPOOL_PROBES", value_enum, default_value_t = Probes::Auto)]

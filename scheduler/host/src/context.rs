@@ -1,13 +1,12 @@
 //! The parts of a host that a turn needs. They know neither other sandboxes nor other hosts.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidepool_inspector::Inspector;
-use tidepool_model_proxy::Upstream;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
@@ -16,6 +15,7 @@ use tidepool_scheduler_core::pages::PageIndex;
 use crate::config::Config;
 use crate::engine::Engine;
 use crate::error::{HostError, Result};
+use crate::models::ModelAccess;
 use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
@@ -32,8 +32,7 @@ const LEASE_POLL: Duration = Duration::from_millis(10);
 pub struct HostContext {
     pub config: Config,
     pub(crate) engine: Arc<Engine>,
-    /// The connections to model services.
-    pub(crate) upstream: LazyLock<Upstream>,
+    pub(crate) models: ModelAccess,
     pub(crate) state: StateDir,
     pub(crate) store: Store,
     pub(crate) runtime: Runtime,

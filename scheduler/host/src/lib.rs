@@ -17,6 +17,7 @@
 //! | [`context`] | the parts of the host that all sandboxes share |
 //! | [`store`] | chunks, images, turns and checkpoints in the store |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
+//! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
 //! | `clock`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
 //!
@@ -41,6 +42,7 @@ pub mod host;
 mod key;
 pub mod membership;
 mod metrics;
+mod models;
 mod operations;
 pub mod progress;
 pub mod sandbox;

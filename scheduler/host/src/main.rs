@@ -4,6 +4,7 @@ use std::future::IntoFuture;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
+use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
 use tidepool_host::config::Config;
 use tidepool_host::daemon::check::check_machine;
@@ -31,6 +32,7 @@ fn main() -> ExitCode {
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
         .init();
+    raise_open_file_limit();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -47,6 +49,15 @@ fn main() -> ExitCode {
             eprintln!("tidepool-host: error: {e}");
             ExitCode::from(e.kind.exit_code())
         }
+    }
+}
+
+/// The connections of one sandbox to its model proxy could use up a shell's limit of 1024.
+fn raise_open_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    if let Err(e) = setrlimit(Resource::Nofile, limit) {
+        tracing::warn!(error = %e, "cannot raise the limit of open files");
     }
 }
 

@@ -25,6 +25,7 @@ pub(crate) struct Metrics {
     answers: Family<Labels<1>, Counter>,
     pub(crate) turns_without_processes: Counter,
     pub(crate) restores_without_processes: Counter,
+    unrecognized: Counter,
     sent_bytes: Counter,
     /// The logical bytes that a full checkpoint at every turn would have had.
     full_bytes: Counter,
@@ -63,6 +64,12 @@ impl Metrics {
                 r,
                 "restores_without_processes",
                 "Restores that left processes behind",
+                Counter::default(),
+            ),
+            unrecognized: add_metric(
+                r,
+                "unrecognized_model_requests",
+                "Requests that the model proxy does not know",
                 Counter::default(),
             ),
             sent_bytes: add_metric(r, "sent_bytes", "Sent to the store", Counter::default()),
@@ -154,6 +161,13 @@ impl SandboxMetrics {
             }
         };
         METRICS.answers.get_or_create(&[("outcome", label)]).inc();
+    }
+
+    pub(crate) fn count_unrecognized_request(&self, path: &str) {
+        METRICS.unrecognized.inc();
+        let mut activity = self.0.lock();
+        activity.unrecognized_requests += 1;
+        activity.unrecognized_path = Some(path.to_owned());
     }
 
     pub(crate) fn activity(&self) -> Activity {

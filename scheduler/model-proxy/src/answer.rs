@@ -5,11 +5,13 @@ use http::{HeaderValue, Response, StatusCode, response};
 use serde::{Deserialize, Serialize};
 
 /// Only these headers are journaled. Others may hold secrets, or are stale in a replay.
-const KEPT_HEADERS: [&str; 4] = [
+const KEPT_HEADERS: [&str; 6] = [
     "content-type",
     "content-encoding",
     "request-id",
     "x-request-id",
+    "x-amzn-requestid",
+    "x-amzn-bedrock-content-type",
 ];
 /// The longest value of a journaled header, in bytes.
 const MAX_VALUE: usize = 1024;

@@ -1,21 +1,63 @@
 //! Recognises the model APIs, and the requests for an agent's next step, each of which ends a turn.
 //! `proxy` classifies requests with it.
 
-use http::Method;
+use http::{Method, request};
 use serde_json::Value;
 
 use crate::meaning::{Meaning, MeaningHasher};
 
 /// Limit of a model's displayed name, in characters.
 const MAX_MODEL_CHARS: usize = 80;
+/// Fields of a request that label it, and that agents change in a retry or after a resume.
+const VARYING_FIELDS: [&str; 3] = ["metadata", "client_metadata", "prompt_cache_key"];
+/// The headers that change the response to a request.
+const MEANINGFUL_HEADERS: [&str; 3] = ["anthropic-beta", "anthropic-version", "openai-beta"];
+/// The ends of paths whose POSTs are known not to ask for a step.
+const OTHER_ACTIONS: [&str; 21] = [
+    "batchEmbedContents",
+    "cachedContents",
+    "cancel",
+    "compact",
+    "computeTokens",
+    "conversations",
+    "count-tokens",
+    "count_tokens",
+    "countTokens",
+    "detokenize",
+    "embedContent",
+    "embeddings",
+    "files",
+    "generations",
+    "input_tokens",
+    "items",
+    "moderations",
+    "rerank",
+    "speech",
+    "tokenize",
+    "transcriptions",
+];
 
 /// A model API that agents speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModelApi {
+    /// Also on Vertex and Azure.
     AnthropicMessages,
     OpenAiChat,
     OpenAiResponses,
     Gemini,
+    GeminiInteractions,
+    /// `InvokeModel` and `Converse`.
+    Bedrock,
+}
+
+/// The kind of request that a request line stands for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    /// It asks for the next step.
+    Step(ModelApi),
+    /// It is known to ask for something else, such as a count of tokens or a list of models.
+    Other,
+    Unrecognized,
 }
 
 /// A request for the next step of an agent.
@@ -25,27 +67,82 @@ pub struct TurnRequest {
     pub model: String,
     /// Equal for a request and its repetition.
     pub meaning: Meaning,
+    /// The narrower hash under which the first releases journaled answers. It never equals a
+    /// `meaning`, so it finds only their answers.
+    pub first_release_meaning: Meaning,
+}
+
+/// The parts of a request's head that tell it from other requests.
+#[derive(Debug, Clone)]
+pub(crate) struct RequestTarget {
+    /// It begins with the name of the service.
+    pub(crate) path: String,
+    /// The parameters of the query but the key, and [`MEANINGFUL_HEADERS`].
+    options: Vec<String>,
+}
+
+impl RequestTarget {
+    pub(crate) fn new(head: &request::Parts) -> Self {
+        let query = head.uri.query().unwrap_or_default().split('&');
+        let query = query.filter(|pair| !pair.is_empty() && !pair.starts_with("key="));
+        let headers = MEANINGFUL_HEADERS.iter().flat_map(|name| {
+            let values = head.headers.get_all(*name).iter();
+            values.map(move |value| format!("{name}: {value:?}"))
+        });
+        Self {
+            path: normalize_path(head.uri.path()),
+            options: query.map(str::to_owned).chain(headers).collect(),
+        }
+    }
+}
+
+fn normalize_path(path: &str) -> String {
+    let path = path.trim_end_matches('/');
+    path.replace("%3A", ":").replace("%3a", ":")
+}
+
+impl Endpoint {
+    pub(crate) fn recognize(method: &Method, path: &str) -> Self {
+        let path = normalize_path(path);
+        let action = path.rsplit(['/', ':']).next().unwrap_or_default();
+        let model = find_model_in_path(&path).unwrap_or_default();
+        // Vertex and Bedrock serve these under the same actions as text.
+        let is_no_text = model == "count-tokens" || model.contains("embed");
+        Self::Step(match action {
+            _ if method != Method::POST || OTHER_ACTIONS.contains(&action) => return Self::Other,
+            "messages" => ModelApi::AnthropicMessages,
+            "completions" if path.ends_with("/chat/completions") => ModelApi::OpenAiChat,
+            "responses" => ModelApi::OpenAiResponses,
+            "generateContent" | "streamGenerateContent" => ModelApi::Gemini,
+            "interactions" => ModelApi::GeminiInteractions,
+            _ if is_no_text => return Self::Other,
+            "rawPredict" | "streamRawPredict" if path.contains("/publishers/anthropic/") => {
+                ModelApi::AnthropicMessages
+            }
+            "rawPredict" | "streamRawPredict" => ModelApi::OpenAiChat,
+            "invoke" | "invoke-with-response-stream" | "converse" | "converse-stream"
+                if path.contains("/model/") =>
+            {
+                ModelApi::Bedrock
+            }
+            _ => return Self::Unrecognized,
+        })
+    }
+}
+
+/// Finds MODEL in `.../MODEL:ACTION` of Google, `.../model/MODEL/ACTION` of Bedrock, and
+/// `.../deployments/MODEL/...` of Azure.
+fn find_model_in_path(path: &str) -> Option<&str> {
+    if let Some((model, _)) = path.rsplit('/').next()?.split_once(':') {
+        return Some(model);
+    }
+    let (_, rest) = (path.split_once("/model/")).or_else(|| path.split_once("/deployments/"))?;
+    rest.split('/').next()
 }
 
 impl ModelApi {
-    /// Recognises the API by the request line. None for token counts, lists of models and
-    /// all other requests.
-    pub fn recognize(method: &Method, path: &str) -> Option<Self> {
-        let last = path.rsplit('/').next()?;
-        match last {
-            _ if method != Method::POST => None,
-            "messages" => Some(Self::AnthropicMessages),
-            "completions" if path.ends_with("/chat/completions") => Some(Self::OpenAiChat),
-            "responses" => Some(Self::OpenAiResponses),
-            _ if last.ends_with(":generateContent") || last.ends_with(":streamGenerateContent") => {
-                Some(Self::Gemini)
-            }
-            _ => None,
-        }
-    }
-
-    /// The fields that say what a request asks. Others may change when it is repeated.
-    fn meaningful_fields(self) -> &'static [&'static str] {
+    /// The fields in [`TurnRequest::first_release_meaning`].
+    fn first_release_fields(self) -> &'static [&'static str] {
         match self {
             Self::AnthropicMessages => &["system", "messages", "tools"],
             Self::OpenAiChat => &["messages", "tools", "functions"],
@@ -56,6 +153,8 @@ impl ModelApi {
                 "contents",
                 "tools",
             ],
+            // These releases journaled none of their answers, and no request has this field.
+            Self::GeminiInteractions | Self::Bedrock => &[""],
         }
     }
 
@@ -66,12 +165,12 @@ impl ModelApi {
             _ => String::new(),
         };
         match self {
-            Self::AnthropicMessages => body["system"].to_string(),
+            Self::AnthropicMessages | Self::Bedrock => body["system"].to_string(),
             Self::OpenAiChat => first_message(&body["messages"]),
             Self::OpenAiResponses => {
                 body["instructions"].to_string() + &first_message(&body["input"])
             }
-            Self::Gemini => {
+            Self::Gemini | Self::GeminiInteractions => {
                 body["systemInstruction"].to_string() + &body["system_instruction"].to_string()
             }
         }
@@ -79,32 +178,54 @@ impl ModelApi {
 }
 
 impl TurnRequest {
-    /// Reads a request. Returns `None` if its body is not JSON, or if its instructions contain a
-    /// text of `side_tasks`. These texts mark requests that are no turns, such as choosing a title.
-    pub fn read(api: ModelApi, path: &str, body: &[u8], side_tasks: &[String]) -> Option<Self> {
-        let body: Value = serde_json::from_slice(body).ok()?;
-        let instructions = api.read_instructions(&body);
+    /// Reads a request. Returns `None` if its instructions contain a text of `side_tasks`. These
+    /// texts mark requests that are no turns, such as choosing a title.
+    pub(crate) fn read(
+        api: ModelApi,
+        target: &RequestTarget,
+        body: &Value,
+        side_tasks: &[String],
+    ) -> Option<Self> {
+        let instructions = api.read_instructions(body);
         if side_tasks.iter().any(|task| instructions.contains(task)) {
             return None;
         }
-        let model = match api {
-            // .../models/MODEL:generateContent
-            ModelApi::Gemini => path.rsplit('/').next()?.split(':').next()?,
-            _ => body["model"].as_str().unwrap_or_default(),
-        };
-        let mut hasher = MeaningHasher::new(model);
-        // A streamed answer must not be replayed for a request that expects one document.
-        let is_streamed = body["stream"] == true || path.ends_with(":streamGenerateContent");
-        hasher.add("stream", &is_streamed.into());
-        for field in api.meaningful_fields() {
-            hasher.add(field, &body[field]);
-        }
+        let in_path = find_model_in_path(&target.path);
+        let model = body["model"].as_str().or(in_path).unwrap_or_default();
         Some(Self {
             api,
             model: model.chars().take(MAX_MODEL_CHARS).collect(),
-            meaning: hasher.finish(),
+            meaning: hash_request(target, body),
+            first_release_meaning: hash_as_first_release(api, &target.path, body),
         })
     }
+}
+
+fn hash_request(target: &RequestTarget, body: &Value) -> Meaning {
+    let mut hasher = MeaningHasher::new(&target.path);
+    // The hash of the first releases has "stream" in this place.
+    hasher.add("options", &target.options.clone().into());
+    let counts = |(name, value): &(&String, &Value)| {
+        let is_default = value.is_null() || *name == "stream" && **value == false;
+        !is_default && !VARYING_FIELDS.contains(&name.as_str())
+    };
+    let fields = body.as_object().into_iter().flatten().filter(counts);
+    hasher.add_fields(fields);
+    hasher.finish()
+}
+
+fn hash_as_first_release(api: ModelApi, path: &str, body: &Value) -> Meaning {
+    let model = match api {
+        ModelApi::Gemini => find_model_in_path(path),
+        _ => body["model"].as_str(),
+    };
+    let mut hasher = MeaningHasher::new(model.unwrap_or_default());
+    let is_streamed = body["stream"] == true || path.ends_with(":streamGenerateContent");
+    hasher.add("stream", &is_streamed.into());
+    for field in api.first_release_fields() {
+        hasher.add(field, &body[field]);
+    }
+    hasher.finish()
 }
 
 /// Counts the values of a JSON document without parsing it. The count may be too high.
@@ -129,23 +250,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_requests_for_text_are_recognized() {
-        let post = |path| ModelApi::recognize(&Method::POST, path);
-        assert_eq!(post("/v1/messages"), Some(ModelApi::AnthropicMessages));
-        assert_eq!(post("/api/v1/chat/completions"), Some(ModelApi::OpenAiChat));
-        assert_eq!(post("/v1/responses"), Some(ModelApi::OpenAiResponses));
-        let gemini = "/v1beta/models/gemini-3-pro:streamGenerateContent";
-        assert_eq!(post(gemini), Some(ModelApi::Gemini));
+    fn requests_for_a_step_are_recognized_wherever_they_are_deployed() {
+        use ModelApi::*;
+        let post = |path: &str| Endpoint::recognize(&Method::POST, path);
+        let vertex = |end| format!("/v1/projects/p/locations/global/publishers/{end}");
+        for (path, api) in [
+            ("/v1/messages", AnthropicMessages),
+            (
+                &vertex("anthropic/models/c@1:rawPredict"),
+                AnthropicMessages,
+            ),
+            (
+                &vertex("anthropic/models/c:streamRawPredict"),
+                AnthropicMessages,
+            ),
+            (&vertex("mistralai/models/m:rawPredict"), OpenAiChat),
+            (&vertex("google/models/g%3AgenerateContent"), Gemini),
+            ("/api/v1/chat/completions", OpenAiChat),
+            ("/chat/completions/", OpenAiChat),
+            ("/openai/deployments/d/chat/completions", OpenAiChat),
+            ("/v1/responses", OpenAiResponses),
+            ("/v1beta/models/gemini-3-pro:streamGenerateContent", Gemini),
+            ("/v1beta/interactions", GeminiInteractions),
+            ("/model/anthropic.c-v1:0/invoke", Bedrock),
+            ("/model/arn%3Aaws%2Fc/invoke-with-response-stream", Bedrock),
+            ("/model/c/converse-stream", Bedrock),
+        ] {
+            assert_eq!(post(path), Endpoint::Step(api), "{path}");
+        }
         for other in [
             "/v1/messages/count_tokens",
-            "/v1/completions",
             "/v1/embeddings",
             "/v1beta/models/gemini-3-pro:countTokens",
-            "/",
+            &vertex("anthropic/models/count-tokens:rawPredict"),
+            "/model/amazon.titan-embed-text-v2:0/invoke",
         ] {
-            assert_eq!(post(other), None, "{other}");
+            assert_eq!(post(other), Endpoint::Other, "{other}");
         }
-        assert_eq!(ModelApi::recognize(&Method::GET, "/v1/messages"), None);
+        for unknown in ["/v1/completions", "/api/chat", "/chain/invoke", "/"] {
+            assert_eq!(post(unknown), Endpoint::Unrecognized, "{unknown}");
+        }
+        let get = Endpoint::recognize(&Method::GET, "/v1/messages");
+        assert_eq!(get, Endpoint::Other);
     }
 
     #[test]
@@ -153,10 +299,25 @@ mod tests {
         assert_eq!(count_values(br#"{"a": [1, 2], "b": "\",{[,"}"#), 5);
     }
 
-    fn read(body: &Value) -> Option<TurnRequest> {
+    fn read_at(path: &str, body: &Value) -> Option<TurnRequest> {
         let side_tasks = ["You are a title generator".to_owned()];
-        let body = body.to_string();
-        TurnRequest::read(ModelApi::OpenAiChat, "", body.as_bytes(), &side_tasks)
+        let (head, ()) = http::Request::post(path).body(()).unwrap().into_parts();
+        let target = RequestTarget::new(&head);
+        TurnRequest::read(ModelApi::OpenAiChat, &target, body, &side_tasks)
+    }
+
+    fn read(body: &Value) -> Option<TurnRequest> {
+        read_at("/openai/v1/chat/completions", body)
+    }
+
+    #[test]
+    fn service_path_and_query_count_but_not_the_key() {
+        let hash = |path| read_at(path, &json!({})).unwrap().meaning;
+        let first = hash("/a/deployments/x?alt=sse");
+        assert_eq!(first, hash("/a/deployments/x?key=1&alt=sse"));
+        assert_ne!(first, hash("/b/deployments/x?alt=sse"));
+        assert_ne!(first, hash("/a/deployments/y?alt=sse"));
+        assert_ne!(first, hash("/a/deployments/x"));
     }
 
     #[test]
@@ -171,10 +332,14 @@ mod tests {
             ("model", json!("n")),
             ("tools", json!([1])),
             ("stream", json!(true)),
+            ("seed", json!(1)),
+            ("conversation", json!("c")),
+            ("field_of_next_year", json!(false)),
         ] {
             let mut other = first.clone();
             other[field] = value;
-            assert_ne!(read(&first), read(&other), "{field}");
+            let hash = |body| read(body).unwrap().meaning;
+            assert_ne!(hash(&first), hash(&other), "{field}");
         }
     }
 
@@ -182,7 +347,5 @@ mod tests {
     fn side_task_is_no_turn() {
         let message = json!({"role": "system", "content": "You are a title generator. Be short."});
         assert_eq!(read(&json!({"model": "m", "messages": [message]})), None);
-        let body = b"half a docu";
-        assert_eq!(TurnRequest::read(ModelApi::OpenAiChat, "", body, &[]), None);
     }
 }

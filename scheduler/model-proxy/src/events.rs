@@ -1,90 +1,128 @@
 //! Finds the part of a model's streamed answer that `delivery` may pass on before the commit.
 //!
 //! An agent runs a tool as soon as its call is complete in the stream, long before the stream ends.
-//! So text passes at once, until the first event that is unknown or lets the agent act. That event
-//! and all later ones wait.
+//! So text and keep-alives pass at once, until the first event that is unknown or lets the agent
+//! act. That event and all later ones wait.
 
-use bytes::{Bytes, BytesMut};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use crate::api::ModelApi;
+use crate::framing::{AwsFrame, Framing, read_event_data};
 
-/// Splits the body of an answer into a part that passes at once, and the rest.
+/// A longer event waits unread, so that parsing it delays no other sandbox.
+const MAX_EVENT_BYTES: usize = 1 << 20;
+
+/// Finds how much of a growing body may pass at once.
 #[derive(Debug)]
-pub struct EarlyText {
+pub(crate) struct EarlyText {
     api: ModelApi,
-    /// The bytes held back: an incomplete event or, once `has_ended`, the whole rest.
-    held: BytesMut,
-    /// The early part is over: an event lets the agent act, or the body is no event stream.
+    framing: Framing,
+    /// The length of the early part so far. It ends between two events.
+    len: usize,
+    /// The length of the body at the last scan.
+    scanned: usize,
+    /// The early part is over.
     has_ended: bool,
+    has_events: bool,
 }
 
 impl EarlyText {
-    /// Creates a splitter. Nothing passes early unless the body is a stream of server-sent events.
-    pub fn new(api: ModelApi, is_event_stream: bool) -> Self {
+    pub(crate) fn new(api: ModelApi, framing: Framing) -> Self {
         Self {
             api,
-            held: BytesMut::new(),
-            has_ended: !is_event_stream,
+            framing,
+            len: 0,
+            scanned: 0,
+            has_ended: false,
+            has_events: false,
         }
     }
 
-    /// Takes more of the body. Returns the part that may pass now.
-    pub fn push(&mut self, data: &[u8]) -> Bytes {
-        self.held.extend_from_slice(data);
-        let mut end = 0;
-        while !self.has_ended
-            && let Some(len) = find_event_end(&self.held[end..])
-        {
-            if lets_agent_act(self.api, &self.held[end..end + len]) {
-                self.has_ended = true;
-            } else {
-                end += len;
+    /// Takes the whole body so far.
+    pub(crate) fn scan(&mut self, body: &[u8]) {
+        while !self.has_ended {
+            let (rest, searched) = (&body[self.len..], self.scanned.saturating_sub(self.len));
+            let rest = &rest[..rest.len().min(MAX_EVENT_BYTES)];
+            let Some(len) = self.framing.find_event_end(rest, searched) else {
+                self.has_ended = rest.len() == MAX_EVENT_BYTES;
+                break;
+            };
+            match self.classify_event(&rest[..len]) {
+                Some(EventKind::Comment) => self.len += len,
+                Some(EventKind::Text) => (self.len, self.has_events) = (self.len + len, true),
+                None => self.has_ended = true,
             }
         }
-        self.held.split_to(end).freeze()
+        self.scanned = body.len();
     }
 
-    /// Returns whether the rest has to wait.
-    pub fn has_ended(&self) -> bool {
-        self.has_ended
+    pub(crate) fn len(&self) -> usize {
+        self.len
     }
 
-    /// Returns the bytes that were held back.
-    pub fn finish(self) -> Bytes {
-        self.held.freeze()
+    /// Returns whether the early part holds more than comments.
+    pub(crate) fn has_events(&self) -> bool {
+        self.has_events
+    }
+
+    /// Returns `None` if the event is unknown, is unreadable, or lets the agent act.
+    fn classify_event(&self, event: &[u8]) -> Option<EventKind> {
+        if self.framing == Framing::AwsEventStream {
+            return is_bedrock_text(&AwsFrame::read(event)?)?.then_some(EventKind::Text);
+        }
+        let data = read_event_data(event)?;
+        if data.trim().is_empty() {
+            return Some(EventKind::Comment);
+        }
+        let data: Value = serde_json::from_str(&data).ok()?;
+        let is_text = match self.api {
+            _ if matches!(data["type"].as_str(), Some("ping" | "keepalive")) => true,
+            ModelApi::AnthropicMessages | ModelApi::Bedrock => is_anthropic_text(&data),
+            ModelApi::OpenAiChat => is_chat_text(&data),
+            ModelApi::OpenAiResponses => is_responses_text(&data),
+            ModelApi::Gemini => is_gemini_text(&data),
+            ModelApi::GeminiInteractions => is_interactions_text(&data),
+        };
+        is_text.then_some(EventKind::Text)
     }
 }
 
-/// Returns the length of the first event, with the empty line that ends it.
-fn find_event_end(stream: &[u8]) -> Option<usize> {
-    let ends: [&[u8]; 3] = [b"\n\n", b"\r\n\r\n", b"\r\r"];
-    let find = |end: &&[u8]| {
-        let at = stream.windows(end.len()).position(|part| part == *end);
-        at.map(|at| at + end.len())
-    };
-    ends.iter().filter_map(find).min()
+enum EventKind {
+    Comment,
+    Text,
 }
 
-/// Returns true also for an unknown or unreadable event, so that it waits.
-fn lets_agent_act(api: ModelApi, event: &[u8]) -> bool {
-    let Ok(text) = std::str::from_utf8(event) else {
-        return true;
-    };
-    let data = text.lines().filter_map(|line| line.strip_prefix("data:"));
-    let data: String = data.collect();
-    if data.trim().is_empty() {
-        // A comment, which keeps the connection alive.
-        return false;
+/// `InvokeModel` wraps the model maker's own events in chunks. `Converse` has events of its own.
+fn is_bedrock_text(frame: &AwsFrame) -> Option<bool> {
+    let data: Value = serde_json::from_slice(frame.payload).ok()?;
+    if frame.has_type("chunk") {
+        let event = BASE64_STANDARD.decode(data["bytes"].as_str()?).ok()?;
+        let event: Value = serde_json::from_slice(&event).ok()?;
+        return Some(is_anthropic_text(&event));
     }
-    let Ok(data) = serde_json::from_str::<Value>(&data) else {
-        return true;
-    };
-    !match api {
-        ModelApi::AnthropicMessages => is_anthropic_text(&data),
-        ModelApi::OpenAiChat => is_chat_text(&data),
-        ModelApi::OpenAiResponses => is_responses_text(&data),
-        ModelApi::Gemini => is_gemini_text(&data),
+    let delta = &data["delta"];
+    let has_text = delta["text"].is_string() || delta["reasoningContent"].is_object();
+    Some(
+        frame.has_type("messageStart")
+            || frame.has_type("contentBlockStop")
+            || frame.has_type("contentBlockDelta") && has_text,
+    )
+}
+
+fn is_interactions_text(data: &Value) -> bool {
+    match data["event_type"].as_str().unwrap_or_default() {
+        "interaction.created" | "step.stop" => true,
+        "interaction.status_update" => data["status"] == "in_progress",
+        "step.start" => matches!(
+            data["step"]["type"].as_str(),
+            Some("model_output" | "thought")
+        ),
+        "step.delta" => matches!(
+            data["delta"]["type"].as_str(),
+            Some("text" | "text_annotation_delta" | "thought_summary" | "thought_signature")
+        ),
+        _ => false,
     }
 }
 
@@ -109,8 +147,11 @@ fn is_chat_text(data: &Value) -> bool {
     };
     choices.iter().all(|choice| {
         let delta = &choice["delta"];
+        // vLLM and LiteLLM send an empty list of calls beside text.
+        let calls = &delta["tool_calls"];
         choice["finish_reason"].is_null()
-            && delta["tool_calls"].is_null()
+            && choice["message"].is_null()
+            && (calls.is_null() || calls.as_array().is_some_and(Vec::is_empty))
             && delta["function_call"].is_null()
     })
 }
@@ -144,16 +185,24 @@ fn is_gemini_text(data: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use proptest::prelude::*;
 
-    /// Sends a stream in parts of `size` bytes. Returns what passes early, and what is held.
+    use super::*;
+    use crate::framing::encode_aws_frame;
+
+    /// Sends a body in parts of `size` bytes. Returns the length of the part that passes early.
+    fn scan(api: ModelApi, framing: Framing, body: &[u8], size: usize) -> usize {
+        let mut early = EarlyText::new(api, framing);
+        for end in (size..body.len()).step_by(size).chain([body.len()]) {
+            early.scan(&body[..end]);
+        }
+        early.len()
+    }
+
+    /// Returns the events that pass early, and those that are held.
     fn split(api: ModelApi, stream: &str, size: usize) -> (String, String) {
-        let mut early = EarlyText::new(api, true);
-        let parts = stream.as_bytes().chunks(size);
-        let passed: Vec<u8> = parts.flat_map(|part| early.push(part)).collect();
-        let held = early.finish().to_vec();
-        let text = |bytes| String::from_utf8(bytes).expect("text");
-        (text(passed), text(held))
+        let len = scan(api, Framing::ServerSentEvents, stream.as_bytes(), size);
+        (stream[..len].to_owned(), stream[len..].to_owned())
     }
 
     #[test]
@@ -191,9 +240,33 @@ mod tests {
                     r#"{"candidates":[{"content":{"parts":[{"functionCall":{}}]}}]}"#,
                 ],
             ),
+            (
+                ModelApi::OpenAiResponses,
+                [
+                    r#"{"type":"keepalive","sequence_number":3}"#,
+                    r#"{"type":"response.reasoning_summary_text.delta"}"#,
+                    r#"{"type":"response.output_item.added","item":{"type":"shell_call"}}"#,
+                ],
+            ),
+            (
+                ModelApi::OpenAiChat,
+                [
+                    r#"{"choices":[],"prompt_filter_results":[]}"#,
+                    r#"{"choices":[{"delta":{"content":"a","tool_calls":[]}}]}"#,
+                    r#"{"choices":[{"message":{"tool_calls":[{"index":0}]}}]}"#,
+                ],
+            ),
+            (
+                ModelApi::GeminiInteractions,
+                [
+                    r#"{"event_type":"step.start","step":{"type":"model_output"}}"#,
+                    r#"{"event_type":"step.delta","delta":{"type":"text","text":"a"}}"#,
+                    r#"{"event_type":"step.start","step":{"type":"function_call"}}"#,
+                ],
+            ),
         ];
         for (api, [first, second, acts]) in streams {
-            for end in ["\n\n", "\r\n\r\n"] {
+            for end in ["\n\n", "\r\n\r\n", "\r\r"] {
                 let text = format!("data: {first}{end}: alive{end}event: x\ndata: {second}{end}");
                 let rest = format!("data: {acts}{end}data: {first}{end}");
                 for size in [1, 7, 10_000] {
@@ -231,8 +304,44 @@ mod tests {
 
     #[test]
     fn whole_document_waits() {
-        let mut early = EarlyText::new(ModelApi::Gemini, false);
-        assert!(early.push(b"data: {}\n\n").is_empty());
-        assert!(early.has_ended());
+        assert_eq!(scan(ModelApi::Gemini, Framing::Json, b"data: {}\n\n", 1), 0);
+    }
+
+    #[test]
+    fn bedrock_frames_pass_until_the_first_tool_call() {
+        let frame = |kind, data: &str| encode_aws_frame(&[(":event-type", kind)], data.as_bytes());
+        let chunk = |event: &str| {
+            let data = format!(r#"{{"bytes":"{}"}}"#, BASE64_STANDARD.encode(event));
+            frame("chunk", &data)
+        };
+        for (text, call) in [
+            (
+                chunk(r#"{"type":"content_block_delta","delta":{"type":"text_delta"}}"#),
+                chunk(r#"{"type":"content_block_start","content_block":{"type":"tool_use"}}"#),
+            ),
+            (
+                frame("contentBlockDelta", r#"{"delta":{"text":"a"}}"#),
+                frame("contentBlockStart", r#"{"start":{"toolUse":{}}}"#),
+            ),
+        ] {
+            let body = [&text[..], &text, &call, &text].concat();
+            for size in [1, 7, 10_000] {
+                let len = scan(ModelApi::Bedrock, Framing::AwsEventStream, &body, size);
+                assert_eq!(len, 2 * text.len());
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn early_part_of_any_bytes_does_not_depend_on_their_parts(
+            body in "(\\x00|\\x10|\n|\r|:|data:|\\{\"type\":\"ping\"\\}|x){0,40}",
+            size in 1..9usize,
+        ) {
+            for framing in [Framing::ServerSentEvents, Framing::AwsEventStream] {
+                let scan = |size| scan(ModelApi::OpenAiChat, framing, body.as_bytes(), size);
+                prop_assert_eq!(scan(size), scan(10_000));
+            }
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The traits through which the proxy asks for checkpoints and journals answers. The host's
 //! `agent/keeper.rs` and `agent/gate.rs` implement them.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::{Answer, ProxyError, TurnRequest};
@@ -9,11 +10,16 @@ use crate::{Answer, ProxyError, TurnRequest};
 pub trait TurnKeeper: Send + Sync + 'static {
     type Gate: AnswerGate;
 
-    /// Starts the checkpoint that ends a turn, and does not wait for it.
+    /// Starts the checkpoint that ends a turn, and does not wait for it. `peer` is the client's
+    /// address if the request came to the proxy's own listener.
     fn begin_boundary(
         &self,
         request: &TurnRequest,
+        peer: Option<SocketAddr>,
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
+
+    /// Notes a request that may ask for the next step in a way that the proxy does not know.
+    fn count_unrecognized(&self, path: &str);
 }
 
 /// A boundary that has begun. Its checkpoint may not be captured yet.
@@ -23,20 +29,33 @@ pub struct EndOfTurn<G> {
     pub journaled: Option<Answer>,
 }
 
-/// Holds one answer back. The proxy calls its methods in this order, and drops it early if the
-/// agent or the model breaks off.
+/// Holds one answer back. The proxy calls its methods in this order. It cancels any of them if the
+/// agent hangs up, and drops the gate if the model breaks off.
 pub trait AnswerGate: Send + 'static {
-    /// Waits until the first byte may pass. Called when the model begins to answer.
+    /// Waits until the first byte may pass. Called when the model begins to answer, and again after
+    /// [`Self::mark_complete`] if it was still waiting.
     fn wait_to_pass(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Journals a new answer, and waits until the agent may act on it. The model had finished it at
-    /// `complete_at`. Not called for replays or for errors of the model.
+    /// Notes that the model has finished.
+    fn mark_complete(&mut self);
+
+    /// Journals an answer, and waits until the agent may act on it. The model had finished it at
+    /// `complete_at`. Not called for errors of the model.
     fn release(
         &mut self,
         answer: Answer,
         complete_at: Instant,
     ) -> impl Future<Output = Result<(), ProxyError>> + Send;
 
-    /// Notes that the last byte is on its way to the agent.
-    fn finish(self) -> impl Future<Output = ()> + Send;
+    /// Notes that the last byte is on its way to the agent. `written` ends when the proxy has it no
+    /// more.
+    fn finish(self, written: impl Future<Output = ()> + Send) -> impl Future<Output = ()> + Send;
+
+    /// Called instead of [`Self::finish`] if the agent hung up before it could act. Returns when
+    /// the journal offers the answer to a retry. `answer` yields it and the time of its completion,
+    /// or `None` if there is nothing to journal.
+    fn abandon(
+        self,
+        answer: impl Future<Output = Option<(Answer, Instant)>> + Send,
+    ) -> impl Future<Output = ()> + Send;
 }

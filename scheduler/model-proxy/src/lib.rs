@@ -6,28 +6,55 @@
 //! is committed and the whole answer is journaled. A restored agent repeats its request and gets
 //! the journaled answer. A keeper may end either wait early, for example after a time limit.
 //!
-//! - [`ModelApi`] and [`TurnRequest`] recognise turns, and requests that mean the same
-//! - [`EarlyText`] finds the part of an answer that may pass early
-//! - [`ModelProxy`] serves connections
+//! Layers, from top to bottom; imports go down:
 //!
-//! The daemon's `agent/` is the keeper. `cluster-tests/model-server` tests the proxy by itself.
+//! | module | responsibility |
+//! |---|---|
+//! | `connections` | accepts connections, within limits |
+//! | `proxy`, `websocket`, `socket` | route HTTP requests and WebSocket messages |
+//! | `turns` | begins a turn for each request for the next step |
+//! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
+//! | `generation` | a response while it arrives from the model |
+//! | `upstream`, `egress`, `services`, `keys` | reach model services |
+//! | `events`, `framing`, `api`, `meaning` | read the formats of model APIs, without IO |
+//! | `keeper`, `answer`, `budget`, `error` | used by all |
+//!
+//! The daemon's `agent/` is the keeper. `cluster-tests/model-server` tests the proxy by itself, and
+//! `cluster-tests/tests/providers/` with the SDKs of the providers.
 
+mod abandoned;
 mod answer;
 mod api;
+mod budget;
+mod connections;
 mod delivery;
+mod egress;
+mod error;
 mod events;
+mod framing;
+mod generation;
 mod keeper;
+mod keys;
 mod meaning;
 mod proxy;
+mod services;
+mod socket;
+mod turns;
 mod upstream;
+mod websocket;
+
+use http_body_util::BodyExt;
 
 pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
-pub use events::EarlyText;
+pub use egress::Egress;
+pub use error::{ProxyError, SettingError};
 pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
+pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use meaning::Meaning;
-pub use proxy::{ModelProxy, box_body};
-pub use upstream::{Services, Upstream};
+pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
+pub use services::Services;
+pub use upstream::Upstream;
 
 /// The largest request and answer of a turn.
 const MAX_BODY: usize = 32 << 20;
@@ -36,15 +63,11 @@ const MAX_BODY: usize = 32 << 20;
 pub type Body = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::io::Error>;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error of the proxy. The agent sees a broken connection, as if its model were unreachable.
-#[derive(Debug, thiserror::Error)]
-pub enum ProxyError {
-    #[error("{0:?} is not the URL of a service, such as https://api.anthropic.com")]
-    InvalidUrl(String),
-    #[error("the answer is withheld: {0}")]
-    Withheld(String),
-    #[error("the model's service does not answer")]
-    Upstream(#[source] Box<hyper_util::client::legacy::Error>),
-    #[error("the connection broke within a body")]
-    Body(#[source] BoxError),
+/// Converts any body to that of the proxy.
+pub fn box_body<B>(body: B) -> Body
+where
+    B: hyper::body::Body<Data = bytes::Bytes> + Send + 'static,
+    B::Error: std::error::Error + Send + Sync,
+{
+    body.map_err(std::io::Error::other).boxed_unsync()
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 /// Hints to the server in the middle of messages. They move from request to request.
 const HINTS: [&str; 1] = ["cache_control"];
 
-/// A hash of the model, instructions, messages and tools of a request, and whether it streams.
+/// The fingerprint of a request: a hash of everything in it but the fields that vary in retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Meaning(pub [u8; 32]);
 
@@ -16,9 +16,9 @@ pub struct Meaning(pub [u8; 32]);
 pub(crate) struct MeaningHasher(blake3::Hasher);
 
 impl MeaningHasher {
-    pub(crate) fn new(model: &str) -> Self {
+    pub(crate) fn new(subject: &str) -> Self {
         let mut hasher = Self(blake3::Hasher::new());
-        hasher.add_text(model);
+        hasher.add_text(subject);
         hasher
     }
 
@@ -26,6 +26,16 @@ impl MeaningHasher {
     pub(crate) fn add(&mut self, name: &str, value: &Value) {
         self.add_text(name);
         self.add_value(value);
+    }
+
+    /// Adds the fields of an object. Their order means nothing.
+    pub(crate) fn add_fields<'a>(&mut self, fields: impl Iterator<Item = (&'a String, &'a Value)>) {
+        let fields = fields.filter(|(name, _)| !HINTS.contains(&name.as_str()));
+        let fields: BTreeMap<&String, &Value> = fields.collect();
+        self.add_start(b'{', fields.len());
+        for (name, value) in fields {
+            self.add(name, value);
+        }
     }
 
     pub(crate) fn finish(self) -> Meaning {
@@ -38,15 +48,7 @@ impl MeaningHasher {
                 self.add_start(b'[', items.len());
                 items.iter().for_each(|item| self.add_value(item));
             }
-            Value::Object(fields) => {
-                let fields = fields.iter().filter(|(k, _)| !HINTS.contains(&k.as_str()));
-                // The order of fields means nothing.
-                let fields: BTreeMap<&String, &Value> = fields.collect();
-                self.add_start(b'{', fields.len());
-                for (name, value) in fields {
-                    self.add(name, value);
-                }
-            }
+            Value::Object(fields) => self.add_fields(fields.iter()),
             Value::String(text) => self.add_text(text),
             plain => {
                 self.add_start(b'=', 0);

@@ -1,188 +1,237 @@
-//! Serves the connections of agents, which may be hostile. The host's `agent/` creates a
+//! Routes the requests of agents, which may be hostile. The host's `agent/` creates a
 //! `ModelProxy` for each sandbox with an agent.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header, request};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use bytes::{Bytes, BytesMut};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header, request};
+use http_body_util::{BodyExt, Full};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::api::{ModelApi, TurnRequest, count_values};
-use crate::delivery::{deliver_answer, replay_answer};
-use crate::upstream::{Services, Upstream};
-use crate::{Body, EndOfTurn, MAX_BODY, ProxyError, TurnKeeper};
+use crate::api::{Endpoint, ModelApi, RequestTarget, TurnRequest};
+use crate::budget::{MemoryBudget, Reservation};
+use crate::keys::{ApiKey, insert_key};
+use crate::turns::{Turns, parse_request};
+use crate::upstream::{Upstream, is_websocket};
+use crate::websocket::Relay;
+use crate::{Body, MAX_BODY, ProxyError, Services, TurnKeeper, box_body};
 
-/// Connections of one sandbox. Further ones wait.
-const MAX_CONNECTIONS: usize = 64;
-/// Requests of one sandbox that are in memory, waiting for the model. Further ones wait.
-const MAX_REQUESTS: usize = 16;
-/// JSON values in one request.
-const MAX_VALUES: usize = 500_000;
-/// The pause after a failed `accept`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Requests of all sandboxes that are parsed at once. JSON takes many times its size in memory.
-static PARSERS: Semaphore = Semaphore::const_new(2);
+/// The limits of one sandbox.
+#[derive(Debug, Clone, Copy)]
+pub struct ProxyLimits {
+    /// Further connections get status 503.
+    pub connections: usize,
+    /// A connection without a request is closed after so long.
+    pub idle_time: Duration,
+    /// The bytes of all open requests and responses. Further ones get status 429.
+    pub memory_bytes: usize,
+}
 
-enum RequestKind {
-    Turn(TurnRequest),
-    Other,
-    TooLarge,
+impl Default for ProxyLimits {
+    fn default() -> Self {
+        Self {
+            connections: 1024,
+            idle_time: Duration::from_secs(120),
+            memory_bytes: 512 << 20,
+        }
+    }
+}
+
+/// The settings of a [`ModelProxy`].
+pub struct ProxySettings {
+    pub upstream: Upstream,
+    pub services: Services,
+    /// A request whose instructions contain one of these texts is not a turn.
+    pub side_tasks: &'static [String],
+    pub limits: ProxyLimits,
+}
+
+/// The connection of a request, as an extension of that request.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) peer: SocketAddr,
+    /// Counts it against the limit, also after it has become a WebSocket.
+    pub(crate) _slot: Arc<OwnedSemaphorePermit>,
+}
+
+/// A request whose URL and key are those of its service.
+struct RoutedRequest {
+    head: request::Parts,
+    target: RequestTarget,
+    /// The host's key, if the request carries it.
+    key: Option<ApiKey>,
+    connection: Option<Connection>,
+}
+
+impl RoutedRequest {
+    async fn send(self, upstream: Upstream, body: Body) -> Result<Response<Body>, ProxyError> {
+        let response = upstream.send(Request::from_parts(self.head, body)).await?;
+        Ok(match self.key {
+            Some(key) => key.mask_response(response),
+            None => response,
+        })
+    }
 }
 
 /// A proxy for the agents of one sandbox.
 pub struct ModelProxy<K> {
     upstream: Upstream,
     services: Services,
-    /// A request whose instructions contain one of these texts is not a turn.
-    side_tasks: &'static [String],
-    keeper: K,
-    requests: Semaphore,
+    pub(crate) limits: ProxyLimits,
+    turns: Arc<Turns<K>>,
+    /// Ends the WebSockets when the proxy is dropped.
+    stop: DropGuard,
 }
 
 impl<K: TurnKeeper> ModelProxy<K> {
-    pub fn new(
-        upstream: Upstream,
-        services: Services,
-        side_tasks: &'static [String],
-        keeper: K,
-    ) -> Arc<Self> {
+    pub fn new(settings: ProxySettings, keeper: K) -> Arc<Self> {
         Arc::new(Self {
-            upstream,
-            services,
-            side_tasks,
-            keeper,
-            requests: Semaphore::new(MAX_REQUESTS),
+            upstream: settings.upstream,
+            services: settings.services,
+            limits: settings.limits,
+            turns: Arc::new(Turns {
+                keeper,
+                side_tasks: settings.side_tasks,
+                memory: MemoryBudget::new(settings.limits.memory_bytes),
+                abandoned: Arc::default(),
+            }),
+            stop: CancellationToken::new().drop_guard(),
         })
-    }
-
-    /// Serves connections until the returned future is dropped, which ends them.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let mut connections = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
-                Some(_) = connections.join_next() => continue,
-            };
-            match accepted {
-                Ok((stream, _)) => drop(connections.spawn(self.clone().serve_connection(stream))),
-                Err(e) => {
-                    tracing::warn!(error = %e, "cannot accept the connection of an agent");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    }
-
-    async fn serve_connection(self: Arc<Self>, stream: TcpStream) {
-        let _ = stream.set_nodelay(true);
-        // An error ends the connection without an answer, as it would without the proxy.
-        let service = service_fn(|request: Request<Incoming>| self.answer(request.map(box_body)));
-        let connection = hyper::server::conn::http1::Builder::new()
-            .preserve_header_case(true)
-            .serve_connection(TokioIo::new(stream), service);
-        if let Err(e) = connection.await {
-            tracing::debug!(error = %e, "the connection of an agent ended");
-        }
     }
 
     /// Answers a request whose path begins with the name of a service.
     pub async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {
-        let (mut head, body) = request.into_parts();
-        let path = head.uri.path_and_query();
-        let Some(url) = path.and_then(|path| self.services.resolve(path)) else {
-            let text = "tidepool: the path of a model request begins with its service, such as \
-                        /anthropic or /openai\n";
-            return Ok(refuse_request(StatusCode::NOT_FOUND, text));
-        };
-        head.uri = url;
-        let Some(api) = ModelApi::recognize(&head.method, head.uri.path()) else {
-            return self.pass_through(head, body).await;
-        };
-        let _memory = self.requests.acquire().await;
-        let body = match Limited::new(body, MAX_BODY).collect().await {
-            Ok(body) => body.to_bytes(),
-            Err(e) if e.is::<LengthLimitError>() => return Ok(refuse_large_request()),
-            Err(e) => return Err(ProxyError::Body(e)),
-        };
-        match self
-            .classify_request(api, head.uri.path(), body.clone())
-            .await
-        {
-            RequestKind::TooLarge => Ok(refuse_large_request()),
-            RequestKind::Turn(turn) => self.answer_turn(turn, head, body).await,
-            RequestKind::Other => self.pass_through(head, box_body(Full::new(body))).await,
+        let answered = self.try_answer(request).await;
+        answered.or_else(ProxyError::into_response)
+    }
+
+    async fn try_answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {
+        let (head, body) = request.into_parts();
+        let request = self.route_request(head).await?;
+        let head = &request.head;
+        if head.method == Method::GET && is_websocket(&head.headers) {
+            return self.open_websocket(request, body).await;
         }
+        match Endpoint::recognize(&head.method, head.uri.path()) {
+            Endpoint::Step(api) => return self.answer_step(api, request, body).await,
+            Endpoint::Unrecognized => self.turns.keeper.count_unrecognized(&request.target.path),
+            Endpoint::Other => {}
+        }
+        request.send(self.upstream.clone(), body).await
     }
 
-    async fn classify_request(&self, api: ModelApi, path: &str, body: Bytes) -> RequestKind {
-        let (path, side_tasks) = (path.to_owned(), self.side_tasks);
-        let parser = PARSERS.acquire().await;
-        let read = move || {
-            let _parser = parser;
-            if count_values(&body) > MAX_VALUES {
-                return RequestKind::TooLarge;
-            }
-            TurnRequest::read(api, &path, &body, side_tasks)
-                .map_or(RequestKind::Other, RequestKind::Turn)
+    async fn route_request(&self, mut head: request::Parts) -> Result<RoutedRequest, ProxyError> {
+        let (target, path) = (RequestTarget::new(&head), head.uri.path_and_query());
+        let Some(route) = path.and_then(|path| self.services.resolve(path)) else {
+            let names: Vec<&str> = self.services.names().collect();
+            let reason = format!(
+                "the path of a model request begins with its service, one of /{}, and has no \
+                 `..`; add a service with --model-url",
+                names.join(", /")
+            );
+            return Err(ProxyError::refuse(StatusCode::NOT_FOUND, reason));
         };
-        tokio::task::spawn_blocking(read)
-            .await
-            .unwrap_or(RequestKind::Other)
-    }
-
-    async fn pass_through(
-        &self,
-        head: request::Parts,
-        body: Body,
-    ) -> Result<Response<Body>, ProxyError> {
-        let response = self.upstream.send(Request::from_parts(head, body)).await?;
-        Ok(response.map(box_body))
+        head.uri = route.url;
+        Ok(RoutedRequest {
+            key: insert_key(&mut head, route.key).await?,
+            connection: head.extensions.remove(),
+            head,
+            target,
+        })
     }
 
     /// Asks the model for the next step while the sandbox is checkpointed.
-    async fn answer_turn(
+    async fn answer_step(
         &self,
-        turn: TurnRequest,
-        mut head: request::Parts,
-        body: Bytes,
+        api: ModelApi,
+        mut request: RoutedRequest,
+        body: Body,
     ) -> Result<Response<Body>, ProxyError> {
-        let EndOfTurn { gate, journaled } = self.keeper.begin_boundary(&turn).await?;
-        if let Some(answer) = journaled {
-            return Ok(replay_answer(answer, gate).await);
+        let mut memory = self.turns.memory.begin_reservation();
+        let json = read_body(body, &mut memory).await?;
+        let (target, side_tasks) = (request.target.clone(), self.turns.side_tasks);
+        let encoding = request.head.headers.get(header::CONTENT_ENCODING).cloned();
+        let read = move |body: &_| TurnRequest::read(api, &target, body, side_tasks);
+        let parsed = parse_request(json.clone(), encoding, read).await?;
+        if parsed.is_none() {
+            self.turns.keeper.count_unrecognized(&request.target.path);
         }
+        let (upstream, body) = (self.upstream.clone(), box_body(Full::new(json)));
+        let Some(turn) = parsed.flatten() else {
+            return request.send(upstream, body).await;
+        };
+        let peer = request.connection.take().map(|connection| connection.peer);
+        let (response, feed) = self.turns.begin_turn(turn, peer).await?;
         // The proxy cannot read compressed events.
-        let identity = HeaderValue::from_static("identity");
-        head.headers.insert(header::ACCEPT_ENCODING, identity);
-        let request = Request::from_parts(head, box_body(Full::new(body)));
-        deliver_answer(turn.api, self.upstream.send(request).await?, gate).await
+        let (headers, identity) = (
+            &mut request.head.headers,
+            HeaderValue::from_static("identity"),
+        );
+        headers.insert(header::ACCEPT_ENCODING, identity);
+        let asked = async move {
+            let _memory = memory;
+            request.send(upstream, body).await
+        };
+        if let Some(feed) = feed {
+            tokio::spawn(feed.copy(asked));
+        } else {
+            drop(asked);
+        }
+        response.wait().await
+    }
+
+    /// Passes a handshake on, and relays messages if the service accepts it.
+    async fn open_websocket(
+        &self,
+        mut request: RoutedRequest,
+        body: Body,
+    ) -> Result<Response<Body>, ProxyError> {
+        let Some(client) = request
+            .head
+            .extensions
+            .remove::<hyper::upgrade::OnUpgrade>()
+        else {
+            let reason = "a WebSocket needs HTTP/1.1";
+            return Err(ProxyError::refuse(StatusCode::BAD_REQUEST, reason));
+        };
+        // The relay cannot read compressed messages.
+        let headers = &mut request.head.headers;
+        headers.remove(header::SEC_WEBSOCKET_EXTENSIONS);
+        let connection = request.connection.take();
+        let (target, key) = (request.target.clone(), request.key.clone());
+        let mut response = request.send(self.upstream.clone(), body).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let peer = connection.as_ref().map(|connection| connection.peer);
+            let relay = Relay::new(self.turns.clone(), target, key, peer);
+            let (service, stop) = (hyper::upgrade::on(&mut response), self.stop.token().clone());
+            tokio::spawn(async move {
+                let _connection = connection;
+                stop.run_until_cancelled(relay.run(client, service)).await;
+            });
+        }
+        Ok(response)
     }
 }
 
-/// Converts any body to that of the proxy.
-pub fn box_body<B>(body: B) -> Body
-where
-    B: hyper::body::Body<Data = Bytes> + Send + 'static,
-    B::Error: std::error::Error + Send + Sync,
-{
-    body.map_err(std::io::Error::other).boxed_unsync()
-}
-
-fn refuse_large_request() -> Response<Body> {
-    refuse_request(
-        StatusCode::PAYLOAD_TOO_LARGE,
-        "tidepool: the request is too large\n",
-    )
-}
-
-fn refuse_request(status: StatusCode, text: &'static str) -> Response<Body> {
-    let mut response = Response::new(box_body(Full::new(Bytes::from(text))));
-    *response.status_mut() = status;
-    response
+async fn read_body(mut body: Body, memory: &mut Reservation) -> Result<Bytes, ProxyError> {
+    let (mut whole, mut refusal, mut len) = (BytesMut::new(), None, 0);
+    // Read on after a refusal: a client that is cut off while it sends never sees the status.
+    while len <= 4 * MAX_BODY
+        && let Some(frame) = body.frame().await
+    {
+        let data = frame.map_err(ProxyError::broken)?.into_data();
+        let data = data.unwrap_or_default();
+        len += data.len();
+        if len > MAX_BODY {
+            refusal = Some(ProxyError::too_large("request"));
+        }
+        refusal = refusal.or_else(|| memory.grow(data.len()).err());
+        if refusal.is_none() {
+            whole.extend_from_slice(&data);
+        }
+    }
+    refusal.map_or(Ok(whole.freeze()), Err)
 }

@@ -36,6 +36,23 @@ fn state_name(state: SandboxState) -> &'static str {
     }
 }
 
+/// Warns about steps of an agent that end no turn.
+fn warn_about_unrecognized_requests(sandbox: &SandboxInfo, ui: Ui) {
+    let name = human::escape(&sandbox.name);
+    if let Some(path) = &sandbox.activity.unrecognized_path {
+        let requests = human::count(
+            sandbox.activity.unrecognized_requests,
+            "request",
+            "requests",
+        );
+        ui.warn(&format!(
+            "the agent of {name} gets no turns for {requests} that the model proxy does not \
+             recognise, the last to {}; only interval checkpoints cover these steps",
+            human::escape(path)
+        ));
+    }
+}
+
 /// Warns about state that no checkpoint covers.
 fn warn_about_gaps(sandbox: &SandboxInfo, ui: Ui) {
     let name = human::escape(&sandbox.name);

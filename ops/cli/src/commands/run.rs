@@ -35,7 +35,7 @@ pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Fa
     let mut request = args.sandbox.into_request(String::new(), args.image);
     let agent = request.agent.get_or_insert("other".into());
     let profile = AgentProfile::find(agent).map_err(Failure::usage)?;
-    profile.complete_command(&mut options.command);
+    profile.complete_command(&mut options.command, &options.env);
     // Six hex digits of the random key tell the default names apart.
     let digits = &random[random.len() - 6..];
     request.name = args.name.unwrap_or_else(|| format!("{agent}-{digits}"));

@@ -9,7 +9,7 @@ use tidepool_proto::api::{
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::{Client, path, query};
-use crate::commands::{NO_BODY, state_name, warn_about_gaps};
+use crate::commands::{NO_BODY, state_name, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
 use crate::human;
@@ -218,6 +218,7 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
         SandboxCommand::List => list_sandboxes(client, ui).await,
         SandboxCommand::Show { sandbox } => {
             let info: SandboxInfo = client.get(&path(&["sandboxes", &sandbox.name])).await?;
+            warn_about_unrecognized_requests(&info, ui);
             ui.print_result(&info, || describe(&info))
         }
         SandboxCommand::Rm(args) => remove_sandboxes(args, client, ui).await,

@@ -58,7 +58,7 @@ pub(crate) struct ExecOptions {
     pub(crate) tty: bool,
     /// Environment variable for the command; repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
-    env: Vec<String>,
+    pub(crate) env: Vec<String>,
     /// Working directory of the command [default: that of the sandbox]
     #[arg(short = 'w', long, value_name = "DIR")]
     workdir: Option<String>,

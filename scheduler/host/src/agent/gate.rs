@@ -1,69 +1,100 @@
 //! Holds the answer of a model back until `sandbox/order.rs` lets it pass. `keeper.rs` makes a
 //! [`Gate`] for each request, and the model proxy drives it.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
 use tidepool_proto::ErrorKind;
+use tidepool_scheduler_core::engine::ModelLatencies;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::agent::sockets::wait_until_read;
+use crate::agent::checkpoint::RequestCheckpoints;
+use crate::agent::sockets::{STALL_TIME, wait_until_read};
 use crate::agent::turn::AgentTurn;
-use crate::error::Result;
+use crate::error::HostError;
 use crate::metrics::AnswerOutcome;
-use crate::sandbox::order::PendingAnswer;
+use crate::sandbox::order::{ANSWER_TIME, PendingAnswer};
 use crate::store::journal::Claim;
 
 /// The gate of one answer. Commits run in their own tasks and survive a drop of the gate.
 pub(crate) struct Gate {
-    turn: Arc<AgentTurn>,
-    pending: PendingAnswer,
-    /// Yields the answer's entry in the journal, or `None` if it was not journaled.
-    claim: BoxFuture<'static, Option<Claim>>,
-    /// When dropped, tells the commits that the agent waits no more.
-    gone: DropGuard,
+    pub(super) pending: PendingAnswer,
+    pub(super) entry: JournalEntry,
+    pub(super) checkpoints: Arc<RequestCheckpoints>,
+    pub(super) latencies: Arc<Mutex<ModelLatencies>>,
+    /// The agent's end of the connection, if the agent is inside the sandbox.
+    pub(super) peer: Option<SocketAddr>,
+    /// When dropped, tells the commit of the answer that the agent waits no more.
+    pub(super) gone: DropGuard,
 }
 
-impl Gate {
-    /// Begins the checkpoint for a new request.
-    pub(super) fn with_checkpoint(turn: Arc<AgentTurn>) -> Self {
-        let boundary = turn.sandbox.order.add_boundary();
-        let gate = Self::new(turn.clone(), boundary.add_answer(), None);
-        let gone = gate.gone.token().clone();
-        tokio::spawn(async move { turn.take_checkpoint(boundary, gone).await });
-        gate
-    }
+/// The place of an answer in the journal.
+pub(super) struct JournalEntry {
+    turn: Arc<AgentTurn>,
+    /// The entry that a replay comes from, until the journaling begins.
+    replayed: Option<Claim>,
+    /// Yields the entry, or `None` if the answer was not journaled.
+    journaling: Option<JoinHandle<Option<Claim>>>,
+    failure: Arc<Mutex<Option<HostError>>>,
+}
 
-    /// A repeated request needs no checkpoint: an agent restored from the last one asks again.
-    pub(super) fn for_replay(turn: Arc<AgentTurn>, claim: Claim) -> Self {
-        turn.sandbox.metrics.count_answer(AnswerOutcome::Replayed);
-        // This boundary is dropped, and so ends, at once. It only gives the answer an id.
-        let pending = turn.sandbox.order.add_boundary().add_answer();
-        Self::new(turn, pending, Some(claim))
-    }
-
-    fn new(turn: Arc<AgentTurn>, pending: PendingAnswer, claim: Option<Claim>) -> Self {
+impl JournalEntry {
+    pub(super) fn new(turn: Arc<AgentTurn>, replayed: Option<Claim>) -> Self {
         Self {
             turn,
-            pending,
-            claim: async { claim }.boxed(),
-            gone: CancellationToken::new().drop_guard(),
+            replayed,
+            journaling: None,
+            failure: Arc::default(),
         }
     }
 
+    /// Journals the answer in a task of its own, which calls `on_end` last.
+    fn begin_journaling(
+        &mut self,
+        answer: Answer,
+        complete_at: Instant,
+        gone: CancellationToken,
+        on_end: impl FnOnce() + Send + 'static,
+    ) {
+        let (turn, failure) = (self.turn.clone(), self.failure.clone());
+        let journaled = turn.journal_answer(answer, complete_at, self.replayed.take(), gone);
+        self.journaling = Some(tokio::spawn(async move {
+            let claim = journaled.await.map_err(|e| *failure.lock() = Some(e));
+            on_end();
+            claim.ok()
+        }));
+    }
+
+    async fn into_claim(self) -> Option<Claim> {
+        match self.journaling {
+            Some(journaling) => journaling.await.ok()?,
+            None => self.replayed,
+        }
+    }
+}
+
+impl Gate {
     /// Decides about an answer whose wait is over. After a `Fenced` commit the answer is withheld,
     /// because another copy may run by now.
     fn judge_release(&self, is_in_time: bool) -> Result<AnswerOutcome, ProxyError> {
-        let reason = match self.turn.failure.lock().take() {
-            None if is_in_time => return Ok(AnswerOutcome::Safe),
-            None => "its checkpoint takes too long".to_owned(),
+        let sandbox = &self.entry.turn.instance.sandbox;
+        let own = self.entry.failure.lock().take();
+        let failures = [own, self.checkpoints.find_failure()].into_iter().flatten();
+        let reason = match failures.max_by_key(|e| e.kind == ErrorKind::Fenced) {
             Some(e) if e.kind == ErrorKind::Fenced => return Err(e.into()),
             Some(e) => e.message,
+            None if !is_in_time => "its checkpoint takes too long".to_owned(),
+            None if sandbox.order.is_overdue() && !self.entry.turn.instance.must_succeed() => {
+                "streams have prevented a checkpoint for five minutes".to_owned()
+            }
+            None => return Ok(AnswerOutcome::Safe),
         };
-        let sandbox = &self.turn.sandbox.record.name;
+        let sandbox = &sandbox.record.name;
         tracing::warn!(%sandbox, reason, "an agent goes on although its turn is not safe");
         Ok(AnswerOutcome::Unprotected)
     }
@@ -71,34 +102,69 @@ impl Gate {
 
 impl AnswerGate for Gate {
     async fn wait_to_pass(&mut self) {
-        self.turn.priority.set_waiting();
+        self.entry.turn.priority.set_waiting();
+        self.checkpoints.set_waiting();
         self.pending.begin_passing().await;
     }
 
+    fn mark_complete(&mut self) {
+        self.pending.mark_complete();
+    }
+
     async fn release(&mut self, answer: Answer, complete_at: Instant) -> Result<(), ProxyError> {
-        let (turn, gone) = (self.turn.clone(), self.gone.token().clone());
-        let latency = complete_at - turn.asked_at;
-        turn.latencies.lock().push(latency.as_micros() as u64);
-        let id = self.pending.id;
-        let journaling = tokio::spawn(async move {
-            let claim = turn.journal_answer(&answer, complete_at, gone).await;
-            turn.sandbox.order.end_journaling(id);
-            claim
-        });
-        self.claim = async { journaling.await.ok()? }.boxed();
+        let (turn, is_replay) = (self.entry.turn.clone(), self.entry.replayed.is_some());
+        let (order, id) = (turn.instance.sandbox.order.clone(), self.pending.id);
+        let (gone, on_end) = (self.gone.token().clone(), move || order.end_journaling(id));
+        self.entry
+            .begin_journaling(answer, complete_at, gone, on_end);
         let is_in_time = self.pending.wait_to_act().await;
-        let metrics = &self.turn.sandbox.metrics;
-        metrics.count_answer(self.judge_release(is_in_time)?);
+        let outcome = self.judge_release(is_in_time)?;
+        let metrics = &turn.instance.sandbox.metrics;
+        if is_replay {
+            metrics.count_answer(AnswerOutcome::Replayed);
+            return Ok(());
+        }
+        metrics.count_answer(outcome);
+        // An answer that a retry took over may have been complete before the retry came.
+        let complete_at = complete_at.max(turn.asked_at);
         metrics.count_delay(complete_at.elapsed());
+        let latency = complete_at - turn.asked_at;
+        self.latencies.lock().push(latency.as_micros() as u64);
         Ok(())
     }
 
-    async fn finish(self) {
-        let is_read = wait_until_read(self.turn.init_pid).await;
-        drop(self.pending);
-        // An unread answer stays available for a replay.
-        if let Some(claim) = self.claim.await.filter(|_| is_read) {
+    async fn finish(self, written: impl Future<Output = ()> + Send) {
+        let init_pid = self.entry.turn.instance.init_pid;
+        let mark_stalled = || self.pending.set_stalled(true);
+        let read = async {
+            let mut written = std::pin::pin!(written);
+            if timeout(STALL_TIME, &mut written).await.is_err() {
+                mark_stalled();
+                written.await;
+            }
+            if let Some(peer) = self.peer {
+                wait_until_read(init_pid, peer.port(), mark_stalled).await;
+            }
+        };
+        // An agent may never read its answer. It has it all the same, so nobody else gets it.
+        let _ = timeout(ANSWER_TIME, read).await;
+        self.pending.set_stalled(false);
+        // Before `pending` is dropped: the next checkpoint has to know that it has seen the answer.
+        if let Some(claim) = self.entry.into_claim().await {
             claim.mark_seen();
         }
+    }
+
+    async fn abandon(self, answer: impl Future<Output = Option<(Answer, Instant)>> + Send) {
+        let (mut entry, gone) = (self.entry, self.gone.token().clone());
+        drop((self.pending, self.gone));
+        if entry.replayed.is_none() && entry.journaling.is_none() {
+            let Some((answer, complete_at)) = answer.await else {
+                return;
+            };
+            entry.begin_journaling(answer, complete_at, gone, || ());
+        }
+        // Dropping the claim offers the answer to the retry.
+        drop(entry.into_claim().await);
     }
 }

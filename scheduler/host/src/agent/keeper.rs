@@ -1,6 +1,7 @@
-//! The model proxy calls the [`Keeper`] for each request that ends a turn. The keeper replays a
-//! journaled answer, or begins a checkpoint.
+//! The model proxy calls the [`Keeper`] for each request that ends a turn. The keeper looks for a
+//! journaled answer, and joins the request to a checkpoint.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
@@ -8,15 +9,22 @@ use parking_lot::Mutex;
 use tidepool_model_proxy::{EndOfTurn, ProxyError, TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
+use tidepool_scheduler_core::journal::Asker;
+use tokio_util::sync::CancellationToken;
 
-use crate::agent::gate::Gate;
+use crate::agent::checkpoint::RequestCheckpoints;
+use crate::agent::gate::{Gate, JournalEntry};
+use crate::agent::instance::AgentInstance;
 use crate::agent::turn::AgentTurn;
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, shorten};
 use crate::store::journal::Journal;
+
+/// The length at which the path of an unrecognised request is cut, in bytes.
+const MAX_SHOWN_PATH: usize = 200;
 
 /// Ends turns for the proxy of one running copy of a sandbox.
 pub(crate) struct Keeper {
@@ -25,29 +33,47 @@ pub(crate) struct Keeper {
     pub(super) init_pid: u32,
     pub(super) journal: Arc<Journal>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
+    pub(super) checkpoints: Arc<RequestCheckpoints>,
 }
 
 impl TurnKeeper for Keeper {
     type Gate = Gate;
 
-    async fn begin_boundary(&self, request: &TurnRequest) -> Result<EndOfTurn<Gate>, ProxyError> {
+    async fn begin_boundary(
+        &self,
+        request: &TurnRequest,
+        peer: Option<SocketAddr>,
+    ) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
+        let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
-            let _state = turn.sandbox.turn_state.lock().await;
-            self.journal.load(&turn.host.store).await?;
+            let _state = sandbox.turn_state.lock().await;
+            self.journal.load(store).await?;
         }
-        let found = self.journal.find_answer(&turn.host.store, request.meaning);
-        Ok(match found.await? {
-            Some((claim, answer)) => EndOfTurn {
-                gate: Gate::for_replay(turn, claim),
-                journaled: Some(answer),
-            },
-            None => EndOfTurn {
-                gate: Gate::with_checkpoint(turn),
-                journaled: None,
-            },
-        })
+        let found = self.journal.find_answer(store, request).await?;
+        let pending = match found.as_ref().map(|found| found.asker) {
+            // It needs no checkpoint: an agent restored from the last one asks again.
+            Some(Asker::EarlierCopy) => sandbox.order.add_replay(),
+            Some(Asker::ThisCopy) | None => self.checkpoints.join(&turn),
+        };
+        let (claim, journaled) = found.map(|found| (found.claim, found.answer)).unzip();
+        let gate = Gate {
+            pending,
+            entry: JournalEntry::new(turn, claim),
+            checkpoints: self.checkpoints.clone(),
+            latencies: self.latencies.clone(),
+            peer,
+            gone: CancellationToken::new().drop_guard(),
+        };
+        Ok(EndOfTurn { gate, journaled })
+    }
+
+    fn count_unrecognized(&self, path: &str) {
+        if let Some(sandbox) = self.sandbox.upgrade() {
+            let path = shorten(path, MAX_SHOWN_PATH);
+            sandbox.metrics.count_unrecognized_request(&path);
+        }
     }
 }
 
@@ -61,16 +87,16 @@ impl Keeper {
         };
         let due = self.latencies.lock().predict_answer(host.engine.now_us());
         Ok(Arc::new(AgentTurn {
-            host,
-            sandbox,
-            init_pid: self.init_pid,
-            journal: self.journal.clone(),
-            latencies: self.latencies.clone(),
+            instance: AgentInstance {
+                host,
+                sandbox,
+                init_pid: self.init_pid,
+                journal: self.journal.clone(),
+            },
             request: request.clone(),
             asked_at: Instant::now(),
             asked_ms: now_ms(),
             priority: Priority::new(due),
-            failure: Mutex::default(),
         }))
     }
 }

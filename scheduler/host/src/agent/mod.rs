@@ -1,25 +1,27 @@
 //! Agents whose turns follow their conversation with a model: `docs/design/62-model-proxy.md`.
 //!
 //! A sandbox that was created with an agent's profile has a model proxy. For each request of a
-//! turn, the proxy calls the [`keeper`], which begins a checkpoint and returns a [`gate`] for the
-//! answer. [`turn`] commits both, and [`sockets`] sees when the agent has read the answer.
+//! turn, the proxy calls the [`keeper`], which finds the request a [`checkpoint`] and returns a
+//! [`gate`] for the answer. [`turn`] journals the answer, and [`sockets`] sees when the agent has
+//! read it.
 
+mod checkpoint;
 mod gate;
+mod instance;
 mod keeper;
 mod sockets;
 mod turn;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidepool_model_proxy::{ModelProxy, Services};
+use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
 use tidepool_runtime::SandboxName;
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::keeper::Keeper;
 use crate::context::HostContext;
-use crate::error::{HostError, Result};
+use crate::error::Result;
 use crate::sandbox::Sandbox;
 use crate::sandbox::proxy::RunningProxy;
 use crate::store::journal::Journal;
@@ -37,7 +39,15 @@ impl RunningProxy {
         };
         // The profile may be one that only another version knows.
         let side_tasks = AgentProfile::find(agent).map_or(&[][..], |p| &p.side_tasks);
-        let services = list_services(&sandbox.record.model_urls)?;
+        let settings = ProxySettings {
+            upstream: host.models.upstream().clone(),
+            services: host.models.list_services(&sandbox.record.model_urls)?,
+            side_tasks,
+            limits: ProxyLimits {
+                idle_time: *host.config.models.model_idle_limit,
+                ..ProxyLimits::default()
+            },
+        };
         let journal = Arc::new(Journal::new(sandbox.id));
         let keeper = Keeper {
             host: Arc::downgrade(host),
@@ -45,8 +55,9 @@ impl RunningProxy {
             init_pid,
             journal: journal.clone(),
             latencies: Arc::default(),
+            checkpoints: Arc::default(),
         };
-        let proxy = ModelProxy::new(host.upstream.clone(), services, side_tasks, keeper);
+        let proxy = ModelProxy::new(settings, keeper);
         let serving = match host.runtime.listen_inside(name, PROXY_PORT).await {
             Ok(listener) => Some(tokio::spawn(proxy.clone().serve(listener))),
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
@@ -65,14 +76,4 @@ impl RunningProxy {
             _serving: serving.map(AbortOnDropHandle::new),
         }))
     }
-}
-
-/// Lists the public model services, replaced or extended by those of a sandbox.
-pub(crate) fn list_services(urls: &BTreeMap<String, String>) -> Result<Services> {
-    let mut services = Services::public();
-    for (name, url) in urls {
-        let set = services.set(name, url);
-        set.map_err(|e| HostError::invalid(e.to_string()))?;
-    }
-    Ok(services)
 }

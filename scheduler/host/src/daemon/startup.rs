@@ -3,13 +3,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::serve::Listener;
 use parking_lot::Mutex;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
-use tidepool_model_proxy::Upstream;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
 use tidepool_scheduler_core::pages::PageIndex;
@@ -32,6 +31,7 @@ use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
 use crate::membership::tls::TlsListener;
 use crate::membership::{self, Member, Membership};
+use crate::models::ModelAccess;
 use crate::operations::deaths::handle_deaths;
 use crate::operations::reboot::bring_back_sandboxes;
 use crate::operations::recovery::{recover_sandbox, remove_unknown_sandboxes};
@@ -102,6 +102,7 @@ async fn build_context(
     (domain, key): (DomainId, DomainKey),
     warnings: &mut Vec<String>,
 ) -> Result<HostContext> {
+    let models = ModelAccess::new(&config.models)?;
     let machine = Machine::read(state.root())?;
     let limits = Limits::choose(&config.limits, machine, config.store.is_empty());
     tracing::info!(?limits, "limits of this host");
@@ -129,7 +130,7 @@ async fn build_context(
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images: Images::new(store.clone(), state.images()),
-        upstream: LazyLock::new(Upstream::with_native_roots),
+        models,
         pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
         trash: Trash::open(state.trash())?,
         lease: None,

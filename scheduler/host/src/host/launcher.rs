@@ -127,6 +127,9 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         let observed = self.observe_container(sandbox, &created)?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
+        if let Some(proxy) = &running.proxy {
+            proxy.journal.mark_adopted();
+        }
         self.take_over_jobs(sandbox, &mut running, false).await?;
         Ok(running)
     }

@@ -7,16 +7,17 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tidepool_model_proxy::Services;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
 use tidepool_runtime::{HostMount, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
-use crate::agent::list_services;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::models::list_variables;
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
@@ -65,11 +66,12 @@ async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxReco
     check_sandbox_name(&request.name)?;
     let origin = Origin::of(&request.key, &request)?;
     let image = host.images.find_image(&request.image).await?;
-    let spec = host.limits.complete(build_spec(&request, &image)?, 0);
+    let services = host.models.list_services(&request.model_urls)?;
+    let spec = build_spec(&request, &image, &services)?;
+    let spec = host.limits.complete(spec, 0);
     spec.validate().map_err(HostError::from)?;
     let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;
     IgnoreRules::new(&rules).map_err(HostError::invalid)?;
-    list_services(&request.model_urls)?;
     let fallback = match request.if_unrestorable {
         Some(fallback) => fallback,
         None if request.accept_older => Fallback::Older,
@@ -135,8 +137,15 @@ pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
     )))
 }
 
-fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec> {
+fn build_spec(
+    request: &CreateSandbox,
+    image: &ImageInfo,
+    services: &Services,
+) -> Result<SandboxSpec> {
     let of_agent = find_profile(&request.agent)?.map_or(&[][..], |profile| &profile.env);
+    // They come first, so that a key or URL of the image or the user overrides them.
+    let of_services = request.agent.as_ref().map(|_| list_variables(services));
+    let of_services = of_services.unwrap_or_default();
     // Resolve symbolic links once, now: a sandbox may later put its own links into the path.
     let resolve = |source: &str| std::fs::canonicalize(source).unwrap_or_else(|_| source.into());
     let mounts = request.mounts.iter().map(|m| HostMount {
@@ -146,7 +155,7 @@ fn build_spec(request: &CreateSandbox, image: &ImageInfo) -> Result<SandboxSpec>
     });
     Ok(SandboxSpec {
         hostname: request.name.clone(),
-        env: [image.env.as_slice(), of_agent, &request.env].concat(),
+        env: [of_services.as_slice(), &image.env, of_agent, &request.env].concat(),
         cwd: request.cwd.clone().unwrap_or_else(|| image.cwd.clone()),
         user: request.user.clone().unwrap_or_default(),
         memory_bytes: request.memory_bytes,

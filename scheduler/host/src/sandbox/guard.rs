@@ -3,6 +3,7 @@
 
 use std::ops::{Deref, DerefMut};
 
+use tidepool_scheduler_core::turn::Occasion;
 use tokio::sync::MutexGuard;
 
 use crate::sandbox::order::Boundary;
@@ -32,7 +33,12 @@ impl DerefMut for TurnGuard<'_> {
 impl Sandbox {
     /// Waits until the sandbox may be captured, and locks its state.
     pub(crate) async fn begin_turn(&self) -> TurnGuard<'_> {
-        let boundary = self.order.add_boundary();
+        self.begin_turn_for(Occasion::Command).await
+    }
+
+    /// As [`Self::begin_turn`]. The occasion decides how long the capture waits for answers.
+    pub(crate) async fn begin_turn_for(&self, occasion: Occasion) -> TurnGuard<'_> {
+        let boundary = self.order.add_boundary_for(occasion);
         // Wait first, then lock: a pending answer needs the state lock to finish.
         boundary.begin_capture().await;
         TurnGuard {

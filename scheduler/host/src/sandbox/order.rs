@@ -5,13 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, TurnLimits, TurnMachine};
+use tidepool_scheduler_core::turn::{AnswerId, BoundaryId, Occasion, TurnLimits, TurnMachine};
 use tokio::sync::Notify;
 
 use crate::config::AnswerOptions;
 
-/// How long a capture waits for an answer that streams.
-const ANSWER_TIME: Duration = Duration::from_secs(5 * 60);
+// The fields of `TurnLimits` explain these times.
+pub(crate) const ANSWER_TIME: Duration = Duration::from_secs(5 * 60);
+const GATHER_TIME: Duration = Duration::from_millis(10);
+const SHARE_TIME: Duration = Duration::from_secs(15);
+/// Well below the time that clients wait for headers.
+const HOLD_TIME: Duration = Duration::from_secs(20);
 
 /// Drives the [`TurnMachine`] of a sandbox.
 pub(crate) struct TurnOrder {
@@ -27,6 +31,9 @@ impl TurnOrder {
         let limits = TurnLimits {
             checkpoint: options.wait_limit().map(to_micros),
             answer: to_micros(ANSWER_TIME),
+            gather: to_micros(GATHER_TIME),
+            share: to_micros(SHARE_TIME),
+            hold: to_micros(HOLD_TIME),
         };
         Arc::new(Self {
             machine: Mutex::new(TurnMachine::new(limits, options.durability.into())),
@@ -36,11 +43,31 @@ impl TurnOrder {
         })
     }
 
-    /// Queues a boundary.
+    /// Queues a boundary that a user waits for.
     pub(crate) fn add_boundary(self: &Arc<Self>) -> Boundary {
+        self.add_boundary_for(Occasion::Command)
+    }
+
+    pub(crate) fn add_boundary_for(self: &Arc<Self>, occasion: Occasion) -> Boundary {
         *self.last_boundary.lock() = Instant::now();
         Boundary {
-            id: self.update(|machine, _| machine.add_boundary()),
+            id: self.update(|machine, now| machine.add_boundary(occasion, now)),
+            order: self.clone(),
+        }
+    }
+
+    /// Adds the answer to a request, unless the capture of the boundary has begun.
+    pub(crate) fn try_join(self: &Arc<Self>, boundary: BoundaryId) -> Option<PendingAnswer> {
+        Some(PendingAnswer {
+            id: self.update(|machine, now| machine.try_join(boundary, now))?,
+            order: self.clone(),
+        })
+    }
+
+    /// Adds an answer that needs no new checkpoint.
+    pub(crate) fn add_replay(self: &Arc<Self>) -> PendingAnswer {
+        PendingAnswer {
+            id: self.update(|machine, _| machine.add_replay()),
             order: self.clone(),
         }
     }
@@ -51,7 +78,12 @@ impl TurnOrder {
     }
 
     pub(crate) fn is_answer_passing(&self) -> bool {
-        self.machine.lock().is_answer_passing(self.now())
+        self.machine.lock().is_answer_passing()
+    }
+
+    /// Returns whether streams have kept a request from its checkpoint for [`ANSWER_TIME`].
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.machine.lock().is_overdue(self.now())
     }
 
     /// Waits at least `time`, and until no boundary has been queued or ended for that long.
@@ -79,19 +111,20 @@ impl TurnOrder {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before trying the step, so that no change goes unseen.
             changed.as_mut().enable();
-            let now = self.now();
-            let deadline = {
+            let wait = {
                 let mut machine = self.machine.lock();
+                // Read under the lock, so that the machine's time never goes back.
+                let now = self.now();
                 if step(&mut machine, now) {
                     // The step may have set a new deadline for others.
                     self.changed.notify_waiters();
                     return;
                 }
-                machine.next_deadline(now)
+                machine.next_deadline(now).map(|at| at - now)
             };
             let timeout = async {
-                match deadline {
-                    Some(at) => tokio::time::sleep(Duration::from_micros(at - now)).await,
+                match wait {
+                    Some(us) => tokio::time::sleep(Duration::from_micros(us)).await,
                     None => std::future::pending().await,
                 }
             };
@@ -111,7 +144,7 @@ fn to_micros(time: Duration) -> u64 {
 /// A boundary of a sandbox. Dropping it ends it.
 pub(crate) struct Boundary {
     order: Arc<TurnOrder>,
-    id: BoundaryId,
+    pub(crate) id: BoundaryId,
 }
 
 impl Boundary {
@@ -127,12 +160,9 @@ impl Boundary {
         self.order.update(|machine, _| machine.end_capture(self.id));
     }
 
-    /// Notes that an agent waits for an answer, since its request led to this boundary.
-    pub(crate) fn add_answer(&self) -> PendingAnswer {
-        PendingAnswer {
-            id: self.order.update(|machine, _| machine.add_answer(self.id)),
-            order: self.order.clone(),
-        }
+    /// Returns whether any answer waits for its checkpoint.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.order.machine.lock().is_awaited(self.id)
     }
 }
 
@@ -156,6 +186,18 @@ impl PendingAnswer {
         let id = self.id;
         let step = |machine: &mut TurnMachine, now| machine.try_pass(id, now);
         self.order.wait_until(step).await;
+    }
+
+    /// Notes that the model has finished the answer.
+    pub(crate) fn mark_complete(&self) {
+        self.order
+            .update(|machine, _| machine.mark_complete(self.id));
+    }
+
+    /// Notes whether the agent leaves the answer unread.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) {
+        self.order
+            .update(|machine, _| machine.set_stalled(self.id, is_stalled));
     }
 
     /// Waits until the agent may act on the answer. Returns false if the wait limit ran out before

@@ -2,12 +2,13 @@
 //! `agent/` adds and replays answers. An answer is *unseen* in a state whose agent has not read it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use tidepool_model_proxy::{Answer, Meaning};
+use tidepool_model_proxy::{Answer, Meaning, TurnRequest};
 use tidepool_proto::turn::{MAX_INLINE_ANSWER, ModelAnswer, Output};
 use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
-use tidepool_scheduler_core::journal::{AnswerJournal, REPLAY_TURNS};
+use tidepool_scheduler_core::journal::{AnswerJournal, Asker, REPLAY_TURNS};
 use tokio::sync::OnceCell;
 
 use crate::error::{HostError, Result};
@@ -19,6 +20,8 @@ use crate::store::transfer::{Store, Upload, Uploaded};
 pub(crate) struct Journal {
     sandbox: SandboxId,
     loaded: OnceCell<()>,
+    /// This copy ran under an earlier daemon.
+    is_adopted: AtomicBool,
     /// The answers that this copy has not seen.
     answers: Mutex<AnswerJournal>,
     /// The first answer that the last checkpoint has not seen.
@@ -30,9 +33,16 @@ impl Journal {
         Self {
             sandbox,
             loaded: OnceCell::new(),
+            is_adopted: AtomicBool::new(false),
             answers: Mutex::default(),
             unseen_from: Mutex::default(),
         }
+    }
+
+    /// Keeps the stored answers from a copy that was not restored: it may have seen any of them.
+    /// The caller holds the sandbox's turn state, so the journal is not loaded yet.
+    pub(crate) fn mark_adopted(&self) {
+        self.is_adopted.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_loaded(&self) -> bool {
@@ -54,21 +64,24 @@ impl Journal {
             return Ok(());
         };
         let first = first.max(TurnNo((last.0 + 1).saturating_sub(REPLAY_TURNS)));
+        self.set_unseen_from(Some(first));
+        if self.is_adopted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let turns = store.read_turns(self.sandbox, first, REPLAY_TURNS as u32);
         for StoredTurn { record, .. } in turns.await? {
             if let Some(answer) = record.conversation.answer {
-                // `false` means unclaimed: no agent waits for this answer yet.
-                self.answers.lock().insert(record.turn, answer, false);
+                let mut answers = self.answers.lock();
+                answers.insert(record.turn, answer, Asker::EarlierCopy);
             }
         }
-        self.set_unseen_from(Some(first));
         Ok(())
     }
 
     /// Returns the turn of the first answer that a checkpoint taken now has not seen, if any.
     pub(crate) async fn find_first_unseen(&self, store: &Store) -> Result<Option<TurnNo>> {
         self.load(store).await?;
-        Ok(self.answers.lock().oldest_turn())
+        Ok(self.answers.lock().find_first_unseen())
     }
 
     /// Remembers the result of [`Self::find_first_unseen`], once its checkpoint is committed.
@@ -84,7 +97,7 @@ impl Journal {
 
     /// Adds an answer that is on its way to its agent.
     pub(crate) fn add_claimed(self: &Arc<Self>, turn: TurnNo, answer: ModelAnswer) -> Claim {
-        self.answers.lock().insert(turn, answer, true);
+        self.answers.lock().insert(turn, answer, Asker::ThisCopy);
         Claim(self.clone(), turn)
     }
 
@@ -92,19 +105,32 @@ impl Journal {
     pub(crate) async fn find_answer(
         self: &Arc<Self>,
         store: &Store,
-        meaning: Meaning,
-    ) -> Result<Option<(Claim, Answer)>> {
-        let Some((turn, stored)) = self.answers.lock().claim_answer(&meaning.0) else {
+        request: &TurnRequest,
+    ) -> Result<Option<FoundAnswer>> {
+        let mut meanings = [request.meaning, request.first_release_meaning].into_iter();
+        let Some(unseen) = meanings.find_map(|m| self.answers.lock().claim_answer(&m.0)) else {
             return Ok(None);
         };
+        let (turn, stored) = (unseen.turn, unseen.answer);
         let claim = Claim(self.clone(), turn);
         let head = serde_json::from_slice(&stored.head).map_err(|e| {
             let text = format!("the answer in turn {turn} cannot be read: {e}");
             HostError::new(ErrorKind::Corruption, text)
         })?;
         let body = read_journaled(store, stored.body).await?.into();
-        Ok(Some((claim, Answer { head, body })))
+        Ok(Some(FoundAnswer {
+            claim,
+            answer: Answer { head, body },
+            asker: unseen.asker,
+        }))
     }
+}
+
+/// A journaled answer to a repeated request.
+pub(crate) struct FoundAnswer {
+    pub(crate) claim: Claim,
+    pub(crate) answer: Answer,
+    pub(crate) asker: Asker,
 }
 
 /// An answer on its way to an agent. If dropped without `mark_seen`, it can be replayed.
@@ -112,7 +138,13 @@ pub(crate) struct Claim(Arc<Journal>, TurnNo);
 
 impl Claim {
     pub(crate) fn mark_seen(self) {
-        self.0.answers.lock().remove(self.1);
+        self.0.answers.lock().mark_seen(self.1);
+    }
+
+    /// Returns whether a restore of the last checkpoint would offer this answer. The caller holds
+    /// the sandbox's turn state.
+    pub(crate) fn survives_restore(&self) -> bool {
+        self.0.unseen_from.lock().is_some_and(|from| from <= self.1)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_scheduler_core::engine::{Urgency, choose_interval};
+use tidepool_scheduler_core::turn::Occasion;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -46,7 +47,7 @@ async fn repeat_checkpoints(
         let interval = every.unwrap_or_else(|| choose_interval(frozen));
         let due = async {
             sandbox.order.wait_for_lull(interval).await;
-            sandbox.begin_turn().await
+            sandbox.begin_turn_for(Occasion::Interval).await
         };
         let Some(TurnGuard {
             mut state,

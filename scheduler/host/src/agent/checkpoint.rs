@@ -1,0 +1,93 @@
+//! The checkpoints at the requests of an agent. `keeper.rs` joins each request to one. All requests
+//! that arrive before a capture begins share it.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tidepool_scheduler_core::turn::{BoundaryId, Occasion};
+
+use crate::agent::instance::AgentInstance;
+use crate::agent::turn::AgentTurn;
+use crate::engine::Priority;
+use crate::error::{HostError, Result};
+use crate::key::generate_key;
+use crate::sandbox::order::{Boundary, PendingAnswer};
+use crate::turn::command::FinishedCommand;
+
+/// The checkpoints at the requests of one instance.
+#[derive(Default)]
+pub(super) struct RequestCheckpoints {
+    /// The newest boundary, and the priority of its checkpoint.
+    newest: Mutex<Option<(BoundaryId, Priority)>>,
+    /// The error of the last checkpoint, if it was given up.
+    failure: Mutex<Option<HostError>>,
+}
+
+impl RequestCheckpoints {
+    /// Joins a request to the boundary that waits for its capture, or to a new one.
+    pub(super) fn join(self: &Arc<Self>, turn: &Arc<AgentTurn>) -> PendingAnswer {
+        let order = &turn.instance.sandbox.order;
+        let mut newest = self.newest.lock();
+        if let Some(pending) = newest.as_ref().and_then(|(id, _)| order.try_join(*id)) {
+            return pending;
+        }
+        let boundary = order.add_boundary_for(Occasion::Request);
+        let pending = order.try_join(boundary.id);
+        *newest = Some((boundary.id, turn.priority.clone()));
+        tokio::spawn(self.clone().take_checkpoint(turn.clone(), boundary));
+        pending.expect("the boundary's capture had not begun")
+    }
+
+    /// Notes that an answer waits for the newest checkpoint.
+    pub(super) fn set_waiting(&self) {
+        if let Some((_, priority)) = &*self.newest.lock() {
+            priority.set_waiting();
+        }
+    }
+
+    pub(super) fn find_failure(&self) -> Option<HostError> {
+        self.failure.lock().clone()
+    }
+
+    async fn take_checkpoint(self: Arc<Self>, first: Arc<AgentTurn>, boundary: Boundary) {
+        boundary.begin_capture().await;
+        // Its answers are abandoned, or have passed under the last checkpoint.
+        if !boundary.is_awaited() {
+            return;
+        }
+        let instance = &first.instance;
+        // With `None`, answers are held until the commit, not only until the capture. A retry
+        // needs that: it must not capture an agent with half an answer.
+        let passes_early = (!instance.must_succeed()).then_some(&boundary);
+        let commit = |_| {
+            let description = format!("(request to {})", first.request.model);
+            let mut request = FinishedCommand::new(generate_key("request"), description);
+            request.priority = first.priority.clone();
+            commit_checkpoint(instance, request, passes_early)
+        };
+        let committed = instance.retry_commit(|| boundary.is_awaited(), commit);
+        let failure = committed.await.err();
+        *self.failure.lock() = failure;
+    }
+}
+
+async fn commit_checkpoint(
+    instance: &AgentInstance,
+    mut request: FinishedCommand,
+    boundary: Option<&Boundary>,
+) -> Result<()> {
+    let (host, sandbox) = (&instance.host, &instance.sandbox);
+    let mut state = instance.lock_state().await?;
+    // A resumable agent needs only its files. Its first turn is committed under the resume key,
+    // which tells a repeated exec that the agent has begun.
+    if let Some(key) = sandbox.running_here(&mut state)?.jobs.find_resume_key() {
+        request.is_files_only = true;
+        if host.store.find_turn(sandbox.id, &key).await?.is_none() {
+            request.key = key;
+        }
+    }
+    sandbox
+        .end_turn(host, &mut state, request, boundary)
+        .await?;
+    Ok(())
+}

@@ -34,6 +34,8 @@ pub struct TestHost {
     pub criu: Option<PathBuf>,
     /// Further options of the daemon.
     options: Vec<OsString>,
+    /// Further variables of the daemon, for its next start.
+    pub env: Vec<(String, String)>,
     /// The release of the daemon at its next start. `None` for this checkout.
     pub daemon_release: Option<Release>,
     /// The release of the command line.
@@ -120,7 +122,8 @@ impl TestHost {
         host
     }
 
-    fn prepare() -> Self {
+    /// Prepares a host whose daemon does not run yet.
+    pub fn prepare() -> Self {
         let dir = tempfile::Builder::new()
             .prefix("tp-host-")
             .tempdir_in("/var/tmp")
@@ -130,6 +133,7 @@ impl TestHost {
             daemon: None,
             criu: None,
             options: Vec::new(),
+            env: Vec::new(),
             daemon_release: None,
             client_release: None,
             netns: None,
@@ -148,6 +152,11 @@ impl TestHost {
     /// Adds an option of the daemon, for its next start.
     pub fn add_option(&mut self, name: &str, value: impl Into<OsString>) {
         self.options.extend([name.into(), value.into()]);
+    }
+
+    /// Removes all further options of the daemon, for its next start.
+    pub fn clear_options(&mut self) {
+        self.options.clear();
     }
 
     /// Returns the state directory of the daemon.
@@ -219,7 +228,7 @@ impl TestHost {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
-        command.args(&self.options);
+        command.args(&self.options).envs(self.env.clone());
         if let Some(criu) = &self.criu {
             command.arg("--criu").arg(criu);
         }

@@ -1,10 +1,12 @@
 //! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their benefit.
 //!
 //! [`overhead`], [`recovery`] and [`density`] each make [`run`]s of agents on a real daemon.
-//! [`simulation`] runs the engine's queue alone. `docs/agents.md` has the results.
+//! [`parallel`] times a sampler. [`simulation`] runs the engine's queue alone. `docs/agents.md` has
+//! the results.
 
 mod density;
 mod overhead;
+mod parallel;
 mod recovery;
 mod run;
 mod simulation;
@@ -44,6 +46,8 @@ enum Mode {
         #[arg(long, default_value_t = 128)]
         idle: u64,
     },
+    /// Time 32 parallel streams of 2 s, with and without the proxy. The default mode does so too.
+    Parallel,
     /// Simulate the queue of one large host with 100 to 10,000 sandboxes.
     Simulate,
 }
@@ -55,6 +59,7 @@ fn main() -> anyhow::Result<()> {
         None => overhead::measure_overhead(&arguments.agent, arguments.pairs)?,
         Some(Mode::Recovery { tasks }) => recovery::compare_strategies(tasks)?,
         Some(Mode::Density { active, idle }) => density::measure_density(active, idle)?,
+        Some(Mode::Parallel) => parallel::measure_parallel_streams()?,
         Some(Mode::Simulate) => simulation::compare_policies(),
     };
     if arguments.json {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::agents::{Task, TestAgent};
 
+use crate::parallel::measure_parallel_streams;
 use crate::run::{Outcome, REALISTIC, Run, Strategy, find_quantile};
 
 /// The latency of a fast model.
@@ -21,6 +22,9 @@ pub(crate) fn measure_overhead(profile: &str, pairs: u64) -> Result<Value> {
     let mut result = measure_pairs(&agent, REALISTIC, pairs)?;
     result["agent"] = profile.into();
     result["at_200_ms"] = fast;
+    let parallel = measure_parallel_streams()?;
+    result["parallel_ratio"] = parallel["parallel_ratio"].clone();
+    result["parallel"] = parallel;
     Ok(result)
 }
 

@@ -24,7 +24,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="ops/test --guests",
         description="Tests the package on Debian's stock kernels, in emulated machines.",
-        epilog="TIDEPOOL_DEB names a package to test. Without it, ops/package builds one.",
+        epilog="TIDEPOOL_DEB and TIDEPOOL_FUZZER name a ready package and a ready fuzzer.",
     )
     suites = list(PROBE_SETS)
     parser.add_argument("--kernels", nargs="+", choices=suites, default=suites, help="default: all")

@@ -175,6 +175,7 @@ checkpoint()";
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_in_transit_at_the_death_of_a_daemon_is_reset() {
     let program = r#"
+import errno
 client, peer = connect_pair()
 with open('/tmp/note', 'w') as note:
     note.write('[{"pid": %d, "fd": %d}]' % (os.getpid(), client.fileno()))

@@ -1,5 +1,11 @@
+import errno
 import fcntl
 import mmap
+import os
+import signal
+import threading
+
+from prelude import checkpoint, connect_pair, expect, expect_error, fork, libc
 
 SYS_EXIT, SET_DEATH_SIGNAL, SET_NAME = 60, 1, 15
 client, peer = connect_pair()

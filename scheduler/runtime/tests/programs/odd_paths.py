@@ -1,3 +1,7 @@
+import os
+
+from prelude import IN_CREATE, checkpoint, expect, watch
+
 names = ["my project", 'quote"#\\', "line\nend", "\udcff\udcfe", "gr\u00fc\u00df"]
 dirs = [f"/{name}/{name}" for name in names]
 for path in dirs:

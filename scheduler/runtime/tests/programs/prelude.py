@@ -1,15 +1,14 @@
 """Precedes every program of checkpoint_repairs.rs. Failures go to /tmp/failure."""
 
 import ctypes
-import errno
 import os
-import select
-import shutil
 import signal
 import socket
-import struct
+import sys
 import threading
 
+# A program is appended to this text, and imports it by name.
+sys.modules["prelude"] = sys.modules[__name__]
 os.dup2(os.open("/tmp/failure", os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
 os.mkfifo("/tmp/go")
 libc = ctypes.CDLL(None, use_errno=True)

@@ -1,3 +1,9 @@
+import errno
+import os
+import threading
+
+from prelude import checkpoint, expect, expect_error, fork
+
 end = threading.Event()
 living = threading.Thread(target=threading.Event().wait, daemon=True)
 ending = threading.Thread(target=end.wait)

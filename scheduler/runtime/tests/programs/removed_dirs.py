@@ -1,3 +1,9 @@
+import errno
+import os
+import shutil
+
+from prelude import checkpoint, expect, expect_error, watch
+
 held = []
 
 
@@ -60,7 +66,7 @@ expect(describe(), before)
 expect_error(errno.EAGAIN, os.read, watcher, 1 << 16)
 expect(os.stat("../../..").st_ino, os.stat("/w").st_ino)
 for fd in held[:-1] + in_memory:
-    expect_error(errno.ENOENT, lambda: os.mkdir("new", dir_fd=fd))
+    expect_error(errno.ENOENT, lambda fd=fd: os.mkdir("new", dir_fd=fd))
 expect(os.listdir("/dev/shm"), ["anew"])
 expect((os.pread(lost.fileno(), 9, 0), os.listdir("/var")), (b"content", ["was-dir"]))
 os.mkdir("/w/seen")

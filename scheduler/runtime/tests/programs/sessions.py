@@ -1,3 +1,9 @@
+import ctypes
+import os
+import signal
+
+from prelude import checkpoint, expect, fork, libc, stay
+
 SET_DEATH_SIGNAL, SET_SUBREAPER, GET_SUBREAPER = 1, 36, 37
 done, report = os.pipe()
 

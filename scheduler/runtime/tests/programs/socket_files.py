@@ -1,3 +1,9 @@
+import os
+import socket
+import struct
+
+from prelude import checkpoint, connect_unix, expect, listen_unix
+
 os.makedirs("/run/old")
 os.mkdir("/run/other")
 os.chdir("/run")

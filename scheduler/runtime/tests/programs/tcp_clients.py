@@ -1,3 +1,10 @@
+import errno
+import select
+import socket
+import threading
+
+from prelude import checkpoint, expect, fill, read_exactly
+
 server = socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True)
 port = server.getsockname()[1]
 clients = []
@@ -6,7 +13,7 @@ for host in ["127.0.0.1", "::1", "127.0.0.1", "127.0.0.1", "127.0.0.1"]:
     clients[-1].connect((host, port))
 ports = [client.getsockname()[1] for client in clients]
 sent = [b"", b"request", b"closed", b"shut down"]
-for client, data in zip(clients, sent):
+for client, data in zip(clients, sent, strict=False):
     client.sendall(data)
 sent.append(fill(clients[4]))
 clients[2].close()

@@ -1,3 +1,10 @@
+import os
+import select
+import socket
+import threading
+
+from prelude import checkpoint, connect_pair, expect, fill, fork, read_exactly
+
 IPPROTO_MPTCP = 262
 try:
     socket.socket(proto=IPPROTO_MPTCP)
@@ -9,7 +16,7 @@ both_families = socket.create_server(("::", 0), family=socket.AF_INET6, dualstac
 pairs = [connect_pair(), connect_pair("::1"), connect_pair(server=both_families)]
 pairs += [connect_pair("127.0.0.9"), connect_pair()]
 unread = [(b"", b""), (b"one", b"other"), (b"mixed", b""), (b"", b"x" * 30000)]
-for (client, peer), (sent, answered) in zip(pairs, unread):
+for (client, peer), (sent, answered) in zip(pairs, unread, strict=False):
     client.sendall(sent)
     peer.sendall(answered)
 unread.append(tuple(map(fill, pairs[-1])))
@@ -69,7 +76,7 @@ pairs[0][0].send(b"!")
 expect(edges.poll(), [(pairs[0][1].fileno(), select.EPOLLIN)])
 expect(pairs[0][1].recv(9), b"!")
 expect(pairs[3][0].recv(1 << 20, socket.MSG_PEEK | socket.MSG_DONTWAIT), unread[3][1])
-for (client, peer), (sent, answered) in zip(pairs, unread):
+for (client, peer), (sent, answered) in zip(pairs, unread, strict=False):
     for sender, receiver, old in [(client, peer, sent), (peer, client, answered)]:
         assert read_exactly(receiver, len(old)) == old
         sender.sendall(b"new")

@@ -1,10 +1,17 @@
+import os
+import select
+import socket
+import struct
+
+from prelude import checkpoint, connect_unix, expect, fill, fork, listen_unix, read_exactly
+
 server = listen_unix("/tmp/s")
 os.chmod("/tmp/s", 0o777)
 os.seteuid(1000)
 clients = [connect_unix("/tmp/s") for _ in range(5)]
 os.seteuid(0)
 sent = [b"closed", b"", b"request", b"shut down"]
-for client, data in zip(clients, sent):
+for client, data in zip(clients, sent, strict=False):
     client.sendall(data)
 sent.append(fill(clients[4]))
 clients[0].close()

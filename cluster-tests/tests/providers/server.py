@@ -127,7 +127,7 @@ class Handler(BaseHTTPRequestHandler):
         build = next((build for pattern, build in BUILDERS if re.fullmatch(pattern, path)), None)
         if "quote" in generation.plan:
             return self.send_document(401, {"error": {"message": f"bad key {generation.key}"}})
-        if build is None:
+        if build is None or "count-tokens" in path:
             return self.send_document(200, {"choices": [{"text": path}], "input_tokens": 7})
         if "silent" in generation.plan:
             list(generation.pause())

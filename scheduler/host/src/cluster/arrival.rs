@@ -2,7 +2,7 @@
 //!
 //! A host that fails hands the sandbox to the next one. The last one restores the files alone, if
 //! the sandbox accepts that. Otherwise it is stranded: `sandbox show` says why, and the hosts try
-//! again now and then. A host that fails again goes back to an older checkpoint, if that is accepted.
+//! again now and then. A host that fails again goes back to an older checkpoint, if accepted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

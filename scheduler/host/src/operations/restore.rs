@@ -2,8 +2,8 @@
 //! moves and deaths from lack of memory use [`Restore::revive`].
 //!
 //! A checkpoint is fetched and verified beside the sandbox that runs. The old one is frozen then,
-//! and ends only when the new one runs. The restore takes a new epoch before it starts anything, so that the old one can no longer
-//! commit.
+//! and ends only when the new one runs. The restore takes a new epoch before it starts anything,
+//! so that the old one can no longer commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -39,7 +39,7 @@ watcher = watch([".", "/w"], 0xFFF & ~0x31)
 shutil.rmtree("/w/a")
 shutil.rmtree("/w/project")
 os.makedirs("/w/project/src")
-# Of the image, and a directory that only looks removed.
+# A directory of the image, and one that only looks removed.
 hold("/home/ann")
 os.rmdir("/home/ann")
 hold("/w/present (deleted)")

@@ -4,6 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use utoipa::openapi::{ObjectBuilder, RefOr, Schema, Type};
+use utoipa::{PartialSchema, ToSchema};
 
 /// A text that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,6 +22,15 @@ impl ParseIdError {
             text: text.chars().take(80).collect(),
         }
     }
+}
+
+fn describe_hex_id(bytes: usize) -> RefOr<Schema> {
+    let digits = 2 * bytes;
+    ObjectBuilder::new()
+        .schema_type(Type::String)
+        .pattern(Some(format!("^[0-9a-fA-F]{{{digits}}}$")))
+        .description(Some(format!("An id of {digits} hex digits.")))
+        .into()
 }
 
 macro_rules! hex_id {
@@ -71,6 +82,14 @@ macro_rules! hex_id {
                 String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
             }
         }
+
+        impl PartialSchema for $name {
+            fn schema() -> RefOr<Schema> {
+                describe_hex_id($len)
+            }
+        }
+
+        impl ToSchema for $name {}
     };
 }
 
@@ -151,35 +170,35 @@ hex_id!(
 number_id!(
     /// The number of a sandbox's current holder. It only grows; commits with a lower one are
     /// refused.
-    #[derive(Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(transparent)]
     Epoch,
     u64
 );
 number_id!(
     /// The number of a turn. Turn 1 is the sandbox's creation; 0 stands for none.
-    #[derive(Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(transparent)]
     TurnNo,
     u64
 );
 number_id!(
     /// The id of a store node in its cluster. It is never 0, and no other node ever gets it.
-    #[derive(Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(transparent)]
     NodeId,
     u64
 );
 number_id!(
     /// The number of a raft group: 0 for the meta group, `i + 1` for shard `i`.
-    #[derive(Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(transparent)]
     GroupId,
     u32
 );
 number_id!(
     /// The number of a chunk collection. Rounds count from 1; 0 stands for none.
-    #[derive(Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(transparent)]
     GcRound,
     u64
@@ -217,7 +236,7 @@ impl GcRound {
 }
 
 /// The id of a dedup domain. Sandboxes of one domain share chunks; domains share nothing.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct DomainId(String);
 

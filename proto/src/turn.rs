@@ -8,6 +8,7 @@
 //! Layout: `docs/formats.md`.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::body::{self, DomainKey};
 use crate::codec::{FormatError, Reader, Writer};
@@ -38,7 +39,9 @@ const MAX_SAMPLES: usize = 64;
 const MAX_TEXT: usize = 4096;
 
 /// The parts of a sandbox that must be captured after a turn.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
     /// Nothing: a recovery from the previous checkpoint misses no effect.
@@ -84,7 +87,7 @@ impl Verdict {
 }
 
 /// The observations behind a verdict.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Evidence {
     /// A sample of the changed paths, relative to the sandbox's root.
     pub paths: Vec<String>,
@@ -147,7 +150,7 @@ pub struct ExecResult {
 pub struct RequestDigest(pub [u8; 32]);
 
 /// The exit status of a process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ExitStatus {
     Code(u8),
@@ -176,7 +179,7 @@ pub enum Output {
 }
 
 /// Sizes and times of one turn's capture.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TurnStats {
     /// Bytes read for the capture.
     pub captured_bytes: u64,

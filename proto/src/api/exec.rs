@@ -3,13 +3,14 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::{ApiError, TurnInfo};
 use crate::ids::TurnNo;
 use crate::turn::ExitStatus;
 
 /// Runs a command in a sandbox.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ExecRequest {
     pub argv: Vec<String>,
@@ -48,7 +49,7 @@ impl ExecRequest {
 }
 
 /// A running command, as its sandbox knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JobInfo {
     /// Sending this request again attaches to the command's output.
     pub request: ExecRequest,
@@ -61,7 +62,7 @@ pub struct JobInfo {
 }
 
 /// Input for a background command. The request waits while the command does not read.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct SendInput {
     /// The position of the first byte in the whole input. The command gets no byte twice.
@@ -76,14 +77,14 @@ pub struct SendInput {
 }
 
 /// A terminal's size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Resize {
     pub cols: u16,
     pub rows: u16,
 }
 
 /// A command under way in a sandbox.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExecInfo {
     /// The sandbox's name.
     pub sandbox: String,
@@ -95,7 +96,7 @@ pub struct ExecInfo {
 }
 
 /// The state of a command under way.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ExecState {
     Running,
@@ -106,13 +107,13 @@ pub enum ExecState {
 }
 
 /// A signal for a running exec.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SendSignal {
     pub signal: u8,
 }
 
 /// A line of an exec's response. Output may stream; `exit` comes once the turn is committed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ExecEvent {
     /// Comes again if the sandbox's host died and the command runs anew: the output before it is

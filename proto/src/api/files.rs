@@ -1,19 +1,8 @@
-//! Requests for the files of a running sandbox, below `/v1/sandboxes/{sandbox}`. The host daemon
-//! serves them to the CLI and the gateway.
-//!
-//! | request | body | answer |
-//! |---|---|---|
-//! | `GET /files/content?path&archive` | | the bytes; a failure midway breaks the connection |
-//! | `PUT /files/content?path&archive&mode&key` | the bytes | [`FileInfo`] |
-//! | `GET /files/stat?path` | | [`FileInfo`] |
-//! | `GET /files/list?path&depth` | | `[FileInfo]`, sorted by path |
-//! | `GET /files/watch?path&recursive` | | lines of `[FileEvent]`; the first is empty |
-//! | `POST /files` | [`ChangeFiles`] | [`FileInfo`]; `null` after a removal |
-//!
-//! [`FileQuery`] describes the parameters. A `PUT` or `POST` is a turn, and answers once that is
-//! committed. Both make missing parent directories. A failure has a body of [`FileError`].
+//! Requests for the files of a running sandbox. The host daemon serves them to the CLI and the
+//! gateway.
 
 use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use crate::error::ErrorKind;
 
@@ -21,8 +10,9 @@ use crate::error::ErrorKind;
 pub const FILE_TOOL: [&str; 2] = ["/.tidepool/init", "files"];
 
 /// The parameters of a file request.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(default)]
+#[into_params(parameter_in = Query)]
 pub struct FileQuery {
     /// Absolute, or from the sandbox's working directory. `~` is the user's home.
     pub path: String,
@@ -41,7 +31,7 @@ pub struct FileQuery {
 }
 
 /// Changes the names in a sandbox's tree.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeFiles {
     #[serde(flatten)]
     pub change: FileChange,
@@ -51,7 +41,7 @@ pub struct ChangeFiles {
     pub key: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum FileChange {
     /// Fails if the path exists.
@@ -63,7 +53,7 @@ pub enum FileChange {
 }
 
 /// A file of any kind. Bytes of a name that are not UTF-8 appear as U+FFFD.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FileInfo {
     /// Absolute.
     pub path: String,
@@ -103,7 +93,7 @@ impl FileInfo {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
     File,
@@ -112,14 +102,14 @@ pub enum FileKind {
 }
 
 /// A change in a watched directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FileEvent {
     /// Relative to the watched directory.
     pub path: String,
     pub kind: FileEventKind,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileEventKind {
     /// Also for the new name of a moved file.
@@ -135,7 +125,7 @@ pub enum FileEventKind {
 }
 
 /// An `ApiError` that may come from the sandbox's file system.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FileError {
     pub kind: ErrorKind,
     pub message: String,

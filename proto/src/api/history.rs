@@ -1,13 +1,14 @@
 //! Turns and checkpoints, and the requests that start from a checkpoint: restore, fork and merge.
 
 use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::SandboxInfo;
 use crate::ids::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
 use crate::turn::{Evidence, ExitStatus, TurnStats, Verdict};
 
 /// A committed turn.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TurnInfo {
     pub turn: TurnNo,
     pub key: String,
@@ -24,8 +25,18 @@ pub struct TurnInfo {
     pub status: Option<ExitStatus>,
 }
 
+/// Selects a page of turns.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct TurnRange {
+    /// The first turn. Default: 1.
+    pub from: Option<u64>,
+    /// The most turns in the response. Default: 1000; more than 10,000 count as 10,000.
+    pub limit: Option<u32>,
+}
+
 /// A committed checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckpointInfo {
     pub id: CheckpointId,
     pub sandbox: SandboxId,
@@ -44,7 +55,7 @@ pub struct CheckpointInfo {
 }
 
 /// A path that differs between two checkpoints.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PathChange {
     pub path: String,
     pub change: ChangeKind,
@@ -53,7 +64,7 @@ pub struct PathChange {
 }
 
 /// The kind of a difference.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ChangeKind {
     Added,
@@ -64,8 +75,18 @@ pub enum ChangeKind {
     Metadata,
 }
 
+/// Selects two checkpoints, each by an id, a unique prefix or `@TURN`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct DiffQuery {
+    /// An id, a unique prefix or `@TURN`.
+    pub from: String,
+    /// The same. Default: the newest checkpoint.
+    pub to: Option<String>,
+}
+
 /// The differences between two checkpoints.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckpointDiff {
     pub from: CheckpointId,
     pub to: CheckpointId,
@@ -76,7 +97,7 @@ pub struct CheckpointDiff {
 }
 
 /// Restores a checkpoint.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct RestoreRequest {
     /// An id, a unique prefix or `@TURN`. Default: the newest.
@@ -92,7 +113,7 @@ pub struct RestoreRequest {
 }
 
 /// The result of a restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RestoreInfo {
     pub sandbox: SandboxInfo,
     pub checkpoint: CheckpointId,
@@ -111,7 +132,7 @@ pub struct RestoreInfo {
 }
 
 /// Creates a new sandbox from a checkpoint.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ForkRequest {
     pub name: String,
@@ -134,7 +155,7 @@ pub struct ForkRequest {
 pub const MAX_FORKS: u32 = 1000;
 
 /// Creates many sandboxes from one checkpoint, on all hosts that take new ones.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ForkMany {
     /// The forks are called `NAME-1`, `NAME-2` and so on.
@@ -154,21 +175,21 @@ pub struct ForkMany {
 }
 
 /// The result of [`ForkMany`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Forks {
     pub made: Vec<RestoreInfo>,
     pub failed: Vec<FailedFork>,
 }
 
 /// A fork that no host could make.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailedFork {
     pub name: String,
     pub reason: String,
 }
 
 /// Merges the file changes of another sandbox into this one.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct MergeRequest {
     /// The sandbox that made the changes: a fork of this one, or any with a common checkpoint.
@@ -183,7 +204,7 @@ pub struct MergeRequest {
 }
 
 /// A side of a merge.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MergeSide {
     /// The sandbox that receives the changes.
@@ -193,7 +214,7 @@ pub enum MergeSide {
 }
 
 /// A path that both sandboxes of a merge changed, each in its own way.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MergeConflict {
     pub path: String,
     pub ours: ChangeKind,
@@ -201,7 +222,7 @@ pub struct MergeConflict {
 }
 
 /// The result of a merge or of its dry run.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MergeInfo {
     /// The checkpoint with the state that both sandboxes have in common.
     pub base: CheckpointId,

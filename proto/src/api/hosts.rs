@@ -1,11 +1,12 @@
 //! The state of hosts, and the requests with which an operator changes it.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::is_zero;
 
 /// The state of the daemon and its host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostStatus {
     pub version: String,
     pub host: String,
@@ -27,7 +28,7 @@ pub struct HostStatus {
 }
 
 /// A host of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostInfo {
     pub id: String,
     pub name: String,
@@ -44,7 +45,7 @@ pub struct HostInfo {
 }
 
 /// Asks for a token with which hosts join the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InviteHosts {
     /// The lifetime of the token.
     pub minutes: u64,
@@ -53,27 +54,27 @@ pub struct InviteHosts {
 }
 
 /// A token for `tidepool-host --join`. Whoever has it can read everything in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostInvitation {
     pub token: String,
 }
 
 /// Changes the state of a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeHost {
     /// `active`, `draining` or `removed`.
     pub state: String,
 }
 
 /// Moves all sandboxes of a host to others, because its machine will be taken away.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EvacuateHost {
     /// The time from now until the machine is taken away.
     pub deadline_ms: u64,
 }
 
 /// The result of an evacuation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Evacuation {
     /// The number of sandboxes that left the host.
     pub moved: u64,
@@ -83,7 +84,7 @@ pub struct Evacuation {
 }
 
 /// The state of the daemon's store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StoreStatus {
     /// `embedded`, or the addresses of the nodes.
     pub endpoint: String,

@@ -1,11 +1,12 @@
 //! Images, and the request that imports one.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::ids::{DomainId, TreeId};
 
 /// Imports an image from this host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImportImage {
     pub name: String,
     /// An absolute path: a directory, a tar (plain, gzip or zstd) or an OCI layout (directory or
@@ -16,7 +17,7 @@ pub struct ImportImage {
 }
 
 /// The kind of an image's source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageKind {
     Directory,
@@ -25,7 +26,7 @@ pub enum ImageKind {
 }
 
 /// An imported image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageInfo {
     pub name: String,
     pub tree: TreeId,

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::is_zero;
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
 
 /// Creates and starts a sandbox.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateSandbox {
     pub name: String,
@@ -59,7 +60,7 @@ pub struct CreateSandbox {
 }
 
 /// The way on after a failure, if no host can restore the processes of the newest checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Fallback {
     /// Restore its files without processes.
@@ -71,7 +72,7 @@ pub enum Fallback {
 }
 
 /// A host directory mounted into a sandbox.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MountSpec {
     pub source: String,
     pub target: String,
@@ -80,7 +81,7 @@ pub struct MountSpec {
 }
 
 /// The state of a sandbox on this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SandboxState {
     Running,
@@ -98,7 +99,7 @@ impl SandboxState {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxInfo {
     pub id: SandboxId,
     pub name: String,
@@ -154,7 +155,7 @@ pub struct SandboxInfo {
 }
 
 /// The turns of a sandbox on its present host, since the daemon started.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Activity {
     /// The number of boundaries with each verdict.
     pub verdicts: BTreeMap<Verdict, u64>,
@@ -180,7 +181,7 @@ impl Activity {
 }
 
 /// A restore on another host. Its times are milliseconds since the Unix epoch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Arrival {
     /// Why the sandbox did not stay, such as `host a is lost`.
     pub reason: String,
@@ -200,7 +201,7 @@ pub struct Arrival {
 }
 
 /// An end of a sandbox that no user asked for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxDeath {
     pub reason: DeathReason,
     /// When the daemon noticed it.
@@ -211,7 +212,7 @@ pub struct SandboxDeath {
 }
 
 /// The reason of a sandbox's death.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DeathReason {
     /// The kernel killed it for lack of memory. The daemon restores the newest checkpoint.
@@ -221,7 +222,7 @@ pub enum DeathReason {
 }
 
 /// The limits of a sandbox. A sandbox of an older version may have no limits.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxLimits {
     pub memory_bytes: Option<u64>,
     /// Processes and threads.
@@ -231,7 +232,7 @@ pub struct SandboxLimits {
 }
 
 /// A text that a client keeps with a sandbox. Rollbacks leave it, and forks do not inherit it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Annotation {
     /// The sandbox's name.
     pub sandbox: String,
@@ -242,7 +243,7 @@ pub struct Annotation {
 }
 
 /// The resources that a running sandbox uses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxUsage {
     /// Processor time since its last start or restore.
     pub cpu_us: u64,
@@ -253,8 +254,35 @@ pub struct SandboxUsage {
 }
 
 /// Moves a sandbox.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MoveSandbox {
     /// The name of the new host, or the start of its id.
     pub host: String,
+}
+
+/// The parameters of a removal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct RemoveQuery {
+    /// Also deletes the sandbox's checkpoints from the store.
+    #[serde(default)]
+    pub forget: bool,
+}
+
+/// Fetches the newest checkpoint of a sandbox that is about to move to this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Prefetch {
+    /// Fetches the process images too.
+    pub with_processes: bool,
+}
+
+impl Prefetch {
+    /// For a sandbox that still runs: its process images would be outdated at the move.
+    pub const FILES: Self = Self {
+        with_processes: false,
+    };
+    /// For a sandbox that has taken its last checkpoint.
+    pub const EVERYTHING: Self = Self {
+        with_processes: true,
+    };
 }

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+pub use tidepool_proto::api::retention::{Decision, Keep, Reason, Rule, SandboxPlan, Scope};
 use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::{CheckpointId, DomainId, SandboxId, TurnNo};
 
@@ -32,43 +33,6 @@ const MAX_DOMAIN: usize = 64;
 const MIN_RULE_BYTES: usize = 6;
 /// An encoded label has at least the lengths of its key and its value.
 const MIN_LABEL_BYTES: usize = 2;
-
-/// The sandboxes to which a rule applies.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Scope {
-    /// Every sandbox.
-    All,
-    /// The sandboxes of one domain.
-    Domain(DomainId),
-    /// The sandboxes with this label.
-    Label { key: String, value: String },
-    /// One sandbox.
-    Sandbox(SandboxId),
-}
-
-/// The checkpoints that a rule keeps. The default keeps only those that are always kept.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Keep {
-    /// The newest N checkpoints.
-    pub last: u32,
-    /// Checkpoints of at most this age; 0 keeps none.
-    pub within_ms: u64,
-    /// The newest checkpoint of each of the last N hours that have a checkpoint.
-    pub hourly: u32,
-    /// The same for days (UTC).
-    pub daily: u32,
-    /// The same for weeks (Monday to Sunday, UTC).
-    pub weekly: u32,
-}
-
-/// A retention rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rule {
-    pub scope: Scope,
-    pub keep: Keep,
-}
 
 /// The retention rules of a cluster: at most one for each scope, sorted by scope.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -239,61 +203,6 @@ pub struct Checkpoint {
     /// The previous checkpoint. For a fork's first checkpoint, it belongs to another sandbox.
     pub parent: Option<CheckpointId>,
     pub kept_on_request: bool,
-}
-
-/// The reason for keeping or removing a checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Reason {
-    /// It is the head of the sandbox.
-    Head,
-    #[serde(rename = "kept")]
-    KeptOnRequest,
-    /// The named sandbox was forked from it.
-    #[serde(rename = "branch_point")]
-    ForkOrigin(SandboxId),
-    /// No rule matches the sandbox.
-    NoRule,
-    /// It is among the newest.
-    Last,
-    /// It is young enough.
-    Within,
-    /// It is the newest of its hour.
-    Hourly,
-    /// It is the newest of its day.
-    Daily,
-    /// It is the newest of its week.
-    Weekly,
-    /// The rule of this scope does not keep it.
-    #[serde(rename = "not_kept")]
-    NotKeptByRule(Scope),
-}
-
-/// The decision on one checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    pub checkpoint: CheckpointId,
-    pub turn: TurnNo,
-    pub created_ms: u64,
-    pub remove: bool,
-    pub reason: Reason,
-}
-
-/// The decisions on the history of one sandbox.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SandboxPlan {
-    pub sandbox: SandboxId,
-    pub name: String,
-    /// The change count for which the plan is valid.
-    pub changes: u64,
-    pub decisions: Vec<Decision>,
-}
-
-impl SandboxPlan {
-    pub fn checkpoints_to_remove(&self) -> impl Iterator<Item = CheckpointId> + '_ {
-        let removals = self.decisions.iter().filter(|d| d.remove);
-        removals.map(|d| d.checkpoint)
-    }
 }
 
 /// Plans the retention of all sandboxes at `now_ms`.

@@ -11,7 +11,6 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
-use serde::Deserialize;
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_runtime::SignalScope;
@@ -20,7 +19,6 @@ use tokio::sync::mpsc;
 use super::responses::{Done, stream_events, stream_work};
 use crate::cluster::exec::ExecRelay;
 use crate::cluster::forwarding::forward;
-use crate::cluster::prefetch::Prefetch;
 use crate::cluster::{forks, prefetch};
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -134,13 +132,6 @@ async fn replace_annotation(
     Ok(Done)
 }
 
-#[derive(Deserialize)]
-struct RemoveQuery {
-    /// Also deletes the sandbox's checkpoints from the store.
-    #[serde(default)]
-    forget: bool,
-}
-
 async fn remove_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -231,12 +222,6 @@ async fn signal_exec(
     Ok(Done)
 }
 
-#[derive(Deserialize)]
-struct TurnRange {
-    from: Option<u64>,
-    limit: Option<u32>,
-}
-
 async fn list_turns(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -269,13 +254,6 @@ async fn show_checkpoint(
     history::show_checkpoint(&host, &name, &which)
         .await
         .map(Json)
-}
-
-#[derive(Deserialize)]
-struct DiffQuery {
-    from: String,
-    /// `None` means the newest checkpoint.
-    to: Option<String>,
 }
 
 async fn compare_checkpoints(

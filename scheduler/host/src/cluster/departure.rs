@@ -8,11 +8,10 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tidepool_proto::api::SandboxInfo;
+use tidepool_proto::api::{Prefetch, SandboxInfo};
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
 
-use crate::cluster::prefetch::Prefetch;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::membership::Membership;

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::{Prefetch, SandboxState};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::Result;
@@ -19,23 +18,6 @@ use crate::sandbox::staging::StagedAhead;
 const KEEP_IMAGES_TIME: Duration = Duration::from_secs(20);
 /// The same for files. A command may still run on the old host.
 const KEEP_FILES_TIME: Duration = Duration::from_secs(10 * 60);
-
-/// A request to fetch the newest checkpoint of a sandbox that will come.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Prefetch {
-    with_processes: bool,
-}
-
-impl Prefetch {
-    /// For a sandbox that still runs: its process images would be outdated at the move.
-    pub(super) const FILES: Self = Self {
-        with_processes: false,
-    };
-    /// For a sandbox that has taken its last checkpoint.
-    pub(super) const EVERYTHING: Self = Self {
-        with_processes: true,
-    };
-}
 
 /// Stages the newest checkpoint of a sandbox, unless the sandbox runs here already.
 pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetch) -> Result<()> {

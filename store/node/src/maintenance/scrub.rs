@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+pub use tidepool_proto::api::store::ScrubReport;
 use tidepool_proto::body::check;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ChunkName, ErrorKind, GroupId};
@@ -40,35 +40,6 @@ const ORPHAN_GRACE: Duration = Duration::from_secs(600);
 const MAX_ORPHANS: usize = 1 << 16;
 /// Limit of the names in a report.
 const MAX_REPORTED_NAMES: usize = 32;
-
-/// The report of a scrub pass.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScrubReport {
-    pub running: bool,
-    /// Speed limit, in bytes per second.
-    pub pace: u64,
-    /// 0 if there was no pass since the node started.
-    pub started_ms: u64,
-    /// 0 until the pass ends.
-    pub ended_ms: u64,
-    /// Verified bodies, and their size.
-    pub bodies: u64,
-    pub bytes: u64,
-    /// Damaged or missing bodies, and how many of them were repaired.
-    pub damaged: u64,
-    pub repaired: u64,
-    /// Chunks for which no reachable node had a good copy. They count as missing until an upload or
-    /// a later pass brings one.
-    pub quarantined: u64,
-    /// The first few of them.
-    pub quarantined_names: Vec<String>,
-    /// Bodies without a row, their size, and how many of them were deleted.
-    pub orphans: u64,
-    pub orphan_bytes: u64,
-    pub orphans_removed: u64,
-    /// The reason why the pass ended early.
-    pub error: Option<String>,
-}
 
 /// Runs scrub passes on request.
 pub(crate) struct Scrubber {

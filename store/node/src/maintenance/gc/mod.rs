@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 use collection::Collection;
-use report::{LatestReport, Progress};
+use report::{LatestReport, Progress, start_report};
 
 pub(crate) use pages::{read_links, read_old_chunks, read_roots};
 pub use report::{GcReport, Phase};
@@ -70,7 +70,7 @@ impl Collector {
         if let Some(running) = self.latest.get_running() {
             return encode_report(&running);
         }
-        let started = GcReport::start(r.dry);
+        let started = start_report(r.dry);
         let Ok(order) = self.orders.try_reserve() else {
             return Err(RequestError::retry("a collection is about to start; retry"));
         };

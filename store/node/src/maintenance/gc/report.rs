@@ -2,67 +2,17 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use serde::{Deserialize, Serialize};
 use tidepool_proto::GcRound;
+pub use tidepool_proto::api::store::{GcReport, Phase};
 
 use crate::replication::driver::now_ms;
 
-/// The phase of a collection.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Phase {
-    /// There was no collection yet.
-    #[default]
-    Never,
-    Begin,
-    /// Waits for open uploads.
-    Wait,
-    /// Moves the fence of every group.
-    Cut,
-    Mark,
-    Sweep,
-    Done,
-    Failed,
-}
-
-/// The report of a collection.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GcReport {
-    pub phase: Phase,
-    /// 0 for a dry run.
-    pub round: GcRound,
-    /// A dry run begins no round and deletes nothing.
-    pub dry: bool,
-    pub started_ms: u64,
-    /// 0 while the collection runs.
-    pub ended_ms: u64,
-    /// Checkpoints, images and journaled outputs where marking began.
-    pub roots: u64,
-    /// Distinct chunks with links that were visited.
-    pub nodes: u64,
-    /// Links that were followed. A chunk counts once for each link to it.
-    pub links: u64,
-    /// Chunks that nothing needs, and the size of their bodies.
-    pub garbage: u64,
-    pub garbage_bytes: u64,
-    /// The part of the garbage that was deleted. Uploads may have pinned the rest meanwhile.
-    pub swept: u64,
-    pub swept_bytes: u64,
-    /// Uploads in this node's shards that were still open after the grace period. They have to pin
-    /// their chunks again.
-    pub interrupted: u64,
-    /// The reason for a failure.
-    pub error: Option<String>,
-}
-
-impl GcReport {
-    pub(super) fn start(dry: bool) -> Self {
-        Self {
-            phase: Phase::Begin,
-            dry,
-            started_ms: now_ms(),
-            ..Self::default()
-        }
+pub(super) fn start_report(dry: bool) -> GcReport {
+    GcReport {
+        phase: Phase::Begin,
+        dry,
+        started_ms: now_ms(),
+        ..GcReport::default()
     }
 }
 
@@ -118,7 +68,7 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn start(latest: Arc<LatestReport>, dry: bool) -> Self {
         Self {
-            report: GcReport::start(dry),
+            report: start_report(dry),
             latest,
         }
     }

@@ -1,0 +1,196 @@
+//! Retention rules, and the plans that apply them. The store's state machine decides with these
+//! types, and operators send them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ids::{CheckpointId, DomainId, SandboxId, TurnNo};
+
+/// The sandboxes to which a rule applies.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = RetentionScope)]
+pub enum Scope {
+    /// Every sandbox.
+    All,
+    /// The sandboxes of one domain.
+    Domain(DomainId),
+    /// The sandboxes with this label.
+    Label { key: String, value: String },
+    /// One sandbox.
+    Sandbox(SandboxId),
+}
+
+/// The checkpoints that a rule keeps. The default keeps only those that are always kept.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schema(as = RetentionKeep)]
+pub struct Keep {
+    /// The newest N checkpoints.
+    pub last: u32,
+    /// Checkpoints of at most this age; 0 keeps none.
+    pub within_ms: u64,
+    /// The newest checkpoint of each of the last N hours that have a checkpoint.
+    pub hourly: u32,
+    /// The same for days (UTC).
+    pub daily: u32,
+    /// The same for weeks (Monday to Sunday, UTC).
+    pub weekly: u32,
+}
+
+/// A retention rule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = RetentionRule)]
+pub struct Rule {
+    pub scope: Scope,
+    pub keep: Keep,
+}
+
+/// The retention rules of a cluster, sorted by scope.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RuleList {
+    /// Grows with each change.
+    pub version: u64,
+    pub rules: Vec<Rule>,
+}
+
+/// Sets or removes one rule. At most one of `sandbox`, `label` and `domain` narrows its scope.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetRule {
+    /// A name or an id.
+    pub sandbox: Option<String>,
+    pub label: Option<Label>,
+    pub domain: Option<DomainId>,
+    /// Exactly one of `keep` and `clear` is set.
+    pub keep: Option<Keep>,
+    /// Removes the rule of this scope.
+    #[serde(default)]
+    pub clear: bool,
+}
+
+/// A label of a sandbox. Key and value have at most 128 bytes each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Label {
+    pub key: String,
+    pub value: String,
+}
+
+/// Changes labels of a sandbox, which select its rule. A sandbox has at most 64.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SetLabels {
+    /// A name or an id.
+    pub sandbox: String,
+    /// An empty value removes its label. Labels that are not named stay.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// All labels of a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SandboxLabels {
+    /// The sandbox's name.
+    pub sandbox: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Keeps a checkpoint regardless of the rules, or lets them decide again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeepCheckpoint {
+    /// A name or an id.
+    pub sandbox: String,
+    /// An id or a unique prefix.
+    pub checkpoint: String,
+    pub kept: bool,
+}
+
+/// A checkpoint, and whether it is kept regardless of the rules.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeptCheckpoint {
+    pub checkpoint: CheckpointId,
+    pub kept: bool,
+}
+
+/// The reason for keeping or removing a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = RetentionReason)]
+pub enum Reason {
+    /// It is the head of the sandbox.
+    Head,
+    #[serde(rename = "kept")]
+    KeptOnRequest,
+    /// The named sandbox was forked from it.
+    #[serde(rename = "branch_point")]
+    ForkOrigin(SandboxId),
+    /// No rule matches the sandbox.
+    NoRule,
+    /// It is among the newest.
+    Last,
+    /// It is young enough.
+    Within,
+    /// It is the newest of its hour.
+    Hourly,
+    /// It is the newest of its day.
+    Daily,
+    /// It is the newest of its week.
+    Weekly,
+    /// The rule of this scope does not keep it.
+    #[serde(rename = "not_kept")]
+    NotKeptByRule(Scope),
+}
+
+/// The decision on one checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = RetentionDecision)]
+pub struct Decision {
+    pub checkpoint: CheckpointId,
+    pub turn: TurnNo,
+    pub created_ms: u64,
+    pub remove: bool,
+    pub reason: Reason,
+}
+
+/// The decisions on the history of one sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SandboxPlan {
+    pub sandbox: SandboxId,
+    pub name: String,
+    /// The change count for which the plan is valid.
+    pub changes: u64,
+    pub decisions: Vec<Decision>,
+}
+
+impl SandboxPlan {
+    pub fn checkpoints_to_remove(&self) -> impl Iterator<Item = CheckpointId> + '_ {
+        let removals = self.decisions.iter().filter(|d| d.remove);
+        removals.map(|d| d.checkpoint)
+    }
+}
+
+/// The checkpoints that the rules remove. Any later change of a rule or a sandbox voids it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetentionPlan {
+    pub cluster: String,
+    pub made_ms: u64,
+    /// The version of the rules that the plan is based on.
+    #[serde(rename = "policies")]
+    pub rules_version: u64,
+    pub removes: u64,
+    pub keeps: u64,
+    /// The approximate space that a collection frees after the plan is applied.
+    pub bytes_back: u64,
+    pub sandboxes: Vec<SandboxPlan>,
+}
+
+/// The result of applying a plan.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AppliedPlan {
+    /// The number of removed checkpoints, and of their sandboxes.
+    pub removed: u64,
+    pub sandboxes: u64,
+    /// Sandboxes that changed meanwhile. They keep the rest of their checkpoints.
+    pub changed: Vec<String>,
+}

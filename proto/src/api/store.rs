@@ -1,0 +1,199 @@
+//! Requests of operators about the store: its nodes, collections and scrubs.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::ids::{GcRound, NodeId};
+
+/// The way from a host to its store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StoreAccess {
+    /// The host has a store node, and with it an operator's rights. Otherwise the store refuses
+    /// its changes, and an operator turns to `addresses`.
+    pub is_operator: bool,
+    /// The nodes in the host's options. Empty if it has a node of its own.
+    pub addresses: Vec<String>,
+    /// All nodes that are not removed.
+    pub nodes: Vec<NodeId>,
+}
+
+/// A node of the store. The figures are absent if it does not answer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StoreNode {
+    pub id: NodeId,
+    pub addr: String,
+    /// The failure domain; empty if the node has one to itself.
+    pub zone: String,
+    /// `joining`, `active` or `draining`.
+    pub state: String,
+    pub reachable: bool,
+    /// The number of raft groups with a replica on this node. A drained node has 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u64>,
+    /// The number of those groups that this node leads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leads: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chunks: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub chunk_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// The node lacks the free space for new data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub full: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub corruptions: Option<u64>,
+    /// Why the node is not reachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// Asks for a token with which nodes join the store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InviteNodes {
+    /// The lifetime of the token.
+    #[schema(minimum = 1, maximum = 43200)]
+    pub minutes: u64,
+    /// How many nodes may use the token.
+    #[schema(minimum = 1, maximum = 1024)]
+    pub uses: u32,
+}
+
+/// A token for `tidepool-store join`. A node that joins gets the key of the cluster's authority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeInvitation {
+    pub token: String,
+    pub minutes: u64,
+    pub uses: u32,
+}
+
+/// Changes the state of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SetNodeState {
+    pub state: WantedNodeState,
+    /// Removes a node that still has replicas, because its data is lost for good.
+    #[serde(default)]
+    pub dead: bool,
+}
+
+/// A state that an operator can give a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum WantedNodeState {
+    /// The node keeps shards.
+    Active,
+    /// The node moves its shards to others.
+    Draining,
+    /// The node leaves for good.
+    Removed,
+}
+
+/// Collects the chunks that no checkpoint and no image needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RunGc {
+    /// The longest wait for running uploads. Default: 5 minutes.
+    pub grace_ms: Option<u64>,
+    /// Counts the unused chunks without deleting them.
+    pub dry_run: bool,
+}
+
+/// The phase of a collection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = GcPhase)]
+pub enum Phase {
+    /// There was no collection yet.
+    #[default]
+    Never,
+    Begin,
+    /// Waits for open uploads.
+    Wait,
+    /// Moves the fence of every group.
+    Cut,
+    Mark,
+    Sweep,
+    Done,
+    Failed,
+}
+
+/// The report of a collection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GcReport {
+    pub phase: Phase,
+    /// 0 for a dry run.
+    pub round: GcRound,
+    /// A dry run begins no round and deletes nothing.
+    pub dry: bool,
+    pub started_ms: u64,
+    /// 0 while the collection runs.
+    pub ended_ms: u64,
+    /// Checkpoints, images and journaled outputs where marking began.
+    pub roots: u64,
+    /// Distinct chunks with links that were visited.
+    pub nodes: u64,
+    /// Links that were followed. A chunk counts once for each link to it.
+    pub links: u64,
+    /// Chunks that nothing needs, and the size of their bodies.
+    pub garbage: u64,
+    pub garbage_bytes: u64,
+    /// The part of the garbage that was deleted. Uploads may have pinned the rest meanwhile.
+    pub swept: u64,
+    pub swept_bytes: u64,
+    /// Uploads in this node's shards that were still open after the grace period. They have to pin
+    /// their chunks again.
+    pub interrupted: u64,
+    /// The reason for a failure.
+    pub error: Option<String>,
+}
+
+/// Starts a scrub, or changes the settings of a running one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct StartScrub {
+    /// The bytes that the node reads per second. Default, and for 0: the node's setting.
+    pub pace: Option<u64>,
+    /// Deletes unreferenced data that a scrub found at least this long ago. Default: 10 minutes.
+    pub orphan_grace_ms: Option<u64>,
+}
+
+/// The report of a scrub pass.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ScrubReport {
+    pub running: bool,
+    /// Speed limit, in bytes per second.
+    pub pace: u64,
+    /// 0 if there was no pass since the node started.
+    pub started_ms: u64,
+    /// 0 until the pass ends.
+    pub ended_ms: u64,
+    /// Verified bodies, and their size.
+    pub bodies: u64,
+    pub bytes: u64,
+    /// Damaged or missing bodies, and how many of them were repaired.
+    pub damaged: u64,
+    pub repaired: u64,
+    /// Chunks for which no reachable node had a good copy. They count as missing until an upload or
+    /// a later pass brings one.
+    pub quarantined: u64,
+    /// The first few of them.
+    pub quarantined_names: Vec<String>,
+    /// Bodies without a row, their size, and how many of them were deleted.
+    pub orphans: u64,
+    pub orphan_bytes: u64,
+    pub orphans_removed: u64,
+    /// The reason why the pass ended early.
+    pub error: Option<String>,
+}
+
+/// The running or the last scrub of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeScrub {
+    pub node: NodeId,
+    /// If not, `error` says why.
+    pub reachable: bool,
+    #[serde(flatten)]
+    pub report: ScrubReport,
+}

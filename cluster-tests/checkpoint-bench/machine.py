@@ -1,0 +1,93 @@
+"""Clocks, commands and counters of the machine, for all parts of the benchmark."""
+
+import ctypes
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+CLONE_NEWNET = 0x40000000
+# The kinds of memory that the kernel cannot drop as it drops a file's cache.
+HELD_MEMORY = ("AnonPages", "Shmem", "PageTables", "KernelStack", "SUnreclaim")
+
+
+class BenchError(Exception):
+    """A measurement has no result."""
+
+
+def say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def now_ms() -> float:
+    return time.perf_counter() * 1000
+
+
+def run(*argv: str | Path) -> str:
+    """Runs a command that has to succeed. Returns its output."""
+    done = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    if done.returncode != 0:
+        command = " ".join(map(str, argv))
+        raise BenchError(f"`{command}` ended with {done.returncode}: {done.stderr or done.stdout}")
+    return done.stdout
+
+
+def time_command(*argv: str | Path) -> float:
+    began = now_ms()
+    run(*argv)
+    return now_ms() - began
+
+
+def wait_until(event: str, has_happened: Callable[[], bool], limit_s: float = 180) -> None:
+    deadline = time.monotonic() + limit_s
+    while not has_happened():
+        if time.monotonic() > deadline:
+            raise BenchError(f"waited {limit_s} s in vain until {event}")
+        time.sleep(0.02)
+
+
+def flush_disk(path: Path) -> None:
+    """Writes the cache out, so that the next measurement does not pay for earlier writes."""
+    run("sync", "--file-system", path)
+
+
+def isolate_network() -> None:
+    """Gives this process and its children a network that has only loopback."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
+        raise BenchError(f"cannot make a network namespace: {os.strerror(ctypes.get_errno())}")
+    run("ip", "link", "set", "lo", "up")
+
+
+def remove_directory(directory: Path) -> None:
+    """Removes a directory that the benchmark made, with the mounts in it."""
+    mounts = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+    for mount in reversed(mounts):
+        if Path(mount).is_relative_to(directory):
+            subprocess.run(["umount", "--lazy", mount], stderr=subprocess.DEVNULL)
+    shutil.rmtree(directory)
+
+
+def sum_counters(path: Path, names: tuple[str, ...]) -> int:
+    """Adds up lines such as `Shmem: 12 kB`, in bytes."""
+    lines = (line.split() for line in path.read_text().splitlines())
+    return sum(int(words[1]) * 1024 for words in lines if words[0].rstrip(":") in names)
+
+
+def read_held_memory() -> int:
+    return sum_counters(Path("/proc/meminfo"), HELD_MEMORY)
+
+
+def read_sandbox_memory(ids: list[str], counter: str) -> int:
+    """Adds up a counter of smaps_rollup over the processes of these sandboxes."""
+    total = 0
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            cgroups = (process / "cgroup").read_text()
+            if any(f"/{sandbox}" in cgroups for sandbox in ids):
+                total += sum_counters(process / "smaps_rollup", (counter,))
+        except (FileNotFoundError, ProcessLookupError):
+            continue
+    return total

@@ -1,0 +1,206 @@
+#!/usr/bin/env python3
+"""Measures checkpoints, restores and forks beside plain runc. Needs root.
+
+Each figure is the median of rounds that alternate between Tidepool and its baseline. Between
+dumps, 5 % of the heap is written. docs/benchmarks.md has the method.
+
+parts:
+  small      dumps and restores of a process with 1 MiB
+  1gib       the same with 1 GiB
+  durable    a dump of 1 GiB until it is committed, in a cluster of three hosts
+  fork       a fork of a running process with 500 MB
+  forks      32 forks of it: their time and their memory
+  create     a new sandbox, beside `runc run`
+  image      a new sandbox on a host that lacks its image of 1 GB, beside `tar x`
+  upload     1 GB of random bytes with the commit, beside a synced copy
+  idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
+"""
+
+import argparse
+import json
+import os
+import platform
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from http.client import HTTPException
+from pathlib import Path
+
+import file_parts
+import memory_parts
+from figures import Figures
+from idle_part import PROGRAMS, measure_idle_turns
+from machine import BenchError, isolate_network, now_ms, remove_directory, run, say
+from part import QUICK_ROUNDS_FACTOR, Part
+from workload import build_root
+
+OPS = Path(__file__).resolve().parents[2] / "ops"
+CACHE = Path(os.environ.get("TIDEPOOL_CACHE", Path.home() / ".cache/tidepool"))
+EARLIER_RELEASE = "b337477"
+PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
+
+
+def choose_from(known: list[str]) -> Callable[[str], list[str]]:
+    def parse_names(text: str) -> list[str]:
+        names = list(dict.fromkeys(text.split(",")))
+        if unknown := [name for name in names if name not in known]:
+            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(known)}")
+        return names
+
+    return parse_names
+
+
+def find_directory(text: str) -> Path:
+    if not Path(text).is_dir():
+        raise argparse.ArgumentTypeError(f"{text} is no directory")
+    return Path(text).resolve()
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "ops/bench checkpoint", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+
+    def add_directory(flag: str, text: str) -> None:
+        parser.add_argument(flag, type=find_directory, metavar="DIR", help=text)
+
+    add = parser.add_argument
+    add("--json", action="store_true", help="end with one line of JSON")
+    add("--parts", type=choose_from(PARTS), default=PARTS, help="with commas [default: all]")
+    rounds = f"small and create take {QUICK_ROUNDS_FACTOR} times as many [default: 3]"
+    add("--rounds", type=int, default=3, metavar="N", help=rounds)
+    add("--scale", type=float, default=1, help="a factor for the sizes, up to 4 [default: 1]")
+    add_directory("--binaries", "has tidepool-host and tidepool-store [default: builds them]")
+    add_directory("--dir", "a place on the disk to measure [default: /var/tmp]")
+    add_directory("--logs", "gets the logs of the daemons")
+    programs = list(PROGRAMS)
+    add("--programs", type=choose_from(programs), default=programs, help=",".join(programs))
+    add_directory("--programs-root", "a root that has them [default: ops/rootfs programs]")
+    add_directory("--before", f"has the earlier tidepool-host [default: builds {EARLIER_RELEASE}]")
+    add("--no-before", action="store_true", help="measure no earlier daemon")
+    options = parser.parse_args()
+    if options.rounds < 1 or not 0 < options.scale <= 4:
+        parser.error("--rounds is at least 1, and --scale is above 0 and at most 4")
+    return options
+
+
+def ask_script(script: str, argument: str) -> Path:
+    """Runs a script of ops that builds something once and prints its place."""
+    return Path(subprocess.check_output([OPS / script, argument], text=True).strip())
+
+
+def build_binaries() -> Path:
+    script = """. "$0/lib.sh"; cd "$TIDEPOOL_ROOT"; claim_target_dir
+        cargo build --quiet --workspace --bin tidepool-host --bin tidepool-store >&2
+        echo "$CARGO_TARGET_DIR/debug" """
+    return Path(subprocess.check_output(["bash", "-ec", script, OPS], text=True).strip())
+
+
+def prepare_inputs(options: argparse.Namespace) -> None:
+    """Builds everything that the chosen parts need and no option names."""
+    if "idle" in options.parts:
+        options.programs_root = options.programs_root or ask_script("rootfs", "programs")
+        if options.no_before:
+            options.before = None
+        elif not options.before:
+            options.before = ask_script("lib/build-release", EARLIER_RELEASE) / "bin"
+    options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
+    # Last, since the build of a release removes this checkout's binaries.
+    options.binaries = options.binaries or build_binaries()
+    # The baseline and every daemon get the same runc and CRIU.
+    os.environ["PATH"] = f"{CACHE / 'runc'}:{CACHE / 'criu'}:{os.environ['PATH']}"
+    for name in [name for name in os.environ if name.startswith("TIDEPOOL_")]:
+        del os.environ[name]
+    for program in ("runc", "criu"):
+        path = shutil.which(program)
+        if not path:
+            raise BenchError(f"{program} is missing: run ops/setup")
+        os.environ[f"TIDEPOOL_{program.upper()}"] = path
+
+
+def measure(name: str, part: Part, options: argparse.Namespace) -> None:
+    parts: dict[str, Callable[[Part], None]] = {
+        "small": memory_parts.measure_small,
+        "1gib": memory_parts.measure_large,
+        "durable": memory_parts.measure_durable,
+        "fork": memory_parts.measure_fork,
+        "forks": memory_parts.measure_many_forks,
+        "create": file_parts.measure_create,
+        "image": lambda part: file_parts.measure_cold_image(part, options.small_root),
+        "upload": file_parts.measure_upload,
+        "idle": lambda part: measure_idle_turns(
+            part, options.programs_root, options.before, options.programs
+        ),
+    }
+    parts[name](part)
+
+
+def keep_logs(directory: Path, destination: Path) -> None:
+    for log in directory.glob("*/log"):
+        shutil.copy(log, destination / f"{directory.name}-{log.parent.name}.log")
+
+
+def run_parts(options: argparse.Namespace, work: Path) -> tuple[Figures, dict[str, str]]:
+    """Returns the figures of the parts that succeeded, and the errors of the others."""
+    figures, errors, root = Figures(), {}, work / "workload"
+    build_root(root)
+    for name in options.parts:
+        part = Part(work / name, options.binaries, root, options.rounds, options.scale, Figures())
+        part.directory.mkdir()
+        began_ms = now_ms()
+        try:
+            measure(name, part, options)
+            figures.samples |= part.figures.samples
+            figures.notes += part.figures.notes
+            say(f"{name}: done in {(now_ms() - began_ms) / 1000:.0f} s")
+        except (BenchError, OSError, HTTPException) as error:
+            errors[name] = str(error)
+            say(f"{name}: failed: {error}")
+        if options.logs:
+            keep_logs(part.directory, options.logs)
+        remove_directory(part.directory)
+    return figures, errors
+
+
+def describe_run(options: argparse.Namespace) -> dict[str, object]:
+    return {
+        "parts": options.parts,
+        "rounds": options.rounds,
+        "scale": options.scale,
+        "kernel": platform.release(),
+        "cpus": len(os.sched_getaffinity(0)),
+        "runc": run("runc", "--version").split()[2],
+        "criu": run("criu", "--version").split()[1],
+    }
+
+
+def main() -> int:
+    options = parse_options()
+    if os.geteuid() != 0:
+        raise BenchError("the benchmark runs sandboxes, so it needs root")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    prepare_inputs(options)
+    isolate_network()
+    work = Path(tempfile.mkdtemp(prefix="tp-bench-", dir=options.dir or "/var/tmp"))
+    try:
+        figures, errors = run_parts(options, work)
+    finally:
+        remove_directory(work)
+    print(figures.format_table())
+    if options.json:
+        results = figures.compute_ratios() | figures.compute_medians()
+        remarks = {"notes": figures.notes, "errors": errors}
+        print(json.dumps({**results, **describe_run(options), **remarks}))
+    return 1 if errors else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (BenchError, subprocess.CalledProcessError) as failure:
+        sys.exit(f"error: {failure}")
+    except KeyboardInterrupt:
+        sys.exit(130)

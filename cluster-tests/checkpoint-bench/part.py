@@ -1,0 +1,36 @@
+"""The inputs of one part of the benchmark."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from api import Api
+from daemons import run_host
+from figures import Figures
+from workload import IMAGE
+
+# Parts that take milliseconds vary more, and can afford more rounds.
+QUICK_ROUNDS_FACTOR = 5
+
+
+@dataclass(frozen=True)
+class Part:
+    directory: Path
+    """Empty at the start, and removed at the end."""
+    binaries: Path
+    workload_root: Path
+    rounds: int
+    scale: float
+    figures: Figures
+
+    @property
+    def quick_rounds(self) -> int:
+        return self.rounds * QUICK_ROUNDS_FACTOR
+
+    @contextmanager
+    def run_host(self) -> Iterator[Api]:
+        """Runs a host with its own store, and with the image of the workload."""
+        with run_host(self.binaries, self.directory / "host") as api:
+            api.import_image(IMAGE, self.workload_root)
+            yield api

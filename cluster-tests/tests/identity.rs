@@ -1,8 +1,8 @@
 //! Programs that remember the numbers of their files go on after restores and forks.
 
 use tidepool_cluster_tests::counter::ask_counter;
-use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, rootfs, run_command};
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{Fleet, TestHost, rootfs, run_command};
 
 /// Answers each connection with a number, like the counter. It keeps a connection to each database
 /// and opens a short one for each request. Closing that would drop the locks of a stranger.
@@ -56,6 +56,69 @@ fn open_sqlite_databases_keep_every_commit_over_restores_and_forks() {
     check("b", 5);
     host.kill_and_restore("a");
     check("a", 3);
+}
+
+/// Makes entries of all kinds, and changes and moves files of the image.
+const MAKE_FILES: &str = "cd /root; mkdir -p d/e moved; seq 300 | xargs -I N touch d/e/N
+    rm d/e/*7 /etc/issue; ln -s x link; mkfifo fifo; ln fifo d/fifo; echo 1 > f; ln f d/f
+    echo >> /etc/profile; mv /etc/motd moved; ln moved/motd d/motd; chown -h 1 /etc/os-release";
+/// Prints their numbers as `stat`, `statx` and a listing report them, also to an ordinary user.
+const LIST_NUMBERS: &str = r#"find / /root /etc /usr/bin -xdev -maxdepth 3 -printf '%p %D %i %n\n' \
+        \( -path /dev -o -path /proc -o -path /sys -o -path /.tidepool \) -prune |
+        grep -Ev '^/(dev|proc|sys|.tidepool|etc/hostname|etc/machine-id|etc/hosts) ' |
+        awk '{print $1, $2, $3}' | sort
+    stat -c '%d %i %h' /root/fifo /root/f /root/d/motd
+    setpriv --reuid 1000 stat -c '%d %i' /etc/profile
+    python3 -c 'import ctypes, os
+print(ctypes.CDLL(None).ftok(b"/root/f", 1), os.stat("/dev").st_dev == os.stat("/").st_dev)
+for d in "/root/moved", "/root/d": print(sorted((e.name, e.inode()) for e in os.scandir(d)))'"#;
+
+fn list_numbers(host: &TestHost, sandbox: &str) -> Vec<String> {
+    let listed = host.exec(sandbox, LIST_NUMBERS);
+    assert_eq!(exit_code_of(&listed), Some(0), "{listed}");
+    stdout_of(&listed).lines().map(String::from).collect()
+}
+
+fn assert_same_numbers(before: &[String], after: &[String]) {
+    let changed = Vec::from_iter(before.iter().zip(after).filter(|(a, b)| a != b).take(9));
+    assert_eq!((changed, before.len()), (Vec::new(), after.len()));
+}
+
+#[test]
+fn files_keep_their_numbers_in_restores_forks_and_on_another_host() {
+    let fleet = Fleet::new(3);
+    let host = fleet.host(0);
+    host.create("a");
+    let made = host.exec(
+        "a",
+        &format!("set -e; {MAKE_FILES}; sleep 1000 <f >&- 2>&- &"),
+    );
+    assert_eq!(exit_code_of(&made), Some(0), "{made}");
+    let before = list_numbers(host, "a");
+    assert!(before.len() > 1000, "{before:?}");
+    let forked = host.cli(["fork", "a", "b"]).json();
+    assert!(forked["sandbox"]["identity_lost"].is_null(), "{forked}");
+    assert_same_numbers(&before, &list_numbers(host, "b"));
+    host.cli(["restore", "--force", "--files-only", "b"]).json();
+    assert_same_numbers(&before, &list_numbers(host, "b"));
+}
+
+#[test]
+fn restore_names_an_open_file_that_lost_its_number() {
+    let host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    // The handle of the original is unusable, as on a host that unpacks its images.
+    host.exec(
+        "a",
+        "echo >> /etc/profile; sleep 1000 </etc/profile >&- 2>&- &",
+    );
+    let changed = host.upper_dir(&id).join("etc/profile");
+    let script = "import os, sys; os.removexattr(sys.argv[1], 'trusted.overlay.origin')";
+    run_command("python3", &["-c", script, changed.to_str().unwrap()]);
+    host.exec("a", "echo >> /etc/profile");
+    let restored = host.kill_and_restore("a");
+    let warning = restored["sandbox"]["identity_lost"].to_string();
+    assert!(warning.contains("/etc/profile"), "{restored}");
 }
 
 #[test]

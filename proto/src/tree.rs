@@ -6,7 +6,7 @@
 //! empty name, which is the root directory itself. Small files are stored inside their node.
 //!
 //! Entry names are sorted, unique and never `.`, `..` or a path: a tree cannot name anything
-//! outside its root. Inode numbers, ctime and atime are not part of a tree.
+//! outside its root. Ctime and atime are not part of a tree.
 //!
 //! Layout: `docs/formats.md`.
 
@@ -29,6 +29,9 @@ pub const MAX_NAME: usize = 255;
 pub const MAX_TARGET: usize = 4096;
 const MAX_XATTRS: usize = 1024;
 const MAX_XATTR_VALUE: usize = 1 << 16;
+/// An [`Identity`] is stored as an extended attribute of this name, which earlier releases can
+/// restore and which no sandbox sees.
+pub const IDENTITY_XATTR: &[u8] = b"trusted.tidepool.id";
 // Lower bounds on encoded bytes, by which the decoder checks a count before it allocates.
 const MIN_ENTRY_LEN: usize = 10;
 const MIN_XATTR_LEN: usize = 2;
@@ -63,17 +66,57 @@ pub struct Meta {
     /// `FS_IOC_GETFLAGS` flags that a restore sets again: immutable, append-only, nodump, noatime,
     /// sync, dirsync.
     pub flags: u32,
+    /// Only the entries of a sandbox's upper have one.
+    pub identity: Option<Identity>,
+}
+
+/// The source of the inode number that a sandbox sees: `docs/design/49-file-identity.md`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The inode number on the sandbox's disk.
+    pub inode: u64,
+    /// For a changed file of the image, the overlay's handle of the original. Otherwise empty.
+    pub origin: Vec<u8>,
+}
+
+impl Identity {
+    fn encode(&self) -> Vec<u8> {
+        [&self.inode.to_le_bytes(), self.origin.as_slice()].concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (inode, origin) = bytes.split_first_chunk()?;
+        Some(Self {
+            inode: u64::from_le_bytes(*inode),
+            origin: origin.to_vec(),
+        })
+    }
 }
 
 impl Meta {
-    /// Tells whether two inodes differ at most in their modification time.
+    /// Tells whether two inodes differ at most in their modification time and identity.
     pub fn equals_except_mtime(&self, other: &Meta) -> bool {
-        let other = Meta {
-            mtime_s: self.mtime_s,
-            mtime_ns: self.mtime_ns,
-            ..other.clone()
-        };
-        *self == other
+        (self.mode, self.uid, self.gid, self.flags)
+            == (other.mode, other.uid, other.gid, other.flags)
+            && self.xattrs == other.xattrs
+    }
+
+    /// Tells whether two inodes differ at most in their identity.
+    pub fn equals_except_identity(&self, other: &Meta) -> bool {
+        (self.mtime_s, self.mtime_ns) == (other.mtime_s, other.mtime_ns)
+            && self.equals_except_mtime(other)
+    }
+
+    fn write_xattrs(&self, w: &mut Writer) {
+        let identity = self.identity.as_ref().map(Identity::encode);
+        let identity = identity.map(|value| (IDENTITY_XATTR.to_vec(), value));
+        let place = self.xattrs.partition_point(|(k, _)| **k < *IDENTITY_XATTR);
+        let (before, after) = self.xattrs.split_at(place);
+        w.varint(self.xattrs.len() as u64 + u64::from(identity.is_some()));
+        for (key, value) in before.iter().chain(&identity).chain(after) {
+            w.bytes(key);
+            w.bytes(value);
+        }
     }
 }
 
@@ -217,11 +260,7 @@ impl Entry {
         w.signed(m.mtime_s);
         w.varint(u64::from(m.mtime_ns));
         w.varint(u64::from(m.flags));
-        w.varint(m.xattrs.len() as u64);
-        for (k, v) in &m.xattrs {
-            w.bytes(k);
-            w.bytes(v);
-        }
+        m.write_xattrs(w);
         match &self.kind {
             Kind::File {
                 content,
@@ -275,11 +314,12 @@ impl Entry {
             mtime_ns: r.varint_u32()?,
             flags: r.varint_u32()?,
             xattrs: Vec::new(),
+            identity: None,
         };
         if meta.mode & !0o7777 != 0 || meta.mtime_ns >= 1_000_000_000 {
             return Err(r.invalid("mode or time is out of range"));
         }
-        for _ in 0..r.count(MAX_XATTRS, MIN_XATTR_LEN)? {
+        for _ in 0..r.count(MAX_XATTRS + 1, MIN_XATTR_LEN)? {
             let key = r.bytes(MAX_NAME)?.to_vec();
             let value = r.bytes(MAX_XATTR_VALUE)?.to_vec();
             if key.is_empty()
@@ -289,6 +329,10 @@ impl Entry {
                 return Err(r.invalid("extended attributes are not in order"));
             }
             meta.xattrs.push((key, value));
+        }
+        if let Some(place) = meta.xattrs.iter().position(|(k, _)| k == IDENTITY_XATTR) {
+            let identity = Identity::decode(&meta.xattrs.remove(place).1);
+            meta.identity = Some(identity.ok_or_else(|| r.invalid("an identity is too short"))?);
         }
         let kind = match r.u8()? {
             tag @ 0..=2 => {

@@ -1,4 +1,5 @@
-//! Builds the static `tidepool-init` and the CRIU plugin that this crate contains.
+//! Builds the static `tidepool-init`, the CRIU plugin and the preloaded library that this crate
+//! contains.
 //!
 //! Init comes from the same source tree, so that host and init speak the same protocol. A nested
 //! cargo builds it in its own target directory, because the outer cargo has locked the usual one.
@@ -19,13 +20,19 @@ fn fail(what: &str) -> ! {
 }
 
 fn main() {
-    build_criu_plugin();
+    build_library("criu-plugin", &[]);
+    if env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64") {
+        // Each process maps it, and each dump lists its segments.
+        let small = ["-Clink-arg=-nostartfiles", "-Clto", "-Crelro-level=off"];
+        build_library("constant-device", &small);
+    }
     build_init();
 }
 
-/// Compiles the plugin with rustc alone: it is one file without dependencies.
-fn build_criu_plugin() {
-    println!("cargo::rerun-if-changed=criu-plugin.rs");
+/// Compiles a library with rustc alone: it is one file without dependencies.
+fn build_library(name: &str, flags: &[&str]) {
+    let source = format!("{name}.rs");
+    println!("cargo::rerun-if-changed={source}");
     let mut rustc = Command::new(require_env("RUSTC"));
     rustc.args(["--edition", "2024", "--crate-type", "cdylib"]);
     rustc.args(["--target".into(), require_env("TARGET")]);
@@ -39,10 +46,10 @@ fn build_criu_plugin() {
     ]);
     rustc
         .arg("-o")
-        .arg(require_env("OUT_DIR").join("criu-plugin.so"));
-    match rustc.arg("criu-plugin.rs").status() {
+        .arg(require_env("OUT_DIR").join(format!("{name}.so")));
+    match rustc.args(flags).arg(&source).status() {
         Ok(status) if status.success() => {}
-        Ok(status) => fail(&format!("rustc ended with {status} for criu-plugin.rs")),
+        Ok(status) => fail(&format!("rustc ended with {status} for {source}")),
         Err(e) => fail(&format!("rustc did not start: {e}")),
     }
 }

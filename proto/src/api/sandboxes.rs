@@ -127,6 +127,9 @@ pub struct SandboxInfo {
     /// Why its last restore on this host left processes behind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes_lost: Option<String>,
+    /// Why processes that its last restore on this host brought back may not recognise their files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity_lost: Option<String>,
     /// State that no checkpoint covers, such as `host directory /data at /mnt`.
     pub not_covered: Vec<String>,
     /// Lines of gitignore syntax: the daemon's rules, the agent's and the sandbox's own. Changes of

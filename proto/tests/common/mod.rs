@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use tidepool_proto::manifest::{Compat, Manifest, ProcessImage};
 use tidepool_proto::recipe::{BlobRef, Recipe, Segment};
 use tidepool_proto::tree::{
-    Content, Entry, Kind, MAX_INLINE, MAX_INLINE_SEGMENTS, Meta, TreeNode, valid_name,
+    Content, Entry, Identity, Kind, MAX_INLINE, MAX_INLINE_SEGMENTS, Meta, TreeNode, valid_name,
 };
 use tidepool_proto::turn::{
     Conversation, Evidence, ExecResult, ExitStatus, MAX_INLINE_OUTPUT, ModelAnswer, Output,
@@ -46,6 +46,7 @@ pub(crate) fn node() -> TreeNode {
         gid: 4_000_000_000,
         mtime_s: -1,
         mtime_ns: 999_999_999,
+        identity: None,
         xattrs: vec![
             (b"security.capability".to_vec(), vec![1, 0, 0, 2]),
             (b"user.empty".to_vec(), Vec::new()),
@@ -210,15 +211,19 @@ fn any_meta() -> impl Strategy<Value = Meta> {
         proptest::collection::vec(any::<u8>(), 0..50),
         0..4,
     );
+    let origin = proptest::collection::vec(any::<u8>(), 0..40);
+    let identity = (any::<u64>(), origin).prop_map(|(inode, origin)| Identity { inode, origin });
+    let rest = (xattrs, proptest::option::of(identity));
     let numbers = (0..0o10000u32, any::<u32>(), any::<u32>(), any::<u32>());
-    (numbers, any::<i64>(), 0..1_000_000_000u32, xattrs).prop_map(
-        |((mode, uid, gid, flags), mtime_s, mtime_ns, xattrs)| Meta {
+    (numbers, any::<i64>(), 0..1_000_000_000u32, rest).prop_map(
+        |((mode, uid, gid, flags), mtime_s, mtime_ns, (xattrs, identity))| Meta {
             mode,
             uid,
             gid,
             mtime_s,
             mtime_ns,
             xattrs: xattrs.into_iter().collect(),
+            identity,
             flags,
         },
     )

@@ -146,7 +146,7 @@ fn classify_change(before: Option<&Entry>, after: Option<&Entry>) -> Option<Chan
         (Some(a), Some(b)) => {
             if !same_content(&a.kind, &b.kind) {
                 Some(ChangeKind::Modified)
-            } else if a.meta != b.meta || link_group(a) != link_group(b) {
+            } else if !a.meta.equals_except_identity(&b.meta) || link_group(a) != link_group(b) {
                 Some(ChangeKind::Metadata)
             } else {
                 None

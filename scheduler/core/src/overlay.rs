@@ -38,7 +38,11 @@ pub(crate) struct LayeredDir {
 impl VisibleEntry {
     fn new(meta: Meta, kind: Kind, children: LayeredDir) -> Self {
         Self {
-            meta,
+            // Two sandboxes give equal files different numbers.
+            meta: Meta {
+                identity: None,
+                ..meta
+            },
             kind,
             children,
         }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use tidepool_proto::TreeId;
 use tidepool_proto::recipe::BlobRef;
-use tidepool_proto::tree::{Entry, Kind, Meta, TreeNode};
+use tidepool_proto::tree::{Entry, Identity, Kind, Meta, TreeNode};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
 use crate::inode_map::InodeMap;
@@ -305,6 +305,33 @@ impl TreeIndex {
             parent.children.insert(name, Child::Dir(id));
         }
         // The moved directory may be stale. `edit_dir` has made its new ancestors stale too.
+    }
+
+    /// Exchanges the identities of inodes with those in `others`. Their directories become stale.
+    pub(crate) fn swap_identities(&mut self, others: &mut HashMap<u64, Option<Identity>>) {
+        for (ino, other) in others {
+            if let Some(id) = self.dirs_by_ino.get(*ino).copied()
+                && let Some(dir) = self.edit_dir(id)
+            {
+                std::mem::swap(&mut dir.meta.identity, other);
+                continue;
+            }
+            let new = other.clone();
+            for (dir, name) in self.places.get(*ino).cloned().unwrap_or_default() {
+                let child = self.edit_dir(dir).and_then(|d| d.children.get_mut(&name));
+                if let Some(Child::Leaf(leaf)) = child {
+                    *other = std::mem::replace(&mut Arc::make_mut(leaf).meta.identity, new.clone());
+                }
+            }
+        }
+    }
+
+    /// Returns this index for a copy of its file system, block by block, on device `dev`.
+    pub fn for_device(&self, dev: u64) -> Self {
+        Self {
+            dev,
+            ..self.clone()
+        }
     }
 
     /// Forgets directories without a place, and everything in them.

@@ -78,6 +78,7 @@ impl Stat {
             mtime_ns: self.mtime.1,
             xattrs: Vec::new(),
             flags: 0,
+            identity: None,
         }
     }
 }

@@ -329,6 +329,7 @@ fn directory_is_copied() {
     let second = import_image(&from, &again, &mut chunks).unwrap();
     let opts = CaptureOptions {
         kind: TreeKind::Image,
+        identities: false,
     };
     let original = capture::capture_tree(&from, &key(), opts, None, &mut chunks).unwrap();
     assert_eq!(original.tree, second.tree);

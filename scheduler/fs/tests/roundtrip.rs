@@ -256,6 +256,7 @@ fn every_kind_of_file_is_restored() {
     // An image keeps none of the overlay's attributes.
     let opts = CaptureOptions {
         kind: TreeKind::Image,
+        identities: false,
     };
     let mut other = Chunks::default();
     let image = capture_tree(&root, &key(), opts, None, &mut other).unwrap();

@@ -319,6 +319,9 @@ fn describe(s: &SandboxInfo) -> String {
     if let Some(why) = &s.lacks_processes {
         rows.push(("processes not saved", human::escape(why)));
     }
+    if let Some(why) = &s.identity_lost {
+        rows.push(("file identity lost", human::escape(why)));
+    }
     if let Some(why) = &s.processes_lost {
         rows.push(("processes lost", human::escape(why)));
     }

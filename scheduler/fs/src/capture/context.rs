@@ -32,6 +32,16 @@ pub enum TreeKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CaptureOptions {
     pub kind: TreeKind,
+    /// Records the inode number of each entry.
+    pub identities: bool,
+}
+
+impl CaptureOptions {
+    /// The options for the files of a sandbox.
+    pub const SANDBOX: Self = Self {
+        kind: TreeKind::Upper,
+        identities: true,
+    };
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -114,7 +114,10 @@ fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)
         Some((previous, old))
             if same_entries(index, dir, previous, old) && read.equals_except_mtime(&old.meta) =>
         {
-            old.meta.clone()
+            Meta {
+                identity: read.identity,
+                ..old.meta.clone()
+            }
         }
         _ => read,
     }

@@ -8,16 +8,19 @@ use std::sync::Arc;
 
 use rustix::fs::FileType;
 use rustix::io::Errno;
-use tidepool_proto::tree::{Content, Kind, MAX_TARGET, Meta};
+use tidepool_proto::tree::{Content, IDENTITY_XATTR, Identity, Kind, MAX_TARGET, Meta};
 use tidepool_scheduler_core::chunking::Chunker;
 
 use super::context::{
-    CaptureContext, CaptureError, TreeKind, changed_error, chunking_error, display_path, emitter,
-    io_error,
+    CaptureContext, CaptureError, CaptureOptions, TreeKind, changed_error, chunking_error,
+    display_path, emitter, io_error,
 };
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::Leaf;
 use crate::sys::{self, Stat, XattrOf};
+
+/// The overlay's note of the image's file from which a file was copied.
+pub(crate) const ORIGIN_XATTR: &[u8] = b"trusted.overlay.origin";
 
 /// Tells whether an extended attribute belongs to a tree.
 ///
@@ -38,6 +41,8 @@ pub(crate) fn keeps_xattr(kind: TreeKind, name: &[u8]) -> bool {
         b"security.selinux".as_slice(),
         b"security.ima",
         b"security.evm",
+        // Earlier releases write it to the disk, where it goes stale.
+        IDENTITY_XATTR,
     ];
     !host.contains(&name) && !name.starts_with(b"security.SMACK64")
 }
@@ -80,9 +85,8 @@ impl CaptureContext<'_> {
         path: &[u8],
     ) -> Result<Meta, CaptureError> {
         Ok(Meta {
-            xattrs: self.read_xattrs(XattrOf::Open(fd), path)?,
             flags: sys::read_flags(fd).map_err(|e| io_error("read flags of", path, e))?,
-            ..stat.meta()
+            ..self.read_attributes(XattrOf::Open(fd), stat, path)?
         })
     }
 
@@ -98,21 +102,29 @@ impl CaptureContext<'_> {
         if stat.is_whiteout() {
             return Ok(Meta::default());
         }
-        let xattrs = self.read_xattrs(XattrOf::Entry(dir, name), path)?;
         Ok(Meta {
-            xattrs,
             // The permission bits of a symbolic link mean nothing and cannot be set.
             mode: match stat.kind {
                 FileType::Symlink => 0o777,
                 _ => stat.mode,
             },
-            ..stat.meta()
+            ..self.read_attributes(XattrOf::Entry(dir, name), stat, path)?
         })
     }
 
-    fn read_xattrs(&mut self, of: XattrOf<'_>, path: &[u8]) -> Result<sys::Xattrs, CaptureError> {
-        let kind = self.options.kind;
-        let xattrs = sys::read_xattrs(of, |name| keeps_xattr(kind, name))
+    /// Returns the metadata with extended attributes and identity, but without flags.
+    fn read_attributes(
+        &mut self,
+        of: XattrOf<'_>,
+        stat: &Stat,
+        path: &[u8],
+    ) -> Result<Meta, CaptureError> {
+        let CaptureOptions { kind, identities } = self.options;
+        // The overlay finds the original of a directory by its path.
+        let wants_origin = identities && stat.kind != FileType::Directory;
+        let is_wanted =
+            |name: &[u8]| keeps_xattr(kind, name) || wants_origin && name == ORIGIN_XATTR;
+        let mut xattrs = sys::read_xattrs(of, is_wanted)
             .map_err(|e| io_error("read extended attributes of", path, e))?;
         if xattrs.iter().any(|(k, _)| k == b"trusted.overlay.metacopy") {
             return Err(CaptureError::Unsupported {
@@ -120,7 +132,14 @@ impl CaptureContext<'_> {
                 why: "its data is in the lower layer (overlay mounted with metacopy=on)".into(),
             });
         }
-        Ok(xattrs)
+        let origin = xattrs.iter().position(|(name, _)| name == ORIGIN_XATTR);
+        let origin = origin.map(|at| xattrs.remove(at).1).unwrap_or_default();
+        let inode = stat.ino;
+        Ok(Meta {
+            xattrs,
+            identity: identities.then_some(Identity { inode, origin }),
+            ..stat.meta()
+        })
     }
 
     fn capture_file(

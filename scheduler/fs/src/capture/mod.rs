@@ -6,7 +6,7 @@
 //! - A capture follows no symbolic link and enters no other file system. The mount point of one is
 //!   captured as an empty directory, with a note.
 //! - A file that changes while it is read is an error ([`CaptureError::Changed`]), never a guess.
-//! - Inode numbers, ctime, atime and preallocated space are not part of a tree.
+//! - Ctime, atime and preallocated space are not part of a tree; inode numbers only on request.
 //! - A directory whose only change is its mtime keeps the old one.
 //!
 //! Why the two captures agree, and which mtimes count: `docs/design/53-incremental-capture.md`.
@@ -29,7 +29,7 @@ pub(crate) use context::{
     CaptureContext, chunking_error, display_path, emitter, io_error, open_root,
 };
 pub use context::{CaptureError, CaptureOptions, TreeKind};
-pub(crate) use entry::keeps_xattr;
+pub(crate) use entry::{ORIGIN_XATTR, keeps_xattr};
 pub use refresh::DirtyInode;
 use refresh::RefreshError;
 pub(crate) use walk::walk_root;

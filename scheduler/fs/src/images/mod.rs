@@ -92,6 +92,7 @@ pub fn import(
         progress("reading files", 0, None);
         let options = CaptureOptions {
             kind: TreeKind::Image,
+            ..CaptureOptions::default()
         };
         let captured = capture::capture_tree(dest, key, options, None, sink)?;
         Ok(unpacked.into_imported(kind, captured))

@@ -6,6 +6,7 @@
 //! everything in it exists, so that its mtime stays; immutable and append-only flags come last of
 //! all.
 //!
+//! [`restore_numbered`] also gives the entries of a sandbox their old inode numbers.
 //! [`apply_edits`] uses the same code to change single entries in a sandbox's mounted root.
 //!
 //! A failed restore leaves its files behind; [`remove_tree`] removes them, whatever flags they
@@ -16,6 +17,7 @@ mod edits;
 mod error;
 mod host_ids;
 pub(crate) mod metadata;
+mod numbering;
 mod remove;
 
 use std::collections::HashMap;
@@ -38,6 +40,8 @@ use content_writer::{ContentWriter, PendingFile};
 pub use edits::{apply_edits, fetch_contents};
 pub use error::RestoreError;
 use error::{dest_error, io_error, source_error};
+use numbering::Numbering;
+pub use numbering::{Renumbered, restore_numbered, verify_numbered};
 pub(crate) use remove::remove_contents;
 pub use remove::remove_tree;
 
@@ -81,8 +85,19 @@ pub fn restore_tree(
     options: RestoreOptions,
 ) -> Result<Restored, RestoreError> {
     let root = open_empty_dir(dest, Mode::RWXU)?;
-    clear_inherited(root.as_fd()).map_err(|e| dest_error("clear flags and ACLs of", dest, e))?;
     let node = load_root(source, tree).map_err(source_error(b""))?;
+    fill_dir((root, dest), node, source, options, None)
+}
+
+/// Restores a tree, given by its root node, into an open and empty directory.
+fn fill_dir(
+    (root, dest): (OwnedFd, &Path),
+    node: TreeNode,
+    source: &mut dyn ChunkSource,
+    options: RestoreOptions,
+    numbering: Option<&mut Numbering>,
+) -> Result<Restored, RestoreError> {
+    clear_inherited(root.as_fd()).map_err(|e| dest_error("clear flags and ACLs of", dest, e))?;
     let dup = rustix::io::fcntl_dupfd_cloexec(&root, sys::MIN_FD)
         .map_err(|e| dest_error("open", dest, e))?;
     let mut restore = TreeRestore {
@@ -93,6 +108,7 @@ pub fn restore_tree(
         first_paths: HashMap::new(),
         pending_flags: Vec::new(),
         totals: Restored::default(),
+        numbering,
     };
     restore.restore_entries(node)?;
     let totals = Restored {
@@ -118,7 +134,13 @@ pub fn verify_tree(
     kind: TreeKind,
     expected: TreeId,
 ) -> Result<CapturedTree, RestoreError> {
-    let captured = capture::capture_tree(dest, key, CaptureOptions { kind }, None, &mut NullSink)?;
+    let identities = false;
+    let options = CaptureOptions { kind, identities };
+    let captured = capture::capture_tree(dest, key, options, None, &mut NullSink)?;
+    require_tree(captured, expected)
+}
+
+fn require_tree(captured: CapturedTree, expected: TreeId) -> Result<CapturedTree, RestoreError> {
     match captured.tree == expected {
         true => Ok(captured),
         false => Err(RestoreError::Mismatch {
@@ -175,6 +197,7 @@ struct TreeRestore<'a> {
     first_paths: HashMap<u64, Vec<u8>>,
     pending_flags: Vec<PendingFlags>,
     totals: Restored,
+    numbering: Option<&'a mut Numbering>,
 }
 
 impl TreeRestore<'_> {
@@ -199,7 +222,7 @@ impl TreeRestore<'_> {
             levels.push(level);
             match kind {
                 Kind::Dir { children } => {
-                    self.enter_new_dir(&name, &path)?;
+                    self.enter_new_dir(&meta, &path)?;
                     levels.push(self.load_level(path, meta, children)?);
                 }
                 Kind::File {
@@ -212,11 +235,32 @@ impl TreeRestore<'_> {
         self.contents.finish_files()
     }
 
-    fn enter_new_dir(&mut self, name: &[u8], path: &[u8]) -> Result<(), RestoreError> {
+    /// Calls `create` with the current directory and the last name of `path`. The new inode gets
+    /// the identity in `meta`, if this restore keeps identities.
+    fn create_inode<T>(
+        &mut self,
+        meta: &Meta,
+        path: &[u8],
+        create: impl FnOnce(BorrowedFd<'_>, &[u8]) -> Result<T, RestoreError>,
+    ) -> Result<T, RestoreError> {
         let up = self.stack.top().map_err(|e| io_error("open", path, e))?;
-        rustix::fs::mkdirat(up, name, Mode::RWXU)
-            .map_err(|e| io_error("make directory", path, e))?;
-        let fd = sys::open_dir(up, name).map_err(|e| io_error("open", path, e))?;
+        let (_, name) = sys::split_path(path);
+        let Some(numbering) = &mut self.numbering else {
+            return create(up, name);
+        };
+        let cannot_number = |e| io_error("set the inode number of", path, e);
+        numbering.set_goal(meta).map_err(cannot_number)?;
+        let created = create(up, name)?;
+        numbering.finish(up, name, meta).map_err(cannot_number)?;
+        Ok(created)
+    }
+
+    fn enter_new_dir(&mut self, meta: &Meta, path: &[u8]) -> Result<(), RestoreError> {
+        let fd = self.create_inode(meta, path, |up, name| {
+            rustix::fs::mkdirat(up, name, Mode::RWXU)
+                .map_err(|e| io_error("make directory", path, e))?;
+            sys::open_dir(up, name).map_err(|e| io_error("open", path, e))
+        })?;
         self.stack.push(fd).map_err(|e| io_error("open", path, e))
     }
 
@@ -228,8 +272,9 @@ impl TreeRestore<'_> {
     ) -> Result<Level, RestoreError> {
         let entries = match children {
             Some(blob) => {
-                let node = load_node(self.contents.source, &blob).map_err(source_error(&path))?;
-                node.entries
+                let known = self.numbering.as_mut().and_then(|n| n.take_node(&blob));
+                let node = known.map_or_else(|| load_node(self.contents.source, &blob), Ok);
+                node.map_err(source_error(&path))?.entries
             }
             None => Vec::new(),
         };
@@ -270,32 +315,24 @@ impl TreeRestore<'_> {
         kind: &Kind,
     ) -> Result<(), RestoreError> {
         self.totals.files += 1;
+        let numbering = self.numbering.as_mut();
+        if let Some(first) = numbering.and_then(|n| n.find_other_name(path, meta, kind)) {
+            return self
+                .make_hard_link(&first, path)
+                .map_err(|e| io_error("make hard link", path, e));
+        }
+        // A whiteout of the overlay is allowed even without devices.
+        let is_device = matches!(kind, Kind::CharDevice { .. } | Kind::BlockDevice { .. })
+            && *kind != Kind::CharDevice { major: 0, minor: 0 };
+        if is_device && !self.options.devices {
+            return Err(RestoreError::Unsupported {
+                path: display_path(path),
+                why: "a device".into(),
+            });
+        }
+        self.create_inode(meta, path, |up, name| create_special(up, name, kind, path))?;
         let up = self.stack.top().map_err(|e| io_error("open", path, e))?;
         let (_, name) = sys::split_path(path);
-        let make_node = |kind, major, minor| {
-            let dev = rustix::fs::makedev(major, minor);
-            rustix::fs::mknodat(up, name, kind, Mode::RUSR | Mode::WUSR, dev)
-                .map_err(|e| io_error("create special file", path, e))
-        };
-        match kind {
-            Kind::Symlink { target } => rustix::fs::symlinkat(target.as_slice(), up, name)
-                .map_err(|e| io_error("create symbolic link", path, e))?,
-            // A whiteout of the overlay, allowed even without devices.
-            Kind::CharDevice { major: 0, minor: 0 } => make_node(FileType::CharacterDevice, 0, 0)?,
-            Kind::CharDevice { .. } | Kind::BlockDevice { .. } if !self.options.devices => {
-                return Err(RestoreError::Unsupported {
-                    path: display_path(path),
-                    why: "a device".into(),
-                });
-            }
-            Kind::CharDevice { major, minor } => {
-                make_node(FileType::CharacterDevice, *major, *minor)?;
-            }
-            Kind::BlockDevice { major, minor } => make_node(FileType::BlockDevice, *major, *minor)?,
-            Kind::Fifo => make_node(FileType::Fifo, 0, 0)?,
-            Kind::Socket => make_node(FileType::Socket, 0, 0)?,
-            Kind::Dir { .. } | Kind::File { .. } => unreachable!("the walk restores these"),
-        }
         let at = metadata::UnopenedEntry {
             dir: up,
             name,
@@ -322,9 +359,9 @@ impl TreeRestore<'_> {
             self.first_paths.insert(group, path.clone());
         }
         self.totals.bytes += content.len();
-        let up = self.stack.top().map_err(|e| io_error("open", &path, e))?;
-        let fd =
-            create_file(up, sys::split_path(&path).1).map_err(|e| io_error("make", &path, e))?;
+        let fd = self.create_inode(&meta, &path, |up, name| {
+            create_file(up, name).map_err(|e| io_error("make", &path, e))
+        })?;
         self.queue_flags(path.clone(), false, meta.flags);
         let recipe = match content {
             Content::Inline(bytes) => {
@@ -344,7 +381,11 @@ impl TreeRestore<'_> {
         let (first_dir, first_name) = sys::split_path(first_path);
         let from = sys::open_beneath(self.root, first_dir)?;
         let (to, name) = (self.stack.top()?, sys::split_path(path).1);
-        rustix::fs::linkat(&from, first_name, to, name, AtFlags::empty())
+        rustix::fs::linkat(&from, first_name, to, name, AtFlags::empty())?;
+        match self.numbering {
+            Some(_) => numbering::announce_origin(to, name),
+            None => Ok(()),
+        }
     }
 
     /// Sizes a file, which makes its holes, and queues its data.
@@ -352,6 +393,28 @@ impl TreeRestore<'_> {
         rustix::fs::ftruncate(&file.fd, recipe.len())
             .map_err(|e| io_error("size", &file.path, e))?;
         self.contents.add(file, recipe)
+    }
+}
+
+fn create_special(
+    dir: BorrowedFd<'_>,
+    name: &[u8],
+    kind: &Kind,
+    path: &[u8],
+) -> Result<(), RestoreError> {
+    let make_node = |kind, major, minor| {
+        let dev = rustix::fs::makedev(major, minor);
+        rustix::fs::mknodat(dir, name, kind, Mode::RUSR | Mode::WUSR, dev)
+            .map_err(|e| io_error("create special file", path, e))
+    };
+    match kind {
+        Kind::Symlink { target } => rustix::fs::symlinkat(target.as_slice(), dir, name)
+            .map_err(|e| io_error("create symbolic link", path, e)),
+        Kind::CharDevice { major, minor } => make_node(FileType::CharacterDevice, *major, *minor),
+        Kind::BlockDevice { major, minor } => make_node(FileType::BlockDevice, *major, *minor),
+        Kind::Fifo => make_node(FileType::Fifo, 0, 0),
+        Kind::Socket => make_node(FileType::Socket, 0, 0),
+        Kind::Dir { .. } | Kind::File { .. } => unreachable!("the walk restores these"),
     }
 }
 

@@ -104,6 +104,9 @@ impl Launcher {
             }
             None => self.start_fresh(sandbox, epoch, report).await?,
         };
+        let lost = self.context.runtime.describe_lost_identities(&running.name);
+        let lost = lost.or(staged.files.lost_numbers);
+        sandbox.set_identity_lost(lost.filter(|_| staged.images.is_some()));
         // The next capture compares with this index. It walks all files, since nothing watched
         // until now.
         running.committed_index = Some(staged.files.index.clone());

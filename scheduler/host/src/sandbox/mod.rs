@@ -91,6 +91,7 @@ struct Public {
     capture_error: Option<String>,
     lacks_processes: Option<String>,
     processes_lost: Option<String>,
+    identity_lost: Option<String>,
     init_pid: Option<u32>,
     init: Option<InitClient>,
     proxy: Option<Proxy>,
@@ -200,6 +201,7 @@ impl Sandbox {
                 capture_error: None,
                 lacks_processes: None,
                 processes_lost: None,
+                identity_lost: None,
                 init_pid: None,
                 init: None,
                 proxy: None,
@@ -255,6 +257,7 @@ impl Sandbox {
             capture_error: p.capture_error,
             lacks_processes: p.lacks_processes,
             processes_lost: p.processes_lost,
+            identity_lost: p.identity_lost,
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
@@ -323,6 +326,10 @@ impl Sandbox {
 
     pub(crate) fn set_processes_lost(&self, why: Option<String>) {
         self.public.lock().processes_lost = why;
+    }
+
+    pub(crate) fn set_identity_lost(&self, why: Option<String>) {
+        self.public.lock().identity_lost = why;
     }
 
     /// Returns the name of its present instance in the container runtime.

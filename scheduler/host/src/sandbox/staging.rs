@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tidepool_fs::TreeIndex;
 use tidepool_fs::dump::restore_dump;
-use tidepool_fs::{TreeIndex, TreeKind};
+use tidepool_fs::restore::{Renumbered, restore_numbered, verify_numbered};
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{SandboxId, TreeId};
 use tokio_util::task::AbortOnDropHandle;
@@ -46,6 +47,8 @@ pub(crate) struct StagedFiles {
     dir: StagingDir,
     tree: TreeId,
     pub(crate) index: Arc<TreeIndex>,
+    /// Why some files have other inode numbers than at the checkpoint.
+    pub(crate) lost_numbers: Option<String>,
     /// Kept until the files are in use.
     _space: Promise,
 }
@@ -62,6 +65,17 @@ impl StagedFiles {
         std::fs::rename(self.dir.path(), &dir.0)
             .context(format!("moving the restored files to {}", dir.0.display()))
     }
+}
+
+fn describe_renumbered(renumbered: &Renumbered) -> Option<String> {
+    let cause = match renumbered.count_misses() {
+        _ if renumbered.tree_lacks_numbers => "an earlier release saved these files without",
+        0 => return None,
+        count => &format!("the disk could not give {count} files"),
+    };
+    Some(format!(
+        "{cause} their inode numbers; restart programs that compare them"
+    ))
 }
 
 impl HostContext {
@@ -120,26 +134,29 @@ impl HostContext {
         let space = manifest.upper_bytes.min(limit);
         let space = self.disk_space.promise(space, "the checkpoint")?;
         create_disk(&files, limit).await?;
-        let upper = files.upper();
-        report.progress("fetching files", 0, Some(manifest.upper_bytes));
-        let fetched = self
-            .store
-            .restore_tree(manifest.upper, &upper, TreeKind::Upper)
-            .await
-            .context("restoring files")?;
-        report.progress("verifying files", 0, Some(manifest.upper_bytes));
-        let (key, expected) = (self.store.key.clone(), manifest.upper);
-        let verified = tokio::task::spawn_blocking(move || {
-            tidepool_fs::restore::verify_tree(&upper, &key, TreeKind::Upper, expected)
+        let (key, mut source) = (self.store.key.clone(), self.store.fetcher());
+        let (fetched, report) = (source.fetched(), report.clone());
+        let (tree, bytes) = (manifest.upper, Some(manifest.upper_bytes));
+        let restored = tokio::task::spawn_blocking(move || -> Result<_> {
+            let goal = files.disk().find_inode_goal();
+            let goal = goal.context("finding the settings of the disk")?;
+            report.progress("fetching files", 0, bytes);
+            let renumbered = restore_numbered(tree, &files.upper(), &mut source, &goal)
+                .map_err(|e| restore_error(&e))
+                .context("restoring files")?;
+            report.progress("verifying files", 0, bytes);
+            let verified = verify_numbered(&files.upper(), &key, tree, &renumbered)
+                .map_err(|e| restore_error(&e))
+                .context("the restored files are not those of the checkpoint")?;
+            Ok((verified, describe_renumbered(&renumbered)))
         });
-        let verified = verified
-            .await?
-            .map_err(|e| restore_error(&e))
-            .context("the restored files are not those of the checkpoint")?;
+        let (verified, lost_numbers) = restored.await??;
+        let fetched = fetched.load(Ordering::Relaxed);
         let files = StagedFiles {
             dir,
             tree: manifest.upper,
             index: Arc::new(verified.index),
+            lost_numbers,
             _space: space,
         };
         Ok((files, fetched))

@@ -141,6 +141,11 @@ impl Disk {
         fs::write(setting, reserved.to_string())
     }
 
+    /// Finds the setting that chooses the number of the next new inode.
+    pub fn find_inode_goal(&self) -> io::Result<PathBuf> {
+        Ok(self.find_settings()?.join("inode_goal"))
+    }
+
     /// Finds the directory with the kernel's settings of this file system.
     fn find_settings(&self) -> io::Result<PathBuf> {
         let device = fs::metadata(&self.root)?.dev();

@@ -200,7 +200,7 @@ pub(crate) fn read_upper(
     effects: &FileEffects,
     sink: &mut dyn ChunkSink,
 ) -> Result<Option<CapturedTree>> {
-    let options = CaptureOptions::default();
+    let options = CaptureOptions::SANDBOX;
     let captured = match (last_index, effects) {
         (Some(index), FileEffects::Inodes(dirty)) => {
             let dirty = dirty.iter().map(|d| DirtyInode {

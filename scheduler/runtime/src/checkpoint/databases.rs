@@ -1,79 +1,20 @@
-//! Open SQLite databases, whose device and inode numbers change in a restore.
+//! Open SQLite databases, whose device or inode number has changed for their process.
 //!
-//! SQLite remembers both, and with stale ones it refuses writes or drops its own locks. A dump
-//! saves the numbers beside the images, and a restore replaces them in the memory of the frozen
-//! processes: see `docs/design/49-file-identity.md`.
+//! SQLite remembers both, and with stale ones it refuses writes or drops its own locks. A restore
+//! replaces them in the memory of the frozen processes: see `docs/design/49-file-identity.md`.
 
-use super::memory_scan::{ProcessMemory, WordPair};
+use super::memory_scan::ProcessMemory;
+use super::open_files::{FileId, OpenFile};
+use crate::container::device_number::CONSTANT_DEVICE;
 use crate::error::{Context, Result};
-use crate::files::{read_json, write_atomically};
-use crate::processes::{Process, find_living_thread, read_process};
-use serde::{Deserialize, Serialize};
+use crate::processes::read_process;
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-
-/// The file beside the images; absent if no open file may be a database.
-const FILE: &str = "databases.json";
-const MAX_FILE_BYTES: u64 = 64 << 20;
-/// The size of every database is a multiple of SQLite's smallest page.
-const SMALLEST_PAGE: u64 = 512;
-/// SQLite avoids the descriptors of the standard streams.
-const FIRST_FD: u32 = 3;
-
-/// The device and inode number of a file, as two words of memory.
-type FileId = WordPair;
-
-/// An open file that may be a database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OpenDatabase {
-    /// The pid inside the sandbox.
-    pid: i32,
-    fd: u32,
-    id: FileId,
-}
-
-/// Writes the numbers of the files that frozen processes hold beside the images.
-pub(super) fn save(host_pids: &[i32], images: &Path) -> Result<()> {
-    let processes = host_pids.iter().filter_map(|pid| read_process(*pid));
-    let found: Vec<_> = processes.flat_map(|p| list_databases(&p)).collect();
-    if found.is_empty() {
-        return Ok(());
-    }
-    let json = serde_json::to_vec(&found).context(|| "cannot encode the open databases".into())?;
-    write_atomically(&images.join(FILE), &json)
-}
-
-fn list_databases(process: &Process) -> Vec<OpenDatabase> {
-    let entries = fs::read_dir(format!("/proc/{}/fd", find_living_thread(process.pid)));
-    let describe = |entry: fs::DirEntry| {
-        let fd = entry.file_name().to_str()?.parse().ok()?;
-        let file = fs::metadata(entry.path()).ok()?;
-        // Not by its header: a new database is empty, and an encrypted one has none.
-        let may_be = file.is_file() && file.nlink() > 0 && file.len() % SMALLEST_PAGE == 0;
-        (may_be && fd >= FIRST_FD).then(|| OpenDatabase {
-            pid: process.inside_pid,
-            fd,
-            id: [file.dev(), file.ino()],
-        })
-    };
-    let entries = entries.into_iter().flatten().flatten();
-    entries.filter_map(describe).collect()
-}
-
-/// Reads the numbers beside the images.
-pub(super) fn load(images: &Path) -> Result<Vec<OpenDatabase>> {
-    let path = images.join(FILE);
-    if !path.exists() {
-        return Ok(Vec::new());
-    }
-    read_json(&path, MAX_FILE_BYTES)
-}
 
 /// Gives restored, frozen processes the present numbers of their databases.
-pub(super) fn renumber(saved: &[OpenDatabase], host_pids: &[i32]) -> Result<()> {
+pub(super) fn renumber(saved: &[OpenFile], host_pids: &[i32]) -> Result<()> {
     for process in host_pids.iter().filter_map(|pid| read_process(*pid)) {
         let own = saved.iter().filter(|file| file.pid == process.inside_pid);
         let old: HashMap<u32, FileId> = own.map(|file| (file.fd, file.id)).collect();
@@ -90,7 +31,9 @@ pub(super) fn renumber(saved: &[OpenDatabase], host_pids: &[i32]) -> Result<()> 
 /// Finds `unixFile` structures: a pointer to the numbers of a file, followed by its descriptor.
 fn renumber_process(pid: i32, old: &HashMap<u32, FileId>) -> io::Result<()> {
     let memory = ProcessMemory::open(pid)?;
-    let ids: HashSet<FileId> = old.values().copied().collect();
+    // A process with the preloaded library remembers the constant device.
+    let list_views = |id: &FileId| [*id, [CONSTANT_DEVICE, id[1]]];
+    let ids: HashSet<FileId> = old.values().flat_map(list_views).collect();
     let devices = Vec::from_iter(HashSet::<u64>::from_iter(ids.iter().map(|id| id[0])));
     let places = memory.find_pairs(|pair| devices.contains(&pair[0]) && ids.contains(&pair))?;
     let (Some(lowest), Some(highest)) = (places.keys().min(), places.keys().max()) else {
@@ -101,11 +44,16 @@ fn renumber_process(pid: i32, old: &HashMap<u32, FileId>) -> io::Result<()> {
         (lowest..=highest).contains(&&pointer)
             && places
                 .get(&pointer)
-                .is_some_and(|id| old.get(&(fd as u32)) == Some(id))
+                .zip(old.get(&(fd as u32)))
+                .is_some_and(|(found, id)| list_views(id).contains(found))
     })?;
     for [pointer, fd] in owners.into_values() {
         let file = fs::metadata(format!("/proc/{pid}/fd/{}", fd as u32))?;
-        memory.write_pair(pointer, [file.dev(), file.ino()])?;
+        let device = match places[&pointer] {
+            [CONSTANT_DEVICE, _] => CONSTANT_DEVICE,
+            _ => file.dev(),
+        };
+        memory.write_pair(pointer, [device, file.ino()])?;
     }
     Ok(())
 }

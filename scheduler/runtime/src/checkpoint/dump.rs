@@ -5,7 +5,7 @@ use super::criu_freezer::CriuFreezer;
 use super::frozen_sandbox::FrozenSandbox;
 use super::mapped_images::give_images_to;
 use super::survey::Survey;
-use super::{cgroup_sets, databases, dev_tty, link_remaps, names_aside, record_locks, tcp, vfork};
+use super::{cgroup_sets, dev_tty, link_remaps, names_aside, open_files, record_locks, tcp, vfork};
 use crate::container::cgroup::Cgroups;
 use crate::container::runc::{Cover, CriuRun};
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -176,7 +176,7 @@ fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
         .into_iter()
         .try_for_each(refuse_traced_thread)?;
     record_locks::save(&record_locks::list(&pids), &target.images)?;
-    databases::save(&pids, &target.images)?;
+    open_files::save(&pids, &target.images)?;
     let survey = Survey::take(target, &pids, &target.bundle.join(WORK_DIR))?;
     let freezer = match target.cgroups.v1_freezer_dir(&target.record.cgroup) {
         Some(cgroup) => CriuFreezer::start(&cgroup, target.bundle.join("criu-freezer"))?,

@@ -6,7 +6,7 @@ use super::ptrace::StoppedThreads;
 use super::record_locks::{self, MissingLock, RecordLock};
 use super::repair::{PendingRepairs, fail_restore};
 use super::sockets::run_on_own_thread;
-use super::{databases, link_remaps, names_aside};
+use super::{databases, link_remaps, names_aside, open_files};
 use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
 use crate::files::write_script;
@@ -19,7 +19,9 @@ pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
     recreate_dir(&work)?;
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
     let locks = record_locks::load(&target.images)?;
-    let open_databases = databases::load(&target.images)?;
+    let new = target.clone();
+    let compare = move || open_files::compare(&new.images, &new.record.layers.merged, &new.bundle);
+    let open_databases = blocking(compare).await?;
     let prepared = target.clone();
     let (repairs, edited) = blocking(move || PendingRepairs::prepare(&prepared)).await?;
     let freezes_first = !locks.is_empty()

@@ -1,8 +1,9 @@
 //! The container of a sandbox: its root file system, cgroup, OCI configuration and the OCI runtime.
 
 pub(crate) mod cgroup;
-pub(crate) mod git_config;
+pub(crate) mod device_number;
 pub(crate) mod identity;
+pub(crate) mod new_files;
 pub(crate) mod oci_config;
 pub(crate) mod overlay;
 pub(crate) mod runc;

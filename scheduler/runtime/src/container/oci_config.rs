@@ -3,6 +3,7 @@
 //! It follows the defaults of container engines, except that it has no cgroup mount, which CRIU
 //! cannot restore.
 
+use super::device_number::DEVICE_PATH;
 use super::seccomp;
 use super::stage::Stage;
 use crate::config::SandboxSpec;
@@ -111,6 +112,7 @@ fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>) -> Vec<Value> {
     let hidden = HIDDEN_DIRS.iter().map(Path::new).filter(|d| d.is_dir());
     mounts.extend(hidden.map(|dir| bind_with(&stage.empty(), dir, &["noexec", "ro"])));
     mounts.push(bind_with(&stage.init(), Path::new(INIT_PATH), &["ro"]));
+    mounts.push(bind_with(&stage.device(), Path::new(DEVICE_PATH), &["ro"]));
     mounts.extend(spec.mounts.iter().enumerate().map(|(index, m)| {
         let access = if m.read_only { "ro" } else { "rw" };
         bind_with(&stage.host_mount(index), &m.target, &[access])

@@ -6,6 +6,7 @@
 //!
 //! `Runtime` fills the stage, and `oci_config` names its paths.
 
+use super::device_number;
 use crate::config::HostMount;
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
@@ -34,6 +35,11 @@ impl Stage<'_> {
     /// The init program.
     pub(crate) fn init(self) -> PathBuf {
         self.0.join("init")
+    }
+
+    /// The device number of the root file system.
+    pub(crate) fn device(self) -> PathBuf {
+        self.0.join("device")
     }
 
     /// The sysfs of the sandbox's network namespace.
@@ -86,13 +92,15 @@ impl Stage<'_> {
         remove_tree(self.0)
     }
 
-    /// Mounts the root file system, which is mounted at `merged`, and the init program.
+    /// Adds the root file system, which is mounted at `merged`, its device number and init.
     pub(crate) fn add_programs(self, merged: &Path, init: &Path) -> Result<()> {
         let root = MountCopy::new(merged)?;
         // Only the sandbox reaches this mount, and its files have the sandbox's ids.
         let allowed = root.set_attributes(0, libc::MOUNT_ATTR_NOSUID, 0);
         allowed.context(|| "cannot allow set-id programs in the sandbox".into())?;
         root.attach(&self.root())?;
+        device_number::write_real_number(merged, &self.device())
+            .context(|| format!("cannot write {}", self.device().display()))?;
         MountCopy::new(init)?.attach(&self.init())
     }
 

@@ -9,7 +9,8 @@ pub(crate) mod processors;
 use crate::checkpoint::{self, CriuTarget};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
-use crate::container::git_config::write_git_config;
+use crate::container::device_number::install_library;
+use crate::container::new_files::write_git_config;
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
@@ -165,6 +166,7 @@ impl Runtime {
                     overlay::write_network_files(&root, &hostname, network)?;
                     if is_new {
                         write_git_config(&root).context(|| "cannot write /etc/gitconfig".into())?;
+                        install_library(&root).context(|| "cannot write /etc/tidepool".into())?;
                     }
                     Ok(())
                 })
@@ -267,6 +269,11 @@ impl Runtime {
         };
         let restored = restore.await;
         self.clean_up_failure(name, restored).await
+    }
+
+    /// Names the open files whose numbers the restore of this sandbox could not keep.
+    pub fn describe_lost_identities(&self, name: &SandboxName) -> Option<String> {
+        checkpoint::read_identity_warning(&self.records.dir(name))
     }
 
     /// Gives a fork a host name and a machine id of its own.

@@ -21,7 +21,7 @@ pub use sandboxes::*;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, ErrorReason};
 
 /// The error of a failed request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, thiserror::Error)]
@@ -29,6 +29,20 @@ use crate::error::ErrorKind;
 pub struct ApiError {
     pub kind: ErrorKind,
     pub message: String,
+    /// Absent only in errors of hosts that know no reasons.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<ErrorReason>,
+}
+
+impl ApiError {
+    /// Makes an error whose kind says all.
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            reason: Some(ErrorReason::Other),
+        }
+    }
 }
 
 /// A line of a long request's response.

@@ -27,6 +27,33 @@ pub enum ErrorKind {
     Failed,
 }
 
+/// What became of the sandbox or the host of a failed request. It refines the [`ErrorKind`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorReason {
+    /// The sandbox runs on another host, or is on its way there. Repeat the request.
+    Moved,
+    /// The sandbox is about to start. Repeat the request.
+    Starting,
+    /// The sandbox ended during the request. A retry works, or tells that it is dead.
+    Interrupted,
+    /// A host cannot be reached, cannot reach its cluster, or shuts down. Ask another one.
+    HostUnavailable,
+    /// The sandbox was stopped or killed. It starts only when it is restored.
+    Dead,
+    /// The sandbox ran out of memory while the command ran. A retry may kill it again.
+    OutOfMemory,
+    /// Every host that fits the sandbox has failed to restore it.
+    Stranded,
+    /// The sandbox has to be resumed first.
+    Paused,
+    /// The sandbox was rolled back while the command ran. A retry would undo that.
+    RolledBack,
+    /// The kind says all. Also stands for reasons that a later version adds.
+    #[serde(other)]
+    Other,
+}
+
 impl ErrorKind {
     /// Returns the exit code of `tidepool` for this kind.
     pub fn exit_code(self) -> u8 {

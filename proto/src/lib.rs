@@ -46,7 +46,7 @@ pub mod wire;
 
 pub use body::{DomainKey, MAX_CHUNK_LEN};
 pub use codec::FormatError;
-pub use error::ErrorKind;
+pub use error::{ErrorKind, ErrorReason};
 pub use ids::{
     CheckpointId, ChunkName, DomainId, Epoch, GcRound, GroupId, HostId, HostRun, NodeId, SandboxId,
     SessionId, TreeId, TurnNo,

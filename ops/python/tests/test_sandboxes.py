@@ -76,10 +76,10 @@ def test_ended_sandbox_is_dead_until_restored(sandbox, end):
     command = sandbox.start("read a; read b; echo $a $b", stdin=True)
     command.send("before\n")
     end(sandbox)
-    with pytest.raises(DeadSandboxError):
-        sandbox.exec("true")
-    with pytest.raises(DeadSandboxError):
-        sandbox.files.list()
+    for call in (lambda: sandbox.exec("true"), sandbox.files.list, sandbox.checkpoint):
+        with pytest.raises(DeadSandboxError) as raised:
+            call()
+        assert raised.value.reason == "dead"
     sandbox.restore()
     sandbox.restore()
     command.send("after\n")

@@ -85,8 +85,10 @@ class Retry:
         if not isinstance(error, TRANSIENT_ERRORS):
             return False
         self._api.skip_endpoint(self._endpoint)
-        if isinstance(error, UnavailableError) and await self._has_sandbox_died():
-            raise DeadSandboxError(str(error)) from None
+        if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
+            dead = DeadSandboxError(str(error))
+            dead.reason = error.reason
+            raise dead from None
         if not self._allow_retry():
             reason = str(error) or type(error).__name__
             raise UnavailableError(
@@ -105,22 +107,34 @@ class Retry:
         is_early = self._failures < len(self._api.endpoints) + FIRST_CONTACT_TRIES
         return self._left_s > 0 and (self._api.has_answered or is_early)
 
-    async def _has_sandbox_died(self) -> bool:
+    async def _has_sandbox_died(self, error: UnavailableError) -> bool:
         if not self._sandbox_id:
             return False
+        if error.reason is None:
+            return await self._ask_older_host()
+        # The host restores a sandbox after lack of memory, but the command would kill it again.
+        return error.reason in ("dead", "out_of_memory")
+
+    async def _ask_older_host(self) -> bool:
+        """Finds out whether the sandbox has died, for a host whose errors have no reason."""
         try:
             async with self._api.open("GET", f"sandboxes/{self._sandbox_id}") as response:
                 info: Json = await read_result(response)
         except TRANSIENT_ERRORS:
             return False
         death = info.get("last_death")
-        # The host restores such a sandbox, but the same command would kill it again.
         if death and death["reason"] == "out_of_memory" and death["at_ms"] >= self._began_ms:
             return True
         # A sandbox between two lives seems dead for a moment, so ask twice.
         seemed_dead_before = self._seemed_dead
         self._seemed_dead = parse_record(SandboxInfo, info).needs_restore
         return seemed_dead_before and self._seemed_dead
+
+
+def describe_cut_answer(message: str) -> UnavailableError:
+    error = UnavailableError(message)
+    error.reason = "host_unavailable"
+    return error
 
 
 def parse_failure(status: int, body: bytes) -> Exception:
@@ -139,7 +153,7 @@ async def read_result(response: httpx.Response) -> Any:
         case {"type": "error", "error": error}:
             raise parse_error(error)
         case {"type": "progress"}:
-            raise UnavailableError("the answer ended before its result")
+            raise describe_cut_answer("the answer ended before its result")
         case value:
             return value
 

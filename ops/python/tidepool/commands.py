@@ -11,8 +11,8 @@ from contextlib import aclosing, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote
 
-from .api import Api, Retry, make_key, read_lines
-from .errors import InvalidError, NotFoundError, UnavailableError
+from .api import Api, Retry, describe_cut_answer, make_key, read_lines
+from .errors import InvalidError, NotFoundError
 from .output import ExecProgress, collect_result
 from .records import ExecEvent, ExecResult, Exit, Json, Started
 
@@ -71,7 +71,7 @@ class AsyncCommand:
                         yield event
                     retry.note_progress()
                 if not isinstance(event, Exit):
-                    raise UnavailableError("the answer ended before the command")
+                    raise describe_cut_answer("the answer ended before the command")
 
     async def wait(self, *, max_output: int | None = None) -> ExecResult:
         """Waits for the command's end."""

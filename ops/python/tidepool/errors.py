@@ -11,6 +11,12 @@ from .records import ExecResult, Json
 class TidepoolError(Exception):
     """A call failed."""
 
+    reason: str | None = None
+    """What became of the sandbox or its host, such as `moved`, `dead` or `out_of_memory`.
+
+    None if the error is not from a host, or from one that knows no reasons.
+    """
+
 
 class InvalidError(TidepoolError):
     """The request is wrong, and a retry fails again."""
@@ -55,7 +61,9 @@ ERRORS_BY_KIND = {
 def parse_error(error: Json) -> Exception:
     if error.get("errno"):
         return OSError(error["errno"], error["message"])
-    return ERRORS_BY_KIND.get(error["kind"], TidepoolError)(error["message"])
+    parsed = ERRORS_BY_KIND.get(error["kind"], TidepoolError)(error["message"])
+    parsed.reason = error.get("reason")
+    return parsed
 
 
 def check_size(path: str, size: int, max_bytes: int | None) -> None:

@@ -129,6 +129,9 @@ pub enum FileEventKind {
 pub struct FileError {
     pub kind: ErrorKind,
     pub message: String,
+    /// Absent only in errors of hosts that know no reasons.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<crate::ErrorReason>,
     /// The error number of Linux, if the file system refused the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub errno: Option<i32>,

@@ -5,7 +5,8 @@
 //!
 //! - Decisions: [`capture_policy`] (what to capture after a turn), [`ignore`] (paths that are not
 //!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
-//!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`].
+//!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
+//!   [`life_cycle`] (the phases of a sandbox on a host).
 //! - Algorithms: [`diff`] (two trees), [`merge`] (three), [`pages`] (memory images) over
 //!   [`chunking`] (files).
 //!
@@ -38,6 +39,7 @@ pub mod diff;
 pub mod engine;
 pub mod ignore;
 pub mod journal;
+pub mod life_cycle;
 pub mod merge;
 mod overlay;
 pub mod pages;

@@ -109,11 +109,12 @@ impl From<FileError> for Error {
             kind,
             message,
             errno,
+            ..
         }: FileError,
     ) -> Self {
         match errno {
             Some(libc::ENOSPC | libc::EDQUOT) => Code::DiskFull.because(message),
-            _ => ApiError { kind, message }.into(),
+            _ => ApiError::new(kind, message).into(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tidepool_inspector::Inspector;
-use tidepool_proto::ErrorKind;
+use tidepool_proto::ErrorReason;
 use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
 use tidepool_scheduler_core::pages::PageIndex;
@@ -72,7 +72,7 @@ impl HostContext {
             lock = lease.keep_thawed(sandbox_dir) => lock.map(Some),
             () = lost => {
                 let text = "this host lost its lease, and others may run its sandboxes";
-                Err(HostError::new(ErrorKind::Unavailable, text))
+                Err(HostError::unavailable(ErrorReason::HostUnavailable, text))
             }
         }
     }

@@ -1,18 +1,35 @@
-//! The daemon's error type: a kind for programs and a sentence for people.
+//! The daemon's error type: a kind and a reason for programs, a sentence for people, and its source.
 
-use std::fmt::Display;
+use std::error::Error;
+use std::fmt::{self, Display};
+use std::sync::Arc;
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ApiError;
+use tidepool_proto::{ErrorKind, ErrorReason};
 
 /// A failed operation of the daemon.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{message}")]
+#[derive(Debug, Clone)]
 pub struct HostError {
     pub kind: ErrorKind,
+    /// The whole text, with that of the source.
     pub message: String,
+    /// `None` in an error from a host that knows no reasons.
+    pub(crate) reason: Option<ErrorReason>,
     /// Only the processes of a checkpoint cannot be restored, and waiting is unlikely to help.
     pub(crate) concerns_processes: bool,
+    pub(crate) source: Option<Arc<dyn Error + Send + Sync>>,
+}
+
+impl Display for HostError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl Error for HostError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(self.source.as_deref()?)
+    }
 }
 
 /// The daemon's result.
@@ -24,7 +41,33 @@ impl HostError {
         Self {
             kind,
             message: message.into(),
+            reason: Some(ErrorReason::Other),
             concerns_processes: false,
+            source: None,
+        }
+    }
+
+    /// Makes an error of the kind `Failed` that has the text of its source.
+    pub fn caused_by(source: impl Error + Send + Sync + 'static) -> Self {
+        Self::failed(chain(&source)).with_source(source)
+    }
+
+    /// Makes an error of the kind `Unavailable`.
+    pub fn unavailable(reason: ErrorReason, message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unavailable, message).because(reason)
+    }
+
+    /// Sets the reason, on which callers act.
+    pub fn because(self, reason: ErrorReason) -> Self {
+        let reason = Some(reason);
+        Self { reason, ..self }
+    }
+
+    /// Keeps the error that caused this one. The message stays.
+    pub fn with_source(self, source: impl Error + Send + Sync + 'static) -> Self {
+        Self {
+            source: Some(Arc::new(source)),
+            ..self
         }
     }
 
@@ -63,13 +106,17 @@ impl HostError {
         ApiError {
             kind: self.kind,
             message: self.message.clone(),
+            reason: self.reason,
         }
     }
 }
 
 impl From<ApiError> for HostError {
     fn from(e: ApiError) -> Self {
-        Self::new(e.kind, e.message)
+        Self {
+            reason: e.reason,
+            ..Self::new(e.kind, e.message)
+        }
     }
 }
 
@@ -104,7 +151,7 @@ impl<T> Context<T> for std::io::Result<T> {
                 }
                 _ => ErrorKind::Failed,
             };
-            HostError::new(kind, format!("{doing}: {e}"))
+            HostError::new(kind, format!("{doing}: {e}")).with_source(e)
         })
     }
 }
@@ -123,7 +170,7 @@ impl<T> Context<T> for Result<T, HostError> {
 
 impl From<tidepool_proto::FormatError> for HostError {
     fn from(e: tidepool_proto::FormatError) -> Self {
-        Self::new(ErrorKind::Corruption, e.to_string())
+        Self::new(ErrorKind::Corruption, e.to_string()).with_source(e)
     }
 }
 
@@ -147,12 +194,43 @@ impl From<tidepool_runtime::SandboxError> for HostError {
             },
             _ => ErrorKind::Failed,
         };
-        Self::new(kind, chain(&e))
+        let reason = match &e {
+            S::NotRunning(_) => ErrorReason::Interrupted,
+            _ => ErrorReason::Other,
+        };
+        Self::new(kind, chain(&e)).because(reason).with_source(e)
     }
 }
 
 impl From<tokio::task::JoinError> for HostError {
     fn from(e: tokio::task::JoinError) -> Self {
-        Self::failed(format!("a task of the daemon failed: {e}"))
+        Self::failed(format!("a task of the daemon failed: {e}")).with_source(e)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_keeps_its_source_and_reason_under_a_context() {
+        let full = Err::<(), _>(std::io::Error::from(std::io::ErrorKind::StorageFull));
+        let error = full.context("writing").unwrap_err();
+        let error = error.because(ErrorReason::Moved).context("saving");
+        let source = error.source().unwrap().downcast_ref::<std::io::Error>();
+        assert_eq!(source.unwrap().kind(), std::io::ErrorKind::StorageFull);
+        assert_eq!(chain(&error), error.message);
+        assert_eq!(error.to_api().reason, Some(ErrorReason::Moved));
+    }
+
+    #[test]
+    fn reason_of_an_older_host_stays_absent_and_that_of_a_newer_one_is_other() {
+        let pass_on = |json| {
+            let error: ApiError = serde_json::from_str(json).unwrap();
+            HostError::from(error).to_api().reason
+        };
+        assert_eq!(pass_on(r#"{"kind": "failed", "message": ""}"#), None);
+        let newer = r#"{"kind": "failed", "message": "", "reason": "eclipsed"}"#;
+        assert_eq!(pass_on(newer), Some(ErrorReason::Other));
     }
 }

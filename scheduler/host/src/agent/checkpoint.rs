@@ -26,7 +26,7 @@ pub(super) struct RequestCheckpoints {
 impl RequestCheckpoints {
     /// Joins a request to the boundary that waits for its capture, or to a new one.
     pub(super) fn join(self: &Arc<Self>, turn: &Arc<AgentTurn>) -> PendingAnswer {
-        let order = &turn.instance.sandbox.order;
+        let order = turn.instance.sandbox.order();
         let mut newest = self.newest.lock();
         if let Some(pending) = newest.as_ref().and_then(|(id, _)| order.try_join(*id)) {
             return pending;

@@ -89,7 +89,7 @@ impl Gate {
             Some(e) if e.kind == ErrorKind::Fenced => return Err(e.into()),
             Some(e) => e.message,
             None if !is_in_time => "its checkpoint takes too long".to_owned(),
-            None if sandbox.order.is_overdue() && !self.entry.turn.instance.must_succeed() => {
+            None if sandbox.order().is_overdue() && !self.entry.turn.instance.must_succeed() => {
                 "streams have prevented a checkpoint for five minutes".to_owned()
             }
             None => return Ok(AnswerOutcome::Safe),
@@ -113,13 +113,13 @@ impl AnswerGate for Gate {
 
     async fn release(&mut self, answer: Answer, complete_at: Instant) -> Result<(), ProxyError> {
         let (turn, is_replay) = (self.entry.turn.clone(), self.entry.replayed.is_some());
-        let (order, id) = (turn.instance.sandbox.order.clone(), self.pending.id);
+        let (order, id) = (turn.instance.sandbox.order().clone(), self.pending.id);
         let (gone, on_end) = (self.gone.token().clone(), move || order.end_journaling(id));
         self.entry
             .begin_journaling(answer, complete_at, gone, on_end);
         let is_in_time = self.pending.wait_to_act().await;
         let outcome = self.judge_release(is_in_time)?;
-        let metrics = &turn.instance.sandbox.metrics;
+        let metrics = turn.instance.sandbox.metrics();
         if is_replay {
             metrics.count_answer(AnswerOutcome::Replayed);
             return Ok(());

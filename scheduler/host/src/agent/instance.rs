@@ -27,7 +27,7 @@ pub(super) struct AgentInstance {
 
 impl AgentInstance {
     pub(super) async fn lock_state(&self) -> Result<MutexGuard<'_, TurnState>> {
-        let state = self.sandbox.turn_state.lock().await;
+        let state = self.sandbox.lock_turn_state().await;
         if !self.sandbox.runs_as(self.init_pid) {
             let text = "the agent's copy of the sandbox has ended";
             return Err(HostError::new(ErrorKind::Fenced, text));

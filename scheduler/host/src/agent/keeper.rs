@@ -48,13 +48,13 @@ impl TurnKeeper for Keeper {
         let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
-            let _state = sandbox.turn_state.lock().await;
+            let _state = sandbox.lock_turn_state().await;
             self.journal.load(store).await?;
         }
         let found = self.journal.find_answer(store, request).await?;
         let pending = match found.as_ref().map(|found| found.asker) {
             // It needs no checkpoint: an agent restored from the last one asks again.
-            Some(Asker::EarlierCopy) => sandbox.order.add_replay(),
+            Some(Asker::EarlierCopy) => sandbox.order().add_replay(),
             Some(Asker::ThisCopy) | None => self.checkpoints.join(&turn),
         };
         let (claim, journaled) = found.map(|found| (found.claim, found.answer)).unzip();
@@ -72,7 +72,7 @@ impl TurnKeeper for Keeper {
     fn count_unrecognized(&self, path: &str) {
         if let Some(sandbox) = self.sandbox.upgrade() {
             let path = shorten(path, MAX_SHOWN_PATH);
-            sandbox.metrics.count_unrecognized_request(&path);
+            sandbox.metrics().count_unrecognized_request(&path);
         }
     }
 }

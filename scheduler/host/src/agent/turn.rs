@@ -72,7 +72,7 @@ impl AgentTurn {
         if let Some(stored) = found.record.conversation.answer
             && found.record.turn == state.turn
         {
-            sandbox.publish(&state, sandbox.info().state);
+            sandbox.publish(&state);
             return Ok(self.instance.journal.add_claimed(state.turn, stored));
         }
         drop(state);
@@ -127,7 +127,7 @@ impl AgentTurn {
         // The store may have a failed commit all the same. `stale` makes the next turn ask.
         committed.inspect_err(|_| state.stale = true)?;
         state.turn = turn;
-        sandbox.publish(&state, sandbox.info().state);
+        sandbox.publish(&state);
         Ok(self.instance.journal.add_claimed(turn, answer))
     }
 }

@@ -126,7 +126,7 @@ async fn open_port(
         Err(e) => {
             // The sandbox may just have ended.
             sandbox.find_copy().await?;
-            return Err(HostError::not_found(chain(&e)));
+            return Err(HostError::not_found(chain(&e)).with_source(e));
         }
     };
     tokio::spawn(async move {
@@ -161,7 +161,7 @@ async fn resize_terminal(
     let resized = copy.init.resize(&key, size.cols, size.rows);
     sandbox.ask_init(&copy, resized).await?;
     // The next checkpoint keeps the size, although no process may have run.
-    let mut state = sandbox.turn_state.lock().await;
+    let mut state = sandbox.lock_turn_state().await;
     sandbox
         .running_as(&copy, &mut state)?
         .jobs
@@ -171,7 +171,7 @@ async fn resize_terminal(
 
 async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
     let sandbox = host.sandboxes.find(&name)?;
-    let mut state = sandbox.turn_state.lock().await;
+    let mut state = sandbox.lock_turn_state().await;
     let usage = host
         .runtime
         .read_usage(&sandbox.running_here(&mut state)?.name)?;

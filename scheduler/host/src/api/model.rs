@@ -36,6 +36,7 @@ async fn ask_model(
     *request.uri_mut() = rest.parse().expect("the end of a path is a path");
     request.headers_mut().remove(FORWARDED);
     let answer = proxy(request.map(box_body)).await;
-    let answer = answer.map_err(|e| HostError::new(ErrorKind::Unavailable, chain(&e)))?;
+    let answer =
+        answer.map_err(|e| HostError::new(ErrorKind::Unavailable, chain(&e)).with_source(e))?;
     Ok(answer.into_response())
 }

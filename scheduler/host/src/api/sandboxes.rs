@@ -11,8 +11,8 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
-use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
 
@@ -22,7 +22,6 @@ use crate::cluster::forwarding::forward;
 use crate::cluster::{forks, prefetch};
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::host::locator::Location;
 use crate::membership::peers::FORWARDED;
 use crate::operations::restore::Restore;
 use crate::operations::{
@@ -169,10 +168,7 @@ async fn run_exec(
     let request = exec::check_request(request)?;
     let (tx, rx) = mpsc::channel::<ExecEvent>(QUEUED_EVENTS);
     if host.membership.is_none() || headers.contains_key(FORWARDED) {
-        let Location::Here(sandbox) = host.locator().locate_sandbox(&name).await? else {
-            let text = format!("{name} does not run on this host yet");
-            return Err(HostError::new(ErrorKind::Unavailable, text));
-        };
+        let sandbox = host.locator().find_here(&name).await?;
         tokio::spawn(exec::run_exec(host, sandbox, request, tx));
     } else {
         tokio::spawn(ExecRelay::new(host, name, request, tx).run());

@@ -72,7 +72,7 @@ pub(super) async fn start_assigned(
         }
         Err(e) => return Err(e),
     };
-    *sandbox.arrival.lock() = Some(Arrival {
+    sandbox.set_arrival(Arrival {
         reason: assignment.reason.clone(),
         // The newest checkpoint also covers later turns that changed nothing.
         turn: match went_back {

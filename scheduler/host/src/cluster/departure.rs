@@ -11,6 +11,7 @@ use std::time::Duration;
 use tidepool_proto::api::{Prefetch, SandboxInfo};
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -45,7 +46,7 @@ impl Departure<'_> {
         };
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
         let _boundary = self.wait_for_calm(&sandbox).await;
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.lock_turn_state().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
             Ok(()) if self.is_ours_again().await => Some("moved back".to_owned()),
@@ -91,7 +92,7 @@ impl Departure<'_> {
             return self.report_left(&reason).await;
         };
         // Locked until the store knows, so that nobody restores it here in between.
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.lock_turn_state().await;
         if unless_running && sandbox.running_here(&mut state).is_ok() {
             return;
         }
@@ -110,8 +111,8 @@ impl Departure<'_> {
     /// later answers back. Returns `None` if an evacuation cannot wait that long.
     async fn wait_for_calm(&self, sandbox: &Sandbox) -> Option<Boundary> {
         let calm = async {
-            sandbox.running_commands.wait_for_interactive().await;
-            let boundary = sandbox.order.add_boundary();
+            sandbox.running_commands().wait_for_interactive().await;
+            let boundary = sandbox.order().add_boundary();
             boundary.begin_capture().await;
             boundary
         };
@@ -151,7 +152,9 @@ impl Departure<'_> {
                 Err(_) => return false,
             }
         };
-        sandbox.assignment.store(version, Ordering::Relaxed);
+        sandbox.note(LifeEvent::Claimed {
+            assignment: version,
+        });
         running.local.assignment = version;
         if let Err(e) = sandbox.dir.save(&running.local) {
             // A later daemon will restore the sandbox instead of adopting it.

@@ -6,21 +6,20 @@
 //! pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::CONTENT_TYPE;
 use futures::{Stream, StreamExt};
-use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{ApiError, ExecEvent, ExecProgress, ExecRequest};
+use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest};
+use tidepool_proto::{ErrorKind, ErrorReason};
 use tokio::sync::mpsc;
 use tokio_util::codec::LinesCodecError;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::host::locator::{Location, RemoteSandbox};
+use crate::host::locator::{Location, RemoteSandbox, blames_request};
 use crate::membership::Membership;
 use crate::membership::peers::read_lines;
 use crate::operations::exec::run_exec;
@@ -104,25 +103,14 @@ impl ExecRelay {
             (Location::Here(sandbox), _) => self.run_here(sandbox).await,
             (Location::At(remote), Some(membership)) => self.run_there(membership, &remote).await,
             (Location::At(_), None) => Err(HostError::failed("this host is in no cluster")),
-            (Location::Pending(why), _) => Ok(Attempt::Refused(HostError::new(
-                ErrorKind::Unavailable,
-                why,
-            ))),
-            (Location::Stranded(why), _) => Err(HostError::new(
-                ErrorKind::Unavailable,
-                format!(
-                    "{0} runs nowhere: {why}; `tidepool rollback {0}` takes it back to an older \
-                     checkpoint",
-                    self.sandbox
-                ),
-            )),
+            (elsewhere, _) => self.judge_error(elsewhere.describe(&self.sandbox), false),
         }
     }
 
     async fn run_here(&mut self, sandbox: Arc<Sandbox>) -> Result<Attempt> {
         let (tx, mut events) = mpsc::channel(QUEUED_EVENTS);
         let (host, request) = (self.host.clone(), self.request.clone());
-        tokio::spawn(run_exec(host, sandbox.clone(), request, tx));
+        tokio::spawn(run_exec(host, sandbox, request, tx));
         let mut started = false;
         loop {
             let event = tokio::select! {
@@ -140,15 +128,7 @@ impl ExecRelay {
                 }
                 None => return Err(HostError::failed("the command ended without a result")),
             };
-            let assigned = self.host.store.client.assignment(sandbox.id).await;
-            // If the store does not answer, assume a move: the key makes a retry safe.
-            let has_moved = assigned.map_or(true, |info| {
-                // A sandbox that was restored here has not moved.
-                let here = sandbox.assignment.load(Ordering::Relaxed);
-                info.assignment
-                    .is_some_and(|a| a.wanted && a.version != here)
-            });
-            return self.judge_error(error, has_moved, started);
+            return self.judge_error(error.into(), started);
         }
     }
 
@@ -176,10 +156,9 @@ impl ExecRelay {
                 }
             };
             let event = line.and_then(Result::ok).map(|l| serde_json::from_str(&l));
-            let (error, has_moved) = match event {
+            let error = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
-                    let stays = self.host.locator().stays_there(remote).await;
-                    (error, !stays.unwrap_or(false))
+                    self.complete_reason(error.into(), remote).await
                 }
                 Some(Ok(event)) => {
                     started |= matches!(event, ExecEvent::Started { .. });
@@ -191,10 +170,10 @@ impl ExecRelay {
                 // A dead host may have sent half a line.
                 Some(Err(_)) | None => {
                     let text = "the connection to the sandbox's host broke";
-                    (HostError::new(ErrorKind::Unavailable, text).to_api(), true)
+                    HostError::unavailable(ErrorReason::HostUnavailable, text)
                 }
             };
-            return self.judge_error(error, has_moved, started);
+            return self.judge_error(error, started);
         }
     }
 
@@ -222,15 +201,24 @@ impl ExecRelay {
         self.tx.send(event).await.is_err() || is_last
     }
 
-    /// Decides about an error. It is final unless the sandbox may have moved.
-    fn judge_error(&self, error: ApiError, has_moved: bool, started: bool) -> Result<Attempt> {
-        let may_be_stale = matches!(
-            error.kind,
-            ErrorKind::Unavailable | ErrorKind::Fenced | ErrorKind::Failed | ErrorKind::NotFound
-        );
-        let error = HostError::new(error.kind, error.message);
+    /// Finds the reason for the error of an older host, which sends none.
+    async fn complete_reason(&self, error: HostError, remote: &RemoteSandbox) -> HostError {
+        if error.reason.is_some() || blames_request(error.kind) {
+            return error;
+        }
+        match self.host.locator().stays_there(remote).await {
+            Ok(true) => error,
+            // If the store does not answer, assume a move: the key makes a retry safe.
+            _ => error.because(ErrorReason::Moved),
+        }
+    }
+
+    /// Decides about an error. It is final unless another host, or a later try, can do better.
+    fn judge_error(&self, error: HostError, started: bool) -> Result<Attempt> {
+        use ErrorReason::{HostUnavailable, Moved, Starting};
+        let may_pass = matches!(error.reason, Some(Moved | Starting | HostUnavailable));
         let is_interactive = self.request.is_interactive();
-        match (may_be_stale && has_moved, started) {
+        match (may_pass, started) {
             (false, _) => Err(error),
             (true, true) if is_interactive => Err(error.context("input cannot be sent twice")),
             (true, true) => Ok(Attempt::Lost(error)),

@@ -9,7 +9,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::ErrorKind;
 
-use crate::error::{HostError, Result};
+use crate::error::Result;
 use crate::host::Host;
 use crate::host::locator::Location;
 use crate::membership::peers::FORWARDED;
@@ -28,10 +28,15 @@ pub(crate) async fn forward(
     next: Next,
 ) -> Response {
     let was_forwarded = request.headers().contains_key(FORWARDED);
-    let (Some(membership), false) = (&host.membership, was_forwarded) else {
+    let which = parameters.get("sandbox").map_or("", String::as_str);
+    let Some(membership) = &host.membership else {
         return next.run(request).await;
     };
-    let which = parameters.get("sandbox").map_or("", String::as_str);
+    if was_forwarded {
+        // This host answers in any case. Its error has to tell where the sandbox is by now.
+        let _ = host.locator().locate_sandbox(which).await;
+        return next.run(request).await;
+    }
     let until = Instant::now() + WAIT;
     loop {
         let remote = match host.locator().locate_sandbox(which).await {
@@ -62,18 +67,17 @@ pub(crate) async fn forward_to_running(
     };
     let was_forwarded = request.headers().contains_key(FORWARDED);
     let which = parameters.get("sandbox").map_or("", String::as_str);
-    let unavailable = |why| HostError::new(ErrorKind::Unavailable, format!("{which}: {why}"));
     let until = Instant::now() + FAILOVER_WAIT;
     loop {
         let obstacle = match host.locator().locate_sandbox(which).await {
             Ok(Location::Here(_)) => return Ok(next.run(request).await),
-            Ok(Location::At(_)) if was_forwarded => return Err(unavailable("it has moved".into())),
+            Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
                 Ok(connection) => return connection.send(request).await,
                 Err(e) => e,
             },
-            Ok(Location::Pending(why)) => unavailable(why),
-            Ok(Location::Stranded(why)) => return Err(unavailable(why)),
+            Ok(pending @ Location::Pending(_)) => pending.describe(which),
+            Ok(stranded @ Location::Stranded(_)) => return Err(stranded.describe(which)),
             Err(e) => e,
         };
         if obstacle.kind != ErrorKind::Unavailable || Instant::now() > until {

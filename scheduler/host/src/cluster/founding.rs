@@ -45,7 +45,7 @@ pub(crate) async fn claim_lone_sandboxes(host: &Host, membership: &Membership) -
 
 /// Returns the record of a sandbox's newest instance, if it lies here and was never assigned.
 async fn load_lone_instance(host: &Host, sandbox: &Sandbox) -> Result<Option<LocalRecord>> {
-    let epoch = sandbox.turn_state.lock().await.epoch;
+    let epoch = sandbox.lock_turn_state().await.epoch;
     let local = sandbox.dir.load()?;
     let local = local.filter(|l| l.assignment == 0 && l.epoch == epoch && !l.has_died);
     if local.is_none() {

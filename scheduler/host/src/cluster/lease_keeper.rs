@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tidepool_proto::ErrorKind;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::cluster::reconciler::Reconciler;
 use crate::error::{Context, HostError, Result};
@@ -34,8 +35,8 @@ impl LeaseKeeper {
     pub(crate) async fn register_first(&self) -> Result<()> {
         // Copies that an earlier daemon left may stay if they have the current assignment.
         for sandbox in self.host.sandboxes.list() {
-            let version = sandbox.dir.load()?.map_or(0, |local| local.assignment);
-            sandbox.assignment.store(version, Ordering::Relaxed);
+            let assignment = sandbox.dir.load()?.map_or(0, |local| local.assignment);
+            sandbox.note(LifeEvent::Claimed { assignment });
         }
         loop {
             match self.register_host().await {
@@ -119,7 +120,7 @@ impl LeaseKeeper {
             }
             let name = &sandbox.record.name;
             tracing::warn!(sandbox = %name, "another host has taken it over, ending this copy");
-            let mut state = sandbox.turn_state.lock().await;
+            let mut state = sandbox.lock_turn_state().await;
             if let Err(e) = self.host.launcher.tear_down(&sandbox, &mut state).await {
                 ended = Err(e.context(format!("ending this host's copy of {name}")));
             }

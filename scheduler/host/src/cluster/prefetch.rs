@@ -29,7 +29,7 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
     } else {
         Some(host.require_membership()?.prefetches.acquire().await)
     };
-    let mut ahead = sandbox.staged_ahead.lock().await;
+    let mut ahead = sandbox.lock_staged_ahead().await;
     if sandbox.info().state != SandboxState::Dead {
         return Ok(());
     }
@@ -52,9 +52,9 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
 /// Drops the staged checkpoint of a sandbox that does not come: first the images, later the files.
 async fn expire_staged(sandbox: Arc<Sandbox>) {
     tokio::time::sleep(KEEP_IMAGES_TIME).await;
-    if let Some(ahead) = &mut *sandbox.staged_ahead.lock().await {
+    if let Some(ahead) = &mut *sandbox.lock_staged_ahead().await {
         ahead.checkpoint.images = None;
     }
     tokio::time::sleep(KEEP_FILES_TIME).await;
-    sandbox.staged_ahead.lock().await.take();
+    sandbox.lock_staged_ahead().await.take();
 }

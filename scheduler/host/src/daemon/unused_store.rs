@@ -10,7 +10,7 @@ use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{Node, NodeConfig, Role};
 
 use crate::clock::now_ms;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::state::affiliation::{DOMAIN_FILE, STORE_FILE, check_store};
 use crate::state::state_dir::StateDir;
 
@@ -29,8 +29,7 @@ pub(super) async fn is_store_unused(state: &StateDir, addr: Option<SocketAddr>) 
         ..NodeConfig::embedded(state.store())
     };
     let node = Node::start(config).await;
-    let node =
-        node.map_err(|e| HostError::failed(chain(&e)).context("opening this host's store"))?;
+    let node = node.map_err(|e| HostError::caused_by(e).context("opening this host's store"))?;
     let is_unused = is_alone_and_empty(state, &node).await;
     node.shutdown().await;
     is_unused
@@ -39,7 +38,7 @@ pub(super) async fn is_store_unused(state: &StateDir, addr: Option<SocketAddr>) 
 async fn is_alone_and_empty(state: &StateDir, node: &Node) -> Result<bool> {
     // An operator sees all domains.
     let operator = node.issue(Role::Operator, CERTIFICATE_LIFETIME);
-    let operator = operator.map_err(|e| HostError::failed(chain(&e)))?;
+    let operator = operator.map_err(HostError::caused_by)?;
     let client = Client::new(ClientConfig::new(vec![node.local_addr()], operator))?;
     let topology = client.topology().await?;
     // A host that lost its store also has an empty one, but its sandboxes belong to the lost one.

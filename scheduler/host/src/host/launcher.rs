@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
-use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::{Compat, Manifest};
-use tidepool_proto::{Epoch, ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{Epoch, ErrorReason, SandboxId};
 use tidepool_runtime::{Created, Layers, SandboxSpec};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
@@ -65,7 +65,7 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         report.progress("starting", 0, None);
         let runtime = &self.context.runtime;
-        let _container = sandbox.container.lock().await;
+        let _container = sandbox.lock_container().await;
         let name = sandbox.runtime_name()?;
         let layers = self.prepare_layers(sandbox, report).await?;
         // No restored process needs an older init, so use that of this build.
@@ -111,9 +111,7 @@ impl Launcher {
         // until now.
         running.committed_index = Some(staged.files.index.clone());
         running.index = Some(staged.files.index);
-        // Only a fork has a parent at turn 1. That checkpoint still holds the parent's host name
-        // and machine id.
-        let is_new_fork = manifest.turn == TurnNo(1) && manifest.parent.is_some();
+        let is_new_fork = sandbox.record.is_inherited(manifest);
         let (runtime, name) = (&self.context.runtime, &sandbox.record.name);
         if is_new_fork && let Err(e) = runtime.renew_identity(&running.name, name).await {
             tracing::warn!(fork = %name, error = %e, "a fork keeps its parent's identity");
@@ -146,11 +144,11 @@ impl Launcher {
     /// later. Succeeds also if both are gone already.
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
-        let _container = sandbox.container.lock().await;
+        let _container = sandbox.lock_container().await;
         let name = sandbox.runtime_name()?;
         self.context.runtime.destroy(&name).await?;
         sandbox.dir.discard(&self.context.trash)?;
-        sandbox.publish(state, SandboxState::Dead);
+        sandbox.advance(state, LifeEvent::Ended);
         Ok(())
     }
 
@@ -165,7 +163,7 @@ impl Launcher {
     ) -> Result<RunningSandbox> {
         report.progress("restoring processes", 0, None);
         let context = &self.context;
-        let _container = sandbox.container.lock().await;
+        let _container = sandbox.lock_container().await;
         let layers = self.prepare_layers(sandbox, report).await?;
         let name = sandbox.runtime_name()?;
         let spec = context.store.open_spec(manifest)?;
@@ -180,7 +178,7 @@ impl Launcher {
         let observed = self.observe_container(sandbox, &created)?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
         // The jobs in a fork's first checkpoint belong to its parent.
-        let is_fork = manifest.turn == TurnNo(1);
+        let is_fork = sandbox.record.is_inherited(manifest);
         self.take_over_jobs(sandbox, &mut running, is_fork).await?;
         running.jobs.mark_dumped();
         Ok(running)
@@ -190,7 +188,7 @@ impl Launcher {
     async fn prepare_layers(&self, sandbox: &Sandbox, report: &Reporter) -> Result<Layers> {
         if self.is_closed() {
             let text = "this host is shutting down; repeat the request later";
-            return Err(HostError::new(ErrorKind::Unavailable, text));
+            return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
         let (context, record, dir) = (&self.context, &sandbox.record, &sandbox.dir);
         let image = context.images.ensure_image_unpacked(record.image, report);
@@ -220,7 +218,7 @@ impl Launcher {
         LocalRecord {
             id: sandbox.id,
             epoch,
-            assignment: sandbox.assignment.load(Ordering::Relaxed),
+            assignment: sandbox.assignment(),
             paused: false,
             init_nonce,
             spec: self.context.limits.complete(spec, 0),
@@ -229,7 +227,7 @@ impl Launcher {
             boot_id: read_boot_id(),
             has_died: false,
             lacks_user_namespace: false,
-            has_second_name: sandbox.has_second_name.load(Ordering::Relaxed),
+            has_second_name: sandbox.has_second_name(),
         }
     }
 
@@ -246,8 +244,7 @@ impl Launcher {
             pid_ns_inode: created.pid_ns_inode,
             upper_dir: sandbox.dir.upper(),
         });
-        let slot =
-            slot.map_err(|e| HostError::failed(chain(&e)).context("observing the sandbox"))?;
+        let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
         Ok(ObservedSandbox { inspector, slot })
     }
 

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, HostState};
-use tidepool_proto::{ErrorKind, SandboxId};
+use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
+use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
 use crate::error::{HostError, Result};
 use crate::host::registry::Registry;
@@ -27,6 +28,31 @@ pub(crate) enum Location {
     Pending(String),
     /// Every active host that fits it failed to restore it. The reason is for people.
     Stranded(String),
+}
+
+impl Location {
+    /// Makes the error of a request that needs the sandbox `which` on this host.
+    pub(crate) fn describe(&self, which: &str) -> HostError {
+        let (reason, text) = match self {
+            Self::Here(sandbox) => return sandbox.describe_absence(),
+            Self::At(_) => (ErrorReason::Moved, format!("{which}: it has moved")),
+            Self::Pending(why) => (ErrorReason::Starting, format!("{which}: {why}")),
+            Self::Stranded(why) => (
+                ErrorReason::Stranded,
+                format!(
+                    "{which} runs nowhere: {why}; `tidepool rollback {which}` takes it back to an \
+                     older checkpoint"
+                ),
+            ),
+        };
+        HostError::unavailable(reason, text)
+    }
+}
+
+/// Returns whether an error of this kind is the same wherever the sandbox runs.
+pub(crate) fn blames_request(kind: ErrorKind) -> bool {
+    use ErrorKind::{Conflict, Corruption, Denied, Invalid};
+    matches!(kind, Invalid | Conflict | Denied | Corruption)
 }
 
 /// A sandbox on another host.
@@ -52,10 +78,10 @@ impl Locator<'_> {
         };
         if !membership.has_lease() {
             let text = "this host cannot reach its cluster; ask another one";
-            return Err(HostError::new(ErrorKind::Unavailable, text));
+            return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
         if let Ok(sandbox) = known {
-            if sandbox.info().state != SandboxState::Dead {
+            if sandbox.state() != SandboxState::Dead {
                 return Ok(Location::Here(sandbox));
             }
             if let Some(location) = self.find_location(membership, sandbox.id).await? {
@@ -72,9 +98,60 @@ impl Locator<'_> {
         Ok(Location::Here(sandbox))
     }
 
-    /// Finds the host of a sandbox that does not run here. Returns `None` if it is to run nowhere.
-    /// If it is assigned to this host, also hastens its start.
+    /// Finds the sandbox for a request that only this host may carry out.
+    pub(crate) async fn find_here(&self, which: &str) -> Result<Arc<Sandbox>> {
+        match self.locate_sandbox(which).await? {
+            Location::Here(sandbox) => Ok(sandbox),
+            elsewhere => Err(elsewhere.describe(which)),
+        }
+    }
+
+    /// Adds to the error of a command whether its sandbox has moved or is dead. The failing step
+    /// cannot know that: a move looks like a death, a fenced commit or a broken connection.
+    pub(crate) async fn explain_error(&self, sandbox: &Sandbox, error: HostError) -> HostError {
+        let is_interrupted = error.reason == Some(ErrorReason::Interrupted);
+        let is_open = error.reason == Some(ErrorReason::Other) && !blames_request(error.kind);
+        let Some(membership) = self.membership.filter(|_| is_interrupted || is_open) else {
+            return error;
+        };
+        if !membership.has_lease() {
+            return error.because(ErrorReason::HostUnavailable);
+        }
+        let Ok(info) = self.store.client.assignment(sandbox.id).await else {
+            return error.because(ErrorReason::HostUnavailable);
+        };
+        let runs_here = !is_interrupted && sandbox.state() != SandboxState::Dead;
+        match info.assignment.filter(|a| a.wanted) {
+            // A move waits while the sandbox works here.
+            Some(a) if runs_here && a.leaving == membership.id.0[..] => error,
+            Some(a) if a.version != sandbox.assignment() => error.because(ErrorReason::Moved),
+            None if is_interrupted => error.because(ErrorReason::Dead),
+            _ => error,
+        }
+    }
+
+    /// Finds the host of a sandbox that does not run here, and notes that for later errors. Returns
+    /// `None` if it is to run nowhere.
     async fn find_location(
+        &self,
+        membership: &Membership,
+        id: SandboxId,
+    ) -> Result<Option<Location>> {
+        let location = self.read_location(membership, id).await?;
+        if let Some(sandbox) = self.sandboxes.get(id) {
+            sandbox.note(LifeEvent::Located(match &location {
+                None | Some(Location::Here(_)) => Whereabouts::Nowhere,
+                Some(Location::At(_)) => Whereabouts::Elsewhere,
+                Some(Location::Pending(_)) => Whereabouts::Pending,
+                Some(Location::Stranded(_)) => Whereabouts::Stranded,
+            }));
+        }
+        Ok(location)
+    }
+
+    /// Asks the store for the place of a sandbox. If it is assigned to this host, also hastens its
+    /// start.
+    async fn read_location(
         &self,
         membership: &Membership,
         id: SandboxId,
@@ -169,7 +246,7 @@ impl Locator<'_> {
     /// Reads the newest turn of a sandbox that runs nowhere. Other hosts may have run it meanwhile.
     async fn refresh_stopped(&self, sandbox: &Sandbox) -> Result<()> {
         // If the state is locked, the task that locked it has newer information.
-        let Ok(mut state) = sandbox.turn_state.try_lock() else {
+        let Some(mut state) = sandbox.try_lock_turn_state() else {
             return Ok(());
         };
         let known = self.store.client.sandbox(sandbox.id).await?;
@@ -179,7 +256,7 @@ impl Locator<'_> {
         (state.epoch, state.turn) = (known.epoch, known.last_turn);
         let head = self.store.head(sandbox.id).await?;
         state.previous = head.map(|(id, manifest, _)| (id, manifest));
-        sandbox.publish(&state, SandboxState::Dead);
+        sandbox.publish(&state);
         Ok(())
     }
 

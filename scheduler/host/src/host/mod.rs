@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
@@ -82,7 +83,7 @@ impl Host {
 
     /// Opens a started sandbox to commands, and limits its disk to its share of the free space.
     pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
-        sandbox.publish(state, SandboxState::Running);
+        sandbox.advance(state, LifeEvent::Started);
         self.comebacks.remove(sandbox.id);
         if let Err(e) = self.share_disk_space().await {
             tracing::debug!(error = %e, "cannot share the disk space yet");
@@ -93,7 +94,7 @@ impl Host {
     pub(crate) async fn share_disk_space(&self) -> Result<()> {
         let mut sandboxes = self.sandboxes.list();
         // A start needs room for the overlay's directories, also on a full disk.
-        sandboxes.retain(|s| s.info().state != SandboxState::Starting);
+        sandboxes.retain(|s| s.state() != SandboxState::Starting);
         let disks: Vec<_> = sandboxes.iter().map(|s| s.dir.disk()).collect();
         let space = self.disk_space.clone();
         tokio::task::spawn_blocking(move || space.share(&disks)).await?

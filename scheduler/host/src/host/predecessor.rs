@@ -3,9 +3,7 @@
 //!
 //! A daemon that starts in between finds no `local.json` for it, and removes it.
 
-use std::sync::atomic::Ordering;
-
-use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{Context, Result};
 use crate::host::Host;
@@ -46,7 +44,7 @@ impl<'a> Predecessor<'a> {
             running,
             dir: SandboxDir(sandbox.dir.0.with_extension(tag)),
         };
-        sandbox.publish(state, SandboxState::Starting);
+        sandbox.advance(state, LifeEvent::BeginStart);
         if let Err(e) = this.move_files(&sandbox.dir, &this.dir) {
             // A full disk may refuse the new name. Ending the instance frees space.
             tracing::warn!(error = %e, "cannot set a sandbox aside, ending it before its restore");
@@ -54,7 +52,7 @@ impl<'a> Predecessor<'a> {
             host.launcher.tear_down(sandbox, state).await?;
             return Ok(None);
         }
-        sandbox.has_second_name.fetch_not(Ordering::Relaxed);
+        sandbox.use_second_name(!sandbox.has_second_name());
         Ok(Some(this))
     }
 
@@ -81,12 +79,12 @@ impl<'a> Predecessor<'a> {
     pub(crate) async fn put_back(mut self, state: &mut TurnState) -> Result<()> {
         let (host, sandbox) = (self.host, self.sandbox);
         let local = &mut self.running.local;
-        (local.epoch, local.assignment) = (state.epoch, sandbox.assignment.load(Ordering::Relaxed));
+        (local.epoch, local.assignment) = (state.epoch, sandbox.assignment());
         let (is_second, paused) = (local.has_second_name, local.paused);
         let put_back = async {
             host.launcher.tear_down(sandbox, state).await?;
             self.move_files(&self.dir, &sandbox.dir)?;
-            sandbox.has_second_name.store(is_second, Ordering::Relaxed);
+            sandbox.use_second_name(is_second);
             sandbox.dir.save(&self.running.local)?;
             if !paused {
                 let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
@@ -101,7 +99,7 @@ impl<'a> Predecessor<'a> {
         state.running = Some(self.running);
         // The restore may have committed a turn before it failed.
         state.forget_observations();
-        sandbox.publish(state, SandboxState::of_running(paused));
+        sandbox.advance(state, LifeEvent::Adopted { paused });
         Ok(())
     }
 }

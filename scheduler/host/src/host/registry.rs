@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use parking_lot::RwLock;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::context::HostContext;
@@ -83,7 +83,7 @@ impl Registry {
         }
         for sandbox in self.list() {
             // A sandbox that is being created may be missing from the answer, but is not dead.
-            if !stored_ids.contains(&sandbox.id) && sandbox.info().state == SandboxState::Dead {
+            if !stored_ids.contains(&sandbox.id) && sandbox.state() == SandboxState::Dead {
                 self.remove(sandbox.id);
             }
         }
@@ -119,8 +119,8 @@ impl Registry {
         assignment: u64,
     ) -> Arc<Sandbox> {
         let sandbox = self.build_sandbox(id, record, state);
-        sandbox.assignment.store(assignment, Ordering::Relaxed);
-        sandbox.set_state(SandboxState::Starting);
+        sandbox.note(LifeEvent::Claimed { assignment });
+        sandbox.note(LifeEvent::BeginStart);
         self.by_id.write().insert(id, sandbox.clone());
         sandbox
     }
@@ -152,6 +152,6 @@ impl Registry {
         state: TurnState,
     ) -> Arc<Sandbox> {
         let dir = SandboxDir(self.context.state.sandboxes().join(id.to_string()));
-        Sandbox::new(id, record, dir, &self.context.config, state)
+        Sandbox::new(id, record, dir, &self.context, state)
     }
 }

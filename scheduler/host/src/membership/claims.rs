@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tidepool_proto::hosts::Assignment;
-use tidepool_proto::{ErrorKind, HostId, SandboxId};
+use tidepool_proto::{ErrorReason, HostId, SandboxId};
 use tidepool_store_client::Client;
 
 use crate::error::{HostError, Result};
@@ -28,8 +28,8 @@ impl Claims {
             return Ok(0);
         };
         if !membership.has_lease() {
-            return Err(HostError::new(
-                ErrorKind::Unavailable,
+            return Err(HostError::unavailable(
+                ErrorReason::HostUnavailable,
                 "this host cannot reach its cluster, and runs no sandboxes meanwhile",
             ));
         }

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -188,7 +187,7 @@ impl Membership {
     pub(crate) fn may_run(&self, sandbox: &Sandbox) -> bool {
         let list = self.assignments.lock();
         list.by_sandbox.get(&sandbox.id).is_some_and(|assignment| {
-            let own = sandbox.assignment.load(Ordering::Relaxed);
+            let own = sandbox.assignment();
             // A leaving host may still run its copy: the new holder waits until it has left.
             assignment.leaving == self.id.0[..]
                 || assignment.holder == self.id.0[..] && assignment.version == own

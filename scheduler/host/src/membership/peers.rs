@@ -14,7 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidepool_proto::ErrorKind;
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{ApiError, Event};
 use tidepool_proto::wire::HOST_SERVER_NAME;
 use tidepool_store_client::ClientIdentity;
@@ -67,7 +67,11 @@ impl Peers {
         connected
             .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
             .map_err(|e: std::io::Error| {
-                HostError::new(ErrorKind::Unavailable, format!("the host at {addr}: {e}"))
+                HostError::unavailable(
+                    ErrorReason::HostUnavailable,
+                    format!("the host at {addr}: {e}"),
+                )
+                .with_source(e)
             })
     }
 
@@ -133,7 +137,7 @@ async fn check_status(response: Response) -> Result<Response> {
 
 fn broken_answer() -> HostError {
     let text = "another host sent half an answer";
-    HostError::new(ErrorKind::Unavailable, text)
+    HostError::unavailable(ErrorReason::HostUnavailable, text)
 }
 
 /// A connection for one request.
@@ -151,7 +155,7 @@ impl PeerConnection {
         let client = hyper::upgrade::on(&mut request);
         let mut response = self.0.send_request(request).await.map_err(|e| {
             let text = format!("the connection to the sandbox's host broke: {e}");
-            HostError::new(ErrorKind::Unavailable, text)
+            HostError::unavailable(ErrorReason::HostUnavailable, text)
         })?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             tokio::spawn(join_upgrades(client, hyper::upgrade::on(&mut response)));

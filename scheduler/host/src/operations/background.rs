@@ -78,10 +78,13 @@ impl StartGate {
         if !self.events.is_closed()
             && let Err(e) = save_job(&self.host, &self.sandbox, &key).await
         {
-            let is_dead = self.sandbox.info().state == SandboxState::Dead;
+            let is_dead = self.sandbox.state() == SandboxState::Dead;
             if is_dead || matches!(e.kind, ErrorKind::Unavailable | ErrorKind::Fenced) {
                 // The client repeats its request, and finds the command by its key.
-                let error = HostError::new(ErrorKind::Unavailable, e.message).to_api();
+                let mut error = e;
+                error.kind = ErrorKind::Unavailable;
+                let locator = self.host.locator();
+                let error = locator.explain_error(&self.sandbox, error).await.to_api();
                 return vec![ExecEvent::Error { error }];
             }
             // A sandbox that cannot be dumped still runs commands. Its `capture_error` tells.

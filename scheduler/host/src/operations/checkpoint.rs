@@ -4,6 +4,7 @@
 use tidepool_proto::CheckpointId;
 use tidepool_proto::api::{SandboxState, TurnInfo};
 use tidepool_proto::manifest::Manifest;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -63,12 +64,12 @@ pub(crate) async fn take_last_turn(
     let freezer = host.lock_freezer(&sandbox.dir.0).await?;
     host.runtime.pause(&name).await?;
     drop(freezer);
-    sandbox.set_state(SandboxState::Paused);
+    sandbox.note(LifeEvent::SetPaused(true));
     let taken = sandbox.end_turn(host, state, turn, None).await;
     if taken.is_err() {
         let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
         host.runtime.resume(&name).await?;
-        sandbox.set_state(SandboxState::Running);
+        sandbox.note(LifeEvent::SetPaused(false));
     }
     taken.map(drop)
 }
@@ -79,7 +80,7 @@ pub(crate) async fn take_newest_checkpoint(
     sandbox: &Sandbox,
     report: &Reporter,
 ) -> Result<(CheckpointId, Manifest)> {
-    let state = sandbox.info().state;
+    let state = sandbox.state();
     if matches!(state, SandboxState::Running | SandboxState::Paused) {
         report.progress("taking a checkpoint", 0, None);
         checkpoint_now(host, sandbox).await?;

@@ -16,7 +16,7 @@ use crate::sandbox::{Sandbox, shorten};
 pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>> {
     let sandbox = host.sandboxes.find(which)?;
     let list_known = || -> Vec<ExecInfo> {
-        let commands = sandbox.running_commands.lock();
+        let commands = sandbox.running_commands().lock();
         // A command without `control` has not started yet.
         let started = commands.iter().filter(|c| c.control.is_some());
         started.map(|c| c.describe(&sandbox.record.name)).collect()
@@ -35,7 +35,7 @@ pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>
 
 async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<JobInfo>> {
     // Init answers only while it runs.
-    let runs = sandbox.info().state == SandboxState::Running;
+    let runs = sandbox.state() == SandboxState::Running;
     let Some(init) = sandbox.init().filter(|_| runs) else {
         return Ok(Vec::new());
     };
@@ -70,11 +70,8 @@ async fn describe_detached(
 /// Sends a signal to all processes of a running command.
 pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
-    let name = &sandbox.record.name;
-    if sandbox.info().state == SandboxState::Paused {
-        return Err(HostError::conflict(format!(
-            "{name} is paused; `tidepool sandbox resume {name}`"
-        )));
+    if sandbox.state() == SandboxState::Paused {
+        return Err(sandbox.describe_pause());
     }
     let init = sandbox
         .init()
@@ -92,7 +89,7 @@ pub(crate) async fn signal_exec(host: &Host, which: &str, key: &str, signal: u8)
 /// Finds a running command, to send it input.
 pub(crate) fn find_control(host: &Host, which: &str, key: &str) -> Result<JobControl> {
     let sandbox = host.sandboxes.find(which)?;
-    let control = sandbox.running_commands.find_control(key);
+    let control = sandbox.running_commands().find_control(key);
     control.ok_or_else(|| describe_unknown_exec(&sandbox, key))
 }
 

@@ -46,7 +46,7 @@ pub(crate) async fn create_sandbox(
             return describe_complete(host, &made).await;
         }
     };
-    let mut state = sandbox.turn_state.lock().await;
+    let mut state = sandbox.lock_turn_state().await;
     let started = async {
         let running = host.launcher.start_fresh(&sandbox, state.epoch, &report);
         state.running = Some(running.await?);
@@ -94,6 +94,7 @@ async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxReco
         init_nonce: rand::random(),
         created_ms: now_ms(),
         lineage: Vec::new(),
+        forked_from: None,
         unsealed_turns: None,
     })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::now_ms;
@@ -23,7 +24,7 @@ pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver
         };
         let host = host.clone();
         tokio::spawn(async move {
-            let mut state = sandbox.turn_state.lock().await;
+            let mut state = sandbox.lock_turn_state().await;
             handle_death(&host, &sandbox, &mut state).await;
         });
     }
@@ -38,10 +39,10 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
     if let Some(running) = died {
         record_death(host, sandbox, &running.local);
         state.running = None;
-        sandbox.publish(state, SandboxState::Dead);
+        sandbox.advance(state, LifeEvent::Ended);
     }
     // `record_death` sets this after lack of memory, up to a limit of recent restores.
-    let restore_due = std::mem::take(&mut sandbox.deaths.lock().restore_due);
+    let restore_due = sandbox.take_due_restore();
     if state.running.is_some() {
         return;
     }
@@ -67,9 +68,8 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
                 sandbox = %name, error = %e,
                 "cannot restore a sandbox that ran out of memory"
             );
-            if let Some(last) = &mut sandbox.deaths.lock().last {
-                last.not_restored = Some(e.message);
-            }
+            let (why, at_ms) = (e.message, now_ms());
+            sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
         }
     }
 }
@@ -104,7 +104,8 @@ async fn restore_if_owned(
 pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) {
     let reason = find_death_reason(host, local);
     tracing::warn!(sandbox = %sandbox.record.name, ?reason, "sandbox died");
-    sandbox.deaths.lock().record(reason, now_ms());
+    let at_ms = now_ms();
+    sandbox.note(LifeEvent::Died { reason, at_ms });
     let dead = LocalRecord {
         has_died: true,
         ..local.clone()

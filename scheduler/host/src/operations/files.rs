@@ -85,7 +85,7 @@ impl Files {
                 .await
                 .map_err(describe_broken_upload)?
                 .into();
-            _alone = Some(self.sandbox.small_writes.lock().await);
+            _alone = Some(self.sandbox.lock_small_writes().await);
         }
         let operation = if query.archive { "unpack" } else { "write" };
         let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);

@@ -7,6 +7,7 @@ use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, TurnNo};
 use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
 use crate::clock::now_ms;
@@ -56,7 +57,8 @@ pub(crate) async fn fork_sandbox(
         let spec = host.store.open_spec(&manifest)?;
         manifest.spec = host.store.seal_spec(&spec, &CheckpointNotes::default());
     }
-    let record = build_record(host, &parent, &manifest, &request, origin.clone())?;
+    let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
+    record.forked_from = Some(checkpoint);
     let fork = match register_sandbox(host, record).await {
         Ok(fork) => fork,
         Err(e) => {
@@ -65,7 +67,7 @@ pub(crate) async fn fork_sandbox(
             return describe_repeated(describe_complete(host, &made).await?, since);
         }
     };
-    let mut state = fork.turn_state.lock().await;
+    let mut state = fork.lock_turn_state().await;
     // The fork gets a copy of the parent's manifest under its own id, so that it can be restored
     // without the parent.
     let manifest = Manifest {
@@ -136,6 +138,7 @@ fn build_record(
         init_nonce: manifest.init_nonce,
         created_ms: now_ms(),
         lineage: extend_lineage(parent, manifest.turn),
+        forked_from: None,
         unsealed_turns: None,
     })
 }
@@ -192,7 +195,7 @@ async fn shelve_fork(
     host.claims.stop_assignment(fork.id).await?;
     state.turn = FIRST_TURN;
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
-    fork.publish(state, SandboxState::Dead);
+    fork.advance(state, LifeEvent::Ended);
     Ok(())
 }
 

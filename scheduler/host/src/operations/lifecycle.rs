@@ -2,22 +2,22 @@
 //! too.
 
 use tidepool_proto::api::*;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::Result;
 use crate::host::Host;
 use crate::operations::checkpoint::take_last_checkpoint;
-use crate::sandbox::deaths::Deaths;
 use crate::sandbox::{Sandbox, TurnState};
 
 /// Pauses or resumes a sandbox with everything that runs in it.
 pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result<SandboxInfo> {
     let sandbox = host.sandboxes.find(which)?;
     // Do not pause an agent in the middle of an answer: checkpoints would hold half of it.
-    let boundary = sandbox.order.add_boundary();
+    let boundary = sandbox.order().add_boundary();
     if paused {
         boundary.begin_capture().await;
     }
-    let mut state = sandbox.turn_state.lock().await;
+    let mut state = sandbox.lock_turn_state().await;
     let running = sandbox.running_here(&mut state)?;
     let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
     let was_paused = std::mem::replace(&mut running.local.paused, paused);
@@ -36,7 +36,7 @@ pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result
         sandbox.dir.save(&running.local)?;
         return Err(e.into());
     }
-    sandbox.set_state(SandboxState::of_running(paused));
+    sandbox.note(LifeEvent::SetPaused(paused));
     Ok(sandbox.info())
 }
 
@@ -59,10 +59,10 @@ pub(crate) async fn remove_sandbox(
     delete_checkpoints: bool,
 ) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
-    let mut state = sandbox.turn_state.lock().await;
+    let mut state = sandbox.lock_turn_state().await;
     // This cancels a restore that is due after lack of memory, or after a reboot.
     host.comebacks.remove(sandbox.id);
-    *sandbox.deaths.lock() = Deaths::default();
+    sandbox.note(LifeEvent::Dismissed);
     if delete_checkpoints {
         if state.running.is_none()
             && let Some(known) = host.store.client.sandbox(sandbox.id).await?

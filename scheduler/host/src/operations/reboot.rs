@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::api::{DeathReason, SandboxDeath, SandboxState};
+use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -35,7 +36,7 @@ const MAX_STARTS: usize = 4;
 pub(crate) async fn end_all_sandboxes(host: &Host) {
     host.launcher.close();
     let mut sandboxes = host.sandboxes.list();
-    sandboxes.retain(|s| s.info().state != SandboxState::Dead || s.dir.0.exists());
+    sandboxes.retain(|s| s.state() != SandboxState::Dead || s.dir.0.exists());
     let end = async |sandbox: &Arc<Sandbox>| {
         if let Err(e) = end_sandbox(host, sandbox).await {
             tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot end a sandbox");
@@ -45,10 +46,10 @@ pub(crate) async fn end_all_sandboxes(host: &Host) {
 }
 
 async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
-    let boundary = sandbox.order.add_boundary();
+    let boundary = sandbox.order().add_boundary();
     let _ = timeout(RESPONSE_TIME, boundary.begin_capture()).await;
     let ended = timeout(COMMIT_TIME, async {
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.lock_turn_state().await;
         if let Ok(running) = sandbox.running_here(&mut state) {
             note_comeback(host, &running.local)?;
             commit_last_state(host, sandbox, &mut state).await;
@@ -110,11 +111,8 @@ pub(crate) async fn bring_back_sandboxes(host: &Arc<Host>) {
             if let Err(e) = bring_back(&host, &sandbox, &starts, is_locked).await {
                 let name = &sandbox.record.name;
                 tracing::error!(sandbox = %name, error = %e, "cannot restore after a reboot");
-                sandbox.deaths.lock().last = Some(SandboxDeath {
-                    reason: DeathReason::Killed,
-                    at_ms: now_ms(),
-                    not_restored: Some(e.message),
-                });
+                let (why, at_ms) = (e.message, now_ms());
+                sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
             }
         });
         let _ = locked.await;
@@ -136,11 +134,11 @@ async fn bring_back(
         host.comebacks.remove(sandbox.id);
         return Ok(());
     };
-    sandbox.publish(&state, SandboxState::Starting);
+    sandbox.advance(&state, LifeEvent::BeginStart);
     drop(is_locked);
     let _start = starts.acquire().await;
     if let Err(e) = revive_or_keep_files(host, sandbox, &mut state).await {
-        sandbox.publish(&state, SandboxState::Dead);
+        sandbox.advance(&state, LifeEvent::Ended);
         // The failed restore may have taken an epoch. The next start tries again.
         let epoch = state.epoch;
         let again = Comeback { epoch, ..comeback };

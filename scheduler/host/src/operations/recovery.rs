@@ -5,11 +5,10 @@
 //! unfinished creations, sandboxes with an older epoch, and those that the store does not know.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use tidepool_proto::TurnNo;
-use tidepool_proto::api::SandboxState;
 use tidepool_runtime::State;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{Context, Result};
 use crate::host::Host;
@@ -21,7 +20,7 @@ use crate::sandbox::{Sandbox, TurnState};
 
 /// Takes over a sandbox, or removes its remains from this host.
 pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()> {
-    let (name, mut state) = (&sandbox.record.name, sandbox.turn_state.lock().await);
+    let (name, mut state) = (&sandbox.record.name, sandbox.lock_turn_state().await);
     if state.turn == TurnNo(0) {
         // Its creation was cut short before it was reported.
         tracing::info!(sandbox = %name, "removed an unfinished creation");
@@ -96,7 +95,7 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         host.runtime.pause(&name).await?;
     }
     state.running = Some(running?);
-    sandbox.publish(state, SandboxState::of_running(paused));
+    sandbox.advance(state, LifeEvent::Adopted { paused });
     Ok(true)
 }
 
@@ -105,7 +104,7 @@ pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
     let (mut known, mut instances) = (Vec::new(), Vec::new());
     for sandbox in host.sandboxes.list() {
         let is_second = sandbox.dir.load()?.is_some_and(|l| l.has_second_name);
-        sandbox.has_second_name.store(is_second, Ordering::Relaxed);
+        sandbox.use_second_name(is_second);
         known.push(sandbox.id.to_string());
         instances.push(sandbox.runtime_name()?);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_proto::api::{RestoreInfo, SandboxInfo};
-use tidepool_proto::{ErrorKind, TurnNo};
+use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -38,7 +38,7 @@ pub(crate) async fn find_made(
         _ => return Err(refused),
     }
     // The creating task holds the lock until the sandbox is complete or deleted.
-    drop(sandbox.turn_state.lock().await);
+    drop(sandbox.lock_turn_state().await);
     let sandbox = host.sandboxes.get(sandbox.id);
     sandbox.ok_or_else(|| {
         let text = format!("making {name} failed; repeat the request");
@@ -61,7 +61,7 @@ pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<
         return Ok(info);
     }
     let text = format!("{} is still being made; repeat the request", info.name);
-    Err(HostError::new(ErrorKind::Unavailable, text))
+    Err(HostError::unavailable(ErrorReason::Starting, text))
 }
 
 /// Answers a request that was carried out before. Nothing is restored or fetched for it.

@@ -6,13 +6,13 @@
 //! so that the old one can no longer commit.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
 use tidepool_proto::{CheckpointId, GcRound, TurnNo};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
 use crate::error::{Context, HostError, Result};
@@ -71,7 +71,7 @@ impl<'a> Restore<'a> {
         let dead = sandbox.lock_dead().await;
         if !request.key.is_empty() && sandbox.info().state == SandboxState::Starting {
             // Wait for the start: an earlier try of this request may have begun it.
-            drop(sandbox.turn_state.lock().await);
+            drop(sandbox.lock_turn_state().await);
         }
         let done = self.find_earlier_result(&request).await?;
         if let Some(mut state) = dead {
@@ -120,13 +120,13 @@ impl<'a> Restore<'a> {
         // Discard the dead copy's files before fetching. If space is short, wait for their
         // deletion.
         host.launcher.tear_down(sandbox, state).await?;
-        sandbox.publish(state, SandboxState::Starting);
+        sandbox.advance(state, LifeEvent::BeginStart);
         let size = target.stored.upper_bytes;
         self.report.progress("making room", 0, None);
         host.trash
             .wait_for_space(size + host.limits.kept_disk_bytes)
             .await;
-        let earlier = sandbox.staged_ahead.lock().await.take();
+        let earlier = sandbox.lock_staged_ahead().await.take();
         let earlier = earlier.map(|ahead| ahead.checkpoint);
         let staged = host.stage(sandbox.id, &target.plan.manifest, earlier, &self.report);
         let restored = match staged.await {
@@ -134,7 +134,7 @@ impl<'a> Restore<'a> {
             Err(e) => Err(e),
         };
         if restored.is_err() {
-            sandbox.publish(state, SandboxState::Dead);
+            sandbox.advance(state, LifeEvent::Ended);
         }
         restored.context(format!("restoring {}", sandbox.record.name))
     }
@@ -147,7 +147,7 @@ impl<'a> Restore<'a> {
         let staged = staged
             .await
             .context(format!("restoring {}", sandbox.record.name))?;
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.lock_turn_state().await;
         // The same request may have come twice.
         if let Some(done) = self.find_earlier_result(request).await? {
             if sandbox.running_here(&mut state).is_ok() {
@@ -161,15 +161,16 @@ impl<'a> Restore<'a> {
         self.claim_sandbox().await?;
         let (rolls_back, epoch) = (!target.is_newest, state.epoch);
         let old = Predecessor::set_aside(host, sandbox, &mut state).await?;
-        let earlier_rollback = *sandbox.rolled_back.lock();
         if rolls_back {
-            *sandbox.rolled_back.lock() = Some(epoch);
+            sandbox.note(LifeEvent::BeginRollback(epoch));
         }
         let switched = self.switch_to(&mut state, target, staged).await;
         let name = &sandbox.record.name;
         match (switched, old) {
             (Err(e), Some(old)) => {
-                *sandbox.rolled_back.lock() = earlier_rollback;
+                if rolls_back {
+                    sandbox.note(LifeEvent::RollbackFailed);
+                }
                 let outcome = match old.put_back(&mut state).await {
                     Ok(()) => "it runs on as before".into(),
                     Err(lost) => format!("it has ended: {lost}"),
@@ -189,7 +190,7 @@ impl<'a> Restore<'a> {
     async fn claim_sandbox(&self) -> Result<()> {
         let (claims, sandbox) = (&self.host.claims, self.sandbox);
         let assignment = claims.claim_sandbox(sandbox.id, "restored here").await?;
-        sandbox.assignment.store(assignment, Ordering::Relaxed);
+        sandbox.note(LifeEvent::Claimed { assignment });
         Ok(())
     }
 
@@ -253,10 +254,10 @@ impl<'a> Restore<'a> {
         staged: StagedCheckpoint,
     ) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let assignment = sandbox.assignment.load(Ordering::Relaxed);
+        let assignment = sandbox.assignment();
         let acquired = host.store.client.acquire_sandbox(sandbox.id, assignment);
         state.epoch = acquired.await?;
-        sandbox.publish(state, SandboxState::Starting);
+        sandbox.advance(state, LifeEvent::BeginStart);
         let started = self.start_target(state, &mut target, staged);
         let fetched_bytes = match started.await {
             Ok(fetched) => fetched,
@@ -276,9 +277,6 @@ impl<'a> Restore<'a> {
             METRICS.restores_without_processes.inc();
             // The next restore must not try the processes again. `capture_error` shows a failure.
             let _ = take_checkpoint(host, sandbox, state).await;
-        }
-        if let Some(death) = &mut sandbox.deaths.lock().last {
-            death.not_restored = None;
         }
         let processes = target.plan.manifest.processes.as_ref();
         Ok(RestoreInfo {

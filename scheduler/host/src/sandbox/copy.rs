@@ -3,8 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use tidepool_proto::api::DeathReason;
-use tidepool_proto::{Epoch, ErrorKind};
+use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
 
 use crate::error::{HostError, Result};
@@ -34,7 +33,7 @@ impl SandboxCopy {
 impl Sandbox {
     /// Returns the copy that runs here, or fails if it is paused. Waits for a start or a commit.
     pub(crate) async fn find_copy(&self) -> Result<SandboxCopy> {
-        let mut state = self.turn_state.lock().await;
+        let mut state = self.lock_turn_state().await;
         Ok(SandboxCopy::of(self.active_here(&mut state)?))
     }
 
@@ -83,7 +82,7 @@ impl Sandbox {
             .as_ref()
             .is_some_and(|r| is_killed(r.init_pid));
         if is_dying && matches!(error.kind, ErrorKind::Failed | ErrorKind::Conflict) {
-            return self.describe_interruption();
+            return self.describe_interruption().with_source(error);
         }
         error
     }
@@ -91,24 +90,20 @@ impl Sandbox {
     /// Explains why a copy ended under a command that began at `since_ms`.
     pub(crate) fn explain_end(&self, copy: &SandboxCopy, since_ms: u64) -> HostError {
         let name = &self.record.name;
-        if self
-            .rolled_back
-            .lock()
-            .is_some_and(|last| last >= copy.epoch)
-        {
-            // Clients repeat a command after `Unavailable`, which would undo the rollback.
-            return HostError::conflict(format!("{name} was rolled back while the command ran"));
-        }
-        let last = self.deaths.lock().last();
-        let death = last.filter(|death| death.at_ms >= since_ms);
-        let why = match death.map(|death| death.reason) {
-            Some(DeathReason::OutOfMemory) => format!(
+        let reason = self.public.lock().life.explain_end(copy.epoch, since_ms);
+        let why = match reason {
+            ErrorReason::RolledBack => {
+                // Clients repeat a command after `Unavailable`, which would undo the rollback.
+                let text = format!("{name} was rolled back while the command ran");
+                return HostError::conflict(text).because(reason);
+            }
+            ErrorReason::OutOfMemory => format!(
                 "{name} ran out of memory and ended while the command ran; \
                  `tidepool sandbox show {name}` tells whether its last checkpoint was restored"
             ),
             _ => format!("{name} ended while the command ran; its last checkpoint can be restored"),
         };
-        HostError::new(ErrorKind::Unavailable, why)
+        HostError::unavailable(reason, why)
     }
 
     fn describe_interruption(&self) -> HostError {
@@ -116,7 +111,7 @@ impl Sandbox {
             "{} ended or moved during the request; repeat it",
             self.record.name
         );
-        HostError::new(ErrorKind::Unavailable, text)
+        HostError::unavailable(ErrorReason::Interrupted, text)
     }
 }
 

@@ -4,8 +4,8 @@
 //! Root inside the sandbox can tamper with the tool, so nothing that it prints is trusted.
 
 use bytes::Bytes;
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{FILE_TOOL, FileError};
+use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
     ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope,
 };
@@ -27,6 +27,7 @@ impl From<HostError> for FileError {
         Self {
             kind: e.kind,
             message: e.message,
+            reason: e.reason,
             errno: None,
         }
     }
@@ -59,7 +60,7 @@ impl FileJob {
             ..JobRequest::default()
         };
         // Like a command, the tool does not begin within a capture.
-        let mut state = sandbox.turn_state.lock().await;
+        let mut state = sandbox.lock_turn_state().await;
         let copy = SandboxCopy::of(sandbox.active_here(&mut state)?);
         let spawned = copy.init.spawn(request).await;
         drop(state);
@@ -92,7 +93,7 @@ impl FileJob {
                 // The connection broke. No output is lost while a client is attached.
                 _ => {
                     let text = "the sandbox ended or moved during the request; repeat it";
-                    return Err(HostError::new(ErrorKind::Unavailable, text).into());
+                    return Err(HostError::unavailable(ErrorReason::Interrupted, text).into());
                 }
             }
         }
@@ -126,6 +127,7 @@ pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
             _ => ErrorKind::Failed,
         },
         message: String::from_utf8_lossy(stderr).trim().to_owned(),
+        reason: Some(ErrorReason::Other),
         errno: Some(errno),
     })
 }

@@ -11,6 +11,7 @@ pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
+mod life;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
 pub(crate) mod origin;
@@ -20,7 +21,7 @@ pub(crate) mod restore_plan;
 pub(crate) mod staging;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use tidepool_fs::TreeIndex;
@@ -28,17 +29,17 @@ use tidepool_inspector::observation::Baseline;
 use tidepool_inspector::{Inspector, SandboxSlot};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{CheckpointId, Epoch, ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{CheckpointId, Epoch, SandboxId, TurnNo};
 use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
+use tidepool_scheduler_core::life_cycle::LifeCycle;
 use tokio::sync::MutexGuard;
 
-use crate::config::Config;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommands;
-use crate::sandbox::deaths::{DeathWatch, Deaths};
+use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
@@ -54,36 +55,27 @@ pub struct Sandbox {
     pub dir: SandboxDir,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
-    pub(crate) rules: IgnoreRules,
+    rules: IgnoreRules,
     public: Mutex<Public>,
-    pub(crate) running_commands: RunningCommands,
-    pub(crate) order: Arc<TurnOrder>,
-    pub(crate) metrics: SandboxMetrics,
-    pub(crate) deaths: Mutex<Deaths>,
-    /// Why and how fast the cluster last restored it on this host.
-    pub(crate) arrival: Mutex<Option<Arrival>>,
-    /// Locked while more is fetched.
-    pub(crate) staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
-    pub(crate) turn_state: tokio::sync::Mutex<TurnState>,
-    /// Held while the container is started or removed, so that the two never overlap.
-    pub(crate) container: tokio::sync::Mutex<()>,
-    /// Held while a small file is written and committed, so that its turn need not dump the file
-    /// jobs of other small writes.
-    pub(crate) small_writes: tokio::sync::Mutex<()>,
-    /// The epoch of the last copy that a user replaced by a chosen checkpoint.
-    pub(crate) rolled_back: Mutex<Option<Epoch>>,
+    running_commands: RunningCommands,
+    order: Arc<TurnOrder>,
+    metrics: SandboxMetrics,
+    staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
+    turn_state: tokio::sync::Mutex<TurnState>,
+    container: tokio::sync::Mutex<()>,
+    small_writes: tokio::sync::Mutex<()>,
     /// Bytes that its turns added to the store since the disk is nearly full.
-    pub(crate) taken_disk_space: Arc<AtomicU64>,
-    /// The version of the assignment under which it was started here; 0 without a cluster.
-    pub(crate) assignment: AtomicU64,
-    /// See [`LocalRecord::has_second_name`].
-    pub(crate) has_second_name: AtomicBool,
+    taken_disk_space: Arc<AtomicU64>,
 }
 
 /// The part of the state that can be read while a turn is taken.
 #[derive(Clone)]
 struct Public {
-    state: SandboxState,
+    life: LifeCycle,
+    /// Why and how fast the cluster last restored it on this host.
+    arrival: Option<Arrival>,
+    /// See [`LocalRecord::has_second_name`].
+    has_second_name: bool,
     epoch: Epoch,
     turn: TurnNo,
     checkpoint: Option<CheckpointId>,
@@ -182,9 +174,10 @@ impl Sandbox {
         id: SandboxId,
         record: SandboxRecord,
         dir: SandboxDir,
-        config: &Config,
+        host: &HostContext,
         turn_state: TurnState,
     ) -> Arc<Self> {
+        let config = &host.config;
         // The rules were checked at creation. If this version cannot read them, nothing is ignored.
         let ignore =
             list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
@@ -193,7 +186,9 @@ impl Sandbox {
             ignore,
             rules,
             public: Mutex::new(Public {
-                state: SandboxState::Dead,
+                life: LifeCycle::new(host.lease.is_some()),
+                arrival: None,
+                has_second_name: false,
                 epoch: turn_state.epoch,
                 turn: turn_state.turn,
                 checkpoint: None,
@@ -214,30 +209,18 @@ impl Sandbox {
             running_commands: RunningCommands::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
-            deaths: Mutex::default(),
-            arrival: Mutex::default(),
             staged_ahead: tokio::sync::Mutex::default(),
             turn_state: tokio::sync::Mutex::new(turn_state),
             container: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
-            rolled_back: Mutex::default(),
             taken_disk_space: Arc::default(),
-            assignment: AtomicU64::default(),
-            has_second_name: AtomicBool::default(),
         };
         Arc::new(sandbox)
     }
 
     /// Describes the sandbox for the API.
     pub fn info(&self) -> SandboxInfo {
-        let mut p = self.public.lock();
-        // Init may have died before its `DeathWatch` reports it. Reading `/proc` is cheap.
-        if matches!(p.state, SandboxState::Running | SandboxState::Paused)
-            && p.init_pid.is_some_and(|pid| !is_alive(pid))
-        {
-            p.state = SandboxState::Dead;
-        }
-        let p = p.clone();
+        let p = self.look().clone();
         let mut not_covered = not_covered(&self.record);
         if p.lacks_user_namespace {
             not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
@@ -247,7 +230,7 @@ impl Sandbox {
             name: self.record.name.clone(),
             image: self.record.image_name.clone(),
             domain: self.record.domain.clone(),
-            state: p.state,
+            state: p.life.state(),
             host: None,
             epoch: p.epoch,
             turn: p.turn,
@@ -261,9 +244,9 @@ impl Sandbox {
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
-            last_death: self.deaths.lock().last(),
+            last_death: p.life.last_death().cloned(),
             stranded: None,
-            arrival: self.arrival.lock().clone(),
+            arrival: p.arrival,
             activity: self.metrics.activity(),
             oom_kills: p.oom_kills,
             limits: SandboxLimits {
@@ -275,9 +258,11 @@ impl Sandbox {
     }
 
     /// Makes a new turn state visible to readers.
-    pub(crate) fn publish(&self, turn_state: &TurnState, state: SandboxState) {
-        let mut p = self.public.lock();
-        p.state = state;
+    pub(crate) fn publish(&self, turn_state: &TurnState) {
+        Self::copy_to_public(turn_state, &mut self.public.lock());
+    }
+
+    fn copy_to_public(turn_state: &TurnState, p: &mut Public) {
         p.epoch = turn_state.epoch;
         p.turn = turn_state.turn;
         let previous = turn_state.previous.as_ref();
@@ -304,7 +289,7 @@ impl Sandbox {
             return Err(HostError::invalid(text));
         }
         let proxy = self.public.lock().proxy.clone();
-        proxy.ok_or_else(|| HostError::new(ErrorKind::Unavailable, format!("{name} does not run")))
+        proxy.ok_or_else(|| self.describe_absence())
     }
 
     /// Returns whether the sandbox still runs with this init.
@@ -312,8 +297,8 @@ impl Sandbox {
         self.public.lock().init_pid == Some(init_pid)
     }
 
-    pub(crate) fn set_state(&self, state: SandboxState) {
-        self.public.lock().state = state;
+    pub(crate) fn set_arrival(&self, arrival: Arrival) {
+        self.public.lock().arrival = Some(arrival);
     }
 
     pub(crate) fn set_capture_error(&self, error: Option<String>) {
@@ -334,47 +319,60 @@ impl Sandbox {
 
     /// Returns the name of its present instance in the container runtime.
     pub(crate) fn runtime_name(&self) -> Result<SandboxName> {
-        name_instance(self.id, self.has_second_name.load(Ordering::Relaxed))
+        name_instance(self.id, self.has_second_name())
     }
 
-    /// Locks the state of a dead sandbox. Returns nothing if it runs, or was restored meanwhile.
-    pub(crate) async fn lock_dead(&self) -> Option<MutexGuard<'_, TurnState>> {
-        let is_dead = || self.info().state == SandboxState::Dead;
-        if !is_dead() {
-            return None;
-        }
-        let state = self.turn_state.lock().await;
-        is_dead().then_some(state)
+    pub(crate) fn has_second_name(&self) -> bool {
+        self.public.lock().has_second_name
     }
 
-    /// Returns the running sandbox, or an error that says how to bring it back.
-    pub(crate) fn running_here<'a>(
-        &self,
-        state: &'a mut TurnState,
-    ) -> Result<&'a mut RunningSandbox> {
-        let runs = self.info().state != SandboxState::Dead;
-        state.running.as_mut().filter(|_| runs).ok_or_else(|| {
-            let name = &self.record.name;
-            HostError::new(
-                ErrorKind::Unavailable,
-                format!("{name} does not run here; `tidepool restore {name}` brings it back"),
-            )
-        })
+    pub(crate) fn use_second_name(&self, is_second: bool) {
+        self.public.lock().has_second_name = is_second;
     }
 
-    /// As [`Self::running_here`], for work that a paused sandbox cannot do.
-    pub(crate) fn active_here<'a>(
-        &self,
-        state: &'a mut TurnState,
-    ) -> Result<&'a mut RunningSandbox> {
-        let running = self.running_here(state)?;
-        if running.local.paused {
-            let name = &self.record.name;
-            return Err(HostError::conflict(format!(
-                "{name} is paused; `tidepool sandbox resume {name}`"
-            )));
-        }
-        Ok(running)
+    pub(crate) fn rules(&self) -> &IgnoreRules {
+        &self.rules
+    }
+
+    pub(crate) fn running_commands(&self) -> &RunningCommands {
+        &self.running_commands
+    }
+
+    pub(crate) fn order(&self) -> &Arc<TurnOrder> {
+        &self.order
+    }
+
+    pub(crate) fn metrics(&self) -> &SandboxMetrics {
+        &self.metrics
+    }
+
+    pub(crate) fn taken_disk_space(&self) -> &Arc<AtomicU64> {
+        &self.taken_disk_space
+    }
+
+    /// Waits for a start or a commit, and keeps the next one from beginning.
+    pub(crate) async fn lock_turn_state(&self) -> MutexGuard<'_, TurnState> {
+        self.turn_state.lock().await
+    }
+
+    pub(crate) fn try_lock_turn_state(&self) -> Option<MutexGuard<'_, TurnState>> {
+        self.turn_state.try_lock().ok()
+    }
+
+    /// Held while the container is started or removed, so that the two never overlap.
+    pub(crate) async fn lock_container(&self) -> MutexGuard<'_, ()> {
+        self.container.lock().await
+    }
+
+    /// Held while a small file is written and committed, so that its turn need not dump the file
+    /// jobs of other small writes.
+    pub(crate) async fn lock_small_writes(&self) -> MutexGuard<'_, ()> {
+        self.small_writes.lock().await
+    }
+
+    /// Locks the checkpoint that was fetched ahead. Held while more is fetched.
+    pub(crate) async fn lock_staged_ahead(&self) -> MutexGuard<'_, Option<StagedAhead>> {
+        self.staged_ahead.lock().await
     }
 
     /// Waits until no turn is being taken. Does not wait for a sandbox that is starting.

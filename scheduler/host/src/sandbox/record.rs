@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
 use tidepool_inspector::memory::MemoryFiles;
-use tidepool_proto::{DomainId, Epoch, SandboxId, TreeId, TurnNo};
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
@@ -60,6 +61,9 @@ pub struct SandboxRecord {
     /// The states from which it and its ancestors were forked, its own first.
     #[serde(default)]
     pub lineage: Vec<ForkPoint>,
+    /// The checkpoint of its parent that a fork began with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_from: Option<CheckpointId>,
     /// Vouches for the turns that a release before sealing wrote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsealed_turns: Option<TurnsDigest>,
@@ -69,6 +73,16 @@ impl SandboxRecord {
     /// Opens the record of a stored sandbox. None if it is of another domain, or not sealed.
     pub(crate) fn open(store: &Store, stored: &StoredSandbox) -> Result<Option<Self>> {
         store.open_record(&format!("sandbox {}", stored.name), &stored.meta)
+    }
+
+    /// Returns whether a checkpoint of this sandbox is the copy of its parent's. Such a checkpoint
+    /// still has the parent's jobs, host name and machine id.
+    pub(crate) fn is_inherited(&self, manifest: &Manifest) -> bool {
+        match self.forked_from {
+            Some(checkpoint) => manifest.parent == Some(checkpoint),
+            // Older releases lack the field. There, only a fork begins with a parent checkpoint.
+            None => manifest.parent.is_some() && manifest.turn == TurnNo(1),
+        }
     }
 }
 

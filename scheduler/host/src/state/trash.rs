@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::fs::statvfs;
 use tokio::sync::watch;
 
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::state::sandbox_disk::Disk;
 
 /// The time between two looks at the free space during a long deletion.
@@ -99,7 +99,7 @@ impl Trash {
 /// Fails if anything else is mounted in it.
 pub fn remove_tree(path: &Path) -> Result<()> {
     Disk::new(path).discard();
-    tidepool_fs::restore::remove_tree(path).map_err(|e| HostError::failed(chain(&e)))
+    tidepool_fs::restore::remove_tree(path).map_err(HostError::caused_by)
 }
 
 #[cfg(test)]

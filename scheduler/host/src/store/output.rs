@@ -23,7 +23,7 @@ use tidepool_proto::turn::{
 use tidepool_proto::{ChunkName, DomainKey, MAX_CHUNK_LEN};
 use tokio::sync::mpsc;
 
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::store::transfer::{Store, Upload};
 
 /// Output bytes in one event of a replay.
@@ -204,7 +204,7 @@ impl OutputSpool {
 fn offer_chunk(key: &DomainKey, sink: &mut impl ChunkSink, chunk: &[u8]) -> Result<ChunkName> {
     let name = key.name(chunk);
     let offered = sink.chunk(name, chunk, &[]);
-    offered.map_err(|e| HostError::failed(format!("journaling output: {}", chain(&e))))?;
+    offered.map_err(|e| HostError::caused_by(e).context("journaling output"))?;
     Ok(name)
 }
 

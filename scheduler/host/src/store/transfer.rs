@@ -40,7 +40,7 @@ pub(crate) const PIN_AGAIN: usize = 3;
 
 impl From<tidepool_store_client::ClientError> for HostError {
     fn from(e: tidepool_store_client::ClientError) -> Self {
-        HostError::new(e.kind(), format!("store: {}", chain(&e)))
+        HostError::new(e.kind(), format!("store: {}", chain(&e))).with_source(e)
     }
 }
 

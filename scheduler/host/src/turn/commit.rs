@@ -63,7 +63,7 @@ impl NewTurn<'_> {
             base: self.previous.map(|(id, _)| *id),
         };
         commit_turn(host, &sandbox.record, commit, &uploaded.names).await?;
-        sandbox.metrics.count_turn(record.verdict, &record.stats);
+        sandbox.metrics().count_turn(record.verdict, &record.stats);
         if record.evidence.lacks_processes().is_some() {
             METRICS.turns_without_processes.inc();
         }

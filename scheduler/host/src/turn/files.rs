@@ -20,7 +20,7 @@ use tidepool_scheduler_core::diff::printable;
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::context::HostContext;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{RunningSandbox, Sandbox};
 use crate::store::transfer::Upload;
@@ -98,7 +98,7 @@ impl CaptureContext<'_> {
             rules: if self.command.is_files_only {
                 IgnoreRules::default()
             } else {
-                self.sandbox.rules.clone()
+                self.sandbox.rules().clone()
             },
         };
         let (effects, mut sink) = (effects.clone(), self.upload.sink());
@@ -219,7 +219,7 @@ pub(crate) fn read_upper(
             tracing::debug!(path, "a file changed while it was read");
             Ok(None)
         }
-        Err(e) => Err(HostError::failed(format!("capturing files: {}", chain(&e)))),
+        Err(e) => Err(HostError::caused_by(e).context("capturing files")),
     }
 }
 

@@ -120,7 +120,7 @@ impl CaptureContext<'_> {
         if let Some(dir) = dump_dir {
             // An answer that has waited too long passes even during a capture. A dump must not
             // hold an agent with half an answer.
-            if self.sandbox.order.is_answer_passing() {
+            if self.sandbox.order().is_answer_passing() {
                 let text = "an agent is in the middle of an answer; try again";
                 return Err(HostError::new(ErrorKind::Unavailable, text));
             }

@@ -19,14 +19,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_inspector::FileEffects;
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::TurnInfo;
 use tidepool_proto::turn::ExecResult;
-use tidepool_proto::{ErrorKind, TurnNo};
 
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
-use crate::error::{HostError, Result};
+use crate::error::Result;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
@@ -53,14 +53,14 @@ impl Sandbox {
         let ended = self.try_end_turn(host, state, command, boundary).await;
         if let Err(e) = &ended {
             tracing::warn!(sandbox = %self.record.name, error = %e, "cannot commit a turn");
-            self.metrics.count_failed_turn();
+            self.metrics().count_failed_turn();
             state.forget_observations();
         }
         self.set_capture_error(ended.as_ref().err().map(|e| e.message.clone()));
         if let Ok(turn) = &ended {
             self.set_lacks_processes(turn.evidence.lacks_processes().map(String::from));
         }
-        self.publish(state, self.info().state);
+        self.publish(state);
         ended.map_err(|e| self.explain_failure(state, e))
     }
 
@@ -79,10 +79,7 @@ impl Sandbox {
         let number = TurnNo(state.turn.0 + 1);
         let previous = state.previous.as_ref();
         let Some(running) = state.running.as_mut() else {
-            return Err(HostError::new(
-                ErrorKind::Unavailable,
-                "the sandbox does not run here",
-            ));
+            return Err(self.describe_absence());
         };
 
         let unseen_from = running.find_unseen_answer(host).await?;
@@ -142,7 +139,7 @@ impl Sandbox {
     pub(crate) fn begin_upload(&self, host: &HostContext, priority: &Priority) -> Upload {
         // Without store addresses, the store runs in this process and fills this host's disk.
         let is_embedded = host.config.store.is_empty();
-        let share = is_embedded.then(|| host.disk_space.begin_turn(&self.taken_disk_space));
+        let share = is_embedded.then(|| host.disk_space.begin_turn(self.taken_disk_space()));
         host.store.upload(share, priority.clone())
     }
 

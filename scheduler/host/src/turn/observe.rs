@@ -11,7 +11,7 @@ use tidepool_scheduler_core::capture_policy::{
 };
 
 use crate::context::HostContext;
-use crate::error::{HostError, Result, chain};
+use crate::error::{HostError, Result};
 use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox};
 
@@ -25,7 +25,7 @@ pub(crate) async fn observe_turn(
     let (init_pid, baseline) = (running.init_pid, running.baseline.clone());
     tokio::task::spawn_blocking(move || {
         let observation = observe(&inspector, slot, init_pid, &baseline);
-        observation.map_err(|e| HostError::failed(chain(&e)))
+        observation.map_err(HostError::caused_by)
     })
     .await?
 }
@@ -38,9 +38,7 @@ pub(crate) async fn take_file_effects(
     let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
     tokio::task::spawn_blocking(move || {
         let effects = inspector.take(slot);
-        effects
-            .map(|e| e.files)
-            .map_err(|e| HostError::failed(chain(&e)))
+        effects.map(|e| e.files).map_err(HostError::caused_by)
     })
     .await?
 }
@@ -62,7 +60,7 @@ pub(crate) async fn is_quiet_since(
     tokio::task::spawn_blocking(move || {
         let activity = inspector
             .activity_since(slot, &mark, &tasks)
-            .map_err(|e| HostError::failed(chain(&e)))?;
+            .map_err(HostError::caused_by)?;
         let ran = activity.ran.iter().any(|r| r.task.tgid != init_pid);
         Ok(!ran && !activity.dirtied && !activity.process_events)
     })

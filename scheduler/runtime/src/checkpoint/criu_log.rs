@@ -3,11 +3,44 @@
 //! CRIU reports errors in lines like `(00.012345) Error (criu/files.c:123): ...`. The first is the
 //! cause, the others are its consequences. Frequent errors get a sentence that users understand.
 
+use std::path::{Path, PathBuf};
+
 /// The reason why CRIU failed, and the end of its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CriuFailure {
     pub(super) reason: String,
     pub(super) log: String,
+}
+
+/// A cause of a failed dump that can be removed before another try.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum DumpObstacle {
+    /// A signal reached a process just before CRIU could block it.
+    Signal,
+    /// A process holds a descriptor of `/dev/tty`.
+    DevTty,
+    /// A user's file has the name that CRIU wants for a link to the deleted file at this path.
+    LinkNameTaken(PathBuf),
+}
+
+/// Finds the obstacle in the log of a dump. Without a log, CRIU has not run.
+pub(super) fn read_obstacle(log: &Path) -> Option<DumpObstacle> {
+    find_obstacle(&String::from_utf8_lossy(&std::fs::read(log).ok()?))
+}
+
+fn find_obstacle(log: &str) -> Option<DumpObstacle> {
+    log.lines().filter_map(parse_error).find_map(|error| {
+        // This comes first, because a path may hold the words of the other errors.
+        if let Some((_, rest)) = error.split_once("Can't link remap to ") {
+            let path = rest.strip_suffix(": File exists")?;
+            Some(DumpObstacle::LinkNameTaken(path.into()))
+        } else if error.contains("task interruption") {
+            Some(DumpObstacle::Signal)
+        } else {
+            let is_dev_tty = error.contains("ctty inheritance detected");
+            is_dev_tty.then_some(DumpObstacle::DevTty)
+        }
+    })
 }
 
 /// Parts of an error that must all occur, and its explanation. The first match counts.
@@ -211,6 +244,24 @@ pub(super) fn explain(log: &[u8], runc_error: &str) -> CriuFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn obstacle_comes_from_errors_and_not_from_names_of_processes_or_files() {
+        let failed = |error: &str| {
+            find_obstacle(&format!(
+                "(00.1) Dumping task (pid: 7 comm: task interruption)\n\
+                 (00.2) Error (criu/files.c:1): {error}\n"
+            ))
+        };
+        assert_eq!(failed("Dump files (pid: 7) failed with -1"), None);
+        let signal = failed("Unexpected 7 task interruption, aborting");
+        assert_eq!(signal, Some(DumpObstacle::Signal));
+        let tty = failed("tty: ctty inheritance detected sid/pgrp 7");
+        assert_eq!(tty, Some(DumpObstacle::DevTty));
+        let link = failed("Can't link remap to /task interruption: File exists");
+        let path = PathBuf::from("/task interruption");
+        assert_eq!(link, Some(DumpObstacle::LinkNameTaken(path)));
+    }
 
     #[test]
     fn first_error_is_explained_with_its_process() {

@@ -17,9 +17,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::time::{Duration, Instant};
 
-/// CRIU's words for such a descriptor.
-pub(super) const REFUSED: &str = "ctty inheritance detected";
-
 /// The major and minor device number of `/dev/tty`.
 const DEV_TTY: (u32, u32) = (5, 0);
 /// Limit of the time for all descriptors, of which a sandbox may have millions.

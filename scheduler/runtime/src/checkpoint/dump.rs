@@ -2,6 +2,7 @@
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::criu_freezer::CriuFreezer;
+use super::criu_log::{DumpObstacle, read_obstacle};
 use super::frozen_sandbox::FrozenSandbox;
 use super::mapped_images::give_images_to;
 use super::survey::Survey;
@@ -39,8 +40,6 @@ pub(crate) async fn undo_interrupted_dump(
 
 /// CRIU's work directory in the bundle. It also has the note of sockets that are renamed.
 const WORK_DIR: &str = "dump";
-/// CRIU's words for a signal that reached a process just before CRIU could block it.
-const INTERRUPTED: &str = "task interruption";
 /// Limit of retries after a signal interrupted a dump.
 const MAX_INTERRUPTIONS: usize = 3;
 /// Limit of retries after descriptors of `/dev/tty` were replaced. Processes may open new ones.
@@ -54,26 +53,30 @@ async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
     let (mut interruptions, mut tty_replacements) = (0, 0);
     loop {
         let dumped = run_dump(target).await;
-        let Err(SandboxError::Dump { reason, .. }) = &dumped else {
+        let Err(SandboxError::Dump { .. }) = &dumped else {
             return dumped;
         };
-        if reason.contains(INTERRUPTED) && interruptions < MAX_INTERRUPTIONS {
+        let obstacle = read_obstacle(&target.bundle.join(WORK_DIR).join("dump.log"));
+        if obstacle == Some(DumpObstacle::Signal) && interruptions < MAX_INTERRUPTIONS {
             interruptions += 1;
             tracing::info!("a signal interrupted CRIU, dumping again");
             recreate_dir(&target.images)?;
             freeze_again(target).await?;
             continue;
         }
-        if reason.contains(dev_tty::REFUSED) && tty_replacements < MAX_TTY_REPLACEMENTS {
+        if obstacle == Some(DumpObstacle::DevTty) && tty_replacements < MAX_TTY_REPLACEMENTS {
             tty_replacements += 1;
             tracing::info!("CRIU refused /dev/tty, replacing its descriptors and dumping again");
             recreate_dir(&target.images)?;
             replace_dev_tty(target).await?;
             continue;
         }
+        let Some(DumpObstacle::LinkNameTaken(deleted)) = obstacle else {
+            return dumped;
+        };
         let pids = target.cgroups.list_processes(&target.record.cgroup)?;
         let root = &target.record.layers.merged;
-        let conflicts = names_aside::find_conflicts(reason, root, &pids)?;
+        let conflicts = names_aside::find_conflicts(&deleted, root, &pids)?;
         if conflicts.is_empty() {
             return dumped;
         }

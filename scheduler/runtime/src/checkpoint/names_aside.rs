@@ -30,14 +30,11 @@ struct MovedName {
     aside: PathBuf,
 }
 
-/// Finds the user's files that made a dump fail.
+/// Finds the user's files that are in the way of CRIU's link to the deleted file `lost`.
 ///
-/// The answer is empty if the dump failed for another reason, or if a process holds such a file:
-/// the images would name the file as it is called during the dump.
-pub(super) fn find_conflicts(failure: &str, root: &Path, pids: &[i32]) -> Result<Vec<PathBuf>> {
-    let Some(lost) = parse_unlinked_path(failure) else {
-        return Ok(Vec::new());
-    };
+/// The answer is empty if a process holds such a file: the images would name the file as it is
+/// called during the dump.
+pub(super) fn find_conflicts(lost: &Path, root: &Path, pids: &[i32]) -> Result<Vec<PathBuf>> {
     let lost = root.join(lost.strip_prefix("/").unwrap_or(lost));
     // CRIU goes up until it finds a directory that still exists.
     let Some(dir) = lost.ancestors().skip(1).find(|dir| dir.is_dir()) else {
@@ -56,13 +53,6 @@ pub(super) fn find_conflicts(failure: &str, root: &Path, pids: &[i32]) -> Result
         conflicts.clear();
     }
     Ok(conflicts)
-}
-
-/// Reads the path of the file without a name from CRIU's error.
-fn parse_unlinked_path(failure: &str) -> Option<&Path> {
-    let (_, rest) = failure.split_once("Can't link remap to ")?;
-    let (path, _) = rest.split_once(": File exists")?;
-    Some(Path::new(path))
 }
 
 fn is_held(path: &Path, root: &Path, pids: &[i32]) -> bool {
@@ -147,13 +137,7 @@ async fn rename(from: &Path, to: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    const FAILURE: &str = "CRIU: Can't link remap to /tmp/gone/one: File exists";
-
-    #[test]
-    fn failure_of_another_kind_has_no_conflicts() {
-        let conflicts = find_conflicts("CRIU: Something new", Path::new("/"), &[]);
-        assert!(conflicts.expect("nothing to read").is_empty());
-    }
+    const DELETED: &str = "/tmp/gone/one";
 
     #[tokio::test]
     async fn conflicting_names_are_moved_aside_and_back() {
@@ -163,12 +147,12 @@ mod tests {
         fs::create_dir_all(root.join("tmp")).expect("made");
         fs::create_dir(&bundle).expect("made");
         fs::write(&mine, "mine").expect("made");
-        let conflicts = find_conflicts(FAILURE, &root, &[]).expect("read");
+        let conflicts = find_conflicts(Path::new(DELETED), &root, &[]).expect("read");
         assert_eq!(conflicts, std::slice::from_ref(&mine));
         move_names_aside(&bundle, conflicts).await.expect("moved");
         assert!(!mine.exists());
         assert!(
-            find_conflicts(FAILURE, &root, &[])
+            find_conflicts(Path::new(DELETED), &root, &[])
                 .expect("read")
                 .is_empty()
         );

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
-use tidepool_proto::{ErrorKind, TurnNo};
+use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::{
     ErrorKind as InitErrorKind, ExitStatus as JobStatus, InitClient, Job, JobControl, JobEvent,
     SandboxError, SignalScope,
@@ -72,15 +72,17 @@ pub(crate) async fn run_exec(
     let digest_key = (host.store.key).derive("tidepool v1 exec request", &sandbox.id.0);
     let exec = Exec {
         digest: RequestDigest(job_request(&request).digest(&digest_key)),
-        sandbox,
-        host,
+        sandbox: sandbox.clone(),
+        host: host.clone(),
         request,
         tx: tx.clone(),
     };
     let done = tokio::spawn(exec.run()).await;
     let last = match done.map_err(HostError::from).and_then(|done| done) {
         Ok(last) => last,
-        Err(e) => ExecEvent::Error { error: e.to_api() },
+        Err(e) => ExecEvent::Error {
+            error: host.locator().explain_error(&sandbox, e).await.to_api(),
+        },
     };
     let _ = tx.send(last).await;
 }
@@ -133,7 +135,7 @@ impl Exec {
     /// Locks the sandbox's state, so that the command does not begin within a capture.
     async fn lock_to_start(&self) -> Result<MutexGuard<'_, TurnState>> {
         loop {
-            let mut state = self.sandbox.turn_state.lock().await;
+            let mut state = self.sandbox.lock_turn_state().await;
             let Some(membership) = self.host.membership.as_ref().filter(|m| !m.has_lease()) else {
                 handle_death(&self.host, &self.sandbox, &mut state).await;
                 return Ok(state);
@@ -142,7 +144,8 @@ impl Exec {
             drop(state);
             let renewed = tokio::time::timeout(LEASE_TIME, membership.wait_for_lease()).await;
             renewed.map_err(|_| {
-                HostError::new(ErrorKind::Unavailable, "this host cannot reach its cluster")
+                let text = "this host cannot reach its cluster";
+                HostError::unavailable(ErrorReason::HostUnavailable, text)
             })?;
         }
     }
@@ -170,7 +173,7 @@ impl Exec {
             ..FinishedCommand::of_work(key.clone(), self.describe())
         };
         let ended = sandbox.end_turn(host, state, command, Some(boundary)).await;
-        sandbox.metrics.count_delay(ended_at.elapsed());
+        sandbox.metrics().count_delay(ended_at.elapsed());
         // After a failed commit, open the job again. Later checkpoints then keep its result for a
         // retry, if this host can dump init.
         if ended.is_err()
@@ -399,7 +402,7 @@ impl Exec {
         let key = &self.request.key;
         loop {
             let mut earlier = {
-                let mut commands = self.sandbox.running_commands.lock();
+                let mut commands = self.sandbox.running_commands().lock();
                 match commands.iter().find(|command| command.key == *key) {
                     Some(other) if other.digest != self.digest => {
                         return Err(used_key(key, "it runs now"));
@@ -457,7 +460,7 @@ impl Exec {
     }
 
     fn update_command(&self, update: impl FnOnce(&mut RunningCommand)) {
-        let mut commands = self.sandbox.running_commands.lock();
+        let mut commands = self.sandbox.running_commands().lock();
         let own = commands.iter_mut().find(|c| c.key == self.request.key);
         if let Some(running) = own {
             update(running);
@@ -507,7 +510,7 @@ struct ShownCommand<'a>(&'a Exec);
 
 impl Drop for ShownCommand<'_> {
     fn drop(&mut self) {
-        let mut commands = self.0.sandbox.running_commands.lock();
+        let mut commands = self.0.sandbox.running_commands().lock();
         commands.retain(|command| command.key != self.0.request.key);
     }
 }

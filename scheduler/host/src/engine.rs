@@ -97,6 +97,9 @@ impl StageState {
 
 impl Engine {
     pub(crate) fn new() -> Self {
+        for stage in Stage::ALL {
+            METRICS.declare_stage(stage.name());
+        }
         let cores = std::thread::available_parallelism().map_or(1, |n| n.get());
         let build = |stage: Stage| StageState {
             queue: StageQueue::new(stage.count_slots(cores)),

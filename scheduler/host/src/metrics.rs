@@ -46,14 +46,34 @@ fn add_metric<M: Metric + Clone>(registry: &mut Registry, name: &str, help: &str
     metric
 }
 
+/// Makes counters that exist from the start, so that a query also sees their first increase.
+fn build_counters(label: &'static str, values: &[&'static str]) -> Family<Labels<1>, Counter> {
+    let counters = Family::<Labels<1>, Counter>::default();
+    for value in values {
+        drop(counters.get_or_create(&[(label, *value)]));
+    }
+    counters
+}
+
 impl Metrics {
+    /// The texts become `docs/reference/metrics.md`.
     fn new() -> Self {
         let mut registry = Registry::with_prefix("tidepool");
         let r = &mut registry;
-        let stages = Family::new_with_constructor(build_histogram as fn() -> Histogram);
+        let verdicts = ["clean", "files", "processes", "full", "failed"];
         Self {
-            turns: add_metric(r, "turns", "Boundaries", Family::default()),
-            answers: add_metric(r, "answers", "Answers to agents", Family::default()),
+            turns: add_metric(
+                r,
+                "turns",
+                "Turns, by the parts of the sandbox that they captured",
+                build_counters("verdict", &verdicts),
+            ),
+            answers: add_metric(
+                r,
+                "answers",
+                "Responses of models to agents. An unprotected one had no checkpoint in time",
+                build_counters("outcome", &["safe", "unprotected", "replayed"]),
+            ),
             turns_without_processes: add_metric(
                 r,
                 "turns_without_processes",
@@ -69,20 +89,48 @@ impl Metrics {
             unrecognized: add_metric(
                 r,
                 "unrecognized_model_requests",
-                "Requests that the model proxy does not know",
+                "Requests that the model proxy does not know. They end no turn",
                 Counter::default(),
             ),
-            sent_bytes: add_metric(r, "sent_bytes", "Sent to the store", Counter::default()),
+            sent_bytes: add_metric(
+                r,
+                "sent_bytes",
+                "Bytes that turns sent to the store",
+                Counter::default(),
+            ),
             full_bytes: add_metric(
                 r,
                 "full_bytes",
-                "Size of full checkpoints",
+                "Bytes that a full checkpoint at every turn would have had",
                 Counter::default(),
             ),
-            exposed: add_metric(r, "exposed_seconds", "Delay of answers", build_histogram()),
-            frozen: add_metric(r, "frozen_seconds", "Freezes", build_histogram()),
-            stages: add_metric(r, "stage_seconds", "Stages of checkpoints", stages),
+            exposed: add_metric(
+                r,
+                "exposed_seconds",
+                "Time for which a result or a model's response waited for its checkpoint",
+                build_histogram(),
+            ),
+            frozen: add_metric(
+                r,
+                "frozen_seconds",
+                "Time for which a checkpoint froze its sandbox",
+                build_histogram(),
+            ),
+            stages: add_metric(
+                r,
+                "stage_seconds",
+                "Time that checkpoints waited for each of their stages, and spent in it",
+                Family::new_with_constructor(build_histogram as fn() -> Histogram),
+            ),
             registry,
+        }
+    }
+
+    /// Makes the histograms of a stage exist before its first use.
+    pub(crate) fn declare_stage(&self, stage: &'static str) {
+        for state in ["queued", "running"] {
+            let labels = [("stage", stage), ("state", state)];
+            drop(self.stages.get_or_create(&labels));
         }
     }
 

@@ -1,0 +1,70 @@
+"""Writes the result of a benchmark into the rows of docs/benchmarks.md that name its fields.
+
+A row of the README that has the same first cell gets the same figures.
+"""
+
+import json
+import runpy
+from pathlib import Path
+from typing import Any
+
+from markdown import ROOT, ManualError
+
+RATIOS = runpy.run_path(str(ROOT / "cluster-tests/checkpoint-bench/figures.py"))["RATIOS"]
+
+
+def format_number(number: float) -> str:
+    return f"{number:,.0f}" if abs(number) >= 100 else f"{number:.3g}"
+
+
+def format_figure(field: str, result: dict[str, Any]) -> str:
+    value = result[field]
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if "_ms" in field:
+        return f"{format_number(value / 1000)} s" if value >= 1000 else f"{format_number(value)} ms"
+    if field.endswith("_bytes"):
+        return f"{format_number(value / 1e6)} MB"
+    return format_number(value) + " MB/s" * field.endswith("_mb_per_s")
+
+
+def fill_row(cells: list[str], result: dict[str, Any]) -> list[str]:
+    label, field = cells[0], cells[-1].strip("`")
+    if field not in RATIOS:
+        return [label, format_figure(field, result), cells[-1]]
+    ours, baseline = RATIOS[field][:: -1 if "speedup" in field else 1]
+    name = cells[2].partition(":")[0]
+    figures = [format_figure(ours, result), f"{name}: {format_figure(baseline, result)}"]
+    return [label, *figures, format_figure(field, result), cells[-1]]
+
+
+def read_rows(page: Path) -> list[tuple[str, list[str]]]:
+    """Returns each line with its cells. A line outside of tables has none."""
+    lines = page.read_text().splitlines()
+    return [(line, line[2:-2].split(" | ") if line.startswith("| ") else []) for line in lines]
+
+
+def replace_rows(page: Path, new: dict[str, list[str]]) -> None:
+    lines = []
+    for line, cells in read_rows(page):
+        if cells and cells[0] in new:
+            figures = new[cells[0]][:-1][: len(cells)]
+            line = f"| {' | '.join(figures + cells[len(figures) :])} |"
+        lines.append(line)
+    page.write_text("\n".join(lines) + "\n")
+
+
+def fill_in_figures(output: str) -> None:
+    try:
+        result = json.loads(output.strip().rpartition("\n")[2])
+    except ValueError as error:
+        raise ManualError(f"the last line of stdin is no JSON: {error}") from error
+    if result.get("scale", 1) != 1:
+        raise ManualError(f"this run has the scale {result['scale']}, and the page needs 1")
+    page = ROOT / "docs/benchmarks.md"
+    rows = [cells for _, cells in read_rows(page) if cells]
+    measured = [cells for cells in rows if result.get(cells[-1].strip("`")) is not None]
+    if not measured:
+        raise ManualError("docs/benchmarks.md has no row for any field of this result")
+    for changed in (page, ROOT / "README.md"):
+        replace_rows(changed, {cells[0]: fill_row(cells, result) for cells in measured})

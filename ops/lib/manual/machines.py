@@ -1,0 +1,125 @@
+"""A host as the package sets it up, but in a temporary directory and without systemd."""
+
+import ctypes
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from markdown import ManualError
+
+CLONE_NEWNET = 0x40000000
+WAIT_S = 180
+
+
+def isolate_network(addresses: list[str]) -> None:
+    """Gives this process and its children a network of their own, with these addresses."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
+        raise ManualError(f"a host needs root: {os.strerror(ctypes.get_errno())}")
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    for address in addresses:
+        subprocess.run(["ip", "address", "add", address, "dev", "lo"], check=True)
+
+
+def wait_until(event: str, has_happened: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not has_happened():
+        if time.monotonic() > deadline:
+            raise ManualError(f"waited {WAIT_S} s in vain until {event}")
+        time.sleep(0.05)
+
+
+class Machine:
+    def __init__(self, binaries: Path, directory: Path) -> None:
+        self.directory = directory
+        self.home = directory / "home"
+        self.state = directory / "state"
+        self.config = directory / "host.toml"
+        self.daemon: subprocess.Popen[bytes] | None = None
+        self.home.mkdir()
+        # A user's variables could lead the commands to a real cluster.
+        self.variables = {n: v for n, v in os.environ.items() if not n.startswith("TIDEPOOL_")}
+        for name in {"TIDEPOOL_CACHE", "TIDEPOOL_CRIU", "TIDEPOOL_RUNC"} & os.environ.keys():
+            self.variables[name] = os.environ[name]
+        self.variables |= {
+            "PATH": f"{binaries}:{os.environ['PATH']}",
+            "TIDEPOOL_HOST_NAME": directory.name,
+            "TIDEPOOL_SOCKET": str(directory / "host.sock"),
+            "TIDEPOOL_STATE_DIR": str(self.state),
+        }
+
+    def start(self) -> None:
+        with (self.directory / "log").open("ab") as log:
+            argv = ["tidepool-host", "--config", str(self.config)]
+            # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
+            daemon = self.daemon = subprocess.Popen(
+                argv, env=self.variables, stdout=log, stderr=log, start_new_session=True
+            )
+        wait_until("the host responds", lambda: daemon.poll() is not None or self.responds())
+        if daemon.poll() is not None:
+            raise ManualError(f"the daemon ended: {(self.directory / 'log').read_text()}")
+
+    def stop(self) -> None:
+        if self.daemon:
+            self.daemon.terminate()
+            self.daemon.wait()
+            self.daemon = None
+
+    def responds(self) -> bool:
+        return self.try_command("tidepool status").returncode == 0
+
+    def try_command(self, command: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            ["bash", "-eo", "pipefail", "-c", command],
+            cwd=self.home,
+            env=self.variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+        )
+
+    def run(self, command: str) -> str:
+        """Runs a command of the manual, and returns its output. Checks a `# prints: TEXT`."""
+        if service := re.match(r"systemctl (start|stop|restart) tidepool-host\b", command):
+            if service[1] != "start":
+                self.stop()
+            if service[1] != "stop":
+                self.start()
+            return ""
+        local = command.replace("/etc/tidepool/host.toml", str(self.config))
+        done = self.try_command(local.replace("/var/lib/tidepool", str(self.state)))
+        expected = re.search(r"# prints: (.*)", command)
+        if done.returncode != 0 or (expected and expected[1] not in done.stdout):
+            output = done.stdout + done.stderr
+            raise ManualError(f"{command}\nended with {done.returncode}, and printed:\n{output}")
+        return done.stdout
+
+    def remove_sandboxes(self) -> None:
+        if not self.daemon:
+            self.start()
+        for sandbox in json.loads(self.run("tidepool sandbox list --json")):
+            self.run(f"tidepool sandbox rm --forget {sandbox['id']}")
+
+
+@contextmanager
+def start_machine(binaries: Path, config: str = "") -> Iterator[Machine]:
+    """Yields a running host. The caller removes its sandboxes."""
+    machine = Machine(binaries, Path(tempfile.mkdtemp(prefix="tp-manual-", dir="/var/tmp")))
+    try:
+        machine.config.write_text(config)
+        machine.start()
+        yield machine
+    finally:
+        machine.stop()
+        table = Path("/proc/self/mountinfo").read_text().splitlines()
+        for mount in reversed([line.split()[4] for line in table]):
+            if Path(mount).is_relative_to(machine.directory):
+                subprocess.run(["umount", "--lazy", mount], stderr=subprocess.DEVNULL)
+        shutil.rmtree(machine.directory)

@@ -1,4 +1,4 @@
-"""Draws the figures of docs/agents.md. Needs matplotlib.
+"""Draws the figures of docs/benchmarks.md. Needs matplotlib.
 
 ops/bench turns recovery --json | python3 docs/images/plot.py docs/images/recovery.svg
 ops/bench turns simulate --json | python3 docs/images/plot.py docs/images/density.svg

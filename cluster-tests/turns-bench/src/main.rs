@@ -1,8 +1,8 @@
 //! `tidepool-turns-bench`: the cost of checkpoints for agents inside sandboxes, and their benefit.
 //!
 //! [`overhead`], [`recovery`] and [`density`] each make [`run`]s of agents on a real daemon.
-//! [`parallel`] times a sampler. [`simulation`] runs the engine's queue alone. `docs/agents.md` has
-//! the results.
+//! [`parallel`] times a sampler. [`simulation`] runs the engine's queue alone. The results are in
+//! `docs/benchmarks.md`.
 
 mod density;
 mod overhead;

@@ -119,14 +119,6 @@ class Failover:
                 raise Failure("the store does not get a copy on each host")
             time.sleep(0.2)
 
-    def wait_for_images(self):
-        """Each host fetches new images by itself, so that a failover does not have to."""
-        until = time.monotonic() + 120
-        while not all(any(host.state.glob("fs/images/*/rootfs")) for host in self.hosts):
-            if time.monotonic() > until:
-                raise Failure("not every host fetches the image")
-            time.sleep(0.2)
-
     def run_turn(self, client, task, turn, directory):
         stdin = directory / turn["stdin"] if turn.get("stdin") else None
         flags = ["-i"] if stdin else ["-w", task["workdir"]]
@@ -140,7 +132,6 @@ class Failover:
         client = self.hosts[0]
         client.call_json("image", "import", "tasks", self.args.base, timeout=900)
         self.wait_for_replicas()
-        self.wait_for_images()
         # The agent's client knows all hosts; the first that answers is asked.
         client = copy.copy(client)
         client.env = {**client.env, "TIDEPOOL_HOSTS": ",".join(str(host.socket) for host in self.hosts)}

@@ -3,7 +3,7 @@
 //! Captures write to a [`ChunkSink`], and restores read from a [`ChunkSource`]. A blob is an
 //! encoded value, such as a node or recipe, that is stored in one or more chunks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use tidepool_proto::recipe::{BlobRef, MAX_BLOB_LEN, Recipe};
 use tidepool_proto::tree::{Content, Kind, MAX_NODE_LEN, TreeNode};
@@ -102,6 +102,41 @@ pub struct NullSink;
 impl ChunkSink for NullSink {
     fn chunk(&mut self, _: ChunkName, _: &[u8], _: &[ChunkName]) -> Result<(), SinkError> {
         Ok(())
+    }
+}
+
+/// Chunks that were fetched with one request, as a source for code that reads them one by one.
+pub(crate) struct LoadedChunks(HashMap<ChunkName, Vec<u8>>);
+
+impl LoadedChunks {
+    pub(crate) fn load(
+        source: &mut dyn ChunkSource,
+        mut names: Vec<ChunkName>,
+    ) -> Result<Self, SourceError> {
+        let mut seen = HashSet::with_capacity(names.len());
+        names.retain(|name| seen.insert(*name));
+        let Some(first) = names.first() else {
+            return Ok(Self(HashMap::new()));
+        };
+        let chunks = source.get(&names)?;
+        if chunks.len() != names.len() {
+            return Err(wrong_count(*first));
+        }
+        Ok(Self(names.into_iter().zip(chunks).collect()))
+    }
+
+    pub(crate) fn find(&self, name: &ChunkName) -> Option<&[u8]> {
+        self.0.get(name).map(Vec::as_slice)
+    }
+}
+
+impl ChunkSource for LoadedChunks {
+    fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
+        let copy = |name: &ChunkName| {
+            let plain = self.0.get(name).cloned();
+            plain.ok_or(SourceError::Missing { name: *name })
+        };
+        names.iter().map(copy).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 //! The modules from top to bottom:
 //!
 //! - [`images`] imports directories, tars and OCI layouts as images;
+//! - [`erofs`] writes the tree of an image as a file system that the kernel mounts;
 //! - [`restore`] makes a directory from a tree and verifies it, or changes some of its entries;
 //! - [`dump`] captures a directory of CRIU image files;
 //! - [`capture`] reads a directory, whole or only its dirty inodes, into chunks;
@@ -66,6 +67,7 @@ mod chunk_spool;
 mod chunks;
 mod dir_stack;
 pub mod dump;
+pub mod erofs;
 mod file_parts;
 mod ignorable_changes;
 pub mod images;

@@ -2,6 +2,7 @@
 //! root.
 
 mod common;
+mod erofs;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

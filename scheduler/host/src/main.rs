@@ -12,14 +12,17 @@ use tidepool_host::daemon::startup::start_daemon;
 use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::error::Result;
 use tidepool_host::membership::lease_guard;
+use tidepool_host::state::image_hook;
 use tidepool_startup::{config_file, manuals, service_manager};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next().is_some_and(|a| a == lease_guard::ARGUMENT) {
-        return lease_guard::run(arguments);
+    match arguments.next() {
+        Some(first) if first == lease_guard::ARGUMENT => return lease_guard::run(arguments),
+        Some(first) if first == image_hook::ARGUMENT => return image_hook::run(),
+        _ => {}
     }
     // SAFETY: no other thread has been started.
     unsafe { service_manager::take_socket() };

@@ -294,8 +294,11 @@ fn is_plain_path(path: &Path) -> bool {
 /// The directories that make a sandbox's root. `upper` and `work` must be on one filesystem.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layers {
-    /// Read-only layers, the topmost first.
+    /// Read-only layers, the topmost first. Each is a directory, or a block device with an EROFS.
     pub lower: Vec<PathBuf>,
+    /// Directories with the contents of lower files that have only metadata, in search order.
+    #[serde(default)]
+    pub contents: Vec<PathBuf>,
     /// The sandbox's own changes.
     pub upper: PathBuf,
     /// The scratch space of overlayfs.
@@ -310,10 +313,11 @@ impl Layers {
         if self.lower.is_empty() || self.lower.len() > MAX_LOWER {
             return invalid(format!("a sandbox needs 1 to {MAX_LOWER} lower layers"));
         }
-        for path in self
-            .lower
-            .iter()
-            .chain([&self.upper, &self.work, &self.merged])
+        for path in
+            self.lower
+                .iter()
+                .chain(&self.contents)
+                .chain([&self.upper, &self.work, &self.merged])
         {
             let text = path.as_os_str().as_encoded_bytes();
             if !is_plain_path(path) || text.iter().any(|b| b":,\\\n\"".contains(b)) {
@@ -421,6 +425,7 @@ mod tests {
     fn layer_path_with_special_characters_is_refused() {
         let layers = |upper: &str| Layers {
             lower: vec!["/l".into()],
+            contents: Vec::new(),
             upper: upper.into(),
             work: "/w".into(),
             merged: "/m".into(),

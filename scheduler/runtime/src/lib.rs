@@ -29,6 +29,7 @@
 //! let runtime = Runtime::new(config).await?;
 //! let layers = Layers {
 //!     lower: vec!["/srv/debian".into()],
+//!     contents: Vec::new(),
 //!     upper: "/srv/box/upper".into(),
 //!     work: "/srv/box/work".into(),
 //!     merged: "/srv/box/merged".into(),

@@ -173,6 +173,7 @@ mod tests {
         let name = SandboxName::new("box").expect("a name");
         let layers = Layers {
             lower: vec!["/l".into()],
+            contents: Vec::new(),
             upper: "/u".into(),
             work: "/w".into(),
             merged: "/m".into(),

@@ -319,6 +319,7 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
     let name = unique("missing");
     let layers = Layers {
         lower: vec!["/nowhere/at/all".into()],
+        contents: Vec::new(),
         ..host.layers(&name)
     };
     assert!(

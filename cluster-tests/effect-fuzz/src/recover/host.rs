@@ -81,11 +81,9 @@ impl Host {
 
     fn locate_sandbox(&self, info: &SandboxInfo) -> Result<Running> {
         let id = info.id.to_string();
-        let images = self.daemon.state().join("fs/images");
-        let image = fs::read_dir(images)?.flatten().next();
         Ok(Running {
             name: info.name.clone(),
-            lower: image.context("no unpacked image")?.path().join("rootfs"),
+            lower: tidepool_cluster_tests::rootfs().to_owned(),
             upper: self.daemon.upper_dir(&id),
             init: find_init(&id).context("the sandbox has no first process")?,
             id,

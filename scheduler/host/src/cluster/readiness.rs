@@ -3,10 +3,12 @@
 //! A failover must not wait for what could be done before: finding out which store nodes live, and
 //! fetching images.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::ImageForm;
 use crate::error::Result;
 use crate::host::Host;
 use crate::membership::Membership;
@@ -16,6 +18,8 @@ use crate::progress::Reporter;
 /// store leader before the failover of that machine's sandboxes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const IMAGE_INTERVAL: Duration = Duration::from_secs(2);
+/// This host may not know the sandboxes of these images yet.
+const NEWEST_IMAGES: usize = 4;
 
 /// Asks all store nodes for a sign of life as long as the daemon lives.
 pub(crate) async fn probe_store(host: Arc<Host>, membership: Arc<Membership>) {
@@ -27,32 +31,30 @@ pub(crate) async fn probe_store(host: Arc<Host>, membership: Arc<Membership>) {
     }
 }
 
-/// Fetches new images as long as the daemon lives.
+/// Fetches the images that a failover is likely to need, as long as the daemon lives. A host that
+/// starts sandboxes before their image has arrived fetches none.
 pub(crate) async fn fetch_images(host: Arc<Host>) {
-    loop {
+    while host.images.local.form() != ImageForm::Lazy {
         tokio::time::sleep(IMAGE_INTERVAL).await;
-        if let Err(e) = fetch_missing_images(&host).await {
+        if let Err(e) = fetch_likely_images(&host).await {
             tracing::debug!(error = %e, "cannot fetch an image in advance");
         }
     }
 }
 
-async fn fetch_missing_images(host: &Host) -> Result<()> {
-    let images = host.images.list_images().await?;
-    let images = images
-        .iter()
-        .filter(|image| image.domain == host.store.domain);
-    // An image that was replaced may still be in use.
+async fn fetch_likely_images(host: &Host) -> Result<()> {
+    let mut images = host.images.list_images().await?;
+    images.retain(|image| image.domain == host.store.domain);
+    images.sort_by_key(|image| Reverse(image.created_ms));
+    let newest = images.iter().take(NEWEST_IMAGES).map(|image| image.tree);
     let in_use = host.sandboxes.list();
     let in_use = in_use.iter().map(|sandbox| sandbox.record.image);
-    let images: BTreeSet<_> = images.map(|image| image.tree).chain(in_use).collect();
-    for image in images {
+    for image in BTreeSet::from_iter(newest.chain(in_use)) {
         // Sandboxes that run here need the space more.
         if !host.disk_space.is_plentiful()? {
             break;
         }
-        let report = Reporter::silent();
-        host.images.ensure_image_unpacked(image, &report).await?;
+        host.images.local.open(image, &Reporter::silent()).await?;
     }
     Ok(())
 }

@@ -110,6 +110,7 @@ fn make_layers(root: &Path) -> Result<Layers> {
     }
     Ok(Layers {
         lower: vec![lower],
+        contents: Vec::new(),
         upper,
         work,
         merged,

@@ -7,6 +7,7 @@ use tidepool_inspector::Inspector;
 use tidepool_runtime::ProcessorShares;
 use tidepool_store_client::Client;
 
+use super::images::keep_evicting_images;
 use crate::host::Host;
 use crate::state::free_space::DiskSpace;
 use crate::state::freed_memory::return_freed_memory;
@@ -26,6 +27,7 @@ pub(super) fn start_chores(host: &Arc<Host>, operator: Option<Client>) {
         tokio::spawn(keep_collecting_garbage(operator, host.disk_space.clone()));
     }
     tokio::spawn(keep_sharing_disk_space(host.clone()));
+    tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(return_freed_memory());
     // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
     let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());

@@ -3,6 +3,7 @@
 pub mod check;
 mod chores;
 mod compat;
+mod images;
 pub mod startup;
 pub mod stop;
 mod store_connection;

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::Daemon;
 use super::chores::start_chores;
 use super::compat::{read_compat, read_xsave_bytes};
+use super::images::{open_images, resume_images};
 use super::store_connection::StoreConnection;
 use super::upgrade::upgrade_state;
 use crate::cluster::founding::claim_lone_sandboxes;
@@ -43,7 +44,6 @@ use crate::state::limits::{Limits, Machine};
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
-use crate::store::images::Images;
 use crate::store::transfer::Store;
 
 /// Pages of process images that are remembered to find equal ones: 1 GiB worth.
@@ -80,7 +80,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
 
     let (deaths, reported_deaths) = unbounded_channel();
     let host = Arc::new(Host::new(Arc::new(context), membership, deaths));
-    host.images.sweep_images(&host.trash)?;
+    tokio::spawn(resume_images(host.clone()));
     take_over_sandboxes(&host).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
     start_chores(&host, store.operator.clone());
@@ -124,15 +124,16 @@ async fn build_context(
         engine: engine.clone(),
         unsealed: Arc::default(),
     };
+    let trash = Trash::open(state.trash())?;
     Ok(HostContext {
         inspector: load_inspector(&config, warnings)?,
         compat: read_compat(runtime.capabilities())?,
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
-        images: Images::new(store.clone(), state.images()),
+        images: open_images(&config, &state, &store, &trash)?,
         models,
         pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
-        trash: Trash::open(state.trash())?,
+        trash,
         lease: None,
         store,
         engine,

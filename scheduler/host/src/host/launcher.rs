@@ -12,7 +12,7 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{Epoch, ErrorReason, SandboxId};
-use tidepool_runtime::{Created, Layers, SandboxSpec};
+use tidepool_runtime::{Created, SandboxSpec};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -28,6 +28,7 @@ use crate::sandbox::restore_plan::offer_files_only;
 use crate::sandbox::staging::{StagedCheckpoint, StagedImages};
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
+use crate::store::local_images::MountableLayers;
 use crate::turn::interval::begin_checkpoints;
 
 pub(crate) struct Launcher {
@@ -185,26 +186,24 @@ impl Launcher {
     }
 
     /// Fetches the sandbox's image and makes the directories of its overlay.
-    async fn prepare_layers(&self, sandbox: &Sandbox, report: &Reporter) -> Result<Layers> {
+    async fn prepare_layers(
+        &self,
+        sandbox: &Sandbox,
+        report: &Reporter,
+    ) -> Result<MountableLayers> {
         if self.is_closed() {
             let text = "this host is shutting down; repeat the request later";
             return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
         let (context, record, dir) = (&self.context, &sandbox.record, &sandbox.dir);
-        let image = context.images.ensure_image_unpacked(record.image, report);
-        let image = image.await?;
+        let image = context.images.local.open(record.image, report).await?;
         // In a restore, the disk exists already.
         let limit = record.spec.disk_bytes.unwrap_or(context.limits.disk_bytes);
         create_disk(dir, limit).await?;
         for path in [dir.upper(), dir.work(), dir.merged()] {
             std::fs::create_dir_all(&path).context(format!("making {}", path.display()))?;
         }
-        Ok(Layers {
-            lower: vec![image],
-            upper: dir.upper(),
-            work: dir.work(),
-            merged: dir.merged(),
-        })
+        Ok(image.stack(dir.upper(), dir.work(), dir.merged()))
     }
 
     /// Builds the record of a new copy. Limits that `spec` lacks get this host's defaults.

@@ -108,9 +108,7 @@ impl HostContext {
             }
             (images, _) => (images, 0),
         };
-        self.images
-            .ensure_image_unpacked(manifest.image, report)
-            .await?;
+        self.images.local.open(manifest.image, report).await?;
         Ok(StagedCheckpoint {
             files,
             images,

@@ -1,5 +1,5 @@
-//! Loop devices, which make a block device of a file. `sandbox_disk.rs` mounts its disks through
-//! them.
+//! Loop devices, which make a block device of a file. The disks of sandboxes and their images are
+//! mounted through them.
 
 use std::fs::File;
 use std::io;
@@ -32,21 +32,31 @@ struct LoopConfig {
 const _: () = assert!(size_of::<LoopConfig>() == 304);
 
 /// A loop device that lasts until this is dropped and its file system is unmounted.
-pub(super) struct LoopDevice {
-    pub(super) path: PathBuf,
+pub(crate) struct LoopDevice {
+    pub(crate) path: PathBuf,
     _open: File,
 }
 
 impl LoopDevice {
     /// Makes a device of `file`, which must be open for writing.
     pub(super) fn attach(file: &File) -> io::Result<Self> {
+        Self::configure(file, AUTOCLEAR | DIRECT_IO)
+    }
+
+    /// Makes a read-only device of an image. It reads through the page cache, since direct reads
+    /// would first wait until a new image is on the disk.
+    pub(crate) fn attach_image(path: &Path) -> io::Result<Self> {
+        Self::configure(&File::open(path)?, AUTOCLEAR)
+    }
+
+    fn configure(file: &File, flags: u32) -> io::Result<Self> {
         let control = open_device(Path::new("/dev/loop-control"))?;
         let mut config = LoopConfig {
             file: file.as_raw_fd().unsigned_abs(),
             block_size: 0,
             info: [0; 6],
             key_size: 0,
-            flags: AUTOCLEAR | DIRECT_IO,
+            flags,
             names: [0; 160],
             more: [0; 10],
         };

@@ -1,9 +1,4 @@
-//! Images: imported into the store once, and unpacked on each host once, as the lower layer of its
-//! sandboxes. The API imports and lists them; each start of a sandbox calls
-//! [`Images::ensure_image_unpacked`].
-//!
-//! An unpacked image is a directory named after its tree. It gets that name when it is complete,
-//! and never changes afterwards.
+//! Images in the store. The API imports and lists them; `local_images.rs` brings them to this host.
 
 use std::path::PathBuf;
 
@@ -19,12 +14,8 @@ use crate::engine::Priority;
 use crate::error::{Context, HostError, Result, chain};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
-use crate::state::trash::Trash;
+use crate::store::local_images::LocalImages;
 use crate::store::transfer::{PIN_AGAIN, Store, Upload, Uploaded};
-
-/// The names of unfinished images on this host begin with one of these.
-const IMPORT_PREFIX: &str = "import-";
-const FETCH_PREFIX: &str = "fetch-";
 
 /// Begins the names of images that hosts keep for themselves. No user's image can have such a name.
 pub(crate) const HIDDEN_PREFIX: &str = ".";
@@ -66,20 +57,20 @@ fn check_import_request(request: &ImportImage) -> Result<()> {
     Ok(())
 }
 
-/// The images of the store, and their unpacked copies on this host.
+/// The images of the store, and their copies on this host.
 pub struct Images {
     store: Store,
-    dir: PathBuf,
-    /// Held while an image is unpacked.
-    unpacking: tokio::sync::Mutex<()>,
+    pub(crate) local: LocalImages,
+    /// Held during an import.
+    importing: tokio::sync::Mutex<()>,
 }
 
 impl Images {
-    pub(crate) fn new(store: Store, dir: PathBuf) -> Self {
+    pub(crate) fn new(store: Store, local: LocalImages) -> Self {
         Self {
             store,
-            dir,
-            unpacking: tokio::sync::Mutex::default(),
+            local,
+            importing: tokio::sync::Mutex::default(),
         }
     }
 
@@ -120,8 +111,8 @@ impl Images {
         report: Reporter,
     ) -> Result<ImageInfo> {
         let source = PathBuf::from(&request.source);
-        let _unpacking = self.unpacking.lock().await;
-        let staged = StagingDir::create(&self.dir, IMPORT_PREFIX)?;
+        let _importing = self.importing.lock().await;
+        let staged = self.local.stage_import()?;
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let imported = self
             .unpack_image(&request, source, &staged, &upload, report)
@@ -144,7 +135,9 @@ impl Images {
             cwd: imported.cwd,
         };
         let info = self.record_image(info, uploaded).await?;
-        self.place_image(staged, info.tree).await?;
+        if !info.name.starts_with(HIDDEN_PREFIX) {
+            self.local.keep_imported(info.tree, staged).await?;
+        }
         Ok(info)
     }
 
@@ -241,62 +234,13 @@ impl Images {
         }
     }
 
-    fn image_dir(&self, tree: TreeId) -> PathBuf {
-        self.dir.join(tree.to_string())
-    }
-
-    /// Returns the image's root directory on this host, and fetches the image if it is not there
-    /// yet.
-    pub async fn ensure_image_unpacked(&self, tree: TreeId, report: &Reporter) -> Result<PathBuf> {
-        let root = self.image_dir(tree).join("rootfs");
-        if root.exists() {
-            return Ok(root);
-        }
-        report.progress("waiting for another image", 0, None);
-        let _unpacking = self.unpacking.lock().await;
-        if root.exists() {
-            return Ok(root);
-        }
-        report.progress("fetching the image", 0, None);
-        let staged = StagingDir::create(&self.dir, FETCH_PREFIX)?;
-        self.store
-            .restore_tree(tree, &staged.path().join("rootfs"), TreeKind::Image)
-            .await
-            .context("fetching the image")?;
-        self.place_image(staged, tree).await?;
-        Ok(root)
-    }
-
-    /// Moves a complete image to its place, unless it is there already.
-    async fn place_image(&self, staged: StagingDir, tree: TreeId) -> Result<()> {
-        let (images, place) = (self.dir.clone(), self.image_dir(tree));
-        tokio::task::spawn_blocking(move || {
-            if place.exists() {
-                return Ok(());
-            }
-            // Before the rename: after a crash of the host, the name must still mean "complete".
-            let dir = std::fs::File::open(&images)?;
-            rustix::fs::syncfs(&dir)?;
-            std::fs::rename(staged.path(), &place)?;
-            dir.sync_all()
-        })
-        .await?
-        .context("placing the unpacked image")
-    }
-
-    /// Removes unfinished images that an earlier daemon left.
-    pub(crate) fn sweep_images(&self, trash: &Trash) -> Result<()> {
-        let dir = &self.dir;
-        for entry in std::fs::read_dir(dir).context(format!("reading {}", dir.display()))? {
-            let entry = entry.context("reading the images")?;
-            let name = entry.file_name();
-            let is_unfinished =
-                |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
-            if is_unfinished(IMPORT_PREFIX) || is_unfinished(FETCH_PREFIX) {
-                trash.discard(&entry.path())?;
-            }
-        }
-        Ok(())
+    /// Writes the files of an image into a temporary directory, and returns that with their root.
+    pub(super) async fn unpack_temporarily(&self, tree: TreeId) -> Result<(StagingDir, PathBuf)> {
+        let staged = self.local.stage_import()?;
+        let root = staged.path().join("rootfs");
+        let restored = self.store.restore_tree(tree, &root, TreeKind::Image);
+        restored.await.context("fetching the image")?;
+        Ok((staged, root))
     }
 }
 

@@ -3,8 +3,11 @@
 pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
 pub mod history;
+mod image_contents;
+pub(crate) mod image_trial;
 pub mod images;
 pub(crate) mod journal;
+pub(crate) mod local_images;
 pub(crate) mod old_inits;
 pub(crate) mod output;
 pub(crate) mod records;

@@ -43,8 +43,7 @@ pub(crate) async fn fetch_old_init(
         Err(e) if e.kind == ErrorKind::NotFound => return Ok(false),
         found => found?,
     };
-    let report = Reporter::silent();
-    let dir = images.ensure_image_unpacked(image.tree, &report).await?;
+    let (_staged, dir) = images.unpack_temporarily(image.tree).await?;
     inits.install_from(&dir, digest).map_err(HostError::from)?;
     Ok(true)
 }

@@ -75,6 +75,8 @@ impl CaptureContext<'_> {
             return self.capture_while_frozen(before, dump_dir).await;
         }
         // Waits for a valid lease, and keeps the lease guard from thawing the sandbox meanwhile.
+        let image = self.sandbox.record.image;
+        self.host.images.local.wait_for_requests(image).await;
         let freezer = self.host.lock_freezer(&self.sandbox.dir.0).await?;
         let since = Instant::now();
         runtime.pause(name).await?;

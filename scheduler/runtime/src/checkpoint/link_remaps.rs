@@ -213,6 +213,7 @@ mod tests {
         let at = |p: &str| dir.path().join(p);
         let layers = Layers {
             lower: vec![at("l")],
+            contents: Vec::new(),
             upper: at("upper"),
             work: at("work"),
             merged: at("merged"),

@@ -21,7 +21,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// Keeps the upper layer a plain directory that can be captured and restored without a mount.
@@ -43,7 +43,7 @@ pub(crate) struct Ids<'a> {
 pub(crate) fn mount(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<()> {
     layers.validate()?;
     for dir in layers.lower.iter().chain([&layers.upper]) {
-        if !dir.is_dir() {
+        if !dir.is_dir() && !is_block_device(dir) {
             return Err(SandboxError::Invalid(format!(
                 "the layer {} is not a directory",
                 dir.display()
@@ -84,10 +84,21 @@ fn map_layers(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<Layers>
         let at = dir.join(name);
         copy.attach(&at).map(|()| at)
     };
-    let lower = layers.lower.iter().enumerate();
-    let lower: Result<Vec<PathBuf>> = lower
-        .map(|(index, layer)| map(layer, &index.to_string()))
-        .collect();
+    let mut lower = Vec::new();
+    for (index, layer) in layers.lower.iter().enumerate() {
+        let mut layer = layer.clone();
+        if is_block_device(&layer) {
+            layer = mount_read_only(&layer, "erofs", dir.join(format!("erofs-{index}")))?;
+        }
+        lower.push(map(&layer, &index.to_string())?);
+    }
+    // With this empty layer, older kernels put the same high bits into the image's inode numbers
+    // as newer ones do without it: see `docs/design/57-images.md`.
+    if matches!(&layers.lower[..], [image] if is_block_device(image)) && layers.contents.is_empty()
+    {
+        let empty = mount_read_only(Path::new("tmpfs"), "tmpfs", dir.join("empty"))?;
+        lower.insert(0, empty);
+    }
     // The kernel wants both directories on one mount.
     let common = find_common_parent(&layers.upper, &layers.work);
     let own = map(&common, "own")?;
@@ -104,11 +115,24 @@ fn map_layers(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<Layers>
         )))
     };
     Ok(Layers {
-        lower: lower?,
+        lower,
+        contents: layers.contents.clone(),
         upper: find_mapped(&layers.upper)?,
         work: find_mapped(&layers.work)?,
         merged: layers.merged.clone(),
     })
+}
+
+fn is_block_device(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|m| m.file_type().is_block_device())
+}
+
+/// Mounts a file system at a new directory, and returns that.
+fn mount_read_only(source: &Path, kind: &str, at: PathBuf) -> Result<PathBuf> {
+    let cannot_mount = || format!("cannot mount {} at {}", source.display(), at.display());
+    fs::create_dir(&at).context(cannot_mount)?;
+    rustix::mount::mount(source, &at, kind, MountFlags::RDONLY, None).context(cannot_mount)?;
+    Ok(at)
 }
 
 fn find_common_parent(one: &Path, other: &Path) -> PathBuf {
@@ -125,7 +149,7 @@ fn mount_overlay(layers: &Layers) -> Result<()> {
     };
     let mounted = match mount(&build_options(layers, &format!(",{OPTIONS}"))?) {
         // A kernel without one of these features does not know its option either.
-        Err(Errno::INVAL) => mount(&build_options(layers, "")?),
+        Err(Errno::INVAL) if layers.contents.is_empty() => mount(&build_options(layers, "")?),
         other => other,
     };
     mounted.context(|| {
@@ -144,6 +168,10 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
         .collect();
     let mut options = b"lowerdir=".to_vec();
     options.extend(lower.join(&b':'));
+    for dir in &layers.contents {
+        options.extend_from_slice(b"::");
+        options.extend_from_slice(dir.as_os_str().as_bytes());
+    }
     for (name, path) in [(",upperdir=", &layers.upper), (",workdir=", &layers.work)] {
         options.extend_from_slice(name.as_bytes());
         options.extend_from_slice(path.as_os_str().as_bytes());

@@ -234,6 +234,7 @@ impl Host {
         };
         Layers {
             lower: vec![rootfs()],
+            contents: Vec::new(),
             upper: at("upper"),
             work: at("work"),
             merged: base.join("merged"),

@@ -1,0 +1,154 @@
+//! Images on a host: their forms, contents that arrive late, and eviction.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::PathBuf;
+
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
+
+/// A file that no start of a sandbox reads.
+const LATE: &str = "usr/bin/tac";
+/// Waits for its turn, and then opens the late file.
+const READER: &str = "while [ ! -e /go-$0 ]; do sleep 0.05; done; cat /usr/bin/tac > /copy-$0";
+
+fn list_dir(host: &TestHost, dir: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(host.state().join(dir)).unwrap();
+    entries.map(|entry| entry.unwrap().path()).collect()
+}
+
+fn run(host: &TestHost, script: &str) -> String {
+    let done = host.exec("a", script);
+    assert_eq!(exit_code_of(&done), Some(0), "{done}");
+    stdout_of(&done)
+}
+
+/// Removes the late file's content from the host, and everything else of its size.
+fn remove_late_content(host: &TestHost, image: &str) {
+    let len = rootfs().join(LATE).metadata().unwrap().len();
+    let all = [list_dir(host, "fs/contents"), list_dir(host, image)].concat();
+    let late = all.iter().filter(|f| f.metadata().unwrap().len() == len);
+    late.for_each(|file| fs::remove_file(file).unwrap());
+}
+
+#[test]
+fn files_of_an_image_have_equal_numbers_in_each_form() {
+    let mut host = TestHost::new();
+    let mut seen = Vec::new();
+    for form in ["lazy", "shared", "whole"] {
+        host.stop();
+        for image in list_dir(&host, "fs/images") {
+            fs::remove_dir_all(image).unwrap();
+        }
+        host.clear_options();
+        host.add_option("--image-form", form);
+        host.start();
+        assert!(host.log().contains(&format!("form={form} reasons=[]")));
+        host.create("a");
+        let look = format!("stat -c '%n %i %u %a' /usr /etc/passwd /{LATE}; cksum /{LATE}");
+        let before = run(&host, &look);
+        assert_eq!(run(&host, &format!("touch /{LATE} /usr; {look}")), before);
+        seen.push(before);
+        host.cli(["sandbox", "rm", "--forget", "a"]).json();
+    }
+    assert!(seen.iter().all(|numbers| *numbers == seen[0]), "{seen:?}");
+}
+
+#[test]
+fn open_of_a_missing_content_waits_for_the_next_daemon_or_a_kill() {
+    let mut host = TestHost::new();
+    let image = list_dir(&host, "fs/images").remove(0);
+    let contents = image.join("contents").display().to_string();
+    host.stop();
+    // With a mark that cannot be written, the image stays incomplete however fast the fetch is.
+    fs::remove_file(image.join("complete")).unwrap();
+    symlink("absent/complete", image.join("complete")).unwrap();
+    host.start();
+    let id = id_of(&host.create("a"));
+    let start = |n| format!("setsid sh -c '{READER}' {n} >/dev/null 2>&1 &");
+    run(&host, &format!("{} {}", start(1), start(2)));
+    host.kill();
+    remove_late_content(&host, &contents);
+    let find_waiting = |host: &TestHost| {
+        let read = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/wchan"));
+        let waits = |pid: &u32| read(pid).is_ok_and(|at| at == "request_wait_answer");
+        let is_cat = |pid: &u32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|c| c == b"cat\n");
+        let mut all = host.processes(&id).into_iter();
+        all.find(|pid| is_cat(pid) && waits(pid))
+    };
+
+    host.touch_inside(&id, "/go-1");
+    let mut reader = None;
+    wait_until("the first reader waits", || {
+        reader = find_waiting(&host);
+        reader.is_some()
+    });
+    let pid = reader.unwrap();
+    tidepool_cluster_tests::run_command("kill", &["-KILL", &pid.to_string()]);
+    wait_until("it ends", || !host.processes(&id).contains(&pid));
+
+    host.touch_inside(&id, "/go-2");
+    wait_until("the second reader waits", || find_waiting(&host).is_some());
+    host.start();
+    let expected = fs::read(rootfs().join(LATE)).unwrap();
+    let copy = host.upper_dir(&id).join("copy-2");
+    wait_until("it has read", || fs::read(&copy).unwrap() == expected);
+    assert_eq!(run(&host, "wc -c < /copy-1"), "0\n");
+}
+
+#[test]
+fn unused_image_is_evicted_and_shared_contents_stay() {
+    let mut host = TestHost::new();
+    host.create("a");
+    let other = tempfile::tempdir().unwrap();
+    fs::copy(rootfs().join(LATE), other.path().join("shared")).unwrap();
+    fs::write(other.path().join("own"), [7; 12_345]).unwrap();
+    host.cli(["image", "import", "other", other.path().to_str().unwrap()])
+        .json();
+    let count_links = |host: &TestHost, len: u64| {
+        let pool = list_dir(host, "fs/contents").into_iter();
+        let mut pool = pool.filter_map(|file| file.metadata().ok());
+        pool.find(|file| file.len() == len).map(|file| file.nlink())
+    };
+    let shared_len = rootfs().join(LATE).metadata().unwrap().len();
+    assert_eq!(count_links(&host, shared_len), Some(3));
+    assert_eq!(count_links(&host, 12_345), Some(2));
+
+    host.stop();
+    host.add_option("--keep-images", "1ms");
+    host.start();
+    wait_until("the other image goes", || {
+        count_links(&host, 12_345).is_none()
+    });
+    assert_eq!(count_links(&host, shared_len), Some(2));
+    assert_eq!(run(&host, "seq 2 | tac"), "2\n1\n");
+
+    host.cli(["sandbox", "rm", "--forget", "a"]).json();
+    wait_until("the first image goes", || {
+        count_links(&host, shared_len).is_none()
+    });
+    host.create("a");
+    assert_eq!(run(&host, "seq 2 | tac"), "2\n1\n");
+    let image = list_dir(&host, "fs/images").remove(0);
+    wait_until("it is fetched again", || image.join("complete").exists());
+}
+
+#[test]
+fn process_with_a_removed_image_file_is_restored_before_the_image_has_arrived() {
+    let mut host = TestHost::new();
+    let id = id_of(&host.create("a"));
+    let holder = "while [ ! -e /go ]; do sleep 0.05; done; cat <&3 > /part; mv /part /copy";
+    let start = format!("setsid sh -c '{holder}' >/dev/null 2>&1 &");
+    run(&host, &format!("exec 3</{LATE}; {start} rm /{LATE}"));
+    host.kill_sandbox(&id);
+    host.wait_until_dead("a");
+    host.stop();
+    for dir in ["fs/images", "fs/contents"] {
+        fs::remove_dir_all(host.state().join(dir)).unwrap();
+    }
+    host.start();
+    host.cli(["restore", "a"]).json();
+    run(&host, "touch /go; until [ -e /copy ]; do sleep 0.05; done");
+    let copy = fs::read(host.upper_dir(&id).join("copy")).unwrap();
+    assert!(copy == fs::read(rootfs().join(LATE)).unwrap());
+}

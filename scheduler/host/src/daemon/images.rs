@@ -1,0 +1,71 @@
+//! The daemon's care for the images on its host: their form, unfinished fetches, and eviction.
+//! `startup.rs` and `chores.rs` call it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::api::SandboxState;
+
+use crate::config::Config;
+use crate::error::Result;
+use crate::host::Host;
+use crate::state::image_dirs::ImageDirs;
+use crate::state::state_dir::StateDir;
+use crate::state::trash::Trash;
+use crate::store::image_trial::choose_image_form;
+use crate::store::images::Images;
+use crate::store::local_images::LocalImages;
+use crate::store::transfer::Store;
+
+const RESUME_PAUSE: Duration = Duration::from_secs(1);
+const SHORTEST_EVICTION_PAUSE: Duration = Duration::from_millis(200);
+const LONGEST_EVICTION_PAUSE: Duration = Duration::from_secs(30);
+/// How long an unused image stays while the disk is short of space.
+const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
+
+/// Opens the images of this host, in the best form that works here.
+pub(super) fn open_images(
+    config: &Config,
+    state: &StateDir,
+    store: &Store,
+    trash: &Trash,
+) -> Result<Images> {
+    let dirs = ImageDirs::open(state.images(), trash)?;
+    let (form, reasons) = choose_image_form(config.images.image_form);
+    tracing::info!(%form, ?reasons, "form of images");
+    let local = LocalImages::new(store.clone(), dirs, form);
+    Ok(Images::new(store.clone(), local))
+}
+
+/// Continues the fetches of an earlier daemon.
+pub(super) async fn resume_images(host: Arc<Host>) {
+    let mut has_warned = false;
+    while let Err(e) = host.images.local.resume_incomplete().await {
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(error = %e, "cannot continue to fetch an image, trying again");
+        }
+        tokio::time::sleep(RESUME_PAUSE).await;
+    }
+}
+
+/// Evicts unused images as long as the daemon lives. It must know its running sandboxes by then.
+pub(super) async fn keep_evicting_images(host: Arc<Host>) {
+    let keep: Duration = *host.config.images.keep_images;
+    let list_in_use = || {
+        let all = host.sandboxes.list().into_iter();
+        let here = all.filter(|s| s.info().state != SandboxState::Dead || s.dir.0.exists());
+        here.map(|sandbox| sandbox.record.image).collect()
+    };
+    loop {
+        tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, LONGEST_EVICTION_PAUSE)).await;
+        let is_short = host.disk_space.is_short().unwrap_or(false);
+        let keep = if is_short {
+            keep.min(KEEP_WHEN_SHORT)
+        } else {
+            keep
+        };
+        if let Err(e) = host.images.local.evict_unused(keep, list_in_use).await {
+            tracing::warn!(error = %e, "cannot evict an unused image");
+        }
+    }
+}

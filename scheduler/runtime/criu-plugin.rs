@@ -1,18 +1,30 @@
-//! The CRIU plugin that makes the owner of a sandbox's user namespace an ordinary user of the host.
+//! Tidepool's CRIU plugin. It makes the owner of a sandbox's user namespace an ordinary user of the
+//! host, and lets the host take over parts of a dump.
 //!
 //! The kernel counts inotify instances, pending signals and the like also for the creator of a user
 //! namespace. CRIU creates it as root, so each restored sandbox would use up the limits of root.
 //! This plugin gives CRIU's main process the effective user of the sandbox's root and keeps its
 //! capabilities. See `docs/design/45-user-namespaces.md`.
 //!
+//! A dumping CRIU also preloads it, so that it stands in for two functions of the C library: see
+//! `docs/design/57-fast-dumps.md`. Files in CRIU's work directory switch that on.
+//!
 //! `build.rs` compiles this file by itself. CRIU loads the result when a dump or restore begins.
 
 #![no_std]
 
 use core::ffi::{CStr, c_char, c_int, c_long, c_uint, c_ulong, c_void};
+use core::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
 
 #[link(name = "c")]
 unsafe extern "C" {
+    static environ: *const *const c_char;
+    fn _exit(status: c_int) -> !;
+    fn access(path: *const c_char, mode: c_int) -> c_int;
+    fn dlsym(library: *mut c_void, name: *const c_char) -> *mut c_void;
+    fn execvpe(file: *const c_char, argv: *const *const c_char, env: *const *const c_char) -> c_int;
+    fn strcmp(one: *const c_char, other: *const c_char) -> c_int;
+    fn unsetenv(name: *const c_char) -> c_int;
     fn atol(text: *const c_char) -> c_long;
     fn getenv(name: *const c_char) -> *const c_char;
     fn prctl(option: c_int, ...) -> c_int;
@@ -35,6 +47,67 @@ const PR_SET_DUMPABLE: c_int = 4;
 const PR_SET_SECUREBITS: c_int = 28;
 /// Keeps the capabilities of a process that changes its user.
 const SECBIT_NO_SETUID_FIXUP: c_ulong = 4;
+
+/// Tells `dlsym` to search the libraries after this one.
+const RTLD_NEXT: *mut c_void = usize::MAX as *mut c_void;
+const PAGEMAP_SCAN: c_uint = 0xc060_6610;
+/// The categories `PAGE_IS_FILE` and `PAGE_IS_PFNZERO`, which CRIU leaves out of a dump.
+const NOT_DUMPED: u64 = 1 << 2 | 1 << 5;
+
+/// The host packs the memory file systems.
+static LEAVES_ARCHIVES: AtomicBool = AtomicBool::new(false);
+/// The host reads the private pages.
+static LEAVES_PAGES: AtomicBool = AtomicBool::new(false);
+static REAL_IOCTL: AtomicPtr<c_void> = AtomicPtr::new(core::ptr::null_mut());
+
+/// The beginning of the kernel's `pm_scan_arg`.
+#[repr(C)]
+struct PageScan {
+    _size_flags_start: [u64; 3],
+    end: u64,
+    walk_end: u64,
+    _output: [u64; 3],
+    category_inverted: u64,
+    category_mask: u64,
+}
+
+/// Answers CRIU's search for pages to dump with none, if the host reads them.
+///
+/// # Safety
+/// As the C library's function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ioctl(fd: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
+    type Ioctl = unsafe extern "C" fn(c_int, c_ulong, ...) -> c_int;
+    // SAFETY: the argument of this request is that structure, and the C library has an `ioctl`.
+    unsafe {
+        if request as c_uint == PAGEMAP_SCAN && LEAVES_PAGES.load(Relaxed) {
+            let scan = argument.cast::<PageScan>();
+            if (*scan).category_mask == NOT_DUMPED && (*scan).category_inverted == NOT_DUMPED {
+                (*scan).walk_end = (*scan).end;
+                return 0;
+            }
+        }
+        if REAL_IOCTL.load(Relaxed).is_null() {
+            REAL_IOCTL.store(dlsym(RTLD_NEXT, c"ioctl".as_ptr()), Relaxed);
+        }
+        core::mem::transmute::<*mut c_void, Ioctl>(REAL_IOCTL.load(Relaxed))(fd, request, argument)
+    }
+}
+
+/// Ends CRIU's child in place of `tar`, if the host packs the memory file systems.
+///
+/// # Safety
+/// As the C library's function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn execvp(file: *const c_char, argv: *const *const c_char) -> c_int {
+    // SAFETY: the caller's.
+    unsafe {
+        if LEAVES_ARCHIVES.load(Relaxed) && strcmp(file, c"tar".as_ptr()) == 0 {
+            _exit(0);
+        }
+        execvpe(file, argv, environ)
+    }
+}
 
 /// CRIU's `cr_plugin_desc_t` of a plugin without hooks.
 #[repr(C)]
@@ -71,6 +144,13 @@ fn read_root_id() -> Option<c_uint> {
 }
 
 extern "C" fn init(_stage: c_int) -> c_int {
+    // SAFETY: the names are C strings, and CRIU has one thread.
+    unsafe {
+        LEAVES_ARCHIVES.store(access(c"leave-archives".as_ptr(), 0) == 0, Relaxed);
+        LEAVES_PAGES.store(access(c"leave-pages".as_ptr(), 0) == 0, Relaxed);
+        // CRIU's helpers may be users who cannot read this library.
+        unsetenv(c"LD_PRELOAD".as_ptr());
+    }
     let Some(id) = read_root_id() else { return -1 };
     // SAFETY: no pointers but to a function that lives as long as CRIU.
     let changed = unsafe {

@@ -17,6 +17,9 @@ pub struct HostStatus {
     /// Reasons why better probe sets are not in use, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub probe_fallbacks: Vec<String>,
+    /// The faster ways that depend on the kernel or on CRIU.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shortcuts: Vec<ShortcutStatus>,
     pub runc: Option<String>,
     pub criu: Option<String>,
     pub kernel: String,
@@ -25,6 +28,17 @@ pub struct HostStatus {
     pub store: StoreStatus,
     pub sandboxes_running: u64,
     pub sandboxes_total: u64,
+}
+
+/// A faster way of a host. While it is off, the host takes the plain way.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ShortcutStatus {
+    /// Its name for `tidepool-host --without-shortcut`.
+    pub name: String,
+    pub on: bool,
+    /// Why it is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// A host of the cluster.

@@ -299,6 +299,15 @@ pub struct Config {
     #[arg(long, env = "TIDEPOOL_PROBES", value_enum, default_value_t = Probes::Auto)]
     pub probes: Probes,
 
+    /// Shortcut to switch off, by its name in `tidepool host show`. May be repeated.
+    #[arg(
+        long,
+        env = "TIDEPOOL_WITHOUT_SHORTCUT",
+        value_name = "NAME",
+        value_delimiter = ','
+    )]
+    pub without_shortcut: Vec<tidepool_runtime::Shortcut>,
+
     /// Paths, in gitignore syntax, whose changes alone ask for no checkpoint in any sandbox. May be
     /// repeated; a sandbox's own rules come later.
     #[arg(long, value_name = "PATTERN")]

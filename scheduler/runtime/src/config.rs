@@ -4,6 +4,7 @@
 
 use crate::error::{Result, SandboxError};
 use crate::program_paths::find_program;
+use crate::shortcuts::Shortcuts;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
@@ -34,6 +35,8 @@ pub struct RuntimeConfig {
     pub cgroup_parent: String,
     /// Limits for all sandboxes together, if any.
     pub total_limits: Option<TotalLimits>,
+    /// Receives the results of the trials of shortcuts.
+    pub shortcuts: Shortcuts,
 }
 
 /// The limits of all sandboxes of a host together, even if their own limits add up to more.
@@ -57,6 +60,7 @@ impl RuntimeConfig {
             state_dir,
             cgroup_parent: "tidepool".into(),
             total_limits: None,
+            shortcuts: Shortcuts::default(),
         }
     }
 

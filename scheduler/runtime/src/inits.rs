@@ -7,7 +7,7 @@ use crate::INIT_BINARY;
 use crate::error::{Context, Result, SandboxError};
 use crate::programs::install;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 
 /// The name of init in its own directory and among process images.
@@ -75,10 +75,14 @@ impl Inits {
 }
 
 /// Adds a sandbox's init to its process images.
-pub(crate) fn add_to_images(init: &Path, images: &Path) -> Result<()> {
-    let copied = fs::copy(init, images.join(FILE_NAME));
-    copied.context(|| format!("cannot copy {} to the process images", init.display()))?;
-    Ok(())
+pub(crate) fn add_to_images(mut init: &fs::File, images: &Path) -> Result<()> {
+    let mut copy = || {
+        let mut file = fs::File::create(images.join(FILE_NAME))?;
+        init.rewind()?;
+        io::copy(&mut init, &mut file)?;
+        file.set_permissions(init.metadata()?.permissions())
+    };
+    copy().context(|| "cannot copy init to the process images".into())
 }
 
 #[cfg(test)]

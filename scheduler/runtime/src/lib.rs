@@ -10,7 +10,7 @@
 //! - `network`, `container`: the parts of a sandbox
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
-//! - `command`, `files`, `mount_table`, `config`, `program_paths`, `error`
+//! - `command`, `files`, `mount_table`, `config`, `shortcuts`, `program_paths`, `error`
 //!
 //! Invariants:
 //! - The record of a sandbox is written first and removed last, so [`Runtime::destroy`] finds
@@ -69,6 +69,7 @@ mod program_paths;
 mod programs;
 mod record;
 mod runtime;
+mod shortcuts;
 
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
@@ -79,8 +80,10 @@ pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
+pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;
 pub use runtime::{Capabilities, Created, Runtime, State};
+pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SignalScope};

@@ -18,6 +18,12 @@ use tokio::process::Command;
 /// CRIU's cache of what the running kernel can do.
 const KERNEL_FEATURES: &str = "/run/criu.kdat";
 
+/// Tells the CRIU plugin the host's id of root inside. See `criu-plugin.rs`.
+pub(crate) const ROOT_ID_VARIABLE: &str = "TIDEPOOL_ROOT_ID";
+/// Names the directory of CRIU's plugins.
+pub(crate) const PLUGIN_DIR_VARIABLE: &str = "CRIU_LIBS_DIR";
+pub(crate) const CRIU_PLUGIN_NAME: &str = "tidepool.so";
+
 /// Returns the directory of this version's CRIU plugin.
 pub(crate) fn criu_plugin_dir(state_dir: &Path) -> PathBuf {
     let digest = blake3::hash(CRIU_PLUGIN).to_hex();
@@ -26,7 +32,10 @@ pub(crate) fn criu_plugin_dir(state_dir: &Path) -> PathBuf {
 
 /// Installs this version's CRIU plugin.
 pub(crate) fn install_criu_plugin(state_dir: &Path) -> Result<()> {
-    install(&criu_plugin_dir(state_dir).join("tidepool.so"), CRIU_PLUGIN)
+    install(
+        &criu_plugin_dir(state_dir).join(CRIU_PLUGIN_NAME),
+        CRIU_PLUGIN,
+    )
 }
 
 pub(crate) fn install(path: &Path, program: &[u8]) -> Result<()> {

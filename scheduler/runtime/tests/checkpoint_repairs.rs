@@ -121,6 +121,14 @@ async fn odd_paths_stay_watched_and_memory_files_keep_their_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn memory_files_of_all_kinds_come_back_and_large_holes_stay_holes() {
+    for hole_bytes in [10_000, 8 << 20] {
+        let setting = format!("import os\nos.environ['HOLE_BYTES'] = '{hole_bytes}'\n");
+        check_over_forks(&(setting + include_str!("programs/memory_files.py"))).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failed_dump_leaves_waiting_clients_connected() {
     // CRIU refuses a datagram socket with a half-written message.
     let program = "

@@ -29,6 +29,18 @@ fn describe(s: &HostStatus) -> String {
     let warnings: Vec<String> = s.warnings.iter().map(|w| human::escape(w)).collect();
     let mut probes = vec![human::escape(&s.probe_set)];
     probes.extend(s.probe_fallbacks.iter().map(|w| human::escape(w)));
+    let shortcuts = s.shortcuts.iter().map(|shortcut| {
+        let state = if shortcut.on { "on" } else { "off" };
+        let reason = shortcut
+            .reason
+            .as_ref()
+            .map(|reason| format!(" ({reason})"));
+        human::escape(&format!(
+            "{}: {state}{}",
+            shortcut.name,
+            reason.unwrap_or_default()
+        ))
+    });
     fields(&[
         ("host", human::escape(&s.host)),
         (
@@ -42,6 +54,7 @@ fn describe(s: &HostStatus) -> String {
         ("state", human::escape(&s.state_dir)),
         ("kernel", human::escape(&s.kernel)),
         ("probes", probes.join("\n")),
+        ("shortcuts", shortcuts.collect::<Vec<_>>().join("\n")),
         ("runc", tool(&s.runc)),
         ("criu", tool(&s.criu)),
         (

@@ -86,6 +86,12 @@ impl Daemon {
         let found = host.runtime.capabilities();
         let mut warnings = self.warnings.clone();
         warnings.extend(host.store.unsealed.describe_refusals());
+        let shortcuts = host.runtime.shortcuts().list().into_iter();
+        let shortcuts = shortcuts.map(|(shortcut, trial)| tidepool_proto::api::ShortcutStatus {
+            name: shortcut.to_string(),
+            on: trial.is_ok(),
+            reason: trial.err(),
+        });
         Ok(HostStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             host: host.config.choose_host_name(),
@@ -93,6 +99,7 @@ impl Daemon {
             state_dir: host.state.root().display().to_string(),
             probe_set: host.inspector.probe_set().to_owned(),
             probe_fallbacks: host.inspector.fallbacks(),
+            shortcuts: shortcuts.collect(),
             runc: Some(found.runc.clone()),
             criu: found.criu.clone().ok(),
             kernel: host.compat.kernel.clone(),

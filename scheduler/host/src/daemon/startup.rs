@@ -10,7 +10,7 @@ use axum::serve::Listener;
 use parking_lot::Mutex;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
-use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig};
+use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
 use tidepool_scheduler_core::pages::PageIndex;
 use tidepool_store_client::{Client, ClientIdentity};
 use tokio::sync::mpsc::unbounded_channel;
@@ -241,6 +241,7 @@ fn cgroup_parent(state: &StateDir) -> String {
 
 pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
     let mut runtime = RuntimeConfig::new(run, kept);
+    runtime.shortcuts = Shortcuts::without(&config.without_shortcut);
     if let Some(runc) = &config.runc {
         runtime.runc.clone_from(runc);
     }

@@ -13,7 +13,7 @@ use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::ProcessImage;
 use tidepool_proto::{ChunkName, ErrorKind};
-use tidepool_runtime::SandboxError;
+use tidepool_runtime::{Dump, SandboxError};
 
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
@@ -42,6 +42,7 @@ pub(crate) struct FrozenCapture {
 /// CRIU's images of all processes.
 pub(crate) struct ProcessDump {
     dir: DumpDir,
+    images: Dump,
     /// Processes besides init.
     alive: u64,
 }
@@ -60,7 +61,9 @@ impl CaptureContext<'_> {
         // Reserve memory for the dump before the freeze, because reserving may have to wait.
         let dump_dir = match needs_dump {
             true => {
-                let bytes = runtime.estimate_images(name).await?;
+                let (bytes, ()) =
+                    tokio::join!(runtime.estimate_images(name), runtime.prepare_dump(name));
+                let bytes = bytes?;
                 // The sandbox's memory can still grow until the freeze.
                 Some(self.host.dumps.make_dir(bytes + bytes / 8).await?)
             }
@@ -130,8 +133,8 @@ impl CaptureContext<'_> {
             let bytes = runtime.estimate_images(name).await?;
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;
             let alive = observation.processes.alive;
-            match runtime.checkpoint(name, &dir.path()).await {
-                Ok(()) => process_dump = Some(ProcessDump { dir, alive }),
+            match runtime.dump(name, &dir.path()).await {
+                Ok(images) => process_dump = Some(ProcessDump { dir, images, alive }),
                 Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),
             }
             // CRIU works inside the sandbox's root: what it touched there is dirty too.
@@ -180,7 +183,10 @@ impl CaptureContext<'_> {
     #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
-        let dir = Arc::new(dump.dir);
+        let (dir, images) = (Arc::new(dump.dir), dump.images);
+        let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
+        tokio::spawn(async move { runtime.prepare_dump(&name).await });
+        tokio::task::spawn_blocking(move || images.add_init()).await??;
         // The slot is held over all tries, or other dumps could add more unsent packs.
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {

@@ -3,11 +3,14 @@
 //! Options that the OCI runtime does not pass on go through CRIU's configuration file.
 
 use super::criu_log::{self, CriuFailure};
+use super::criu_rpc::Criu;
+use super::waiting_workers::WaitingWorkers;
 use crate::container::cgroup::Cgroups;
 use crate::container::runc::Runc;
 use crate::error::{Result, SandboxError};
 use crate::files::write_atomically;
 use crate::record::Record;
+use crate::shortcuts::Shortcuts;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -32,6 +35,9 @@ skip-in-flight
 #[derive(Clone)]
 pub(crate) struct CriuTarget {
     pub(crate) runc: Runc,
+    pub(crate) criu: Criu,
+    pub(crate) waiting_workers: WaitingWorkers,
+    pub(crate) shortcuts: Shortcuts,
     pub(crate) cgroups: Cgroups,
     pub(crate) record: Record,
     /// The directory of the sandbox, with CRIU's configuration, scripts and logs.

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 pub(super) struct CriuFailure {
     pub(super) reason: String,
     pub(super) log: String,
+    /// The cause is a unix socket that leads outside.
+    pub(super) has_outside_socket: bool,
 }
 
 /// A cause of a failed dump that can be removed before another try.
@@ -202,6 +204,15 @@ fn parse_process(line: &str) -> Option<(u32, &str)> {
     Some((pid.parse().ok()?, comm.rsplit_once(')')?.0))
 }
 
+/// Finds the living process of an error like `Dump files (pid: 12) failed`. A log of errors alone
+/// names it nowhere else.
+fn find_named_process(error: &str) -> Option<(u32, String)> {
+    let pid = error.split_once("(pid: ")?.1.split_once(')')?.0;
+    let pid = pid.parse().ok()?;
+    let comm = crate::processes::read_lossy(format!("/proc/{pid}/comm"))?;
+    Some((pid, comm.trim_end().to_owned()))
+}
+
 /// Explains a failure by CRIU's log, or by the OCI runtime's error if the log has none.
 pub(super) fn explain(log: &[u8], runc_error: &str) -> CriuFailure {
     let text = String::from_utf8_lossy(log);
@@ -223,6 +234,7 @@ pub(super) fn explain(log: &[u8], runc_error: &str) -> CriuFailure {
         return CriuFailure {
             reason: reason.to_owned(),
             log: tail,
+            has_outside_socket: false,
         };
     };
     let mut reason = match EXPLANATIONS
@@ -232,13 +244,23 @@ pub(super) fn explain(log: &[u8], runc_error: &str) -> CriuFailure {
         Some((_, explanation)) => format!("{explanation} (CRIU: {first})"),
         None => format!("CRIU: {first}"),
     };
-    if let Some((pid, comm)) = process {
+    let process = process.map(|(pid, comm)| (pid, comm.to_owned()));
+    let named = || {
+        errors
+            .iter()
+            .find_map(|(error, _)| find_named_process(error))
+    };
+    if let Some((pid, comm)) = process.or_else(named) {
         reason.push_str(&format!(", in process {comm:?} with host pid {pid}"));
     }
     if let Some((second, _)) = errors.get(1).filter(|(e, _)| *e != first) {
         reason.push_str(&format!("; then: {second}"));
     }
-    CriuFailure { reason, log: tail }
+    CriuFailure {
+        reason,
+        log: tail,
+        has_outside_socket: first.contains("External socket is used"),
+    }
 }
 
 #[cfg(test)]

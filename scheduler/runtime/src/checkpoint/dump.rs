@@ -1,20 +1,25 @@
 //! Dumps the processes of a frozen sandbox with CRIU, for [`crate::Runtime::checkpoint`].
 
-use super::criu::{CriuTarget, explain_command, write_criu_config};
+use super::criu::{CriuTarget, explain_command};
 use super::criu_freezer::CriuFreezer;
-use super::criu_log::{DumpObstacle, read_obstacle};
-use super::frozen_sandbox::FrozenSandbox;
+use super::criu_log::{CriuFailure, DumpObstacle, read_obstacle};
+use super::criu_rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, encode_path};
+use super::external_mounts::ContainerMounts;
+use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
 use super::mapped_images::give_images_to;
 use super::survey::Survey;
+use super::tmpfs_archives::TmpfsArchives;
+use super::unix_sockets::find_outside_connection;
 use super::{cgroup_sets, dev_tty, link_remaps, names_aside, open_files, record_locks, tcp, vfork};
 use crate::container::cgroup::Cgroups;
-use crate::container::runc::{Cover, CriuRun};
+use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
 use crate::processes::{find_field, list_threads, read_lossy};
+use crate::shortcuts::Shortcut;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 /// Dumps all processes into `target.images`. A user's file that has a name which CRIU needs gets
 /// another name meanwhile.
@@ -44,8 +49,14 @@ const WORK_DIR: &str = "dump";
 const MAX_INTERRUPTIONS: usize = 3;
 /// Limit of retries after descriptors of `/dev/tty` were replaced. Processes may open new ones.
 const MAX_TTY_REPLACEMENTS: usize = 2;
-/// The time between two checks that the sandbox still has processes during a dump.
-const DEATH_POLL: Duration = Duration::from_millis(100);
+const LOG: &str = "dump.log";
+/// A file in the work directory that tells the plugin to skip `tar`. See `criu-plugin.rs`.
+const LEAVE_ARCHIVES: &str = "leave-archives";
+/// The standard streams of init, without which the OCI runtime does not restore.
+const DESCRIPTORS: (&str, &str) = (
+    "descriptors.json",
+    r#"["/dev/null","/dev/null","/dev/null"]"#,
+);
 
 /// Retries a dump that fails because of a signal, a descriptor of `/dev/tty`, or a user's file with
 /// a name that CRIU needs.
@@ -56,7 +67,7 @@ async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
         let Err(SandboxError::Dump { .. }) = &dumped else {
             return dumped;
         };
-        let obstacle = read_obstacle(&target.bundle.join(WORK_DIR).join("dump.log"));
+        let obstacle = read_obstacle(&target.bundle.join(WORK_DIR).join(LOG));
         if obstacle == Some(DumpObstacle::Signal) && interruptions < MAX_INTERRUPTIONS {
             interruptions += 1;
             tracing::info!("a signal interrupted CRIU, dumping again");
@@ -114,65 +125,126 @@ async fn replace_dev_tty(target: &CriuTarget) -> Result<()> {
 async fn run_dump(target: &CriuTarget) -> Result<()> {
     let work = target.bundle.join(WORK_DIR);
     names_aside::move_names_back(&work).await?;
-    recreate_dir(&work)?;
-    let owned_target = target.clone();
+    let owned = target.clone();
     // The freezer serves CRIU the list of threads until it is dropped.
-    let (survey, _freezer) = blocking(move || prepare_dump(&owned_target)).await?;
-    let dumped = match names_aside::move_names(&work, survey.renames().to_vec()).await {
-        Ok(()) => run_criu(target, &work, survey.covers()).await,
-        failed => failed,
-    };
+    let (survey, freezer) = blocking(move || prepare_dump(&owned)).await?;
+    let moved = names_aside::move_names(&work, survey.renames().to_vec()).await;
+    let owned = target.clone();
+    let run = blocking(move || {
+        let dumped = moved.and_then(|()| run_criu(&owned, &survey, freezer.as_ref()));
+        Ok((survey, dumped))
+    });
+    let ran = run.await;
     names_aside::move_names_back(&work).await?;
-    let (layers, images) = (target.record.layers.clone(), target.images.clone());
+    let ((survey, dumped), target) = (ran?, target.clone());
     blocking(move || {
         dumped?;
-        cgroup_sets::remove_cgroups(&images)?;
+        let images = &target.images;
+        cgroup_sets::remove_cgroups(images)?;
         // No id range may get into a checkpoint.
-        give_images_to(&images, 0)?;
-        link_remaps::save(&layers, &images)?;
+        give_images_to(images, 0)?;
+        link_remaps::save(&target.record.layers, images)?;
         survey.finish()
     })
     .await
 }
 
-async fn run_criu(target: &CriuTarget, work: &Path, covers: &[Cover]) -> Result<()> {
-    let record = &target.record;
-    let criu = CriuRun {
-        images: &target.images,
-        work,
-        time_limit: record.criu_timeout,
-    };
-    let dumped = tokio::select! {
-        dumped = target.runc.checkpoint(record, &target.bundle, criu, covers) => dumped,
-        () = wait_for_death(target) => {
-            return Err(SandboxError::Dump {
-                reason: "its processes were killed meanwhile".into(),
-                log: String::new(),
-            });
-        }
-    };
-    if let Err(e) = dumped {
-        let failure = explain_command(e, &work.join("dump.log"))?;
-        return Err(SandboxError::Dump {
-            reason: failure.reason,
-            log: failure.log,
-        });
+#[tracing::instrument(name = "criu", level = "debug", skip_all)]
+fn run_criu(target: &CriuTarget, survey: &Survey, freezer: Option<&CriuFreezer>) -> Result<()> {
+    let (record, work) = (&target.record, target.bundle.join(WORK_DIR));
+    let cannot_prepare = || format!("cannot prepare a dump in {}", work.display());
+    let init_pid = survey.sandbox().find_host_pid(INIT_PID);
+    let init_pid = init_pid.context(cannot_prepare)?;
+    let mounts = ContainerMounts::read(&target.bundle)?;
+    let archives = (target.shortcuts.is_on(Shortcut::TmpfsArchives))
+        .then(|| TmpfsArchives::plan(&mounts, init_pid, record.ids))
+        .flatten();
+    if archives.is_some() {
+        File::create(work.join(LEAVE_ARCHIVES)).context(cannot_prepare)?;
     }
+    fs::write(target.images.join(DESCRIPTORS.0), DESCRIPTORS.1).context(cannot_prepare)?;
+    let config = work.join("criu.conf");
+    let lines = survey.config.clone() + &freezer.map(CriuFreezer::config_line).unwrap_or_default();
+    if !lines.is_empty() {
+        fs::write(&config, &lines).context(cannot_prepare)?;
+    }
+    let images_dir = File::open(&target.images).context(cannot_prepare)?;
+    let work_dir = File::open(&work).context(cannot_prepare)?;
+    let options = CriuOptions {
+        pid: Some(init_pid),
+        leave_running: Some(true),
+        root: Some(encode_path(&Stage(&record.stage).root())),
+        ext_mnt: mounts.list_external(&survey.sandbox().root),
+        freeze_cgroup: Some(encode_path(&target.cgroups.freezer_dir(&record.cgroup)?)),
+        config_file: (!lines.is_empty()).then(|| encode_path(&config)),
+        ..CriuOptions::new(&images_dir, &work_dir, LOG)
+    };
+    let mut notify = |stage: &Notification| match stage.script() {
+        "post-dump" => keep_temporary_files(target, archives.as_ref()),
+        _ => Ok(()),
+    };
+    ask_worker(target, survey, options, &mut notify).map_err(|error| {
+        match explain_command(error, &work.join(LOG)) {
+            Ok(CriuFailure {
+                mut reason,
+                log,
+                has_outside_socket,
+            }) => {
+                // CRIU finds these only after all processes, and names none.
+                if has_outside_socket && let Some(pid) = find_outside_connection(survey.sandbox()) {
+                    reason += &format!(", in {}", survey.sandbox().describe_process(pid));
+                }
+                SandboxError::Dump { reason, log }
+            }
+            Err(other) => other,
+        }
+    })
+}
+
+fn ask_worker(
+    target: &CriuTarget,
+    survey: &Survey,
+    options: CriuOptions,
+    notify: &mut dyn FnMut(&Notification) -> Result<()>,
+) -> Result<()> {
+    let (record, covers) = (&target.record, survey.covers());
+    let waiting = target.waiting_workers.take(record);
+    let mut worker = match waiting.filter(|_| covers.is_empty()) {
+        Some(worker) => worker,
+        None => (target.criu).start_worker(record, &target.bundle, WorkerKind::Dump(covers))?,
+    };
+    let watch = Watch {
+        time_limit: record.criu_timeout,
+        // If processes are killed during a dump, they and CRIU would wait for each other for ever.
+        is_hopeless: &|| target.cgroups.is_empty(&record.cgroup),
+    };
+    worker.run(Operation::Dump, options, watch, notify)?;
+    // The sandbox need not wait for the worker's end.
+    tokio::task::spawn_blocking(move || drop(worker));
     Ok(())
 }
 
-/// Waits until a sandbox has no process left. If its processes are killed during a dump, they
-/// and CRIU would wait for each other for ever.
-async fn wait_for_death(target: &CriuTarget) {
-    let is_dead = || target.cgroups.is_empty(&target.record.cgroup);
-    while !is_dead() {
-        tokio::time::sleep(DEATH_POLL).await;
-    }
+/// Saves the files that CRIU has given temporary names, before it removes these.
+fn keep_temporary_files(target: &CriuTarget, archives: Option<&TmpfsArchives>) -> Result<()> {
+    link_remaps::keep(&target.record.layers, &target.images)?;
+    let written = archives.map_or(Ok(()), |archives| archives.write(&target.images));
+    written.map_err(|e| SandboxError::Dump {
+        reason: format!("cannot pack a memory file system: {e}"),
+        log: String::new(),
+    })
 }
 
-/// Refuses processes that cannot be dumped, saves what CRIU would lose, and configures CRIU.
+/// Empties the work directory. `recreate_dir` reads the mount table, which is long on a full host.
+fn clear_work_dir(work: &Path) -> Result<()> {
+    let remove_files = || fs::read_dir(work)?.try_for_each(|entry| fs::remove_file(entry?.path()));
+    remove_files().or_else(|_| recreate_dir(work))
+}
+
+/// Refuses processes that cannot be dumped, and saves what CRIU would lose.
 /// Returns no freezer if CRIU can use the real freezer cgroup.
+#[tracing::instrument(name = "survey", level = "debug", skip_all)]
 fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
+    clear_work_dir(&target.bundle.join(WORK_DIR))?;
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;
     list_threads(&pids)
@@ -185,25 +257,7 @@ fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
         Some(cgroup) => CriuFreezer::start(&cgroup, target.bundle.join("criu-freezer"))?,
         None => None,
     };
-    write_dump_config(target, &survey, freezer.as_ref())?;
     Ok((survey, freezer))
-}
-
-fn write_dump_config(
-    target: &CriuTarget,
-    survey: &Survey,
-    freezer: Option<&CriuFreezer>,
-) -> Result<()> {
-    let layers = &target.record.layers;
-    let mut config = survey.config.clone();
-    let script = target.bundle.join("at-dump.sh");
-    link_remaps::write_dump_script(&script, layers, &target.images)?;
-    config.push_str(&format!("action-script {}\n", script.display()));
-    if let Some(freezer) = freezer {
-        config.push_str(&freezer.config_line());
-    }
-    write_criu_config(&target.bundle, &config)?;
-    Ok(())
 }
 
 /// Refuses a thread under a debugger. CRIU cannot seize it, and would retry for ten seconds while

@@ -7,6 +7,7 @@
 use super::frozen_sandbox::{FrozenSandbox, kernel_device};
 use super::image_format::{Image, Message};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -18,6 +19,9 @@ const MAX_ENTRIES: usize = 4_000_000;
 /// The cache in CRIU's work directory, and its magic numbers.
 const CACHE: &str = "irmap-cache";
 const CACHE_MAGIC: [u32; 2] = [0x5510_5940, 0x5700_4059];
+
+/// The cache of the last dump, beside the work directory.
+const LAST_CACHE: &str = "watched-paths";
 
 /// A watched inode: the device as the kernel numbers it, and the inode number.
 pub(super) type Inode = (u64, u64);
@@ -42,7 +46,9 @@ pub(super) fn write_cache(
     let device = kernel_device(fs::metadata(root)?.dev());
     let watches_other_device = watched.iter().any(|(dev, _)| *dev != device);
     watched.retain(|inode| inode.0 == device && !removed.contains_key(inode));
-    let paths = find_below(root, watched)?;
+    let last = work.with_file_name(LAST_CACHE);
+    let mut paths = find_at_last_paths(sandbox, &last, &mut watched);
+    paths.extend(find_below(root, watched)?);
     let entries = paths.iter().chain(removed).map(|((device, inode), path)| {
         let mut entry = Message::from_numbers(&[(1, *device), (2, *inode)]);
         entry.set_bytes(3, path.as_os_str().as_bytes());
@@ -52,7 +58,11 @@ pub(super) fn write_cache(
         magic: CACHE_MAGIC,
         entries: entries.collect(),
     };
-    fs::write(work.join(CACHE), cache.encode())?;
+    let cache = cache.encode();
+    if !fs::read(&last).is_ok_and(|old| old == cache) {
+        fs::write(&last, &cache)?;
+    }
+    fs::write(work.join(CACHE), cache)?;
     // `/dev` and `/dev/shm` are file systems of their own: let CRIU search them.
     Ok(if watches_other_device {
         "irmap-scan-path /dev\n"
@@ -82,6 +92,28 @@ fn parse_watch(line: &str) -> Option<Inode> {
         u64::from_str_radix(value, 16).ok()
     };
     Some((hex("sdev:")?, hex("ino:")?))
+}
+
+/// Takes the files out of `watched` that still have their path of the last dump. A search of the
+/// whole root can take seconds.
+fn find_at_last_paths(
+    sandbox: &FrozenSandbox,
+    last: &Path,
+    watched: &mut BTreeSet<Inode>,
+) -> BTreeMap<Inode, PathBuf> {
+    let last = fs::read(last).and_then(|bytes| Image::decode(&bytes, usize::MAX));
+    let mut paths = BTreeMap::new();
+    for entry in last.map(|image| image.entries).unwrap_or_default() {
+        let path = Path::new(OsStr::from_bytes(entry.bytes(3)));
+        if let Ok(status) = sandbox.stat(path)
+            && status.st_mode & libc::S_IFMT != libc::S_IFLNK
+            && let inode = (kernel_device(status.st_dev), status.st_ino)
+            && watched.remove(&inode)
+        {
+            paths.insert(inode, path.to_owned());
+        }
+    }
+    paths
 }
 
 /// Finds the paths inside the sandbox of watched files.

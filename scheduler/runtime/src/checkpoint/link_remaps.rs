@@ -1,14 +1,14 @@
 //! Open files whose name was removed while another name of the same file remains.
 //!
 //! CRIU dumps such a file under a temporary name, `link_remap.N`, which it then removes, though a
-//! restore needs it. A script run by CRIU keeps these files, and a list beside the images lets a
+//! restore needs it. The host keeps these files, and a list beside the images lets a
 //! restore create the names again: see `docs/design/42-link-remaps.md`.
 //!
-//! `dump` writes the script and the list; `restore` creates the names.
+//! `dump` keeps the files and writes the list; `restore` creates the names.
 
 use crate::config::Layers;
 use crate::error::{Context, Result, SandboxError};
-use crate::files::{read_json, write_atomically, write_script};
+use crate::files::{read_json, write_atomically};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The list of remaps beside the images; absent if the dump script kept no file.
+/// The list of remaps beside the images; absent if the dump kept no file.
 const FILE: &str = "link-remaps.json";
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const PREFIX: &str = "link_remap.";
@@ -29,34 +29,37 @@ struct Remap {
     same_as: PathBuf,
 }
 
-/// Writes the script that CRIU runs at each stage of a dump.
-///
-/// Before the processes resume, it hard-links every temporary name into [`kept_dir`].
-pub(super) fn write_dump_script(path: &Path, layers: &Layers, images: &Path) -> Result<()> {
+/// Hard-links every temporary name into [`kept_dir`]. Call it before CRIU removes them.
+pub(super) fn keep(layers: &Layers, images: &Path) -> Result<()> {
     let kept = kept_dir(layers);
-    if kept.exists() {
-        fs::remove_dir_all(&kept).context(|| format!("cannot remove {}", kept.display()))?;
-    }
-    let (kept, upper) = (quote(&kept)?, quote(&layers.upper)?);
-    // The images name every open file, temporary names included.
-    let files = quote(&images.join("files.img"))?;
-    let script = format!(
-        r#"#!/bin/sh
-[ "$CRTOOLS_SCRIPT_ACTION" = post-dump ] || exit 0
-grep -aqF '{PREFIX}' {files} || exit 0
-export KEPT={kept}
-cd {upper} || exit 1
-exec find . -xdev -name '{PREFIX}*' -type f -exec sh -c '
-for f; do
-    d="$KEPT/${{f%/*}}"
-    mkdir -p "$d" && ln -f "$f" "$d/${{f##*/}}" || exit 1
-done' sh {{}} +
-"#
-    );
-    write_script(path, &script)
+    let link_all = || -> io::Result<()> {
+        if kept.exists() {
+            fs::remove_dir_all(&kept)?;
+        }
+        // The images name every open file, temporary names included.
+        let files = fs::read(images.join("files.img"))?;
+        if !files.windows(PREFIX.len()).any(|w| w == PREFIX.as_bytes()) {
+            return Ok(());
+        }
+        let mut names = Vec::new();
+        collect_files(&layers.upper, &mut names)?;
+        for path in names {
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            if name.starts_with(PREFIX.as_bytes()) && path.symlink_metadata()?.is_file() {
+                let link = kept.join(path.strip_prefix(&layers.upper).map_err(io::Error::other)?);
+                fs::create_dir_all(link.parent().unwrap_or(&kept))?;
+                fs::hard_link(&path, link)?;
+            }
+        }
+        Ok(())
+    };
+    link_all().map_err(|e| SandboxError::Dump {
+        reason: format!("cannot keep the open files that have lost their name: {e}"),
+        log: String::new(),
+    })
 }
 
-/// Saves the names that the dump script kept. The upper layer must still be as it was dumped.
+/// Saves the names that [`keep`] kept. The upper layer must still be as it was dumped.
 pub(super) fn save(layers: &Layers, images: &Path) -> Result<()> {
     let kept = kept_dir(layers);
     if !kept.exists() {
@@ -180,17 +183,6 @@ fn kept_dir(layers: &Layers) -> PathBuf {
     layers.work.join("link-remaps")
 }
 
-/// Quotes a path for the shell.
-fn quote(path: &Path) -> Result<String> {
-    match path.to_str().filter(|text| !text.contains('\'')) {
-        Some(text) => Ok(format!("'{text}'")),
-        None => Err(SandboxError::Invalid(format!(
-            "{} contains a quote or is not UTF-8",
-            path.display()
-        ))),
-    }
-}
-
 fn collect_files(dir: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -225,15 +217,8 @@ mod tests {
         fs::hard_link(at("upper/d/other"), at("upper/d/link_remap.3")).expect("linked");
         fs::write(at("upper/d/link_remap.5"), "a user's own").expect("made");
         fs::write(at("images/files.img"), b"\x08\x01d/link_remap.3").expect("made");
-        let script = at("script");
-        write_dump_script(&script, &layers, &at("images")).expect("written");
-        // Through `sh`: a child of a parallel test may still hold the script open for writing.
-        for action in ["pre-dump", "post-dump", "post-dump"] {
-            let ran = std::process::Command::new("sh")
-                .arg(&script)
-                .env("CRTOOLS_SCRIPT_ACTION", action)
-                .status();
-            assert!(ran.expect("it runs").success());
+        for _ in 0..2 {
+            keep(&layers, &at("images")).expect("kept");
         }
         fs::remove_file(at("upper/d/link_remap.3")).expect("as CRIU does");
         save(&layers, &at("images")).expect("saved");

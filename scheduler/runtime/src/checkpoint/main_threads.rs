@@ -4,12 +4,12 @@
 //! which another thread, the *deputy*, is the process. A restore starts a main thread too, and ends
 //! it before anything runs: see `docs/design/48-repairs.md`. `survey` and `repair` call this.
 
+use super::criu_rpc::Cover;
 use super::frozen_sandbox::{Descriptor, FrozenSandbox};
 use super::image_format::{Image, Message};
 use super::images::{Edit, Images, core, tree};
 use super::ptrace::StoppedThreads;
 use super::stand_ins::{list_death_signals, with_settings};
-use crate::container::runc::Cover;
 use crate::processes::{find_field, list_threads, read_lossy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,16 +1,17 @@
 //! Process images: dump the processes of a sandbox, and restore a sandbox from them.
 //!
-//! The OCI runtime runs CRIU, because it knows the container's mounts and cgroups. The modules
-//! beside `dump` and `restore` make up for what CRIU cannot do alone: see
-//! `docs/design/48-repairs.md`.
+//! `criu_rpc` drives CRIU. Most modules beside `dump` and `restore` make up for what CRIU cannot do
+//! alone: see `docs/design/48-repairs.md`.
 
 mod cgroup_sets;
 mod criu;
 mod criu_freezer;
 mod criu_log;
+mod criu_rpc;
 mod databases;
 mod dev_tty;
 mod dump;
+mod external_mounts;
 mod file_metadata;
 mod frozen_sandbox;
 mod image_format;
@@ -37,13 +38,17 @@ mod sockets;
 mod stand_ins;
 mod survey;
 mod tcp;
+mod tmpfs_archives;
 mod unix_clients;
 mod unix_sockets;
 mod vfork;
+mod waiting_workers;
 
 pub(crate) use criu::{CriuTarget, write_criu_config};
+pub(crate) use criu_rpc::{Criu, WORKER_LOG};
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};
 pub(crate) use image_size::estimate_images;
 pub(crate) use open_files::read_warning as read_identity_warning;
 pub(crate) use restore::restore_processes;
 pub(crate) use vfork::freeze_for_dump;
+pub(crate) use waiting_workers::WaitingWorkers;

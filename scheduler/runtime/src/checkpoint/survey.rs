@@ -2,6 +2,7 @@
 //! refuses the state that no restore could bring back. `dump` calls this.
 
 use super::criu::CriuTarget;
+use super::criu_rpc::Cover;
 use super::frozen_sandbox::FrozenSandbox;
 use super::images::Images;
 use super::main_threads::FoundProcesses;
@@ -13,7 +14,6 @@ use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
 use super::{inotify_paths, main_threads, proc_files, tcp};
-use crate::container::runc::Cover;
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
 use std::io;
@@ -84,6 +84,10 @@ impl Survey {
             tcp_connections,
             clients,
         })
+    }
+
+    pub(super) fn sandbox(&self) -> &FrozenSandbox {
+        &self.clients.sandbox
     }
 
     /// Lists files of sockets, with the paths that they need while CRIU runs.

@@ -1,7 +1,7 @@
 //! Reads the addresses, files and waiting clients of unix sockets, for `socket_files` and
 //! `unix_clients`.
 
-use super::frozen_sandbox::own_link;
+use super::frozen_sandbox::{FrozenSandbox, own_link};
 use super::sockets::{get_option, without_blocking};
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType, netlink,
@@ -23,6 +23,22 @@ const HEADERS_LEN: usize = 32;
 
 pub(super) fn is_unix(socket: &OwnedFd) -> io::Result<bool> {
     Ok(get_option::<i32>(socket, libc::SOL_SOCKET, libc::SO_DOMAIN)? == libc::AF_UNIX)
+}
+
+/// Finds a process with a unix socket whose peer is a living process outside the sandbox.
+pub(super) fn find_outside_connection(sandbox: &FrozenSandbox) -> Option<i32> {
+    let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
+    let own = namespace(*sandbox.pids.values().next()?);
+    let mut holders = sandbox.sockets.values().map(|all| all[0]);
+    let found = holders.find(|holder| {
+        let socket = sandbox.duplicate(*holder);
+        // The first field of `ucred`.
+        let peer = socket.and_then(|s| get_option::<i32>(&s, libc::SOL_SOCKET, libc::SO_PEERCRED));
+        peer.ok()
+            .and_then(namespace)
+            .is_some_and(|other| Some(other) != own)
+    });
+    found.map(|holder| holder.pid)
 }
 
 /// The address of a unix socket.

@@ -96,6 +96,11 @@ impl Cgroups {
         }
     }
 
+    /// Returns the directory by which a cgroup is frozen.
+    pub(crate) fn freezer_dir(&self, cgroup: &str) -> Result<PathBuf> {
+        Ok(self.freezer(cgroup)?.dir().to_owned())
+    }
+
     /// Returns the freezer directory of a cgroup, if version 1 freezes it.
     pub(crate) fn v1_freezer_dir(&self, cgroup: &str) -> Option<PathBuf> {
         self.freezer_v1.as_ref().map(|mount| mount.join(cgroup))

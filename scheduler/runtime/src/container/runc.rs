@@ -5,12 +5,11 @@
 use crate::command::{ERROR_TAIL_BYTES, run, tail};
 use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError};
-use crate::programs;
+use crate::programs::{self, PLUGIN_DIR_VARIABLE, ROOT_ID_VARIABLE};
 use crate::record::Record;
-use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
-use std::ffi::{CString, OsString};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::ffi::OsString;
 use std::fs;
 use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
@@ -19,19 +18,13 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Time limit of every command that does not dump or restore processes.
+/// Time limit of every command that does not restore processes.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The limit of open files in a sandbox, unless the host's own is lower.
 const MAX_OPEN_FILES: u64 = 1 << 20;
-/// Tells the CRIU plugin the host's id of root inside. See `criu-plugin.rs`.
-const ROOT_ID_VARIABLE: &str = "TIDEPOOL_ROOT_ID";
-/// Names the directory of CRIU's plugins.
-const PLUGIN_DIR_VARIABLE: &str = "CRIU_LIBS_DIR";
 /// Keeps the host's cgroup layout out of dumps, so that hosts with cgroup v1 and v2 share them.
 /// Restored processes inherit their cgroup from CRIU, which the OCI runtime puts there.
 const IGNORE_CGROUPS: [&str; 2] = ["--manage-cgroups-mode", "ignore"];
-/// CRIU packs memory file systems with tar, whose default format has only whole seconds.
-const TAR_OPTIONS: &str = "--format=posix --pax-option=delete=atime,delete=ctime";
 
 /// Runs the OCI runtime. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -56,13 +49,6 @@ pub(crate) struct CriuRun<'a> {
     /// Receives CRIU's own log.
     pub(crate) work: &'a Path,
     pub(crate) time_limit: Duration,
-}
-
-/// A file or directory that is mounted over another, for CRIU alone.
-#[derive(Debug, Clone)]
-pub(crate) struct Cover {
-    pub(crate) source: PathBuf,
-    pub(crate) target: PathBuf,
 }
 
 impl Runc {
@@ -101,6 +87,11 @@ impl Runc {
         run_logged("runc start", &mut command, &log, TIME_LIMIT).await
     }
 
+    /// Returns whether a container is created, and waits for [`Self::start`].
+    pub(crate) fn awaits_start(&self, name: &SandboxName) -> bool {
+        self.root.join(name.as_str()).join("exec.fifo").exists()
+    }
+
     /// Returns nothing for a container that is unknown or has no running init.
     pub(crate) async fn query_state(&self, name: &SandboxName) -> Result<Option<ContainerState>> {
         let mut command = self.command(None);
@@ -117,27 +108,6 @@ impl Runc {
             status: json["status"].as_str().unwrap_or_default().to_owned(),
             init_pid,
         }))
-    }
-
-    /// Writes process images of a container, which goes on running.
-    pub(crate) async fn checkpoint(
-        &self,
-        record: &Record,
-        bundle: &Path,
-        criu: CriuRun<'_>,
-        covers: &[Cover],
-    ) -> Result<()> {
-        let log = bundle.join("checkpoint.log");
-        let _ = fs::remove_file(&log);
-        let mut command = self.command_inside(record, &log, || Ok(()))?;
-        add_covers(&mut command, covers).context(|| "cannot prepare mounts for CRIU".into())?;
-        command.env("TAR_OPTIONS", TAR_OPTIONS);
-        command.args(["checkpoint", "--leave-running", "--file-locks"]);
-        command.args(IGNORE_CGROUPS);
-        command.arg("--image-path").arg(criu.images);
-        command.arg("--work-path").arg(criu.work);
-        command.arg(record.name.as_str());
-        run_logged("runc checkpoint", &mut command, &log, criu.time_limit).await
     }
 
     /// Creates a container from process images and returns the pid of its init.
@@ -210,33 +180,6 @@ impl Runc {
             .stderr(Stdio::null());
         command
     }
-}
-
-/// Makes a command start in a mount namespace of its own with these covers, if there are any.
-fn add_covers(command: &mut Command, covers: &[Cover]) -> io::Result<()> {
-    if covers.is_empty() {
-        return Ok(());
-    }
-    let convert = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
-    let mut mounts = Vec::new();
-    for cover in covers {
-        mounts.push((convert(&cover.source)?, convert(&cover.target)?));
-    }
-    // SAFETY: the forked child only makes system calls, and has no other thread to share with.
-    unsafe {
-        command.pre_exec(move || {
-            unshare_unsafe(UnshareFlags::NEWNS)?;
-            mount_change(
-                c"/",
-                MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
-            )?;
-            for (source, target) in &mounts {
-                mount_bind(source.as_c_str(), target.as_c_str())?;
-            }
-            Ok(())
-        });
-    }
-    Ok(())
 }
 
 /// Sets the limit of open files, which the container inherits.

@@ -6,6 +6,7 @@
 
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::is_mounted;
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
@@ -85,9 +86,7 @@ pub(crate) fn create(path: &Path) -> Result<()> {
         .open(path)
         .context(|| format!("cannot create {}", path.display()))?;
     run_on_new_thread(|| {
-        // SAFETY: unsharing is dangerous only for file tables, which this call does not touch.
-        unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) }
-            .context(|| "cannot create a network namespace".into())?;
+        enter_new_namespace()?;
         rustix::mount::mount("/proc/thread-self/ns/net", path, "", MountFlags::BIND, None)
             .context(|| format!("cannot keep a network namespace at {}", path.display()))?;
         bring_up_loopback()?;
@@ -98,6 +97,28 @@ pub(crate) fn create(path: &Path) -> Result<()> {
         let _ = fs::write("/proc/sys/net/mptcp/enabled", "0");
         Ok(())
     })
+}
+
+/// Moves the calling thread into a new namespace with a small table of TCP connections.
+///
+/// With the host's table, each dump would walk all its buckets several times. The size is a setting
+/// of the creator's namespace, so an empty one is kept for that. Linux before 6.1 lacks it.
+fn enter_new_namespace() -> Result<()> {
+    static CREATOR: Mutex<Option<fs::File>> = Mutex::new(None);
+    let cannot_create = || "cannot create a network namespace".to_owned();
+    // SAFETY: unsharing is dangerous only for file tables, which this call does not touch.
+    let unshare = || unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWNET) };
+    let mut creator = CREATOR.lock();
+    if let Some(namespace) = &*creator {
+        rustix::thread::move_into_link_name_space(namespace.as_fd(), None)
+            .context(cannot_create)?;
+    } else {
+        unshare().context(cannot_create)?;
+        let _ = fs::write("/proc/sys/net/ipv4/tcp_child_ehash_entries", "8192");
+        *creator = Some(fs::File::open("/proc/thread-self/ns/net").context(cannot_create)?);
+    }
+    drop(creator);
+    unshare().context(cannot_create)
 }
 
 /// Removes a namespace from `path`. It ends with its last process.

@@ -68,6 +68,7 @@ impl Runtime {
             .list_processes(&record.cgroup)
             .unwrap_or_default();
         self.cgroups.kill_and_remove(&record.cgroup)?;
+        self.waiting_workers.end(&record.name, None);
         wait_until_ended(&pids);
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! The host daemon calls [`Runtime::finish_interrupted`] when it starts.
 
 use super::Runtime;
+use crate::checkpoint::WORKER_LOG;
 use crate::container::stage::Stage;
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
@@ -39,7 +40,7 @@ impl Runtime {
         .await
     }
 
-    /// Waits until no program of the OCI runtime works for a sandbox, at most [`WAIT_TIME`].
+    /// Waits until neither CRIU nor the OCI runtime works for a sandbox, at most [`WAIT_TIME`].
     ///
     /// CRIU puts its own code into a sandbox's processes, so killing CRIU or resuming the sandbox
     /// would break them. If they are dead, CRIU may never end, so this function kills it.
@@ -67,14 +68,15 @@ impl Runtime {
                 && let Some(pid) = find_program(&self.records.dir(&name))
             {
                 tracing::info!(sandbox = %name, pid, "ending a program of a dead sandbox");
-                // SAFETY: no pointers. CRIU is in the process group of its runc.
+                // SAFETY: no pointers. CRIU leads a process group, or is in that of its runc.
                 unsafe { libc::kill(-(pid as i32), libc::SIGKILL) };
             }
         }
     }
 }
 
-/// Finds another process of this user that has `dir` or a path below it among its arguments.
+/// Finds another process of this user that has `dir` or a path below it among its arguments, or
+/// that is a CRIU worker with its log there. CRIU overwrites its arguments.
 fn find_program(dir: &Path) -> Option<u32> {
     let me = std::process::id();
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
@@ -83,7 +85,11 @@ fn find_program(dir: &Path) -> Option<u32> {
         let is_own = entry.metadata().ok()?.uid() == rustix::process::geteuid().as_raw();
         let arguments = fs::read(entry.path().join("cmdline")).ok()?;
         let mut paths = arguments.split(|b| *b == 0).map(as_path);
-        (is_own && pid != me && paths.any(|p| p.starts_with(dir))).then_some(pid)
+        let is_worker = || {
+            let log = fs::read_link(entry.path().join("fd/2"));
+            log.is_ok_and(|log| log.starts_with(dir) && log.ends_with(WORKER_LOG))
+        };
+        (is_own && pid != me && (paths.any(|p| p.starts_with(dir)) || is_worker())).then_some(pid)
     })
 }
 

@@ -3,10 +3,11 @@
 //! The host daemon does all of this through [`Runtime`].
 
 mod destroy;
+pub(crate) mod dumps;
 mod interrupted;
 pub(crate) mod processors;
 
-use crate::checkpoint::{self, CriuTarget};
+use crate::checkpoint::{self, Criu, CriuTarget, WaitingWorkers};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::device_number::install_library;
@@ -20,11 +21,12 @@ use crate::error::{Context, Result, SandboxError, blocking};
 use crate::files::write_atomically;
 use crate::id_range::IdRange;
 use crate::init_client::InitClient;
-use crate::inits::{self, Inits};
+use crate::inits::Inits;
 use crate::network::{nat, netns};
 use crate::processes::{self, Process};
 use crate::programs;
 use crate::record::{Record, Records};
+use crate::shortcuts::Shortcuts;
 use std::fs;
 use std::io::{PipeReader, Write};
 use std::ops::Range;
@@ -40,8 +42,6 @@ use tokio::sync::RwLock;
 
 /// Time that init has to listen after a start.
 const INIT_START_TIME: Duration = Duration::from_secs(20);
-/// Room for init among process images, also for another version's.
-const INIT_BYTES: u64 = 2 * crate::INIT_BINARY.len() as u64;
 
 /// A created or restored sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,6 +90,8 @@ pub struct Runtime {
     records: Records,
     cgroups: Cgroups,
     runc: Runc,
+    criu: Criu,
+    waiting_workers: WaitingWorkers,
     /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
@@ -116,7 +118,9 @@ impl Runtime {
         if capabilities.criu.is_ok() {
             programs::cache_kernel_features(&config.criu, &config.state_dir).await;
         }
-        Ok(Self {
+        let this = Self {
+            criu: Criu::new(&config),
+            waiting_workers: WaitingWorkers::default(),
             cgroups: Cgroups::find()?,
             runc: Runc::new(&config, records.runc_root())?,
             config,
@@ -124,7 +128,17 @@ impl Runtime {
             creating_cgroups: Arc::default(),
             capabilities,
             inits,
+        };
+        blocking(move || {
+            this.prove_dump_shortcuts();
+            Ok(this)
         })
+        .await
+    }
+
+    /// Returns the shortcuts of this host.
+    pub fn shortcuts(&self) -> &Shortcuts {
+        &self.config.shortcuts
     }
 
     /// Returns the versions of this host's programs.
@@ -197,40 +211,6 @@ impl Runtime {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-    }
-
-    /// Writes images of all processes into `images`, which must be empty or absent.
-    ///
-    /// Afterwards the sandbox is running or paused as before, even after a [`SandboxError::Dump`].
-    /// A failed or retried dump lets its processes run for a moment.
-    pub async fn checkpoint(&self, name: &SandboxName, images: &Path) -> Result<()> {
-        self.require_criu()?;
-        let record = self.records.get(name)?;
-        match self.state(name).await? {
-            State::Running(_) | State::Paused(_) => {}
-            _ => return Err(SandboxError::NotRunning(name.to_string())),
-        }
-        let was_frozen = self.cgroups.is_frozen(&record.cgroup)?;
-        fs::create_dir_all(images).context(|| format!("cannot create {}", images.display()))?;
-        // Processes and their files must not change between the first look at them and the dump.
-        if !was_frozen {
-            self.set_frozen(name, true).await?;
-        }
-        let (init, all_images) = (Stage(&record.stage).init(), images.to_owned());
-        let dumped = checkpoint::dump_processes(&self.criu_target(record, images)).await;
-        self.set_frozen(name, was_frozen).await?;
-        dumped?;
-        blocking(move || inits::add_to_images(&init, &all_images)).await
-    }
-
-    /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
-    pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
-        let (this, name) = (self.clone(), name.clone());
-        blocking(move || {
-            let cgroup = this.load_running(&name)?.cgroup;
-            Ok(checkpoint::estimate_images(&this.cgroups, &cgroup)? + INIT_BYTES)
-        })
-        .await
     }
 
     /// Creates a sandbox from process images and the layers that belong to them. It runs at once.
@@ -547,6 +527,9 @@ impl Runtime {
     fn criu_target(&self, record: Record, images: &Path) -> CriuTarget {
         CriuTarget {
             runc: self.runc.clone(),
+            criu: self.criu.clone(),
+            waiting_workers: self.waiting_workers.clone(),
+            shortcuts: self.config.shortcuts.clone(),
             cgroups: self.cgroups.clone(),
             bundle: self.records.dir(&record.name),
             record,

@@ -1,0 +1,115 @@
+//! The methods of [`Runtime`] that dump the processes of a sandbox.
+
+use super::Runtime;
+use crate::checkpoint;
+use crate::config::SandboxName;
+use crate::container::stage::Stage;
+use crate::error::{Context, Result, SandboxError, blocking};
+use crate::inits;
+use crate::shortcuts::Shortcut;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Room for init among process images, also for another version's.
+const INIT_BYTES: u64 = 2 * crate::INIT_BINARY.len() as u64;
+/// How long a CRIU worker waits for the next dump of its sandbox.
+const WORKER_WAIT_TIME: Duration = Duration::from_secs(60);
+
+/// Process images that lack only what can be added after the thaw.
+#[derive(Debug)]
+pub struct Dump {
+    images: PathBuf,
+    init: File,
+}
+
+impl Dump {
+    /// Adds the sandbox's init program to the images. Blocks.
+    pub fn add_init(&self) -> Result<()> {
+        inits::add_to_images(&self.init, &self.images)
+    }
+}
+
+impl Runtime {
+    /// Writes images of all processes into `images`, which must be empty or absent.
+    ///
+    /// Afterwards the sandbox is running or paused as before, even after a [`SandboxError::Dump`].
+    /// A failed or retried dump lets its processes run for a moment.
+    pub async fn checkpoint(&self, name: &SandboxName, images: &Path) -> Result<()> {
+        let dump = self.dump(name, images).await?;
+        blocking(move || dump.add_init()).await
+    }
+
+    /// As [`Self::checkpoint`], but does only the work that needs a frozen sandbox.
+    pub async fn dump(&self, name: &SandboxName, images: &Path) -> Result<Dump> {
+        self.require_criu()?;
+        let record = match self.load_running(name) {
+            Ok(r) if !self.cgroups.is_empty(&r.cgroup) && !self.runc.awaits_start(name) => r,
+            Ok(_) => return Err(SandboxError::NotRunning(name.to_string())),
+            Err(e) => return Err(e),
+        };
+        let was_frozen = self.cgroups.is_frozen(&record.cgroup)?;
+        fs::create_dir_all(images).context(|| format!("cannot create {}", images.display()))?;
+        let init = Stage(&record.stage).init();
+        let init = File::open(&init).context(|| format!("cannot open {}", init.display()))?;
+        // Processes and their files must not change between the first look at them and the dump.
+        if !was_frozen {
+            self.set_frozen(name, true).await?;
+        }
+        let dumped = checkpoint::dump_processes(&self.criu_target(record, images)).await;
+        self.set_frozen(name, was_frozen).await?;
+        dumped?;
+        let images = images.to_owned();
+        Ok(Dump { images, init })
+    }
+
+    /// Makes sure that a CRIU worker waits for a sandbox, so that its start is no part of a freeze.
+    /// A dump that finds none starts its own, and reports the errors.
+    pub async fn prepare_dump(&self, name: &SandboxName) {
+        if !self.shortcuts().is_on(Shortcut::WaitingCriu) {
+            return;
+        }
+        let (this, own_name) = (self.clone(), name.clone());
+        let start = blocking(move || {
+            let (record, bundle) = (this.load_running(&own_name)?, this.records.dir(&own_name));
+            this.waiting_workers.start(&this.criu, &record, &bundle)
+        });
+        match start.await {
+            Ok(None) => {}
+            Ok(pid) => {
+                let (workers, name) = (self.waiting_workers.clone(), name.clone());
+                tokio::spawn(async move {
+                    tokio::time::sleep(WORKER_WAIT_TIME).await;
+                    tokio::task::spawn_blocking(move || workers.end(&name, pid));
+                });
+            }
+            Err(error) => tracing::debug!(sandbox = %name, %error, "cannot start CRIU ahead"),
+        }
+    }
+
+    /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
+    pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
+        let (this, name) = (self.clone(), name.clone());
+        blocking(move || {
+            let cgroup = this.load_running(&name)?.cgroup;
+            Ok(checkpoint::estimate_images(&this.cgroups, &cgroup)? + INIT_BYTES)
+        })
+        .await
+    }
+
+    pub(super) fn prove_dump_shortcuts(&self) {
+        let tried = self.require_criu();
+        let tried = tried.and_then(|()| self.criu.try_worker(&self.config.run_dir));
+        let tried = tried.map_err(|e| e.to_string());
+        let require_plugin = || {
+            if tried.clone()? {
+                Ok(())
+            } else {
+                Err("CRIU does not preload Tidepool's plugin".to_owned())
+            }
+        };
+        let shortcuts = self.shortcuts();
+        shortcuts.prove(Shortcut::WaitingCriu, || tried.clone().map(drop));
+        shortcuts.prove(Shortcut::TmpfsArchives, require_plugin);
+    }
+}

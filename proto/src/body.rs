@@ -9,7 +9,10 @@
 //!
 //! Invariant: within a domain, a name stands for one plaintext with one list of links.
 
+use std::cell::RefCell;
+
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use zstd::bulk::{Compressor, Decompressor};
 
 use crate::codec::{FormatError, Reader, Writer};
 use crate::ids::ChunkName;
@@ -31,6 +34,12 @@ const LINKED: u8 = 4;
 const CHECKSUM_LEN: usize = 16;
 const TAG_LEN: usize = 16;
 const ZSTD_LEVEL: i32 = 1;
+
+thread_local! {
+    // Contexts are kept, since each new one allocates and clears its tables.
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
+    static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
+}
 
 /// The secret of a dedup domain. It names chunks and derives the keys that seal them.
 #[derive(Clone, PartialEq, Eq)]
@@ -104,14 +113,13 @@ impl DomainKey {
         );
         let link_bytes: Vec<u8> = links.iter().flat_map(|l| l.0).collect();
         let mut flags = 0;
-        let mut payload = match compress(plain, &link_bytes) {
-            // Saving an eighth pays for decompression at every later read.
-            Ok(packed) if packed.len() < plain.len() - plain.len() / 8 => {
-                flags |= ZSTD;
-                packed
-            }
-            _ => plain.to_vec(),
-        };
+        // Saving an eighth pays for decompression at every later read.
+        let packed = compress(plain, &link_bytes).ok();
+        let packed = packed.filter(|packed| packed.len() < plain.len() - plain.len() / 8);
+        if packed.is_some() {
+            flags |= ZSTD;
+        }
+        let payload = packed.as_deref().unwrap_or(plain);
         if seal_nonce.is_some() {
             flags |= SEALED;
         }
@@ -126,18 +134,22 @@ impl DomainKey {
             w.raw(&link_bytes);
         }
         if let Some(nonce) = seal_nonce {
-            let aad = sealing_aad(name, flags, plain.len() as u32);
-            self.cipher(name)
-                .seal_in_place_append_tag(
-                    Nonce::assume_unique_for_key(nonce),
-                    Aad::from(aad),
-                    &mut payload,
-                )
-                .expect("a chunk is far below the cipher's limit");
             w.raw(&nonce);
         }
-        w.raw(&payload);
         let mut body = w.into_bytes();
+        let head_len = body.len();
+        body.reserve_exact(payload.len() + TAG_LEN + CHECKSUM_LEN);
+        body.extend_from_slice(payload);
+        if let Some(nonce) = seal_nonce {
+            let aad = sealing_aad(name, flags, plain.len() as u32);
+            let tag = self.cipher(name).seal_in_place_separate_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(aad),
+                &mut body[head_len..],
+            );
+            let tag = tag.expect("a chunk is far below the cipher's limit");
+            body.extend_from_slice(tag.as_ref());
+        }
         let sum = blake3::hash(&body);
         body.extend_from_slice(&sum.as_bytes()[..CHECKSUM_LEN]);
         body
@@ -145,7 +157,20 @@ impl DomainKey {
 
     /// Returns the plaintext of `body`, which must be the body of `name`.
     pub fn open(&self, name: &ChunkName, body: &[u8]) -> Result<Vec<u8>, FormatError> {
-        let frame = check(body)?;
+        self.open_frame(name, check(body)?)
+    }
+
+    /// As [`Self::open`], with one hash less. The name proves the plaintext, so the checksum adds
+    /// only a more exact error.
+    pub fn open_without_checksum(
+        &self,
+        name: &ChunkName,
+        body: &[u8],
+    ) -> Result<Vec<u8>, FormatError> {
+        self.open_frame(name, &body[..body.len().saturating_sub(CHECKSUM_LEN)])
+    }
+
+    fn open_frame(&self, name: &ChunkName, frame: &[u8]) -> Result<Vec<u8>, FormatError> {
         let (
             mut r,
             Head {
@@ -195,15 +220,21 @@ fn sealing_aad(name: &ChunkName, flags: u8, plain_len: u32) -> Vec<u8> {
 /// The links are the dictionary: names that the plaintext repeats cost almost nothing.
 fn compress(plain: &[u8], link_bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     match link_bytes {
-        [] => zstd::bulk::compress(plain, ZSTD_LEVEL),
-        _ => zstd::bulk::Compressor::with_dictionary(ZSTD_LEVEL, link_bytes)?.compress(plain),
+        [] => COMPRESSOR.with_borrow_mut(|kept| match kept {
+            Some(compressor) => compressor.compress(plain),
+            None => kept.insert(Compressor::new(ZSTD_LEVEL)?).compress(plain),
+        }),
+        _ => Compressor::with_dictionary(ZSTD_LEVEL, link_bytes)?.compress(plain),
     }
 }
 
 fn decompress(payload: &[u8], link_bytes: &[u8], len: usize) -> std::io::Result<Vec<u8>> {
     match link_bytes {
-        [] => zstd::bulk::decompress(payload, len),
-        _ => zstd::bulk::Decompressor::with_dictionary(link_bytes)?.decompress(payload, len),
+        [] => DECOMPRESSOR.with_borrow_mut(|kept| match kept {
+            Some(decompressor) => decompressor.decompress(payload, len),
+            None => kept.insert(Decompressor::new()?).decompress(payload, len),
+        }),
+        _ => Decompressor::with_dictionary(link_bytes)?.decompress(payload, len),
     }
 }
 
@@ -293,6 +324,24 @@ mod tests {
 
     fn key() -> DomainKey {
         DomainKey::new([7; 32])
+    }
+
+    #[test]
+    fn damaged_body_never_opens_wrongly_without_its_checksum() {
+        let (plain, links) = (b"tide ".repeat(50), [ChunkName([1; 32])]);
+        for (nonce, links) in [(None, &[][..]), (Some([2; 12]), &[]), (None, &links)] {
+            let name = key().name_linked(&plain, links);
+            let body = key().encode(&name, &plain, links, nonce);
+            for at in 0..body.len() {
+                let mut damaged = body.clone();
+                damaged[at] ^= 1;
+                for bytes in [&damaged[..], &body[..at]] {
+                    let opened = key().open_without_checksum(&name, bytes);
+                    assert!(opened.is_err() || opened.unwrap() == plain, "{at}");
+                }
+            }
+            assert_eq!(key().open_without_checksum(&name, &body).unwrap(), plain);
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::lease::{FreezerLock, LeaseFile};
 use crate::state::limits::Limits;
+use crate::state::spare_disks::SpareDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::images::Images;
@@ -46,6 +47,7 @@ pub struct HostContext {
     pub(crate) dumps: Dumps,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) spare_disks: Arc<SpareDisks>,
     pub(crate) trash: Trash,
     pub(crate) images: Images,
     /// None if this host is alone.

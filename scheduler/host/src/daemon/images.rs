@@ -33,7 +33,12 @@ pub(super) fn open_images(
     let dirs = ImageDirs::open(state.images(), trash)?;
     let (form, reasons) = choose_image_form(config.images.image_form);
     tracing::info!(%form, ?reasons, "form of images");
-    let local = LocalImages::new(store.clone(), dirs, form);
+    // An image stays on the host, so its chunks would only crowd the cache.
+    let uncached = Store {
+        cache: None,
+        ..store.clone()
+    };
+    let local = LocalImages::new(uncached, dirs, form);
     Ok(Images::new(store.clone(), local))
 }
 

@@ -41,6 +41,7 @@ use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::limits::{Limits, Machine};
+use crate::state::spare_disks::SpareDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
@@ -133,6 +134,7 @@ async fn build_context(
         images: open_images(&config, &state, &store, &trash)?,
         models,
         pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
+        spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         trash,
         lease: None,
         store,

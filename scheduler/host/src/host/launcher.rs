@@ -199,7 +199,7 @@ impl Launcher {
         let image = context.images.local.open(record.image, report).await?;
         // In a restore, the disk exists already.
         let limit = record.spec.disk_bytes.unwrap_or(context.limits.disk_bytes);
-        create_disk(dir, limit).await?;
+        create_disk(&context.spare_disks, dir, limit).await?;
         for path in [dir.upper(), dir.work(), dir.merged()] {
             std::fs::create_dir_all(&path).context(format!("making {}", path.display()))?;
         }

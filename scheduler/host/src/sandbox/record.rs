@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,7 @@ use tidepool_store_client::SandboxRecord as StoredSandbox;
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::origin::Origin;
 use crate::state::sandbox_disk::Disk;
+use crate::state::spare_disks::SpareDisks;
 use crate::state::synced_file::write_synced;
 use crate::state::trash::Trash;
 use crate::store::transfer::Store;
@@ -197,11 +199,15 @@ pub(crate) fn check_annotation(text: &str) -> Result<()> {
 }
 
 /// Makes the disk of a sandbox, unless it has one.
-pub(crate) async fn create_disk(dir: &SandboxDir, limit: u64) -> Result<()> {
-    let dir = dir.clone();
+pub(crate) async fn create_disk(
+    spares: &Arc<SpareDisks>,
+    dir: &SandboxDir,
+    limit: u64,
+) -> Result<()> {
+    let (spares, dir) = (spares.clone(), dir.clone());
     tokio::task::spawn_blocking(move || {
         std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
-        dir.disk().create(limit)
+        spares.create(&dir.disk(), limit)
     })
     .await?
 }

@@ -131,7 +131,7 @@ impl HostContext {
         let limit = spec.disk_bytes.unwrap_or(manifest.upper_bytes);
         let space = manifest.upper_bytes.min(limit);
         let space = self.disk_space.promise(space, "the checkpoint")?;
-        create_disk(&files, limit).await?;
+        create_disk(&self.spare_disks, &files, limit).await?;
         let (key, mut source) = (self.store.key.clone(), self.store.fetcher());
         let (fetched, report) = (source.fetched(), report.clone());
         let (tree, bytes) = (manifest.upper, Some(manifest.upper_bytes));

@@ -15,7 +15,8 @@ use rustix::fs::statvfs;
 use tidepool_proto::ErrorKind;
 
 use crate::error::{Context, HostError, Result};
-use crate::state::sandbox_disk::{BLOCK, Disk, DiskUsage};
+use crate::state::empty_disks::BLOCK;
+use crate::state::sandbox_disk::{Disk, DiskUsage};
 
 /// Space of deleted files that a disk image may keep, while the host has enough free space.
 const TRIM_BYTES: u64 = 256 << 20;

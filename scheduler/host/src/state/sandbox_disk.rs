@@ -10,21 +10,18 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use rustix::fs::statvfs;
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::fs::{AtFlags, CWD, statvfs};
+use rustix::mount::UnmountFlags;
 
 use crate::error::{Context, Result};
+use crate::state::detached_mount::DetachedMount;
+use crate::state::empty_disks::{BLOCK, write_empty_disk};
 use crate::state::loop_device::LoopDevice;
-use crate::state::programs::run_program;
 
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
 /// tables, and lets the files of a full disk fit on a new disk.
 const SPARE_BYTES: u64 = 32 << 20;
-/// The block size of disks.
-pub(super) const BLOCK: u64 = 4096;
-const BYTES_PER_INODE: u64 = 8192;
 /// `FS_IOC_SHUTDOWN` and its argument: what was not written yet is dropped.
 const SHUTDOWN: u32 = 0x8004_587D;
 const NO_FLUSH: u32 = 2;
@@ -51,6 +48,36 @@ pub struct DiskUsage {
     pub room: u64,
 }
 
+/// An empty disk that is mounted, but in no directory yet.
+pub(super) struct UnplacedDisk {
+    image: File,
+    mount: DetachedMount,
+}
+
+impl UnplacedDisk {
+    /// Makes a disk in an empty file without a name.
+    pub(super) fn create(image: File, limit: u64) -> Result<Self> {
+        write_empty_disk(&image, choose_size(limit))?;
+        let mount = mount_detached(&image).context("mounting a disk")?;
+        Ok(Self { image, mount })
+    }
+}
+
+fn choose_size(limit: u64) -> u64 {
+    limit.saturating_add(limit / 16 + SPARE_BYTES)
+}
+
+fn mount_detached(image: &File) -> io::Result<DetachedMount> {
+    let device = LoopDevice::attach(image)?;
+    let source = device.path.to_string_lossy();
+    let options = [
+        ("source", &*source),
+        ("noinit_itable", ""),
+        ("nobarrier", ""),
+    ];
+    DetachedMount::new("ext4", &options)
+}
+
 impl Disk {
     /// Names the disk in `dir`, which may be absent.
     pub fn new(dir: &Path) -> Self {
@@ -66,27 +93,35 @@ impl Disk {
             return Ok(());
         }
         let failed = || format!("making the disk {}", self.image.display());
+        // A disk that is being unmounted may still write to the old file.
+        let _ = fs::remove_file(&self.image);
         let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(true);
-        let image = options.mode(0o600).open(&self.image).context(failed())?;
-        let size = limit.saturating_add(limit / 16 + SPARE_BYTES);
-        image.set_len(size).context(failed())?;
-        run_program(
-            Command::new("mkfs.ext4")
-                .args(["-q", "-F", "-m", "0"])
-                .args(["-b", &BLOCK.to_string(), "-i", &BYTES_PER_INODE.to_string()])
-                .args(["-O", "^has_journal,^resize_inode,metadata_csum"])
-                .args(["-E", "lazy_itable_init=1,nodiscard"])
-                .arg(&self.image),
-        )?;
-        fs::create_dir_all(&self.root).context(failed())?;
-        let device = LoopDevice::attach(&image).context(failed())?;
-        let flags = MountFlags::NOATIME | MountFlags::NOSUID | MountFlags::NODEV;
-        let options = c"noinit_itable,nobarrier";
-        rustix::mount::mount(&device.path, &self.root, "ext4", flags, Some(options))
-            .context(failed())?;
+        options.write(true).create_new(true).mode(0o600);
+        let image = options.open(&self.image).context(failed())?;
+        write_empty_disk(&image, choose_size(limit))?;
+        self.mount_image(limit)
+    }
+
+    /// Mounts a disk whose sparse file is in place, and lets programs fill `room` more bytes.
+    pub(crate) fn mount_image(&self, room: u64) -> Result<()> {
+        let failed = || format!("mounting the disk {}", self.image.display());
+        let image = File::options().read(true).write(true).open(&self.image);
+        let mount = mount_detached(&image.context(failed())?).context(failed())?;
+        self.attach(mount, room).context(failed())
+    }
+
+    /// Makes an unplaced disk this one, which must not be mounted.
+    pub(super) fn place(&self, disk: UnplacedDisk, limit: u64) -> io::Result<()> {
+        let _ = fs::remove_file(&self.image);
+        rustix::fs::linkat(&disk.image, "", CWD, &self.image, AtFlags::EMPTY_PATH)?;
+        self.attach(disk.mount, limit)
+    }
+
+    fn attach(&self, mount: DetachedMount, room: u64) -> io::Result<()> {
+        fs::create_dir_all(&self.root)?;
+        mount.attach(&self.root)?;
         // The spare space is not for programs.
-        self.set_room(limit).context(failed())
+        self.set_room(room)
     }
 
     /// The directory at which it is mounted.
@@ -94,7 +129,7 @@ impl Disk {
         &self.root
     }
 
-    fn is_mounted(&self) -> bool {
+    pub(super) fn is_mounted(&self) -> bool {
         let device = |path: &Path| fs::symlink_metadata(path).map(|m| m.dev()).ok();
         let inside = device(&self.root);
         inside.is_some() && inside != self.root.parent().and_then(device)
@@ -124,7 +159,7 @@ impl Disk {
         let stat = statvfs(&self.root)?;
         let image = fs::metadata(&self.image)?;
         Ok(Some(DiskUsage {
-            // The inverse of the size that `create` chooses.
+            // The inverse of the size that `choose_size` returns.
             limit: image.len().saturating_sub(SPARE_BYTES) / 17 * 16,
             used: (stat.f_blocks - stat.f_bfree) * stat.f_frsize,
             allocated: image.blocks() * 512,

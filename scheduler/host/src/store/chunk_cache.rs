@@ -8,7 +8,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use rocksdb::{
-    DB, DBCompactionStyle, DBCompressionType, FifoCompactOptions, Options, WriteBatch, WriteOptions,
+    BlockBasedOptions, DB, DBCompactionStyle, DBCompressionType, FifoCompactOptions, Options,
+    WriteBatch, WriteOptions,
 };
 use tidepool_proto::ChunkName;
 
@@ -16,6 +17,8 @@ use crate::error::{HostError, Result};
 
 /// RocksDB buffers this many bytes of bodies in memory before it writes them to disk.
 const BUFFER_BYTES: usize = 16 << 20;
+/// Bits of the Bloom filters for each name. A lookup asks every file, and there may be thousands.
+const FILTER_BITS: f64 = 20.0;
 
 /// A cache of chunk bodies.
 pub struct ChunkCache(DB);
@@ -33,6 +36,9 @@ impl ChunkCache {
         options.set_compression_type(DBCompressionType::None);
         options.set_write_buffer_size(BUFFER_BYTES);
         options.set_keep_log_file_num(1);
+        let mut tables = BlockBasedOptions::default();
+        tables.set_bloom_filter(FILTER_BITS, false);
+        options.set_block_based_table_factory(&tables);
         let db = DB::open(&options, dir).or_else(|e| {
             tracing::warn!(error = %e, "the chunk cache is damaged and begins anew");
             DB::destroy(&options, dir)?;
@@ -63,6 +69,24 @@ impl ChunkCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn miss_reads_no_body() {
+        use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+        let dir = tempfile::tempdir().unwrap();
+        let cache = ChunkCache::open(dir.path(), 1 << 30).unwrap();
+        let body = Bytes::from(vec![7; 20_000]);
+        let [first, between, last] = [1, 2, 3].map(|n| ChunkName([n; 32]));
+        cache.put([(&first, &body), (&last, &body)].into_iter());
+        cache.0.flush().unwrap();
+        set_perf_stats(PerfStatsLevel::EnableCount);
+        let mut counts = PerfContext::default();
+        counts.reset();
+        assert_eq!(cache.get(&between), None);
+        assert_eq!(counts.metric(PerfMetric::BlockReadCount), 0);
+        assert!(cache.get(&last).is_some());
+        assert_eq!(counts.metric(PerfMetric::BlockReadCount), 1);
+    }
 
     #[test]
     fn cache_keeps_its_newest_bodies_and_its_size() {

@@ -14,6 +14,7 @@ use tidepool_proto::ErrorKind;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::error::{Context, HostError, Result};
 use crate::state::detached_mount::name_descriptor;
@@ -25,6 +26,8 @@ use crate::store::transfer::Store;
 /// A batch of the background fetch ends at one of these limits.
 const BATCH_BYTES: u64 = 8 << 20;
 const BATCH_FILES: usize = 256;
+/// One batch is written while the next arrives.
+const PARALLEL_BATCHES: usize = 2;
 /// The background fetch leaves this time to the start of the first sandbox.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a failed background fetch doubles up to this.
@@ -111,10 +114,19 @@ impl IncompleteImage {
 
     /// Fetches all missing contents, and marks the image as complete.
     pub(super) async fn fetch_all(self: &Arc<Self>) -> Result<()> {
+        let mut running = JoinSet::new();
         for batch in split_into_batches(self.tree.contents()) {
+            if running.len() == PARALLEL_BATCHES
+                && let Some(fetched) = running.join_next().await
+            {
+                fetched??;
+            }
             self.wait_for_requests().await;
             let this = self.clone();
-            tokio::task::spawn_blocking(move || this.fetch(&this.tree.contents()[batch])).await??;
+            running.spawn_blocking(move || this.fetch(&this.tree.contents()[batch]));
+        }
+        while let Some(fetched) = running.join_next().await {
+            fetched??;
         }
         self.dir.mark_complete()?;
         self.dir.sync_later();

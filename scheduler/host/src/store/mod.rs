@@ -1,5 +1,6 @@
 //! The daemon's side of the store: chunks, images, turns, checkpoints, output and model answers.
 
+mod batch_sender;
 pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
 pub mod history;

@@ -1,8 +1,8 @@
 //! Moving chunks to the store and back. Turns and image imports upload; restores, diffs and merges
 //! fetch.
 //!
-//! Blocking code hands chunks to an [`Upload`] through a bounded channel. A task pins their names
-//! in batches, then encodes and sends the bodies that the store lacks. A [`Fetcher`] gets bodies
+//! Blocking code hands chunks to an [`Upload`] in batches, through a bounded channel. A task sends
+//! the bodies that the store lacks: see `batch_sender.rs`. A [`Fetcher`] gets bodies
 //! and opens them with the domain key, so nothing unverified reaches a disk.
 //!
 //! [`Upload::finish`] returns when all chunks are pinned and durable; only then may a manifest name
@@ -10,31 +10,33 @@
 //! meanwhile, the store refuses the commit, and [`Store::pin_again`] prepares a retry.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tidepool_fs::{ChunkSink, ChunkSource, SinkError, SourceError};
-use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, GcRound, SessionId};
+use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, FormatError, GcRound, SessionId};
 use tidepool_store_client::Client;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-use crate::engine::{Engine, Priority, Stage};
+use crate::engine::{Engine, Priority};
 use crate::error::{HostError, Result, chain};
 use crate::state::free_space::TurnShare;
+pub use crate::store::batch_sender::Sent;
+use crate::store::batch_sender::{Batch, BatchSender};
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::unsealed::Unsealed;
 
-/// The most names in one pin request.
-const BATCH_NAMES: usize = 512;
-/// The most plaintext in one batch, in bytes.
-const BATCH_BYTES: usize = 4 << 20;
-/// Chunks that may wait to be sent. With chunks of at most 1 MiB this bounds memory.
-const QUEUE: usize = 64;
+/// A fetch of many chunks is split into this many requests, each of at least so many names.
+const PARALLEL_GETS: usize = 4;
+const NAMES_PER_GET: usize = 32;
+/// Opening this many bytes of bodies is worth another thread.
+const BYTES_PER_THREAD: usize = 512 << 10;
 /// The most times a commit is sent, the first included, if collections keep refusing it.
 pub(crate) const PIN_AGAIN: usize = 3;
 
@@ -55,28 +57,28 @@ pub struct Store {
     pub(crate) unsealed: Arc<Unsealed>,
 }
 
-/// How much an upload sent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sent {
-    /// Bytes of bodies sent.
-    pub bytes: u64,
-    /// Chunks sent.
-    pub chunks: u64,
-    /// The lowest GC round of the store's answers. [`GcRound::NONE`] if the store was not asked.
-    pub round: GcRound,
-}
-
 impl Store {
     /// Opens an upload session. With `share`, a nearly full disk limits what it sends.
     pub(crate) fn upload(&self, share: Option<TurnShare>, priority: Priority) -> Upload {
         let session = SessionId(rand::random());
-        let (tx, rx) = mpsc::channel(QUEUE);
-        let used = Arc::new(AtomicBool::new(false));
-        let sending = send_all(self.clone(), session, rx, used.clone(), share, priority);
-        let task = tokio::spawn(sending.instrument(tracing::debug_span!("upload")));
+        let (tx, rx) = mpsc::channel(1);
+        let sender = BatchSender {
+            client: self.client.clone(),
+            key: self.key.clone(),
+            engine: self.engine.clone(),
+            session,
+            priority,
+            share: Mutex::new(share),
+            new_bytes: AtomicU64::new(0),
+        };
+        let task = tokio::spawn(
+            sender
+                .send_all(rx)
+                .instrument(tracing::debug_span!("upload")),
+        );
         Upload {
             session,
-            used,
+            used: AtomicBool::new(false),
             offered: Arc::default(),
             pinned: Mutex::default(),
             tx,
@@ -128,11 +130,11 @@ impl Store {
 /// One upload: a session of the store.
 pub struct Upload {
     session: SessionId,
-    /// Whether the store knows the session.
-    used: Arc<AtomicBool>,
-    offered: Arc<Mutex<HashSet<ChunkName>>>,
+    /// Whether the session was used without a sink.
+    used: AtomicBool,
+    offered: Arc<Mutex<Offered>>,
     pinned: Mutex<PinnedNames>,
-    tx: mpsc::Sender<Offer>,
+    tx: mpsc::Sender<Batch>,
     task: JoinHandle<Result<Sent>>,
 }
 
@@ -143,11 +145,12 @@ struct PinnedNames {
     round: GcRound,
 }
 
-/// A chunk on its way to the store.
-struct Offer {
-    name: ChunkName,
-    plain: Bytes,
-    links: Vec<ChunkName>,
+/// The chunks that sinks have received.
+#[derive(Default)]
+struct Offered {
+    names: HashSet<ChunkName>,
+    /// The last of them, which are not sent yet.
+    batch: Batch,
 }
 
 impl Upload {
@@ -173,7 +176,7 @@ impl Upload {
 
     /// The names of the chunks passed to a sink so far.
     pub fn offered(&self) -> HashSet<ChunkName> {
-        self.offered.lock().clone()
+        self.offered.lock().names.clone()
     }
 
     /// Notes that the session is used without a sink.
@@ -183,13 +186,23 @@ impl Upload {
 
     /// Waits until all offered chunks are durable. All sinks must have been dropped.
     pub async fn finish(self) -> Result<Uploaded> {
+        let Offered { mut names, batch } = std::mem::take(&mut *self.offered.lock());
+        if !batch.is_empty() {
+            // If the sender has stopped, its task has the error.
+            let _ = self.tx.send(batch).await;
+        }
         drop(self.tx);
         let mut sent = self.task.await??;
-        let mut names = std::mem::take(&mut *self.offered.lock());
+        if !self.offered.lock().names.is_empty() {
+            return Err(HostError::failed(
+                "chunks came after the end of their upload",
+            ));
+        }
+        let is_used = self.used.load(Ordering::Relaxed) || !names.is_empty();
         let pinned = std::mem::take(&mut *self.pinned.lock());
         names.extend(pinned.names);
         sent.round = sent.round.lower(pinned.round);
-        let session = self.used.load(Ordering::Relaxed).then_some(self.session);
+        let session = is_used.then_some(self.session);
         Ok(Uploaded {
             session,
             sent,
@@ -210,8 +223,8 @@ pub struct Uploaded {
 
 /// Passes chunks from blocking code to an [`Upload`].
 pub struct UploadSink {
-    tx: mpsc::Sender<Offer>,
-    offered: Arc<Mutex<HashSet<ChunkName>>>,
+    tx: mpsc::Sender<Batch>,
+    offered: Arc<Mutex<Offered>>,
 }
 
 impl ChunkSink for UploadSink {
@@ -221,74 +234,16 @@ impl ChunkSink for UploadSink {
         plain: &[u8],
         links: &[ChunkName],
     ) -> Result<(), SinkError> {
-        let fresh = self.offered.lock().insert(name);
-        if fresh {
-            let offer = Offer {
-                name,
-                plain: Bytes::copy_from_slice(plain),
-                links: links.to_vec(),
-            };
-            self.tx
-                .blocking_send(offer)
-                // `finish` reports the error that stopped the sender.
-                .map_err(|_| SinkError::new(name, "the upload was cut short"))?;
+        let mut offered = self.offered.lock();
+        if offered.names.insert(name) {
+            offered.batch.push(name, plain, links);
         }
-        Ok(())
+        let full = offered.batch.take_if_full();
+        drop(offered);
+        let sent = full.map_or(Ok(()), |batch| self.tx.blocking_send(batch));
+        // `finish` reports the error that stopped the sender.
+        sent.map_err(|_| SinkError::new(name, "the upload was cut short"))
     }
-}
-
-async fn send_all(
-    store: Store,
-    session: SessionId,
-    mut rx: mpsc::Receiver<Offer>,
-    used: Arc<AtomicBool>,
-    mut share: Option<TurnShare>,
-    priority: Priority,
-) -> Result<Sent> {
-    let mut sent = Sent::default();
-    while let Some(first) = rx.recv().await {
-        let _slot = store.engine.enter_stage(Stage::Upload, &priority).await;
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        let mut next = Some(first);
-        while let Some(offer) = next.take() {
-            bytes += offer.plain.len();
-            batch.push(offer);
-            if batch.len() < BATCH_NAMES && bytes < BATCH_BYTES {
-                next = rx.try_recv().ok();
-            }
-        }
-        used.store(true, Ordering::Relaxed);
-        let names: Vec<ChunkName> = batch.iter().map(|o| o.name).collect();
-        let pinned = store.client.pin(session, &names).await?;
-        sent.round = sent.round.lower(pinned.round);
-        let missing: HashSet<ChunkName> = pinned.missing.into_iter().collect();
-        if missing.is_empty() {
-            continue;
-        }
-        batch.retain(|o| missing.contains(&o.name));
-        let key = store.key.clone();
-        let bodies: Vec<(ChunkName, Bytes)> = tokio::task::spawn_blocking(move || {
-            batch
-                .into_iter()
-                .map(|o| {
-                    let nonce = Some(rand::random());
-                    let body = key.encode(&o.name, &o.plain, &o.links, nonce);
-                    (o.name, body.into())
-                })
-                .collect()
-        })
-        .await?;
-        let bytes = bodies.iter().map(|(_, b)| b.len() as u64).sum::<u64>();
-        if let Some(share) = &mut share {
-            share.take(bytes)?;
-        }
-        sent.bytes += bytes;
-        sent.chunks += bodies.len() as u64;
-        let put = store.client.put(session, bodies).await?;
-        sent.round = sent.round.lower(put.round);
-    }
-    Ok(sent)
 }
 
 /// Gets chunks from the store for blocking code.
@@ -306,9 +261,15 @@ impl Fetcher {
 }
 
 impl Fetcher {
-    fn open_cached(&self, name: &ChunkName) -> Option<Vec<u8>> {
-        let body = self.store.cache.as_ref()?.get(name)?;
-        self.store.key.open(name, &body).ok()
+    /// Returns the chunks that the cache has whole.
+    fn open_cached(&self, names: &[ChunkName]) -> Vec<Option<Vec<u8>>> {
+        let Some(cache) = &self.store.cache else {
+            return vec![None; names.len()];
+        };
+        let find = |name| cache.get(name).map(Bytes::from).unwrap_or_default();
+        let bodies: Vec<Bytes> = names.iter().map(find).collect();
+        let opened = open_bodies(&self.store.key, names, &bodies);
+        opened.into_iter().map(Result::ok).collect()
     }
 
     /// Gets chunks from the store and verifies them.
@@ -316,21 +277,24 @@ impl Fetcher {
         let Some(first) = names.first() else {
             return Ok(Vec::new());
         };
-        let bodies = self.runtime.block_on(self.store.client.get(names));
+        let parts = names.chunks(names.len().div_ceil(PARALLEL_GETS).max(NAMES_PER_GET));
+        let gets = try_join_all(parts.map(|part| self.store.client.get(part)));
+        let bodies = self.runtime.block_on(gets);
         let bodies = bodies.map_err(|e| SourceError::Failed {
             name: *first,
             reason: chain(&e),
             source: Some(Box::new(HostError::from(e))),
         })?;
-        let open = |(name, body): (&ChunkName, &Bytes)| {
-            self.fetched.fetch_add(body.len() as u64, Ordering::Relaxed);
-            let opened = self.store.key.open(name, body);
+        let bodies: Vec<Bytes> = bodies.into_iter().flatten().collect();
+        let bytes = bodies.iter().map(|body| body.len() as u64).sum();
+        self.fetched.fetch_add(bytes, Ordering::Relaxed);
+        let opened = open_bodies(&self.store.key, names, &bodies);
+        let chunks = names.iter().zip(opened).map(|(name, opened)| {
             opened.map_err(|e| SourceError::Damaged {
                 name: *name,
                 reason: e.to_string(),
             })
-        };
-        let chunks = names.iter().zip(&bodies).map(open);
+        });
         let chunks = chunks.collect::<Result<Vec<_>, _>>()?;
         if let Some(cache) = &self.store.cache {
             cache.put(names.iter().zip(&bodies));
@@ -339,10 +303,38 @@ impl Fetcher {
     }
 }
 
+/// Opens bodies and verifies them against their names, on several threads if they are large.
+fn open_bodies(
+    key: &DomainKey,
+    names: &[ChunkName],
+    bodies: &[Bytes],
+) -> Vec<Result<Vec<u8>, FormatError>> {
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| std::thread::available_parallelism().map_or(1, |n| n.get()));
+    let open = |(names, bodies): (&[ChunkName], &[Bytes])| {
+        let named = names.iter().zip(bodies);
+        Vec::from_iter(named.map(|(name, body)| key.open_without_checksum(name, body)))
+    };
+    let bytes: usize = bodies.iter().map(Bytes::len).sum();
+    let threads = (bytes / BYTES_PER_THREAD).clamp(1, *CORES);
+    let per_thread = names.len().div_ceil(threads).max(1);
+    let mut parts = names.chunks(per_thread).zip(bodies.chunks(per_thread));
+    std::thread::scope(|scope| {
+        let own = parts.next();
+        let spawn = |part| std::thread::Builder::new().spawn_scoped(scope, move || open(part));
+        let others = Vec::from_iter(parts.map(|part| (part, spawn(part))));
+        let mut opened = own.map(open).unwrap_or_default();
+        for (part, thread) in others {
+            let done = thread.ok().and_then(|thread| thread.join().ok());
+            opened.extend(done.unwrap_or_else(|| open(part)));
+        }
+        opened
+    })
+}
+
 impl ChunkSource for Fetcher {
     fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
-        let cached = names.iter().map(|name| self.open_cached(name));
-        let mut chunks: Vec<Option<Vec<u8>>> = cached.collect();
+        let mut chunks = self.open_cached(names);
         let missing = names
             .iter()
             .zip(&chunks)

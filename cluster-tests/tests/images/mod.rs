@@ -5,12 +5,13 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::PathBuf;
 
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
+use tidepool_cluster_tests::{TestHost, rootfs, run_command, wait_until};
 
 /// A file that no start of a sandbox reads.
 const LATE: &str = "usr/bin/tac";
 /// Waits for its turn, and then opens the late file.
-const READER: &str = "while [ ! -e /go-$0 ]; do sleep 0.05; done; cat /usr/bin/tac > /copy-$0";
+const READER: &str = "while [ ! -e /go-$0 ]; do sleep 0.05; done; \
+    cat /usr/bin/tac > /copy-$0 2> /error-$0";
 
 fn list_dir(host: &TestHost, dir: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(host.state().join(dir)).unwrap();
@@ -32,30 +33,58 @@ fn remove_late_content(host: &TestHost, image: &str) {
 }
 
 #[test]
-fn files_of_an_image_have_equal_numbers_in_each_form() {
+fn files_of_an_image_have_equal_numbers_in_each_form_of_erofs() {
     let mut host = TestHost::new();
     let mut seen = Vec::new();
-    for form in ["lazy", "shared", "whole"] {
+    for (off, form) in [
+        (None, "shared"),
+        (Some("lazy-images"), "shared"),
+        (Some("shared-contents"), "whole"),
+        (Some("erofs-images"), "unpacked"),
+    ] {
         host.stop();
         for image in list_dir(&host, "fs/images") {
             fs::remove_dir_all(image).unwrap();
         }
-        host.clear_options();
-        host.add_option("--image-form", form);
+        if let Some(shortcut) = off {
+            host.add_option("--without-shortcut", shortcut);
+        }
         host.start();
-        assert!(host.log().contains(&format!("form={form} reasons=[]")));
         host.create("a");
+        assert_eq!(list_dir(&host, "fs/images")[0].extension().unwrap(), form);
         let look = format!("stat -c '%n %i %u %a' /usr /etc/passwd /{LATE}; cksum /{LATE}");
         let before = run(&host, &look);
         assert_eq!(run(&host, &format!("touch /{LATE} /usr; {look}")), before);
         seen.push(before);
         host.cli(["sandbox", "rm", "--forget", "a"]).json();
     }
-    assert!(seen.iter().all(|numbers| *numbers == seen[0]), "{seen:?}");
+    assert!(seen[0] == seen[1] && seen[1] == seen[2], "{seen:?}");
+    assert_eq!(seen[0].lines().last(), seen[3].lines().last());
 }
 
 #[test]
-fn open_of_a_missing_content_waits_for_the_next_daemon_or_a_kill() {
+fn open_of_a_missing_content_fails_clearly_if_the_hook_is_killed() {
+    let (mut host, id, image) = start_readers_without_content();
+    host.touch_inside(&id, "/go-1");
+    wait_for_reader(&host, &id);
+    let processes = fs::read_dir("/proc").unwrap().flatten();
+    let mut hooks =
+        processes.filter(|p| fs::read_link(p.path().join("cwd")).is_ok_and(|at| at == image));
+    run_command("kill", &["-KILL".into(), hooks.next().unwrap().file_name()]);
+    let read = |name: &str| fs::read_to_string(host.upper_dir(&id).join(name)).unwrap();
+    wait_until("the reader fails", || {
+        read("error-1").contains("not connected")
+    });
+    assert_eq!(read("copy-1"), "");
+    host.start();
+    wait_until("the content arrives", || {
+        stdout_of(&host.exec("a", "seq 2 | tac")) == "2\n1\n"
+    });
+}
+
+/// Leaves a sandbox with two readers that are about to open a missing content, and no daemon.
+/// Returns also the sandbox's id and its image's directory.
+fn start_readers_without_content() -> (TestHost, String, PathBuf) {
     let mut host = TestHost::new();
     let image = list_dir(&host, "fs/images").remove(0);
     let contents = image.join("contents").display().to_string();
@@ -69,26 +98,32 @@ fn open_of_a_missing_content_waits_for_the_next_daemon_or_a_kill() {
     run(&host, &format!("{} {}", start(1), start(2)));
     host.kill();
     remove_late_content(&host, &contents);
-    let find_waiting = |host: &TestHost| {
-        let read = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/wchan"));
-        let waits = |pid: &u32| read(pid).is_ok_and(|at| at == "request_wait_answer");
-        let is_cat = |pid: &u32| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|c| c == b"cat\n");
-        let mut all = host.processes(&id).into_iter();
-        all.find(|pid| is_cat(pid) && waits(pid))
-    };
+    (host, id, image)
+}
 
-    host.touch_inside(&id, "/go-1");
+/// Waits until a reader waits for the hook, and returns its process id.
+fn wait_for_reader(host: &TestHost, id: &str) -> u32 {
+    let read = |pid, file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let waits =
+        |pid: &u32| read(*pid, "comm") == "cat\n" && read(*pid, "wchan") == "request_wait_answer";
     let mut reader = None;
-    wait_until("the first reader waits", || {
-        reader = find_waiting(&host);
+    wait_until("a reader waits", || {
+        reader = host.processes(id).into_iter().find(waits);
         reader.is_some()
     });
-    let pid = reader.unwrap();
-    tidepool_cluster_tests::run_command("kill", &["-KILL", &pid.to_string()]);
+    reader.unwrap()
+}
+
+#[test]
+fn open_of_a_missing_content_waits_for_the_next_daemon_or_a_kill() {
+    let (mut host, id, _) = start_readers_without_content();
+    host.touch_inside(&id, "/go-1");
+    let pid = wait_for_reader(&host, &id);
+    run_command("kill", &["-KILL", &pid.to_string()]);
     wait_until("it ends", || !host.processes(&id).contains(&pid));
 
     host.touch_inside(&id, "/go-2");
-    wait_until("the second reader waits", || find_waiting(&host).is_some());
+    wait_for_reader(&host, &id);
     host.start();
     let expected = fs::read(rootfs().join(LATE)).unwrap();
     let copy = host.upper_dir(&id).join("copy-2");

@@ -36,38 +36,6 @@ impl Probes {
     }
 }
 
-/// The ways to keep an image on a host, the best first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum ImageForm {
-    /// As `shared`, but a sandbox starts before the contents have arrived.
-    Lazy,
-    /// An EROFS with the metadata. Equal contents lie on the host once.
-    Shared,
-    /// An EROFS with all contents.
-    Whole,
-    /// A directory. Its inode numbers differ between hosts.
-    Unpacked,
-}
-
-impl std::fmt::Display for ImageForm {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let value = self.to_possible_value();
-        f.write_str(value.as_ref().map_or("", |value| value.get_name()))
-    }
-}
-
-/// How this host keeps images.
-#[derive(Debug, Clone, Args)]
-pub struct ImageOptions {
-    /// Best form in which images are kept; if the kernel lacks it, the next one is used
-    #[arg(long, value_enum, default_value_t = ImageForm::Lazy)]
-    pub image_form: ImageForm,
-
-    /// How long an image that no sandbox uses stays on this host, unless the disk runs short
-    #[arg(long, value_name = "TIME", default_value = "24h")]
-    pub keep_images: humantime::Duration,
-}
-
 /// How sandboxes share the host. Without an option, each limit is a part of what the machine has.
 #[derive(Debug, Clone, Default, Args)]
 pub struct LimitOptions {
@@ -286,8 +254,9 @@ pub struct Config {
     #[command(flatten)]
     pub limits: LimitOptions,
 
-    #[command(flatten)]
-    pub images: ImageOptions,
+    /// How long an image that no sandbox uses stays on this host, unless the disk runs short.
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    pub keep_images: humantime::Duration,
 
     #[command(flatten)]
     pub answers: AnswerOptions,

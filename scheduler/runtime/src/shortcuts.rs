@@ -12,6 +12,12 @@ use parking_lot::Mutex;
 /// A faster way that a host may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortcut {
+    /// Images are mounted as EROFS, with equal inode numbers on all hosts.
+    ErofsImages,
+    /// Equal files of images lie on the host once.
+    SharedContents,
+    /// A sandbox starts before the files of its image have arrived.
+    LazyImages,
     /// CRIU is started before a dump needs it.
     WaitingCriu,
     /// The host packs `/dev` and `/dev/shm`, instead of `tar` and `gzip`.
@@ -21,6 +27,9 @@ pub enum Shortcut {
 }
 
 const NAMES: &[(Shortcut, &str)] = &[
+    (Shortcut::ErofsImages, "erofs-images"),
+    (Shortcut::SharedContents, "shared-contents"),
+    (Shortcut::LazyImages, "lazy-images"),
     (Shortcut::WaitingCriu, "waiting-criu"),
     (Shortcut::TmpfsArchives, "tmpfs-archives"),
     (Shortcut::WriteTracking, "write-tracking"),

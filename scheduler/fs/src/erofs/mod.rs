@@ -5,7 +5,7 @@
 //! [`write_contents`] fills. [`write_whole`] puts them inside.
 //!
 //! Invariant: the inode numbers depend on the tree alone, in both forms and in all releases. See
-//! `docs/design/57-images.md`.
+//! `docs/design/75-images.md`.
 
 mod contents;
 mod inodes;

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::ImageForm;
 use crate::error::Result;
 use crate::host::Host;
 use crate::membership::Membership;
 use crate::progress::Reporter;
+use crate::state::image_dirs::ImageForm;
 
 /// The time between two looks at the store nodes. It is short, so that this host knows of a dead
 /// store leader before the failover of that machine's sandboxes.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
+use tidepool_runtime::Shortcuts;
 
-use crate::config::Config;
 use crate::error::Result;
 use crate::host::Host;
 use crate::state::image_dirs::ImageDirs;
@@ -25,14 +25,13 @@ const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
 
 /// Opens the images of this host, in the best form that works here.
 pub(super) fn open_images(
-    config: &Config,
+    shortcuts: &Shortcuts,
     state: &StateDir,
     store: &Store,
     trash: &Trash,
 ) -> Result<Images> {
     let dirs = ImageDirs::open(state.images(), trash)?;
-    let (form, reasons) = choose_image_form(config.images.image_form);
-    tracing::info!(%form, ?reasons, "form of images");
+    let form = choose_image_form(shortcuts);
     // An image stays on the host, so its chunks would only crowd the cache.
     let uncached = Store {
         cache: None,
@@ -55,7 +54,7 @@ pub(super) async fn resume_images(host: Arc<Host>) {
 
 /// Evicts unused images as long as the daemon lives. It must know its running sandboxes by then.
 pub(super) async fn keep_evicting_images(host: Arc<Host>) {
-    let keep: Duration = *host.config.images.keep_images;
+    let keep: Duration = *host.config.keep_images;
     let list_in_use = || {
         let all = host.sandboxes.list().into_iter();
         let here = all.filter(|s| s.info().state != SandboxState::Dead || s.dir.0.exists());

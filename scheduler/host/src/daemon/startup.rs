@@ -131,7 +131,7 @@ async fn build_context(
         compat: read_compat(runtime.capabilities())?,
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
-        images: open_images(&config, &state, &store, &trash)?,
+        images: open_images(runtime.shortcuts(), &state, &store, &trash)?,
         models,
         pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
         spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),

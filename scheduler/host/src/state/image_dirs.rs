@@ -15,7 +15,6 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tidepool_fs::erofs::ContentName;
 use tidepool_proto::TreeId;
 
-use crate::config::ImageForm;
 use crate::error::{Context, Result};
 use crate::state::boot::read_boot_id;
 use crate::state::state_dir::StagingDir;
@@ -27,6 +26,19 @@ const IMPORT_PREFIX: &str = "import-";
 const FETCH_PREFIX: &str = "fetch-";
 /// The file with the id of the boot that made an image, or that last checked the pool.
 const BOOT: &str = "boot";
+
+/// The ways to keep an image on a host, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ImageForm {
+    /// As `Shared`, but a sandbox starts before the contents have arrived.
+    Lazy,
+    /// An EROFS with the metadata. Equal contents lie on the host once.
+    Shared,
+    /// An EROFS with all contents.
+    Whole,
+    /// A directory. Its inode numbers differ between hosts.
+    Unpacked,
+}
 
 /// A step that an image has reached, kept as an empty file.
 #[derive(Debug, Clone, Copy)]

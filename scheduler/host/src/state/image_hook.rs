@@ -4,7 +4,7 @@
 //! An overlay looks for a content in three layers: the hook's `wait`, the image's contents, and the
 //! hook's `fail`. The hook never serves bytes, so its death cannot give wrong ones. It survives the
 //! daemon, and ends with its last overlay or once the image is complete. See
-//! `docs/design/57-images.md`.
+//! `docs/design/75-images.md`.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

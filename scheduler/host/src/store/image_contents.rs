@@ -13,7 +13,7 @@ use tidepool_fs::erofs::{ContentName, ContentTarget, FileContent, ImageTree, wri
 use tidepool_proto::ErrorKind;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::error::{Context, HostError, Result};
@@ -28,6 +28,8 @@ const BATCH_BYTES: u64 = 8 << 20;
 const BATCH_FILES: usize = 256;
 /// One batch is written while the next arrives.
 const PARALLEL_BATCHES: usize = 2;
+/// Bounds the threads and the memory that a sandbox can take by opening many files at once.
+const PARALLEL_REQUESTS: usize = 16;
 /// The background fetch leaves this time to the start of the first sandbox.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a failed background fetch doubles up to this.
@@ -44,6 +46,7 @@ pub(super) struct IncompleteImage {
     /// The numbers of the hook's requests that are being served.
     requests: watch::Sender<BTreeSet<u64>>,
     next_request: AtomicU64,
+    request_slots: Semaphore,
 }
 
 impl IncompleteImage {
@@ -56,6 +59,7 @@ impl IncompleteImage {
             hook: Mutex::default(),
             requests: watch::Sender::default(),
             next_request: AtomicU64::new(0),
+            request_slots: Semaphore::new(PARALLEL_REQUESTS),
         })
     }
 
@@ -144,6 +148,7 @@ impl IncompleteImage {
             self.next_request.fetch_add(1, Ordering::AcqRel),
         );
         self.requests.send_if_modified(|open| open.insert(request));
+        let _slot = self.request_slots.acquire().await;
         let fetched = tokio::task::spawn_blocking(move || {
             let content = this.tree.find_content(&name);
             let content = content.ok_or_else(|| HostError::not_found("the image lacks it"))?;

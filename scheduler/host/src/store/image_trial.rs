@@ -11,11 +11,11 @@ use tidepool_fs::capture::capture_tree;
 use tidepool_fs::erofs::{ImageTree, write_metadata, write_whole};
 use tidepool_fs::{CaptureOptions, ChunkSink, ChunkSource, SinkError, SourceError};
 use tidepool_proto::{ChunkName, DomainKey};
+use tidepool_runtime::{Shortcut, Shortcuts};
 
-use crate::config::ImageForm;
 use crate::error::{Context, HostError, Result, chain};
 use crate::state::detached_mount::DetachedMount;
-use crate::state::image_dirs::ImageDir;
+use crate::state::image_dirs::{ImageDir, ImageForm};
 use crate::state::image_hook::ImageHook;
 use crate::state::loop_device::LoopDevice;
 use crate::store::history::restore_error;
@@ -26,17 +26,25 @@ const CONTENT: [u8; 5000] = [7; 5000];
 /// File capabilities are such attributes, and a kernel's EROFS may be built without them.
 const XATTR: &str = "security.tidepool";
 
-/// Returns the first form from `best` on that works, and why each form before it does not.
-pub(crate) fn choose_image_form(best: ImageForm) -> (ImageForm, Vec<String>) {
-    let mut reasons = Vec::new();
-    let forms = [ImageForm::Lazy, ImageForm::Shared, ImageForm::Whole];
-    for form in forms.into_iter().filter(|form| *form >= best) {
-        match try_form(form) {
-            Ok(()) => return (form, reasons),
-            Err(e) => reasons.push(format!("{form}: {e}")),
+/// Proves the shortcuts of images, each of which builds on the one before. Returns the best form.
+pub(crate) fn choose_image_form(shortcuts: &Shortcuts) -> ImageForm {
+    let (mut best, mut lacking) = (ImageForm::Unpacked, None);
+    for (shortcut, form) in [
+        (Shortcut::ErofsImages, ImageForm::Whole),
+        (Shortcut::SharedContents, ImageForm::Shared),
+        (Shortcut::LazyImages, ImageForm::Lazy),
+    ] {
+        let trial = || match lacking {
+            Some(needed) => Err(format!("it needs {needed}")),
+            None => try_form(form).map_err(|e| e.to_string()),
+        };
+        if shortcuts.prove(shortcut, trial) {
+            best = form;
+        } else {
+            lacking = lacking.or(Some(shortcut));
         }
     }
-    (ImageForm::Unpacked, reasons)
+    best
 }
 
 fn try_form(form: ImageForm) -> Result<()> {

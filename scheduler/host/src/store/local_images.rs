@@ -1,7 +1,7 @@
 //! The images on this host, as lower layers for sandboxes. Each start of a sandbox calls
 //! [`LocalImages::open`], and the daemon's maintenance evicts unused images.
 //!
-//! See `docs/design/57-images.md`.
+//! See `docs/design/75-images.md`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -20,10 +20,9 @@ use tidepool_runtime::Layers;
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::ImageForm;
 use crate::error::{Context, Result};
 use crate::progress::Reporter;
-use crate::state::image_dirs::{ImageDir, ImageDirs, Mark};
+use crate::state::image_dirs::{ImageDir, ImageDirs, ImageForm, Mark};
 use crate::state::image_hook::ImageHook;
 use crate::state::loop_device::LoopDevice;
 use crate::state::state_dir::StagingDir;

@@ -58,6 +58,9 @@ impl CaptureContext<'_> {
         needs_dump: bool,
     ) -> Result<FrozenCapture> {
         let (runtime, name) = (&self.host.runtime, &self.running.name);
+        // A thread that waits for a file of its image cannot be frozen.
+        let image = self.sandbox.record.image;
+        self.host.images.local.wait_for_requests(image).await;
         // Reserve memory for the dump before the freeze, because reserving may have to wait.
         let dump_dir = match needs_dump {
             true => {
@@ -78,8 +81,6 @@ impl CaptureContext<'_> {
             return self.capture_while_frozen(before, dump_dir).await;
         }
         // Waits for a valid lease, and keeps the lease guard from thawing the sandbox meanwhile.
-        let image = self.sandbox.record.image;
-        self.host.images.local.wait_for_requests(image).await;
         let freezer = self.host.lock_freezer(&self.sandbox.dir.0).await?;
         let since = Instant::now();
         runtime.pause(name).await?;

@@ -93,7 +93,7 @@ fn map_layers(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<Layers>
         lower.push(map(&layer, &index.to_string())?);
     }
     // With this empty layer, older kernels put the same high bits into the image's inode numbers
-    // as newer ones do without it: see `docs/design/57-images.md`.
+    // as newer ones do without it: see `docs/design/75-images.md`.
     if matches!(&layers.lower[..], [image] if is_block_device(image)) && layers.contents.is_empty()
     {
         let empty = mount_read_only(Path::new("tmpfs"), "tmpfs", dir.join("empty"))?;

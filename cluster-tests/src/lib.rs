@@ -66,15 +66,20 @@ pub fn rootfs() -> &'static Path {
         if let Some(path) = std::env::var_os("TIDEPOOL_TEST_ROOTFS") {
             return path.into();
         }
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/rootfs");
-        let out = Command::new(script)
-            .arg("small")
-            .stderr(Stdio::inherit())
-            .output()
-            .expect("ops/rootfs runs");
-        assert!(out.status.success(), "ops/rootfs small failed");
-        PathBuf::from(String::from_utf8(out.stdout).expect("a path").trim())
+        build_rootfs("small")
     })
+}
+
+/// Returns a root file system of `ops/rootfs`, which builds it unless the cache has it.
+pub fn build_rootfs(name: &str) -> PathBuf {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/rootfs");
+    let out = Command::new(script)
+        .arg(name)
+        .stderr(Stdio::inherit())
+        .output()
+        .expect("ops/rootfs runs");
+    assert!(out.status.success(), "ops/rootfs {name} failed");
+    PathBuf::from(String::from_utf8(out.stdout).expect("a path").trim())
 }
 
 /// Waits until `done` returns true, for some minutes at most.

@@ -86,7 +86,7 @@ fn assert_same_numbers(before: &[String], after: &[String]) {
 
 #[test]
 fn files_keep_their_numbers_in_restores_forks_and_on_another_host() {
-    let fleet = Fleet::new(3);
+    let mut fleet = Fleet::new(3);
     let host = fleet.host(0);
     host.create("a");
     let made = host.exec(
@@ -101,6 +101,8 @@ fn files_keep_their_numbers_in_restores_forks_and_on_another_host() {
     assert_same_numbers(&before, &list_numbers(host, "b"));
     host.cli(["restore", "--force", "--files-only", "b"]).json();
     assert_same_numbers(&before, &list_numbers(host, "b"));
+    fleet.kill_machine(0);
+    assert_same_numbers(&before, &list_numbers(fleet.host(1), "a"));
 }
 
 #[test]

@@ -10,6 +10,7 @@
 //! - [`outside`]: changes to files of the upper by the host, in some seeds
 //! - [`breaks`]: deliberate errors, each of which the fuzzer must catch
 //! - [`recover`]: a second fuzzer, which kills and restores real sandboxes
+//! - [`compare`]: a third one, which compares what a program sees with and without restores
 //!
 //! A change is missed if:
 //!
@@ -28,6 +29,7 @@
 mod boundary;
 pub mod breaks;
 pub mod child;
+pub mod compare;
 mod ops;
 pub mod outside;
 pub mod recover;

@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use tidepool_cluster_tests::signals::stop_on_signals;
 use tidepool_effect_fuzz::breaks::Break;
+use tidepool_effect_fuzz::compare::AREAS;
 use tidepool_effect_fuzz::recover::inside;
 use tidepool_effect_fuzz::run::{Counts, Options, run_seed};
-use tidepool_effect_fuzz::{child, outside, recover};
+use tidepool_effect_fuzz::{child, compare, outside, recover};
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_inspector_testing::is_inside;
 
@@ -52,6 +53,31 @@ enum Mode {
     /// Kill and restore real sandboxes, and compare them with their earlier state. Needs root, runc
     /// and CRIU.
     Recover(RecoverArguments),
+    /// Run a seeded program with and without a restore after each turn, and compare what it sees.
+    /// Needs root, runc and CRIU.
+    Compare(CompareArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct CompareArguments {
+    /// Range of seeds, each run on a new daemon.
+    #[arg(long, value_parser = parse_seeds, default_value = "0..10")]
+    seeds: Range<u64>,
+    /// Number of turns of each seed.
+    #[arg(long, default_value_t = 50)]
+    turns: usize,
+    /// Run only the operations of these areas.
+    #[arg(long, value_delimiter = ',', value_parser = AREAS, default_values = AREAS)]
+    only: Vec<String>,
+    /// Number of seeds that run in parallel.
+    #[arg(long, default_value_t = 2)]
+    jobs: usize,
+    /// Test the release of this commit, which ops/lib/build-release has built.
+    #[arg(long)]
+    release: Option<String>,
+    /// Print the result as one line of JSON at the end.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -104,6 +130,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let found = match &arguments.mode {
         Some(Mode::Recover(recover)) => run_recover(recover),
+        Some(Mode::Compare(compare)) => run_compare(compare),
         None => fuzz(&arguments),
     };
     match found {
@@ -151,6 +178,25 @@ fn run_recover(arguments: &RecoverArguments) -> Result<u64> {
         );
     }
     Ok(findings)
+}
+
+/// Runs the differential fuzzer. Returns the number of findings.
+fn run_compare(arguments: &CompareArguments) -> Result<u64> {
+    let plan = compare::Plan {
+        seeds: arguments.seeds.clone(),
+        turns: arguments.turns,
+        areas: arguments.only.clone(),
+        jobs: arguments.jobs,
+        release: arguments.release.clone(),
+    };
+    stop_on_signals(&recover::STOP)?;
+    let counts = compare::run(&plan, |finding| println!("FOUND: {finding}"))?;
+    if arguments.json {
+        println!("{}", serde_json::to_value(counts)?);
+    } else {
+        println!("{} findings in {} turns", counts.findings, counts.turns);
+    }
+    Ok(counts.findings)
 }
 
 /// Runs the effect fuzzer. Returns the number of seeds with a missed change.

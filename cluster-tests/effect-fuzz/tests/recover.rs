@@ -47,3 +47,37 @@ fn removed_file_is_found() -> Result<()> {
 fn changed_memory_is_found() -> Result<()> {
     damage_is_found("memory", ": mapping ")
 }
+
+fn run_compare(arguments: &[&str]) -> Result<FuzzerRun> {
+    run_fuzzer(&[&["compare", "--json"], arguments].concat(), "findings")
+}
+
+#[test]
+fn program_sees_the_same_with_and_without_restores() -> Result<()> {
+    let is_long = std::env::var_os("TIDEPOOL_LONG").is_some();
+    let (seeds, turns) = if is_long {
+        ("0..20", 500)
+    } else {
+        ("0..2", 50)
+    };
+    let run = run_compare(&["--seeds", seeds, "--turns", "25"])?;
+    ensure!(run.found_nothing, "{}", run.text);
+    ensure!(run.counts["turns"] == turns, "{}", run.counts);
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn faults_of_b337477_are_found() -> Result<()> {
+    let faults = [
+        ("files", "'same identity': (False"),
+        ("processes", "restore failed"),
+        ("tcp", "undisturbed: tcp: "),
+        ("unix", "disturbed: unix: op_connect = ECONNREFUSED"),
+    ];
+    for (area, phrase) in faults {
+        let run = run_compare(&["--release", "b337477", "--seeds", "0..8", "--only", area])?;
+        ensure!(run.text.contains(phrase), "{area}: {}", run.text);
+    }
+    Ok(())
+}

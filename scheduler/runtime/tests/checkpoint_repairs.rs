@@ -198,3 +198,8 @@ expect_error(errno.ECONNRESET, peer.recv, 1)"#;
     host.runtime.resume(&name).await.expect("resumed");
     finish_program(&client, "original").await;
 }
+
+#[tokio::test]
+async fn removed_file_of_the_image_stays_one_file() {
+    check_over_forks(include_str!("programs/removed_files.py")).await;
+}

@@ -148,6 +148,13 @@ pub(super) mod remap {
     pub(crate) const KIND_PROC: u64 = 2;
 }
 
+/// `ghost_file_entry`: the head of a removed file's image.
+pub(super) mod ghost {
+    pub(crate) const MODE: u32 = 3;
+    pub(crate) const DEVICE: u32 = 4;
+    pub(crate) const INODE: u32 = 5;
+}
+
 /// `pstree_entry`: a process in the list of all.
 pub(super) mod tree {
     pub(crate) const NAME: &str = "pstree.img";

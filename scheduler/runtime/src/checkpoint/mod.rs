@@ -29,6 +29,7 @@ mod ptrace;
 mod queued_bytes;
 mod record_locks;
 mod removed_dirs;
+mod removed_files;
 mod repair;
 mod repairs;
 mod restore;

@@ -6,7 +6,7 @@
 
 use super::file_metadata::{FileMetadata, edit_dir, make_temporary_name};
 use super::frozen_sandbox::{FrozenSandbox, kernel_device, open_inside, open_path, strip_deleted};
-use super::images::{Images, file, regular, remap};
+use super::images::{Images, file, ghost, regular, remap};
 use super::inotify_paths::Inode;
 use crate::id_range::IdRange;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, StatxFlags, fstat};
@@ -27,9 +27,6 @@ const MAX_PATH_BYTES: usize = 2048;
 /// The longest file name to which CRIU can add its suffix for a removed file.
 const MAX_GHOST_NAME_BYTES: usize = 230;
 
-/// Tags of `ghost_file_entry`.
-const GHOST_MODE: u32 = 3;
-const GHOST_INODE: u32 = 5;
 /// Tags that lead from an inotify instance to the inode and the path of a watch.
 const WATCHES: u32 = 5;
 const WATCH_INODE: u32 = 2;
@@ -178,8 +175,8 @@ impl FoundDirs {
             let path = Path::new(OsStr::from_bytes(name.bytes(regular::NAME)));
             let ghost = images.read_ghost(ghost_id)?;
             let place = Place::examine(sandbox, path)?;
-            let fits = if FileType::from_raw_mode(ghost.number(GHOST_MODE) as u32).is_dir() {
-                let inode = (kernel_device(place.device), ghost.number(GHOST_INODE));
+            let fits = if FileType::from_raw_mode(ghost.number(ghost::MODE) as u32).is_dir() {
+                let inode = (kernel_device(place.device), ghost.number(ghost::INODE));
                 if let Some(index) = self.indexes.get(&inode) {
                     self.dirs[*index].files.push(id);
                     continue;

@@ -8,7 +8,7 @@ use super::ptrace::StoppedThreads;
 use super::queued_bytes::QueuedBytes;
 use super::repairs::Repairs;
 use super::stand_ins::PlannedTree;
-use super::{inotify_paths, proc_files, removed_dirs, socket_files, tcp};
+use super::{inotify_paths, proc_files, removed_dirs, removed_files, socket_files, tcp};
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
@@ -55,6 +55,7 @@ impl PendingRepairs {
         }
         let (dirs, moved) = (&repairs.removed_dirs, &repairs.moved_files);
         removed_dirs::edit_images(dirs, &self.dir_paths, moved, images)?;
+        removed_files::merge_copies(images)?;
         proc_files::edit_images(&repairs.proc_files, images)?;
         socket_files::edit_images(&repairs.socket_files, images)?;
         match PlannedTree::read(images) {

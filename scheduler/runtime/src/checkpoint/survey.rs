@@ -13,7 +13,7 @@ use super::repairs::Repairs;
 use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
-use super::{inotify_paths, main_threads, proc_files, tcp};
+use super::{inotify_paths, main_threads, proc_files, removed_files, tcp};
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
 use std::io;
@@ -119,6 +119,7 @@ impl Survey {
         for process in &main_threads {
             process.edit_images(&mut images)?;
         }
+        removed_files::refuse_confusion(sandbox, &images)?;
         let (removed_dirs, moved_files) = self.dirs.match_images(sandbox, &images)?;
         let unix_clients = clients.iter().map(|client| client.save(&queued));
         let repairs = Repairs {

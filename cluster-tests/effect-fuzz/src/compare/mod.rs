@@ -1,0 +1,192 @@
+//! The differential recovery fuzzer: a seeded program must observe the same with and without
+//! restores. `tidepool-effect-fuzz compare` runs it.
+//!
+//! The program is in `inside/`. One sandbox takes all its turns in a single command. Another takes
+//! them one by one, and is restored from its checkpoint after each: see [`Disturbance`].
+
+mod sandbox;
+
+use std::ops::Range;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Result, anyhow, bail};
+use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::release::Release;
+
+use crate::recover::STOP;
+use crate::rng::Rng;
+use sandbox::Sandbox;
+
+/// The areas of operations that the program knows.
+pub const AREAS: [&str; 5] = ["files", "processes", "tcp", "unix", "memory"];
+
+/// The options of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub seeds: Range<u64>,
+    pub turns: usize,
+    pub areas: Vec<String>,
+    /// Seeds that run at a time, each on a daemon of its own.
+    pub jobs: usize,
+    /// The commit of a release to test in place of this build.
+    pub release: Option<String>,
+}
+
+/// Counts of the work done in a run.
+#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
+pub struct Counts {
+    pub turns: u64,
+    /// Lines of observations and results that were compared.
+    pub observations: u64,
+    pub restores: u64,
+    pub forks: u64,
+    pub rollbacks: u64,
+    pub daemon_kills: u64,
+    pub findings: u64,
+}
+
+/// The way from the end of a turn to the start of the next.
+#[derive(Clone, Copy, Debug)]
+enum Disturbance {
+    /// The checkpoint replaces the running sandbox.
+    Restore,
+    /// The program goes on in a fork, beside its living parent.
+    Fork,
+    /// The sandbox takes its next turn, goes back, and takes that turn again.
+    RollBack,
+    /// The daemon is killed and started again, and then replaces the running sandbox.
+    KillDaemon,
+}
+
+impl Disturbance {
+    fn choose(rng: &mut Rng) -> Self {
+        match rng.below(40) {
+            0 => Self::KillDaemon,
+            1..=6 => Self::RollBack,
+            7..=18 => Self::Fork,
+            _ => Self::Restore,
+        }
+    }
+}
+
+/// Runs all seeds, and gives the text of each finding to `report`.
+pub fn run(plan: &Plan, report: impl Fn(&str) + Sync) -> Result<Counts> {
+    let (next, total) = (AtomicU64::new(plan.seeds.start), Mutex::default());
+    let work = || {
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < plan.seeds.end
+            && !STOP.load(Ordering::Relaxed)
+        {
+            let mut run = SeedRun::new(plan, seed, &total);
+            if let Err(e) = run.compare_turns() {
+                run.count(|counts| counts.findings += 1);
+                let (turn, steps) = (run.steps.len(), &run.steps);
+                let last = &steps[turn.saturating_sub(3)..];
+                let done = run.operations.join("\n    ");
+                report(&format!(
+                    "seed {seed}, turn {turn}, after {last:?}: {e:#}\n    {done}"
+                ));
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        let jobs = Vec::from_iter((0..plan.jobs).map(|_| scope.spawn(work)));
+        let mut ended = jobs.into_iter().map(|job| job.join());
+        ended.try_for_each(|end| end.map_err(|_| anyhow!("a job panicked")))
+    })?;
+    total.into_inner().map_err(|_| anyhow!("a job panicked"))
+}
+
+/// One seed under way. Errors of its methods are findings.
+struct SeedRun<'a> {
+    plan: &'a Plan,
+    seed: u64,
+    total: &'a Mutex<Counts>,
+    host: TestHost,
+    steps: Vec<Disturbance>,
+    /// The operations so far, with their results.
+    operations: Vec<String>,
+    /// The parent of the present sandbox, which lives until the next fork.
+    parent: Option<Sandbox>,
+}
+
+impl<'a> SeedRun<'a> {
+    fn new(plan: &'a Plan, seed: u64, total: &'a Mutex<Counts>) -> Self {
+        let host = match &plan.release {
+            Some(commit) => TestHost::of_release(&Release::find(commit)),
+            None => TestHost::new(),
+        };
+        Self {
+            plan,
+            seed,
+            total,
+            host,
+            steps: Vec::new(),
+            operations: Vec::new(),
+            parent: None,
+        }
+    }
+
+    fn count(&self, add: impl FnOnce(&mut Counts)) {
+        add(&mut self.total.lock().expect("nobody panics while counting"));
+    }
+
+    fn compare_turns(&mut self) -> Result<()> {
+        let (seed, areas) = (self.seed, &self.plan.areas);
+        let undisturbed = Sandbox::start(&self.host, "undisturbed", seed, areas)?;
+        // The last turn only observes the restore of the one before.
+        let expected = undisturbed.take_turns(&self.host, self.plan.turns + 1)?;
+        undisturbed.remove(&self.host)?;
+        let mut sandbox = Sandbox::start(&self.host, "disturbed", seed, areas)?;
+        let mut rng = Rng::new(seed);
+        for pair in expected.windows(2) {
+            if STOP.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            let turn = self.steps.len();
+            let done = pair[0].iter().filter(|line| line.contains(": op_"));
+            self.operations
+                .extend(done.map(|line| format!("turn {turn}: {line}")));
+            self.check_turn(&sandbox, &pair[0])?;
+            self.steps.push(Disturbance::choose(&mut rng));
+            self.disturb(&mut sandbox, &pair[1])?;
+            self.count(|counts| counts.turns += 1);
+        }
+        self.check_turn(&sandbox, &expected[self.plan.turns])
+    }
+
+    fn check_turn(&self, sandbox: &Sandbox, expected: &[String]) -> Result<()> {
+        let seen = sandbox.take_turns(&self.host, 1)?.concat();
+        self.count(|counts| counts.observations += expected.len() as u64);
+        match expected.iter().zip(&seen).find(|(a, b)| a != b) {
+            Some((expected, seen)) => bail!("undisturbed: {expected}; disturbed: {seen}"),
+            None if seen.len() != expected.len() => bail!("another number of observations"),
+            None => Ok(()),
+        }
+    }
+
+    fn disturb(&mut self, sandbox: &mut Sandbox, next_turn: &[String]) -> Result<()> {
+        match self.steps[self.steps.len() - 1] {
+            Disturbance::Restore => self.count(|counts| counts.restores += 1),
+            Disturbance::KillDaemon => {
+                self.host.kill();
+                self.host.start();
+                self.count(|counts| counts.daemon_kills += 1);
+            }
+            Disturbance::Fork => {
+                let fork = sandbox.fork(&self.host, &format!("fork-{}", self.steps.len()))?;
+                let grandparent = self.parent.replace(std::mem::replace(sandbox, fork));
+                self.count(|counts| counts.forks += 1);
+                return grandparent.map_or(Ok(()), |old| old.remove(&self.host));
+            }
+            Disturbance::RollBack => {
+                let checkpoint = sandbox.find_checkpoint(&self.host)?;
+                self.check_turn(sandbox, next_turn)?;
+                self.count(|counts| counts.rollbacks += 1);
+                return sandbox.roll_back(&self.host, &checkpoint);
+            }
+        }
+        sandbox.restore(&self.host)
+    }
+}

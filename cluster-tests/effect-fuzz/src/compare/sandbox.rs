@@ -1,0 +1,103 @@
+//! A sandbox that runs the program in `inside/`. It uses only commands that b337477 has too.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+use tidepool_cluster_tests::TestHost;
+use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
+use tidepool_proto::turn::Evidence;
+
+const HOME: &str = "/opt/fuzz";
+const SOURCES: [(&str, &str); 6] = [
+    ("area.py", include_str!("inside/area.py")),
+    ("files.py", include_str!("inside/files.py")),
+    ("main.py", include_str!("inside/main.py")),
+    ("memory.py", include_str!("inside/memory.py")),
+    ("processes.py", include_str!("inside/processes.py")),
+    ("sockets.py", include_str!("inside/sockets.py")),
+];
+/// A limit for hangs, such as that of a request to a program that has died.
+const TURN_LIMIT: &str = "180s";
+
+pub(super) struct Sandbox {
+    name: String,
+}
+
+/// Runs the command line, which must succeed.
+fn ask(host: &TestHost, arguments: &[&str]) -> Result<Value> {
+    let output = host.cli(arguments);
+    let (command, said) = (arguments[0], [&*output.stdout, &output.stderr].concat());
+    ensure!(output.code == 0, "{command} failed: {said:.1500}");
+    serde_json::from_str(&output.stdout).context(said)
+}
+
+impl Sandbox {
+    pub(super) fn start(host: &TestHost, name: &str, seed: u64, areas: &[String]) -> Result<Self> {
+        ask(host, &["sandbox", "create", name, "--image", "small"])?;
+        let areas = areas.join(" ");
+        let script = format!(
+            r#"mkdir -p {HOME}; cd {HOME}
+            while [ $# -gt 0 ]; do printf %s "$2" > "$1"; shift 2; done
+            python3 -B main.py {seed} {areas} </dev/null >/dev/null 2>&1"#
+        );
+        let mut arguments = vec!["exec", name, "--", "sh", "-ec", &script, "sh"];
+        arguments.extend(SOURCES.iter().flat_map(|(file, text)| [file, text]));
+        let started = ask(host, &arguments)?;
+        ensure!(exit_code_of(&started) == Some(0), "{started}");
+        Ok(Self { name: name.into() })
+    }
+
+    /// Takes turns of the program in one command, and returns the lines of each.
+    pub(super) fn take_turns(&self, host: &TestHost, count: usize) -> Result<Vec<Vec<String>>> {
+        let script =
+            format!("for _ in $(seq {count}); do : > {HOME}/request; cat {HOME}/response; done");
+        let name = &self.name;
+        let arguments = [
+            "exec",
+            "--timeout",
+            TURN_LIMIT,
+            name,
+            "--",
+            "sh",
+            "-ec",
+            &script,
+        ];
+        let done = ask(host, &arguments)?;
+        let evidence = serde_json::from_value::<Evidence>(done["turn"]["evidence"].clone())?;
+        if let Some(why) = evidence.lacks_processes() {
+            bail!("the processes were not saved: {why}");
+        }
+        let text = stdout_of(&done);
+        if let Some(crash) = text.lines().find(|line| line.starts_with("crashed:")) {
+            bail!("the program in {name} {crash}");
+        }
+        let turns = text.split_terminator("end of turn\n");
+        let turns = Vec::from_iter(turns.map(|turn| turn.lines().map(String::from).collect()));
+        ensure!(turns.len() == count, "the program in {name} has ended");
+        Ok(turns)
+    }
+
+    pub(super) fn find_checkpoint(&self, host: &TestHost) -> Result<String> {
+        let shown = ask(host, &["sandbox", "show", &self.name])?;
+        Ok(shown["checkpoint"]
+            .as_str()
+            .context("no checkpoint")?
+            .into())
+    }
+
+    pub(super) fn restore(&self, host: &TestHost) -> Result<()> {
+        ask(host, &["restore", "--force", &self.name]).map(drop)
+    }
+
+    pub(super) fn roll_back(&self, host: &TestHost, checkpoint: &str) -> Result<()> {
+        ask(host, &["rollback", &self.name, "--to", checkpoint]).map(drop)
+    }
+
+    pub(super) fn fork(&self, host: &TestHost, name: &str) -> Result<Self> {
+        ask(host, &["fork", &self.name, name])?;
+        Ok(Self { name: name.into() })
+    }
+
+    pub(super) fn remove(self, host: &TestHost) -> Result<()> {
+        ask(host, &["sandbox", "rm", "--forget", &self.name]).map(drop)
+    }
+}

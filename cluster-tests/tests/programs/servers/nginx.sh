@@ -1,0 +1,9 @@
+# shellcheck shell=bash
+# The master starts new workers on its old sockets.
+start() { nginx; }
+
+check() {
+    echo "server { listen 80; return 200 $1; }" >/etc/nginx/sites-enabled/default
+    nginx -s reload
+    eventually expect "$1" curl -s localhost
+}

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use tidepool_cluster_tests::output::exit_code_of;
+use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, build_rootfs};
 
 const PRELUDE: &str = include_str!("prelude.sh");
@@ -25,7 +25,7 @@ impl Program {
     }
 
     fn call(&self, host: &TestHost, sandbox: &str, function: &str) {
-        let script = format!("{}\n{function}", self.script);
+        let script = format!("exec 2>&1\n{}\n{function}", self.script);
         let done = host.cli([
             "exec",
             "--timeout",
@@ -40,7 +40,8 @@ impl Program {
         assert_eq!(
             exit_code_of(&document),
             Some(0),
-            "{function} in {sandbox}: {done:?}"
+            "{function} in {sandbox}: {}{done:?}",
+            stdout_of(&document)
         );
     }
 

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # The master starts new workers on its old sockets.
-start() { nginx; }
+start() { mkdir -p /var/log/nginx && nginx; }
 
 check() {
     echo "server { listen 80; return 200 $1; }" >/etc/nginx/sites-enabled/default

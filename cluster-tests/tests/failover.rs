@@ -321,7 +321,8 @@ fn find_dumping_criu(host: &TestHost, id: &str) -> Option<u32> {
 
 #[test]
 fn lease_that_lapses_during_a_dump_harms_neither_the_sandbox_nor_its_neighbour() {
-    let fleet = Fleet::new(1);
+    // CRIU then copies the memory itself, which takes long enough to meet it.
+    let fleet = Fleet::with_options(1, |_| vec!["--without-shortcut=write-tracking".into()]);
     let host = fleet.host(0);
     let id = id_of(&host.create("a"));
     host.create("neighbour");

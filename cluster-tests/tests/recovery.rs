@@ -1,5 +1,7 @@
 //! Restores of states that once failed with real programs.
 
+mod memory_pages;
+
 use std::process::Stdio;
 
 use serde_json::Value;

@@ -43,4 +43,5 @@ pub mod life_cycle;
 pub mod merge;
 mod overlay;
 pub mod pages;
+pub mod slicing;
 pub mod turn;

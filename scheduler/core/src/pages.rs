@@ -20,6 +20,8 @@ use crate::chunking::{ChunkingError, Emit, is_zero};
 pub const PAGE: usize = 4096;
 /// The most pages in one pack.
 pub const PACK_PAGES: usize = MAX_CHUNK_LEN / PAGE;
+/// A small sandbox may start the same programs again, so its index keeps 32 MiB of pages.
+const MIN_FITTED_PAGES: usize = 8 << 10;
 
 /// Takes the first bytes of a page's name as its hash: names are keyed hashes already.
 #[derive(Default, Clone, Copy, Debug)]
@@ -67,9 +69,13 @@ impl PackContents {
             pages: plain.chunks(PAGE).map(|page| key.name(page)).collect(),
         })
     }
+
+    pub fn count_pages(&self) -> usize {
+        self.pages.len()
+    }
 }
 
-/// The packs that hold known pages, for all memory images of one domain on one host.
+/// The packs that hold known pages, for the memory images of one sandbox.
 ///
 /// Its size is bounded: the pages that were not used for longest are dropped.
 #[derive(Debug)]
@@ -98,6 +104,11 @@ impl PageIndex {
             next_pack: 0,
             max_young: (max_pages / 2).max(1),
         }
+    }
+
+    /// Changes the bound so that the index keeps all pages of dumps of this size.
+    pub fn fit_dumps_of(&mut self, pages: usize) {
+        self.max_young = (pages + pages / 4).max(MIN_FITTED_PAGES);
     }
 
     pub fn len(&self) -> usize {

@@ -1,21 +1,23 @@
 //! Captures a directory of CRIU image files. The host daemon calls it after a dump.
 //!
-//! Memory pages (`pages-*.img`) go through the page packer, with an index that all dumps of a
-//! domain on this host share. The other files, small protobufs, are captured as usual. The result
-//! is a tree that [`restore_dump`] turns back into a directory.
+//! Memory pages (`pages-*.img`) go through the page packer, with an index that the dumps of a
+//! sandbox share. The other files, small protobufs, are captured as usual. The result is
+//! a tree that [`restore_dump`] turns back into a directory.
 //!
 //! A dump is not verified by capturing it again: its tree id depends on the contents of the page
 //! index. Each chunk is verified against its name when it is fetched.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Arc;
 
+use tidepool_proto::recipe::{MAX_SEGMENTS, Recipe, Segment};
 use tidepool_proto::tree::{Kind, Meta};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
-use tidepool_scheduler_core::chunking::build_content;
+use tidepool_scheduler_core::chunking::{ChunkingError, build_content};
 use tidepool_scheduler_core::pages::{PackContents, PackStats, PageIndex, PagePacker};
+use tidepool_scheduler_core::slicing::SlicedRecipe;
 
 use crate::capture::{
     CaptureContext, CaptureError, CaptureOptions, chunking_error, display_path, emitter,
@@ -37,7 +39,21 @@ pub struct CapturedDump {
     pub pages: PackStats,
     /// All packs that the images refer to. The store must have them all, reused ones too.
     pub packs: BTreeSet<ChunkName>,
+    /// The recipes of the page images, by their file names.
+    pub recipes: BTreeMap<Vec<u8>, Recipe>,
 }
+
+/// A part of a page image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImagePart {
+    /// The next bytes of the image's file.
+    InFile { len: u64 },
+    /// Pages that the file lacks, because they are stored already.
+    Stored(Segment),
+}
+
+/// The parts of the page images whose files are not whole, by their file names.
+pub type PartialImages = BTreeMap<Vec<u8>, Vec<ImagePart>>;
 
 /// Captures the image files in `dir`.
 ///
@@ -49,11 +65,22 @@ pub fn capture_dump(
     pages: &mut PageIndex,
     sink: &mut dyn ChunkSink,
 ) -> Result<CapturedDump, CaptureError> {
+    capture_partial_dump(dir, &PartialImages::new(), key, pages, sink)
+}
+
+/// As [`capture_dump`], for files that lack stored pages. The tree has the whole images.
+pub fn capture_partial_dump(
+    dir: &Path,
+    partial: &PartialImages,
+    key: &DomainKey,
+    pages: &mut PageIndex,
+    sink: &mut dyn ChunkSink,
+) -> Result<CapturedDump, CaptureError> {
     let root = open_root(dir)?;
     let mut ctx = CaptureContext::new(key, CaptureOptions::default(), sink);
     ctx.page_images = Some(Vec::new());
     let mut index = walk_root(&mut ctx, root.as_fd())?;
-    let (stats, packs) = pack_page_images(&mut ctx, &mut index, root.as_fd(), pages)?;
+    let (stats, recipes) = pack_page_images(&mut ctx, &mut index, root.as_fd(), partial, pages)?;
     let captured = encode_tree(&mut ctx, index, None)?;
     Ok(CapturedDump {
         tree: captured.tree,
@@ -61,7 +88,8 @@ pub fn capture_dump(
         files: captured.files,
         read_bytes: captured.read_bytes,
         pages: stats,
-        packs,
+        packs: recipes.values().flat_map(Recipe::chunks).collect(),
+        recipes,
     })
 }
 
@@ -77,8 +105,9 @@ fn pack_page_images(
     ctx: &mut CaptureContext<'_>,
     index: &mut TreeIndex,
     root: BorrowedFd<'_>,
+    partial: &PartialImages,
     pages: &mut PageIndex,
-) -> Result<(PackStats, BTreeSet<ChunkName>), CaptureError> {
+) -> Result<(PackStats, BTreeMap<Vec<u8>, Recipe>), CaptureError> {
     let mut packer = PagePacker::new(ctx.key, pages);
     let mut images = Vec::new();
     for name in ctx.page_images.take().unwrap_or_default() {
@@ -88,9 +117,19 @@ fn pack_page_images(
     let (recipes, stats) = packer
         .finish(&mut emit)
         .map_err(|e| chunking_error(b"", e))?;
-    let packs = recipes.iter().flat_map(|r| r.chunks()).collect();
-    for (image, recipe) in images.into_iter().zip(recipes) {
+    let mut whole = BTreeMap::new();
+    for (image, mut recipe) in images.into_iter().zip(recipes) {
         let PackedImage { name, ino, meta } = image;
+        if let Some(parts) = partial.get(&name) {
+            recipe = complete_recipe(recipe, parts).ok_or_else(|| CaptureError::Changed {
+                path: display_path(&name),
+            })?;
+        }
+        if recipe.segments.len() > MAX_SEGMENTS {
+            let error = ChunkingError::TooManySegments(recipe.segments.len());
+            return Err(chunking_error(&name, error));
+        }
+        whole.insert(name.clone(), recipe.clone());
         let content =
             build_content(ctx.key, recipe, &mut emit).map_err(|e| chunking_error(&name, e))?;
         let kind = Kind::File {
@@ -100,7 +139,25 @@ fn pack_page_images(
         let leaf = Arc::new(Leaf { ino, meta, kind });
         index.put_leaf(index.root, Name::from(name), leaf);
     }
-    Ok((stats, packs))
+    Ok((stats, whole))
+}
+
+/// Puts the stored parts between those of the file. Returns nothing if the file has another length.
+fn complete_recipe(of_file: Recipe, parts: &[ImagePart]) -> Option<Recipe> {
+    let (of_file, mut at) = (SlicedRecipe::new(of_file), 0);
+    let mut whole = Recipe::default();
+    for part in parts {
+        match *part {
+            ImagePart::Stored(segment) => whole.push(segment),
+            ImagePart::InFile { len } => {
+                of_file
+                    .slice(at, len)?
+                    .for_each(|segment| whole.push(segment));
+                at += len;
+            }
+        }
+    }
+    (at == of_file.count_bytes()).then_some(whole)
 }
 
 fn pack_page_image(

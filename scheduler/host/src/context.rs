@@ -5,12 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tidepool_inspector::Inspector;
 use tidepool_proto::ErrorReason;
 use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
-use tidepool_scheduler_core::pages::PageIndex;
 
 use crate::config::Config;
 use crate::engine::Engine;
@@ -21,6 +19,7 @@ use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::lease::{FreezerLock, LeaseFile};
 use crate::state::limits::Limits;
+use crate::state::pages::RestoredPacks;
 use crate::state::spare_disks::SpareDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
@@ -38,7 +37,7 @@ pub struct HostContext {
     pub(crate) store: Store,
     pub(crate) runtime: Runtime,
     pub(crate) inspector: Arc<Inspector>,
-    pub(crate) pages: Arc<Mutex<PageIndex>>,
+    pub(crate) restored_packs: RestoredPacks,
     /// The properties of this machine that decide which process images it can restore.
     pub(crate) compat: Compat,
     /// The size of a thread's registers, on CPUs on which it varies.

@@ -41,8 +41,8 @@ impl Stage {
             Self::Capture => cores,
             // On a single core, `StageQueue::new` raises the 0 to 1.
             Self::LargeCapture => cores - 1,
-            // All dumps share one page index.
-            Self::Chunk => 1,
+            // Part of its time is spent waiting for uploads.
+            Self::Chunk => 2 * cores,
             Self::Upload => 4 * cores,
             Self::Commit => 64,
         }
@@ -175,13 +175,16 @@ mod tests {
     async fn checkpoint_whose_answer_arrives_overtakes_and_a_cancelled_one_frees_its_slot() {
         let engine = Engine::new();
         let [early, late] = [1, 2].map(Urgency::Due).map(Priority::new);
-        let running = engine.enter_stage(Stage::Chunk, &early).await;
+        let mut running = Vec::new();
+        while let Some(slot) = engine.enter_stage(Stage::Chunk, &early).now_or_never() {
+            running.push(slot);
+        }
         let mut first = engine.enter_stage(Stage::Chunk, &early).boxed();
         let mut second = engine.enter_stage(Stage::Chunk, &late).boxed();
         assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
         late.set_waiting();
         assert!(poll!(&mut second).is_pending());
-        drop(running);
+        running.pop();
         assert!(poll!(&mut first).is_pending());
         drop(second);
         assert!(poll!(&mut first).is_ready());

@@ -71,6 +71,7 @@ mod record;
 mod runtime;
 mod shortcuts;
 
+pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };

@@ -90,12 +90,17 @@ pub(crate) fn read_process(pid: i32) -> Option<Process> {
     })
 }
 
-/// Returns for how long a process has existed, unless it has ended.
-pub fn read_age(pid: i32) -> Option<Duration> {
+/// Returns the start of a process in clock ticks since the boot, unless it has ended.
+pub(crate) fn read_start_ticks(pid: i32) -> Option<u64> {
     let stat = read_lossy(format!("/proc/{pid}/stat"))?;
     // A name may contain anything, so count from its end: the start is the 20th field after it.
     let (_, fields) = stat.rsplit_once(") ")?;
-    let started: f64 = fields.split(' ').nth(19)?.parse().ok()?;
+    fields.split(' ').nth(19)?.parse().ok()
+}
+
+/// Returns for how long a process has existed, unless it has ended.
+pub fn read_age(pid: i32) -> Option<Duration> {
+    let started = read_start_ticks(pid)? as f64;
     let uptime = fs::read_to_string("/proc/uptime").ok()?;
     let uptime: f64 = uptime.split(' ').next()?.parse().ok()?;
     Duration::try_from_secs_f64((uptime - started / TICKS_PER_SECOND).max(0.0)).ok()

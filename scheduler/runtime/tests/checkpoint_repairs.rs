@@ -3,6 +3,7 @@
 //! Each program in `programs/` builds such state, calls `checkpoint()`, and then checks it.
 
 mod common;
+mod write_tracking;
 
 use common::{Host, KEY, eventually, exec, job, output, unique};
 use std::path::PathBuf;

@@ -7,11 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::serve::Listener;
-use parking_lot::Mutex;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
-use tidepool_scheduler_core::pages::PageIndex;
 use tidepool_store_client::{Client, ClientIdentity};
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -46,9 +44,6 @@ use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
-
-/// Pages of process images that are remembered to find equal ones: 1 GiB worth.
-const PAGE_INDEX: usize = 256 << 10;
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
 /// returns the listener for other hosts and users.
@@ -133,8 +128,8 @@ async fn build_context(
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images: open_images(runtime.shortcuts(), &state, &store, &trash)?,
         models,
-        pages: Arc::new(Mutex::new(PageIndex::new(PAGE_INDEX))),
         spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
+        restored_packs: Default::default(),
         trash,
         lease: None,
         store,

@@ -270,6 +270,7 @@ impl Launcher {
             index: None,
             committed_index: None,
             baseline: Baseline::default(),
+            pages: Default::default(),
         })
     }
 

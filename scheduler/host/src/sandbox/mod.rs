@@ -145,6 +145,7 @@ pub struct RunningSandbox {
     pub(crate) committed_index: Option<Arc<TreeIndex>>,
     /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
+    pub(crate) pages: Arc<Mutex<crate::state::pages::SandboxPages>>,
 }
 
 /// A registration with the inspector. Dropping it ends the observation.

@@ -196,19 +196,14 @@ impl HostContext {
 
     /// Fetches process images, and indexes their pages: the next dump then sends only changed ones.
     async fn fetch_dump(&self, tree: TreeId, dest: PathBuf) -> Result<u64> {
-        let (key, pages) = (self.store.key.clone(), self.pages.clone());
+        let key = self.store.key.clone();
         let mut source = self.store.fetcher();
         let fetched = source.fetched();
-        // A large dump locks the index for seconds. Do not wait: treat all packs as unknown then.
-        let known = pages.try_lock().map(|index| index.list_packs());
         let restored = tokio::task::spawn_blocking(move || {
-            restore_dump(tree, &dest, &key, &mut source, known.unwrap_or_default())
+            restore_dump(tree, &dest, &key, &mut source, Default::default())
         });
         let packs = restored.await?.map_err(|e| restore_error(&e))?;
-        tokio::task::spawn_blocking(move || {
-            let mut index = pages.lock();
-            packs.iter().for_each(|pack| index.insert_pack(pack));
-        });
+        self.restored_packs.offer(tree, packs);
         Ok(fetched.load(Ordering::Relaxed))
     }
 }

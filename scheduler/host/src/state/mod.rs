@@ -16,6 +16,7 @@ pub(crate) mod layout;
 pub(crate) mod lease;
 pub mod limits;
 pub(crate) mod loop_device;
+pub(crate) mod pages;
 mod programs;
 pub mod sandbox_disk;
 pub(crate) mod spare_disks;

@@ -94,6 +94,8 @@ impl CaptureContext<'_> {
                 reasons,
             });
         }
+        let committed = previous.and_then(|(_, m)| Some(m.processes.as_ref()?.tree));
+        (self.running.pages.lock()).begin_dump(committed, &self.host.restored_packs);
         let frozen = self.capture_frozen(&observation, needs_dump).await?;
         self.end_capture();
         let captured_at = Instant::now();

@@ -134,7 +134,8 @@ impl CaptureContext<'_> {
             let bytes = runtime.estimate_images(name).await?;
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;
             let alive = observation.processes.alive;
-            match runtime.dump(name, &dir.path()).await {
+            let reuse = self.running.pages.lock().choose_reuse();
+            match runtime.dump(name, &dir.path(), reuse).await {
                 Ok(images) => process_dump = Some(ProcessDump { dir, images, alive }),
                 Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),
             }
@@ -184,36 +185,38 @@ impl CaptureContext<'_> {
     #[tracing::instrument(name = "chunk", level = "debug", skip_all)]
     pub(crate) async fn upload_process_image(&self, dump: ProcessDump) -> Result<ProcessImage> {
         self.upload.mark_used();
-        let (dir, images) = (Arc::new(dump.dir), dump.images);
         let (runtime, name) = (self.host.runtime.clone(), self.running.name.clone());
         tokio::spawn(async move { runtime.prepare_dump(&name).await });
-        tokio::task::spawn_blocking(move || images.add_init()).await??;
-        // The slot is held over all tries, or other dumps could add more unsent packs.
+        let dump = Arc::new(dump);
         let _slot = self.enter_stage(Stage::Chunk).await;
         for _ in 0..CUT_AGAIN {
-            let (pages, key) = (self.host.pages.clone(), self.host.store.key.clone());
-            let (mut sink, dir) = (self.upload.sink(), dir.clone());
-            let image = tokio::task::spawn_blocking(move || {
-                tidepool_fs::dump::capture_dump(&dir.path(), &key, &mut pages.lock(), &mut sink)
-            })
-            .await?
-            .map_err(|e| HostError::failed(format!("cutting process images: {}", chain(&e))))?;
-            let missing = self.pin_shared_packs(&image.packs).await?;
+            let (pages, key) = (self.running.pages.clone(), self.host.store.key.clone());
+            let (mut sink, own) = (self.upload.sink(), dump.clone());
+            let captured = tokio::task::spawn_blocking(move || {
+                own.images.add_init()?;
+                (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
+            });
+            let captured = captured.await??;
+            let missing = self.pin_shared_packs(&captured.packs).await?;
+            let mut pages = self.running.pages.lock();
             if missing.is_empty() {
-                return Ok(ProcessImage {
-                    tree: image.tree,
-                    bytes: image.bytes,
+                let image = ProcessImage {
+                    tree: captured.tree,
+                    bytes: captured.bytes,
                     count: dump.alive.min(u64::from(u32::MAX)) as u32,
                     compat: self.host.compat.clone(),
-                });
+                };
+                pages.remember(dump.images.pages.serial, captured);
+                // Freeing the memory of the images need not delay the commit.
+                tokio::task::spawn_blocking(move || drop(dump));
+                return Ok(image);
             }
-            // The index names packs that the store lacks: they were collected, or an earlier dump's
-            // upload is unfinished or failed. Their pages are packed again.
-            self.host.pages.lock().forget_packs(&missing);
+            // The packs were collected, or the upload of an earlier dump failed.
+            pages.forget_packs(&missing);
         }
-        Err(HostError::failed(format!(
-            "the store lost packs of process images {CUT_AGAIN} times in a row"
-        )))
+        self.running.pages.lock().note_lost_packs();
+        let text = "the store lacks memory pages of an earlier dump; try again";
+        Err(HostError::new(ErrorKind::Unavailable, text))
     }
 
     /// Pins the packs that these images reuse from earlier dumps and so did not offer. Returns the

@@ -4,6 +4,7 @@
 
 use super::criu_log::{self, CriuFailure};
 use super::criu_rpc::Criu;
+use super::memory::TrackedMemory;
 use super::waiting_workers::WaitingWorkers;
 use crate::container::cgroup::Cgroups;
 use crate::container::runc::Runc;
@@ -37,6 +38,7 @@ pub(crate) struct CriuTarget {
     pub(crate) runc: Runc,
     pub(crate) criu: Criu,
     pub(crate) waiting_workers: WaitingWorkers,
+    pub(crate) memory: TrackedMemory,
     pub(crate) shortcuts: Shortcuts,
     pub(crate) cgroups: Cgroups,
     pub(crate) record: Record,

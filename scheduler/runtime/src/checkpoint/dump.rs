@@ -7,6 +7,7 @@ use super::criu_rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, e
 use super::external_mounts::ContainerMounts;
 use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
 use super::mapped_images::give_images_to;
+use super::memory::{DumpedPages, ListedPages, Reuse};
 use super::survey::Survey;
 use super::tmpfs_archives::TmpfsArchives;
 use super::unix_sockets::find_outside_connection;
@@ -23,8 +24,8 @@ use std::path::Path;
 
 /// Dumps all processes into `target.images`. A user's file that has a name which CRIU needs gets
 /// another name meanwhile.
-pub(crate) async fn dump_processes(target: &CriuTarget) -> Result<()> {
-    let dumped = dump_with_retries(target).await;
+pub(crate) async fn dump_processes(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
+    let dumped = dump_with_retries(target, reuse).await;
     names_aside::move_names_back(&target.bundle).await?;
     dumped
 }
@@ -50,7 +51,8 @@ const MAX_INTERRUPTIONS: usize = 3;
 /// Limit of retries after descriptors of `/dev/tty` were replaced. Processes may open new ones.
 const MAX_TTY_REPLACEMENTS: usize = 2;
 const LOG: &str = "dump.log";
-/// A file in the work directory that tells the plugin to skip `tar`. See `criu-plugin.rs`.
+/// Files in the work directory that tell the plugin to leave work to the host.
+const LEAVE_PAGES: &str = "leave-pages";
 const LEAVE_ARCHIVES: &str = "leave-archives";
 /// The standard streams of init, without which the OCI runtime does not restore.
 const DESCRIPTORS: (&str, &str) = (
@@ -60,10 +62,10 @@ const DESCRIPTORS: (&str, &str) = (
 
 /// Retries a dump that fails because of a signal, a descriptor of `/dev/tty`, or a user's file with
 /// a name that CRIU needs.
-async fn dump_with_retries(target: &CriuTarget) -> Result<()> {
+async fn dump_with_retries(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
     let (mut interruptions, mut tty_replacements) = (0, 0);
     loop {
-        let dumped = run_dump(target).await;
+        let dumped = run_dump(target, reuse).await;
         let Err(SandboxError::Dump { .. }) = &dumped else {
             return dumped;
         };
@@ -122,12 +124,18 @@ async fn replace_dev_tty(target: &CriuTarget) -> Result<()> {
     freeze_again(target).await
 }
 
-async fn run_dump(target: &CriuTarget) -> Result<()> {
+async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
     let work = target.bundle.join(WORK_DIR);
     names_aside::move_names_back(&work).await?;
     let owned = target.clone();
     // The freezer serves CRIU the list of threads until it is dropped.
     let (survey, freezer) = blocking(move || prepare_dump(&owned)).await?;
+    let listed = ListedPages::new();
+    let reads_pages = target.shortcuts.is_on(Shortcut::WriteTracking) || !listed.is_empty();
+    if reads_pages {
+        let flag = work.join(LEAVE_PAGES);
+        File::create(&flag).context(|| format!("cannot create {}", flag.display()))?;
+    }
     let moved = names_aside::move_names(&work, survey.renames().to_vec()).await;
     let owned = target.clone();
     let run = blocking(move || {
@@ -144,7 +152,18 @@ async fn run_dump(target: &CriuTarget) -> Result<()> {
         // No id range may get into a checkpoint.
         give_images_to(images, 0)?;
         link_remaps::save(&target.record.layers, images)?;
-        survey.finish()
+        let pids = survey.sandbox().pids.clone();
+        survey.finish()?;
+        if !reads_pages {
+            return Ok(DumpedPages::whole());
+        }
+        // CRIU has only asked for the freeze.
+        target.cgroups.set_frozen(&target.record.cgroup, true)?;
+        let pages = (target.memory).complete_images(&target, &pids, &listed, reuse);
+        pages.map_err(|e| SandboxError::Dump {
+            reason: e.to_string(),
+            log: String::new(),
+        })
     })
     .await
 }

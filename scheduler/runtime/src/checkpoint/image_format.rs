@@ -159,6 +159,15 @@ impl Message {
         Self::decode(self.bytes(tag))
     }
 
+    /// Returns the inner messages of a repeated field.
+    pub(super) fn messages(&self, tag: u32) -> io::Result<Vec<Self>> {
+        let all = self.0.iter().filter_map(|field| match field {
+            (own, Value::Bytes(bytes)) if *own == tag => Some(Self::decode(bytes)),
+            _ => None,
+        });
+        all.collect()
+    }
+
     pub(super) fn remove(&mut self, tag: u32) {
         self.0.retain(|(own, _)| *own != tag);
     }

@@ -38,7 +38,7 @@ pub(crate) fn estimate_images(cgroups: &Cgroups, cgroup: &str) -> Result<u64> {
 }
 
 /// Reads how much memory of a process belongs to no file.
-fn read_own_memory(pid: i32) -> u64 {
+pub(super) fn read_own_memory(pid: i32) -> u64 {
     let status = read_lossy(format!("/proc/{pid}/status")).unwrap_or_default();
     let read = |name| {
         let value = find_field(&status, name)?;

@@ -142,7 +142,7 @@ impl Survey {
 
 /// Runs `work` while all threads can make system calls. None runs any of its own code, and the
 /// sandbox is frozen again afterwards.
-fn with_stopped_threads(
+pub(super) fn with_stopped_threads(
     target: &CriuTarget,
     work: impl FnOnce(&StoppedThreads) -> io::Result<()>,
 ) -> io::Result<()> {

@@ -62,13 +62,14 @@ impl Runtime {
     }
 
     /// Kills every process in the cgroup, and removes the cgroup.
-    fn kill_processes(&self, record: &Record) -> Result<()> {
+    pub(super) fn kill_processes(&self, record: &Record) -> Result<()> {
         let pids = self
             .cgroups
             .list_processes(&record.cgroup)
             .unwrap_or_default();
         self.cgroups.kill_and_remove(&record.cgroup)?;
         self.waiting_workers.end(&record.name, None);
+        self.memory.forget(&record.name);
         wait_until_ended(&pids);
         Ok(())
     }

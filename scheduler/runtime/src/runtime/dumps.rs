@@ -1,7 +1,7 @@
 //! The methods of [`Runtime`] that dump the processes of a sandbox.
 
 use super::Runtime;
-use crate::checkpoint;
+use crate::checkpoint::{self, DumpedPages, Reuse};
 use crate::config::SandboxName;
 use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -19,6 +19,7 @@ const WORKER_WAIT_TIME: Duration = Duration::from_secs(60);
 /// Process images that lack only what can be added after the thaw.
 #[derive(Debug)]
 pub struct Dump {
+    pub pages: DumpedPages,
     images: PathBuf,
     init: File,
 }
@@ -36,12 +37,13 @@ impl Runtime {
     /// Afterwards the sandbox is running or paused as before, even after a [`SandboxError::Dump`].
     /// A failed or retried dump lets its processes run for a moment.
     pub async fn checkpoint(&self, name: &SandboxName, images: &Path) -> Result<()> {
-        let dump = self.dump(name, images).await?;
+        let dump = self.dump(name, images, Reuse::Nothing).await?;
         blocking(move || dump.add_init()).await
     }
 
-    /// As [`Self::checkpoint`], but does only the work that needs a frozen sandbox.
-    pub async fn dump(&self, name: &SandboxName, images: &Path) -> Result<Dump> {
+    /// As [`Self::checkpoint`], but does only the work that needs a frozen sandbox, and leaves
+    /// out the pages that `reuse` allows.
+    pub async fn dump(&self, name: &SandboxName, images: &Path, reuse: Reuse) -> Result<Dump> {
         self.require_criu()?;
         let record = match self.load_running(name) {
             Ok(r) if !self.cgroups.is_empty(&r.cgroup) && !self.runc.awaits_start(name) => r,
@@ -56,11 +58,13 @@ impl Runtime {
         if !was_frozen {
             self.set_frozen(name, true).await?;
         }
-        let dumped = checkpoint::dump_processes(&self.criu_target(record, images)).await;
+        let dumped = checkpoint::dump_processes(&self.criu_target(record, images), reuse).await;
         self.set_frozen(name, was_frozen).await?;
-        dumped?;
-        let images = images.to_owned();
-        Ok(Dump { images, init })
+        Ok(Dump {
+            pages: dumped?,
+            images: images.to_owned(),
+            init,
+        })
     }
 
     /// Makes sure that a CRIU worker waits for a sandbox, so that its start is no part of a freeze.
@@ -111,5 +115,8 @@ impl Runtime {
         let shortcuts = self.shortcuts();
         shortcuts.prove(Shortcut::WaitingCriu, || tried.clone().map(drop));
         shortcuts.prove(Shortcut::TmpfsArchives, require_plugin);
+        shortcuts.prove(Shortcut::WriteTracking, || {
+            checkpoint::try_write_tracking().and_then(|()| require_plugin())
+        });
     }
 }

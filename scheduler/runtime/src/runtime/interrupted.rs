@@ -3,7 +3,7 @@
 //! The host daemon calls [`Runtime::finish_interrupted`] when it starts.
 
 use super::Runtime;
-use crate::checkpoint::WORKER_LOG;
+use crate::checkpoint::{CALL_NOTE, WORKER_LOG};
 use crate::container::stage::Stage;
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
@@ -25,7 +25,16 @@ impl Runtime {
             this.wait_for_or_kill_programs();
             for name in this.records.names()? {
                 match this.records.get(&name) {
-                    Ok(record) => remove_tree(&Stage(&record.stage).images())?,
+                    Ok(record) => {
+                        remove_tree(&Stage(&record.stage).images())?;
+                        if this.records.dir(&name).join(CALL_NOTE).exists() {
+                            tracing::warn!(
+                                sandbox = %name,
+                                "a daemon died during a call in a process, ending the sandbox"
+                            );
+                            this.kill_processes(&record)?;
+                        }
+                    }
                     Err(SandboxError::NotFound(_)) => {}
                     Err(e) => {
                         tracing::warn!(

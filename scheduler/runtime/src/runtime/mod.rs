@@ -7,7 +7,7 @@ pub(crate) mod dumps;
 mod interrupted;
 pub(crate) mod processors;
 
-use crate::checkpoint::{self, Criu, CriuTarget, WaitingWorkers};
+use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::device_number::install_library;
@@ -92,6 +92,7 @@ pub struct Runtime {
     runc: Runc,
     criu: Criu,
     waiting_workers: WaitingWorkers,
+    memory: TrackedMemory,
     /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
@@ -121,6 +122,7 @@ impl Runtime {
         let this = Self {
             criu: Criu::new(&config),
             waiting_workers: WaitingWorkers::default(),
+            memory: TrackedMemory::default(),
             cgroups: Cgroups::find()?,
             runc: Runc::new(&config, records.runc_root())?,
             config,
@@ -529,6 +531,7 @@ impl Runtime {
             runc: self.runc.clone(),
             criu: self.criu.clone(),
             waiting_workers: self.waiting_workers.clone(),
+            memory: self.memory.clone(),
             shortcuts: self.config.shortcuts.clone(),
             cgroups: self.cgroups.clone(),
             bundle: self.records.dir(&record.name),

@@ -1,0 +1,258 @@
+//! The kernel's write tracking: a userfaultfd with asynchronous write protection marks the pages
+//! that are written, and `PAGEMAP_SCAN` reads and clears the marks. Linux 6.7 has both.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+
+pub(super) const PAGE: u64 = 4096;
+/// The flags of `userfaultfd`. With `UFFD_USER_MODE_ONLY`, every process may call it.
+pub(super) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | 1;
+
+const UFFDIO_API: u32 = 0xc018_aa3f;
+const UFFDIO_REGISTER: u32 = 0xc020_aa00;
+const UFFDIO_WRITEPROTECT: u32 = 0xc018_aa06;
+const PAGEMAP_SCAN: u32 = 0xc060_6610;
+
+/// Categories of pages.
+const TRACKED: u64 = 1 << 0;
+const WRITTEN: u64 = 1 << 1;
+const FILE: u64 = 1 << 2;
+const PRESENT: u64 = 1 << 3;
+const SWAPPED: u64 = 1 << 4;
+const ZERO_PAGE: u64 = 1 << 5;
+const GUARD: u64 = 1 << 8;
+
+/// The regions of one scan. Beyond 512 the kernel reports a wrong end of its walk.
+const MAX_REGIONS: usize = 256;
+
+/// Calls an `ioctl` whose argument consists of 64-bit words.
+///
+/// # Safety
+/// The words must be those of the request's structure, and pointers among them valid.
+unsafe fn call(fd: impl AsFd, request: u32, words: &mut [u64]) -> io::Result<usize> {
+    // SAFETY: the caller's.
+    let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, words.as_mut_ptr()) };
+    usize::try_from(result).map_err(|_| io::Error::last_os_error())
+}
+
+/// A userfaultfd of one process. Its areas are tracked for as long as it is open.
+#[derive(Debug)]
+pub(super) struct Tracker(OwnedFd);
+
+impl Tracker {
+    pub(super) fn new(userfaultfd: OwnedFd) -> io::Result<Self> {
+        let (version, unpopulated, asynchronous) = (0xaa, 1 << 13, 1 << 15);
+        let mut api = [version, unpopulated | asynchronous, 0];
+        // SAFETY: `uffdio_api` has no pointers.
+        unsafe { call(&userfaultfd, UFFDIO_API, &mut api) }?;
+        Ok(Self(userfaultfd))
+    }
+
+    pub(super) fn register(&self, area: &Range<u64>) -> io::Result<()> {
+        let write_protection = 1 << 1;
+        let mut request = [area.start, area.end - area.start, write_protection, 0];
+        // SAFETY: the addresses in `uffdio_register` are not accessed.
+        unsafe { call(&self.0, UFFDIO_REGISTER, &mut request) }.map(drop)
+    }
+
+    /// Returns whether the process has replaced its memory by `exec`, or has ended.
+    pub(super) fn is_outdated(&self) -> bool {
+        // Any page will do: at worst it counts as written afterwards.
+        let mut request = [1 << 20, PAGE, 0];
+        // SAFETY: the addresses in `uffdio_writeprotect` are not accessed.
+        let result = unsafe { call(&self.0, UFFDIO_WRITEPROTECT, &mut request) };
+        result.is_err_and(|e| e.raw_os_error() == Some(libc::ESRCH))
+    }
+}
+
+/// Adjacent pages that only their process has: no pages of files, and not the kernel's zero page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct OwnPages {
+    pub(super) range: Range<u64>,
+    /// They were not written since they were protected.
+    pub(super) is_clean: bool,
+}
+
+/// The page tables and the memory of a process.
+pub(super) struct AddressSpace {
+    pid: i32,
+    pagemap: File,
+    memory: File,
+}
+
+impl AddressSpace {
+    pub(super) fn open(pid: i32) -> io::Result<Self> {
+        Ok(Self {
+            pid,
+            pagemap: File::open(format!("/proc/{pid}/pagemap"))?,
+            memory: File::open(format!("/proc/{pid}/mem"))?,
+        })
+    }
+
+    /// Lists the own pages of an area.
+    pub(super) fn list_pages(&self, area: &Range<u64>) -> io::Result<Vec<OwnPages>> {
+        self.scan(area, 0)
+    }
+
+    /// Lists the own pages of an area and protects them. Returns nothing if it is not tracked.
+    pub(super) fn protect_pages(&self, area: &Range<u64>) -> io::Result<Option<Vec<OwnPages>>> {
+        let (protect, fail_if_untracked) = (1 << 0, 1 << 1);
+        match self.scan(area, protect | fail_if_untracked) {
+            Err(e) if e.raw_os_error() == Some(libc::EPERM) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    fn scan(&self, area: &Range<u64>, flags: u64) -> io::Result<Vec<OwnPages>> {
+        let (mut found, mut start) = (Vec::new(), area.start);
+        let mut regions = [[0; 3]; MAX_REGIONS];
+        let reported = TRACKED | WRITTEN | PRESENT | self.find_guard_category();
+        while start < area.end {
+            let (count, walk_end) =
+                self.scan_once(start..area.end, flags, reported, &mut regions)?;
+            for &[start, end, categories] in &regions[..count] {
+                if categories & GUARD != 0 {
+                    continue;
+                }
+                if categories & PRESENT == 0 && flags != 0 {
+                    found.extend(self.list_swapped(start..end)?);
+                    continue;
+                }
+                let (range, is_clean) = (start..end, categories == TRACKED | PRESENT);
+                found.push(OwnPages { range, is_clean });
+            }
+            let last_end = regions[..count].last().map_or(0, |region| region[1]);
+            if walk_end.max(last_end) <= start {
+                return Err(io::Error::other("a scan of pages makes no progress"));
+            }
+            start = walk_end.max(last_end);
+        }
+        Ok(found)
+    }
+
+    /// Lists the own pages among those that look swapped. A discarded page of a file mapping leaves
+    /// a mark that looks so too, until the file's page is read.
+    fn list_swapped(&self, range: Range<u64>) -> io::Result<Vec<OwnPages>> {
+        for address in range.clone().step_by(PAGE as usize) {
+            self.read(address, &mut [0])?;
+        }
+        let mut own = self.list_pages(&range)?;
+        own.iter_mut().for_each(|pages| pages.is_clean = false);
+        Ok(own)
+    }
+
+    /// Returns the number of regions found, and the address at which to go on.
+    fn scan_once(
+        &self,
+        range: Range<u64>,
+        flags: u64,
+        reported: u64,
+        regions: &mut [[u64; 3]],
+    ) -> io::Result<(usize, u64)> {
+        let mut request = [0; 12];
+        let size = size_of_val(&request) as u64;
+        request[..4].copy_from_slice(&[size, flags, range.start, range.end]);
+        request[5..7].copy_from_slice(&[regions.as_mut_ptr() as u64, regions.len() as u64]);
+        // Protecting an absent page would leave a mark that looks like a swapped page.
+        let (none_of, any_of) = (FILE | ZERO_PAGE, PRESENT | SWAPPED);
+        request[8..].copy_from_slice(&[none_of, none_of, any_of, reported]);
+        // SAFETY: `pm_scan_arg` points to `regions`, with their number.
+        let count = unsafe { call(&self.pagemap, PAGEMAP_SCAN, &mut request) }?;
+        Ok((count, request[4]))
+    }
+
+    /// Returns the category of guard pages, or none if the kernel does not know it.
+    fn find_guard_category(&self) -> u64 {
+        static CATEGORY: OnceLock<u64> = OnceLock::new();
+        *CATEGORY.get_or_init(|| match self.scan_once(0..0, 0, GUARD, &mut [[0; 3]]) {
+            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => 0,
+            _ => GUARD,
+        })
+    }
+
+    /// Reads memory, whatever its protection.
+    ///
+    /// `process_vm_readv` would give a process its own copy of each page that it shares with a
+    /// fork. It is only the second choice, for pages that a page server has yet to supply.
+    pub(super) fn read(&self, mut address: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+        while !buffer.is_empty() {
+            let len = match self.memory.read_at(buffer, address) {
+                Ok(len) if len > 0 => len,
+                _ => self.fetch(address, buffer)?,
+            };
+            (address, buffer) = (address + len as u64, &mut buffer[len..]);
+        }
+        Ok(())
+    }
+
+    fn fetch(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let [local, remote] = [buffer.as_mut_ptr(), address as *mut u8].map(|base| libc::iovec {
+            iov_base: base.cast(),
+            iov_len: buffer.len(),
+        });
+        // SAFETY: the kernel writes only into `buffer`.
+        match unsafe { libc::process_vm_readv(self.pid, &local, 1, &remote, 1, 0) } {
+            len if len > 0 => Ok(len as usize),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}
+
+/// Tries write tracking on three pages of this process. Returns the reason if it does not work.
+pub(crate) fn try_write_tracking() -> Result<(), String> {
+    if rustix::param::page_size() as u64 != PAGE || !crate::checkpoint::ptrace::CAN_CALL {
+        return Err("it needs x86-64".into());
+    }
+    let (len, protection) = (3 * PAGE as usize, libc::PROT_READ | libc::PROT_WRITE);
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+    // SAFETY: a new mapping, which nothing else uses.
+    let tried = unsafe {
+        match libc::mmap(std::ptr::null_mut(), len, protection, flags, -1, 0) {
+            libc::MAP_FAILED => Err(io::Error::last_os_error()),
+            pages => {
+                let tried = try_on_pages(pages.cast());
+                libc::munmap(pages, len);
+                tried
+            }
+        }
+    };
+    match tried {
+        Ok(true) => Ok(()),
+        Ok(false) => Err("the kernel reports other pages than were written".into()),
+        Err(e) => Err(format!("it needs Linux 6.7 with userfaultfd: {e}")),
+    }
+}
+
+/// # Safety
+/// `pages` are three fresh pages that nothing else uses.
+unsafe fn try_on_pages(pages: *mut u8) -> io::Result<bool> {
+    let at = |page: u64| pages as u64 + page * PAGE;
+    // SAFETY: no pointers, and the descriptor is new.
+    let tracker = Tracker::new(unsafe {
+        match libc::syscall(libc::SYS_userfaultfd, TRACKER_FLAGS) {
+            -1 => return Err(io::Error::last_os_error()),
+            fd => OwnedFd::from_raw_fd(fd as i32),
+        }
+    })?;
+    let (area, space) = (at(0)..at(3), AddressSpace::open(std::process::id() as i32)?);
+    // SAFETY: within the pages.
+    unsafe { pages.write_bytes(1, 2 * PAGE as usize) };
+    tracker.register(&area)?;
+    space.protect_pages(&area)?;
+    // SAFETY: as above.
+    unsafe {
+        pages.write_volatile(2);
+        libc::mprotect(pages.cast(), 3 * PAGE as usize, libc::PROT_NONE);
+    }
+    let expected = [(0, false), (1, true)].map(|(page, is_clean)| OwnPages {
+        range: at(page)..at(page + 1),
+        is_clean,
+    });
+    let mut bytes = [0; 2];
+    space.read(at(0), &mut bytes)?;
+    Ok(space.protect_pages(&area)? == Some(expected.to_vec()) && bytes == [2, 1])
+}

@@ -1,0 +1,282 @@
+//! Completes the memory images of all processes of a frozen sandbox, and remembers them for the
+//! next dump.
+
+use super::kernel::{AddressSpace, OwnPages, Tracker};
+use super::layout::{Known, PagePart, PageSource, Run, list_parts, plan_area};
+use super::page_images::{Area, PageImages};
+use super::trackers::create_trackers;
+use crate::checkpoint::criu::CriuTarget;
+use crate::checkpoint::criu_freezer::is_stopped;
+use crate::checkpoint::image_size::read_own_memory;
+use crate::checkpoint::images::{Images, tree};
+use crate::config::SandboxName;
+use crate::processes::read_start_ticks;
+use crate::shortcuts::Shortcut;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// A smaller process is read whole: that is faster than getting a tracker.
+const MIN_TRACKED_BYTES: u64 = 1 << 20;
+/// Tracking slows the first reads of a mapped file, so it must save this much.
+const MIN_TRACKED_FILE_BYTES: u64 = 64 << 10;
+/// Limit of the trackers of a sandbox. Each is a descriptor of the daemon.
+const MAX_TRACKERS: usize = 128;
+/// The tag of the address space in CRIU's `task_kobj_ids_entry`.
+const ADDRESS_SPACE_ID: u32 = 1;
+
+/// The identity of a dump within this daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DumpSerial(u64);
+
+/// The stored pages that a dump may refer to, instead of reading them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reuse {
+    /// None: its files are whole.
+    Nothing,
+    /// Those that a restored sandbox has not fetched yet, and those of the given dump if that was
+    /// the sandbox's last.
+    Stored(Option<DumpSerial>),
+}
+
+/// The memory of a dump.
+#[derive(Debug)]
+pub struct DumpedPages {
+    pub serial: DumpSerial,
+    /// The parts of `pages-N.img`, by N. Its file has only those of [`PageSource::Read`]. The files
+    /// of other numbers are whole.
+    pub images: BTreeMap<u32, Vec<PagePart>>,
+}
+
+/// Pages of a restored process that lie in one stored pack.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredRun {
+    pub(crate) address: u64,
+    pub(crate) len: u64,
+    pub(crate) pack: [u8; 32],
+    pub(crate) offset: u32,
+}
+
+/// Sorted runs, by the pid inside. A page has the listed content unless it is present and written.
+pub(crate) type ListedPages = BTreeMap<i32, Vec<StoredRun>>;
+
+/// The trackers of all sandboxes of a host. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct TrackedMemory(Arc<Mutex<HashMap<SandboxName, LastDump>>>);
+
+struct LastDump {
+    serial: DumpSerial,
+    /// By host pid and start time.
+    processes: HashMap<(i32, u64), History>,
+}
+
+/// The memory of a process as of the last dump.
+#[derive(Default)]
+struct History {
+    tracker: Option<Tracker>,
+    cannot_track: bool,
+    places: Vec<Run>,
+}
+
+/// A process of the present dump.
+struct Process {
+    pid: i32,
+    host_pid: i32,
+    start_ticks: u64,
+    images: PageImages,
+    /// The kernel's marks show all writes of this process since the last dump.
+    is_trackable: bool,
+    history: History,
+}
+
+impl DumpedPages {
+    /// Describes a dump whose files CRIU has written whole.
+    pub(crate) fn whole() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self {
+            serial: DumpSerial(NEXT.fetch_add(1, Ordering::Relaxed)),
+            images: BTreeMap::new(),
+        }
+    }
+}
+
+impl TrackedMemory {
+    /// Adds the private pages that CRIU has left out to its images. `pids` maps the pids inside to
+    /// those of living threads on the host.
+    #[tracing::instrument(name = "pages", level = "debug", skip_all)]
+    pub(crate) fn complete_images(
+        &self,
+        target: &CriuTarget,
+        pids: &BTreeMap<i32, i32>,
+        listed: &ListedPages,
+        reuse: Reuse,
+    ) -> io::Result<DumpedPages> {
+        // Taken out first: once any mark is cleared, the last dump no longer fits the marks.
+        let last = self.0.lock().remove(&target.record.name);
+        let is_reused = last
+            .as_ref()
+            .is_some_and(|l| reuse == Reuse::Stored(Some(l.serial)));
+        let mut histories = last.map(|last| last.processes).unwrap_or_default();
+        let mut processes = read_processes(target, pids, &mut histories)?;
+        add_trackers(target, &mut processes)?;
+        let (mut dumped, mut histories) = (DumpedPages::whole(), HashMap::new());
+        for mut process in processes {
+            if !is_reused || !process.is_trackable {
+                process.history.places.clear();
+            }
+            let (id, pid) = (process.images.id, process.pid);
+            let key = (process.host_pid, process.start_ticks);
+            let listed = listed.get(&pid).into_iter().flatten();
+            let listed: Vec<Run> = listed.map(|run| run.to_run(reuse)).collect();
+            let (parts, history) = process.complete(target, &listed).map_err(|e| {
+                io::Error::other(format!("cannot save the memory of process {pid}: {e}"))
+            })?;
+            dumped.images.insert(id, parts);
+            histories.insert(key, history);
+        }
+        let last = LastDump {
+            serial: dumped.serial,
+            processes: histories,
+        };
+        self.0.lock().insert(target.record.name.clone(), last);
+        Ok(dumped)
+    }
+
+    /// Closes the trackers of a sandbox that has ended.
+    pub(crate) fn forget(&self, name: &SandboxName) {
+        // Dropped after the lock.
+        let _last = self.0.lock().remove(name);
+    }
+}
+
+impl StoredRun {
+    fn to_run(self, reuse: Reuse) -> Run {
+        let Self { pack, offset, .. } = self;
+        Run {
+            range: self.address..self.address + self.len,
+            source: match reuse {
+                Reuse::Nothing => PageSource::Read,
+                Reuse::Stored(_) => PageSource::Pack { pack, offset },
+            },
+        }
+    }
+}
+
+/// Lists the processes by CRIU's images, so that none can stay without its pages.
+fn read_processes(
+    target: &CriuTarget,
+    pids: &BTreeMap<i32, i32>,
+    histories: &mut HashMap<(i32, u64), History>,
+) -> io::Result<Vec<Process>> {
+    let images = Images::new(&target.images);
+    let (mut processes, mut spaces) = (Vec::new(), Vec::new());
+    for entry in images.read(tree::NAME)?.entries {
+        let pid = entry.number(tree::PID) as i32;
+        // A zombie has no memory.
+        if !images.contains(&format!("mm-{pid}.img")) {
+            continue;
+        }
+        let ended = || io::Error::other(format!("process {pid} has ended meanwhile"));
+        let host_pid = *pids.get(&pid).ok_or_else(ended)?;
+        let start_ticks = read_start_ticks(host_pid).ok_or_else(ended)?;
+        let mut history = histories
+            .remove(&(host_pid, start_ticks))
+            .unwrap_or_default();
+        history.tracker.take_if(|tracker| tracker.is_outdated());
+        let own = PageImages::read(&images, pid)?;
+        let ids = images.read_entry(&format!("ids-{pid}.img"))?;
+        spaces.push(ids.number(ADDRESS_SPACE_ID));
+        processes.push(Process {
+            pid,
+            host_pid,
+            start_ticks,
+            is_trackable: target.shortcuts.is_on(Shortcut::WriteTracking)
+                && !own.has_asynchronous_io,
+            images: own,
+            history,
+        });
+    }
+    // In a shared address space, the scan for one process would clear the marks of the other.
+    for (process, space) in processes.iter_mut().zip(&spaces) {
+        process.is_trackable &= spaces.iter().filter(|other| *other == space).count() == 1;
+    }
+    Ok(processes)
+}
+
+fn add_trackers(target: &CriuTarget, processes: &mut [Process]) -> io::Result<()> {
+    let tracked = processes.iter().filter(|p| p.history.tracker.is_some());
+    let room = MAX_TRACKERS.saturating_sub(tracked.count());
+    let wanting = processes
+        .iter_mut()
+        .filter(|process| process.wants_tracker());
+    let wanting: Vec<&mut Process> = wanting.take(room).collect();
+    if wanting.is_empty() {
+        return Ok(());
+    }
+    let pids: Vec<i32> = wanting.iter().map(|process| process.host_pid).collect();
+    for (process, tracker) in wanting.into_iter().zip(create_trackers(target, &pids)?) {
+        process.history.cannot_track = tracker.is_none();
+        process.history.tracker = tracker;
+    }
+    Ok(())
+}
+
+impl Process {
+    fn wants_tracker(&self) -> bool {
+        self.is_trackable
+            && self.history.tracker.is_none()
+            && !self.history.cannot_track
+            && read_own_memory(self.host_pid) >= MIN_TRACKED_BYTES
+            && !is_stopped(self.host_pid)
+    }
+
+    fn complete(self, target: &CriuTarget, listed: &[Run]) -> io::Result<(Vec<PagePart>, History)> {
+        let space = AddressSpace::open(self.host_pid)?;
+        let last_dump = &self.history.places;
+        let mut areas = Vec::new();
+        for area in &self.images.areas {
+            let own = self.scan_area(&space, area)?;
+            areas.push(plan_area(&area.range, &own, Known { listed, last_dump }));
+        }
+        areas.extend(self.images.others.iter().cloned().map(|range| {
+            let source = PageSource::Read;
+            vec![Run { range, source }]
+        }));
+        areas.retain(|runs| !runs.is_empty());
+        areas.sort_by_key(|runs| runs[0].range.start);
+        let history = History {
+            places: self.images.replace(&target.images, &space, &areas)?,
+            ..self.history
+        };
+        Ok((list_parts(areas.iter().flatten()), history))
+    }
+
+    /// Lists the own pages of an area, and starts a new interval of its tracking.
+    fn scan_area(&self, space: &AddressSpace, area: &Area) -> io::Result<Vec<OwnPages>> {
+        if self.is_trackable
+            && let Some(own) = space.protect_pages(&area.range)?
+        {
+            return Ok(own);
+        }
+        let mut own = space.list_pages(&area.range)?;
+        // An area that `mremap` has moved is no longer tracked, but keeps its old marks.
+        own.iter_mut().for_each(|pages| pages.is_clean = false);
+        let bytes: u64 = own.iter().map(|p| p.range.end - p.range.start).sum();
+        let min_bytes = if area.is_of_file {
+            MIN_TRACKED_FILE_BYTES
+        } else {
+            1
+        };
+        if let Some(tracker) = &self.history.tracker
+            && self.is_trackable
+            && bytes >= min_bytes
+            // An area that the kernel cannot track is read at each dump.
+            && tracker.register(&area.range).is_ok()
+        {
+            space.protect_pages(&area.range)?;
+        }
+        Ok(own)
+    }
+}

@@ -1,22 +1,17 @@
-//! A small client of the daemon's API: one request at a time over its unix socket. `api-bench` and
-//! the recovery fuzzer use it instead of the command line.
+//! The host client for tests, benches and fuzzers: it blocks, and gives up on a hang. [`calls`]
+//! has the requests.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
-use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tidepool_proto::api::{ApiError, Event, ExecEvent, ExecRequest, TurnInfo};
+pub use tidepool_host_client::calls;
+use tidepool_host_client::{Call, ClientError, HostClient};
+use tidepool_proto::api::{Event, ExecEvent, ExecRequest, TurnInfo};
 use tidepool_proto::turn::ExitStatus;
-use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
@@ -27,7 +22,7 @@ const IN_FLIGHT: Duration = Duration::from_millis(2);
 
 /// A client of one daemon.
 pub struct Api {
-    socket: PathBuf,
+    host: HostClient,
     runtime: Runtime,
 }
 
@@ -51,90 +46,85 @@ pub struct ProbedStage {
 
 impl Api {
     pub fn new(socket: PathBuf) -> Result<Self> {
+        Self::of(HostClient::on_socket(socket))
+    }
+
+    pub fn of(host: HostClient) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        Ok(Self { socket, runtime })
+        Ok(Self { host, runtime })
     }
 
-    /// Sends a request whose answer is one JSON document.
-    pub fn ask<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T> {
-        self.run(async {
-            let answer = self.send(method, path, Bytes::new()).await?;
-            let body = answer.into_body().collect().await?.to_bytes();
-            Ok(serde_json::from_slice(&body)?)
-        })
+    /// Sends a call and returns its result.
+    pub fn ask<T>(&self, call: Call<T>) -> Result<T> {
+        self.run(async { self.host.ask(&call).await.with_context(|| call.to_string()) })
     }
 
-    /// Runs a command in a sandbox.
+    /// Sends a call that must fail, and returns its error.
+    pub fn expect_failure<T>(&self, call: Call<T>) -> ClientError {
+        let result = self.run(async { Ok(self.host.ask(&call).await) });
+        let failure = result.expect("an answer").err();
+        failure.unwrap_or_else(|| panic!("{call} succeeded"))
+    }
+
+    /// Runs a command in a sandbox. An error of the daemon downcasts to `ApiError`.
     pub fn exec(&self, sandbox: &str, request: &ExecRequest) -> Result<ExecAnswer> {
-        let path = format!("/v1/sandboxes/{sandbox}/exec");
-        let body = self.run(async {
-            let answer = self
-                .send(Method::POST, &path, encode_json(request)?)
-                .await?;
-            Ok(answer.into_body().collect().await?.to_bytes())
-        })?;
-        let (mut stdout, mut stderr, mut replayed) = (Vec::new(), Vec::new(), false);
-        for line in body.split(|b| *b == b'\n').filter(|l| !l.is_empty()) {
-            match serde_json::from_slice(line)? {
-                ExecEvent::Started { replayed: r, .. } => replayed = r,
-                ExecEvent::Stdout { data, .. } => stdout.extend(STANDARD.decode(data)?),
-                ExecEvent::Stderr { data, .. } => stderr.extend(STANDARD.decode(data)?),
-                ExecEvent::Error { error } => return Err(error.into()),
-                ExecEvent::Exit { status, turn, .. } => {
-                    return Ok(ExecAnswer {
-                        stdout,
-                        stderr,
-                        status,
-                        replayed,
-                        turn,
-                    });
+        self.run(async {
+            let mut events = match self.host.ask(&calls::run_exec(sandbox, request)).await {
+                Err(ClientError::Api { error, .. }) => return Err(error.into()),
+                events => events?,
+            };
+            let (mut stdout, mut stderr, mut replayed) = (Vec::new(), Vec::new(), false);
+            loop {
+                match events.next_event().await? {
+                    ExecEvent::Started { replayed: r, .. } => replayed = r,
+                    ExecEvent::Stdout { data, .. } => stdout.extend(STANDARD.decode(data)?),
+                    ExecEvent::Stderr { data, .. } => stderr.extend(STANDARD.decode(data)?),
+                    ExecEvent::Error { error } => return Err(error.into()),
+                    ExecEvent::Exit { status, turn, .. } => {
+                        return Ok(ExecAnswer {
+                            stdout,
+                            stderr,
+                            status,
+                            replayed,
+                            turn,
+                        });
+                    }
                 }
             }
-        }
-        bail!("the answer to an exec has no end")
-    }
-
-    /// Follows a long request to its result.
-    pub fn follow<T: DeserializeOwned>(&self, path: &str, request: &impl Serialize) -> Result<T> {
-        Ok(self.follow_probing(path, request, || true)?.0)
+        })
     }
 
     /// Follows a long request to its result, and calls `probe` whenever progress arrives. Of stages
     /// that arrive together it returns only the last, and none that arrive with the result.
     pub fn follow_probing<T: DeserializeOwned>(
         &self,
-        path: &str,
-        request: &impl Serialize,
+        call: Call<T>,
         probe: impl Fn() -> bool,
     ) -> Result<(T, Vec<ProbedStage>)> {
         self.run(async {
-            let answer = self.send(Method::POST, path, encode_json(request)?).await?;
-            let mut body = answer.into_body();
-            let (mut text, mut stages) = (Vec::new(), Vec::new());
-            while let Some(frame) = body.frame().await {
+            let (mut events, mut stages) = (self.host.start(&call).await?, Vec::new());
+            loop {
+                let mut event = events.next_event().await?;
                 // Probe before reading on, so that the probe precedes the last stage that is read.
                 let probe_succeeded = probe();
-                text.extend(frame?.into_data().unwrap_or_default());
-                while let Ok(Some(frame)) = timeout(IN_FLIGHT, body.frame()).await {
-                    text.extend(frame?.into_data().unwrap_or_default());
-                }
-                let mut stage = None;
-                while let Some(end) = text.iter().position(|b| *b == b'\n') {
-                    let line: Vec<u8> = text.drain(..=end).collect();
-                    match serde_json::from_slice::<Event<T>>(&line)? {
-                        Event::Progress(progress) => stage = Some(progress.stage),
+                let stage = loop {
+                    let stage = match event {
+                        Event::Progress(progress) => progress.stage,
                         Event::Error { error } => return Err(error.into()),
                         Event::Done { result } => return Ok((result, stages)),
+                    };
+                    match timeout(IN_FLIGHT, events.next_event()).await {
+                        Ok(next) => event = next?,
+                        Err(_) => break stage,
                     }
-                }
-                stages.extend(stage.map(|stage| ProbedStage {
+                };
+                stages.push(ProbedStage {
                     stage,
                     probe_succeeded,
-                }));
+                });
             }
-            bail!("the answer of {path} has no end")
         })
     }
 
@@ -145,34 +135,4 @@ impl Api {
                 .context("the daemon does not answer")?
         })
     }
-
-    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>> {
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .context("connecting to the daemon")?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        // Ends by itself with the answer; its error shows in the answer too.
-        tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(hyper::header::HOST, "tidepool")
-            .header(hyper::header::CONTENT_TYPE, "application/json")
-            .body(Full::new(body))?;
-        let answer = sender.send_request(request).await?;
-        if answer.status().is_success() {
-            return Ok(answer);
-        }
-        let status = answer.status();
-        let body = answer.into_body().collect().await?.to_bytes();
-        match serde_json::from_slice::<ApiError>(&body) {
-            Ok(error) => Err(error.into()),
-            Err(_) => bail!("{path}: HTTP status {status}"),
-        }
-    }
-}
-
-fn encode_json(request: &impl Serialize) -> Result<Bytes> {
-    Ok(serde_json::to_vec(request)?.into())
 }

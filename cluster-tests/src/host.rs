@@ -8,7 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tidepool_proto::api::SandboxState;
 
+use crate::api::{Api, calls};
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, id_of};
 use crate::release::Release;
@@ -168,6 +170,11 @@ impl TestHost {
         self.dir.path().join("host.sock")
     }
 
+    /// Returns a client of the daemon's socket, whose results are typed.
+    pub fn api(&self) -> Api {
+        Api::new(self.socket()).expect("a runtime for the client")
+    }
+
     /// Reads the log of all daemons so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
@@ -323,8 +330,10 @@ impl TestHost {
 
     /// Waits until the daemon has noticed the death of a sandbox, and so would restore it.
     pub fn wait_until_dead(&self, name: &str) {
+        let api = self.api();
         wait_until("the sandbox is dead", || {
-            self.cli(["sandbox", "show", name]).json()["state"] == "dead"
+            let shown = api.ask(calls::show_sandbox(name));
+            shown.expect("the sandbox exists").state == SandboxState::Dead
         });
     }
 

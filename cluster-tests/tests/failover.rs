@@ -372,10 +372,11 @@ fn stranger_gets_neither_answers_nor_the_domain_key() {
         fleet.client(command.env("TIDEPOOL_IDENTITY", out))
     };
     assert_eq!(ask_as(&["user"]).json()[0]["name"], "small");
-    // Only hosts and users of the domain may connect. To others the host looks unavailable.
-    assert_eq!(ask_as(&["operator"]).code, EXIT_UNAVAILABLE);
+    assert_eq!(ask_as(&["operator"]).json()[0]["name"], "small");
     for role in ["user", "host"] {
-        assert_eq!(ask_as(&[role, "--domain", "b"]).code, EXIT_UNAVAILABLE);
+        let refused = ask_as(&[role, "--domain", "b"]);
+        assert!(refused.stdout.contains(r#""kind":"denied""#), "{refused:?}");
+        assert_eq!(refused.code, 1);
     }
 
     let token = fleet.invite();

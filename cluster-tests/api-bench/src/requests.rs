@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::{Value, json};
-use tidepool_cluster_tests::api::Api;
+use tidepool_cluster_tests::api::{Api, calls};
 use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::{TestHost, run_command};
-use tidepool_proto::api::{CreateSandbox, SandboxInfo};
+use tidepool_proto::api::CreateSandbox;
 
 use crate::timing::{Timings, round, run_turn};
 
@@ -87,7 +87,7 @@ fn create_and_run_turn(api: &Api, name: &str) -> Result<()> {
         image: "small".into(),
         ..CreateSandbox::default()
     };
-    api.follow::<SandboxInfo>("/v1/sandboxes", &request)?;
+    api.ask(calls::create_sandbox(&request))?;
     run_turn(api, name, &["/bin/true"]).map(drop)
 }
 

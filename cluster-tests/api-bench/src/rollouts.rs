@@ -6,9 +6,9 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use tidepool_cluster_tests::api::Api;
+use tidepool_cluster_tests::api::{Api, calls};
 use tidepool_cluster_tests::{Fleet, TestHost};
-use tidepool_proto::api::{ForkRequest, RestoreInfo};
+use tidepool_proto::api::ForkRequest;
 
 use crate::timing::{Timings, elapsed_ms, round, run_turn};
 
@@ -108,7 +108,7 @@ fn roll_out(host: &TestHost, checkpoint: &str, n: usize, since: Instant) -> Resu
         ..ForkRequest::default()
     };
     let began_ms = elapsed_ms(since);
-    let fork: RestoreInfo = api.follow("/v1/sandboxes/world/fork", &request)?;
+    let fork = api.ask(calls::fork_sandbox("world", &request))?;
     let forked_ms = elapsed_ms(since);
     let path = run_turn(
         &api,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use tidepool_host_client::Endpoint;
 
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
@@ -19,7 +20,6 @@ use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
 use crate::commands::top::TopArgs;
 use crate::commands::turn::TurnCommand;
-use crate::endpoints::Endpoint;
 use crate::exec::ExecArgs;
 use crate::help;
 use crate::ui::Ui;

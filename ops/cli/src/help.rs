@@ -321,8 +321,11 @@ Examples:
 
 pub(crate) const NODE_AFTER: &str = "\
 Example: replace a lost node by a new one:
-  tidepool node --store 10.0.0.1:7480 --identity ./operator join
-  tidepool node --store 10.0.0.1:7480 --identity ./operator remove 2 --dead";
+  tidepool node join
+  tidepool node remove 2 --dead
+
+Without a host, name a node and an operator's certificate:
+  tidepool node --store 10.0.0.1:7480 --identity ./operator list";
 
 pub(crate) const SCRUB_AFTER: &str = "\
 Each node verifies its own data and replaces a damaged chunk by a good copy from another node. If \
@@ -330,5 +333,5 @@ no good copy is left, the chunk is quarantined and the exit code is 13. An uploa
 data heals it.
 
 Example: scrub every node at 64 MiB per second, and show the progress:
-  tidepool scrub start --store 10.0.0.1:7480 --identity ./operator --pace 64MiB
-  tidepool scrub status --store 10.0.0.1:7480 --identity ./operator";
+  tidepool scrub start --pace 64MiB
+  tidepool scrub status";

@@ -13,13 +13,11 @@ mod args;
 mod cli;
 mod client;
 mod commands;
-mod endpoints;
 mod exec;
 mod failure;
 mod help;
 mod human;
 mod key;
-mod lines;
 mod progress;
 mod signals;
 mod store;
@@ -30,7 +28,6 @@ use clap::{CommandFactory, Parser};
 
 use crate::cli::{Cli, Command};
 use crate::client::Client;
-use crate::endpoints::Endpoints;
 use crate::failure::Failure;
 use crate::ui::Ui;
 
@@ -68,8 +65,7 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 }
 
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
-    let endpoints = Endpoints::new(&cli.global.socket, &cli.global.hosts);
-    let client = Client::new(endpoints, ui);
+    let client = Client::new(&cli.global.socket, &cli.global.hosts, ui);
     // `exec` and `run` handle signals themselves, to forward Ctrl-C to their command.
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
@@ -101,10 +97,10 @@ async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failu
         Command::Top(args) => commands::top::run(args, client, ui).await,
         Command::Status => commands::status::run(client, ui).await,
         Command::Host(command) => commands::host::run(command, client, ui).await,
-        Command::Node(args) => commands::node::run(args, ui).await,
-        Command::Gc(command) => commands::gc::run(command, ui).await,
-        Command::Retention(command) => commands::retention::run(command, ui).await,
-        Command::Scrub(command) => commands::scrub::run(command, ui).await,
+        Command::Node(args) => commands::node::run(args, client, ui).await,
+        Command::Gc(command) => commands::gc::run(command, client, ui).await,
+        Command::Retention(command) => commands::retention::run(command, client, ui).await,
+        Command::Scrub(command) => commands::scrub::run(command, client, ui).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);

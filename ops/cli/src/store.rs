@@ -1,38 +1,81 @@
-//! Connections to the store itself, for the operators' commands `node`, `gc`, `retention`, `scrub`.
+//! The way to the store, for the operators' commands `node`, `gc`, `retention` and `scrub`: through
+//! a host's API, or directly to its nodes.
 
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use tidepool_host_client::calls;
+use tidepool_proto::api::retention::*;
+use tidepool_proto::api::store::*;
+use tidepool_proto::{ErrorKind, NodeId};
 use tidepool_startup::address::{Address, resolve_any};
-use tidepool_store_client::{Client, ClientConfig, ClientError, ClientIdentity};
+use tidepool_store_client::operator::{gc, nodes, plan, retention};
+use tidepool_store_client::{self as store_client, ClientConfig, ClientError, ClientIdentity};
 
+use crate::client::Client;
 use crate::failure::Failure;
+
+type Result<T> = std::result::Result<T, Failure>;
+
+const DEFAULT_IDENTITY: &str = "/etc/tidepool/operator";
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Store options")]
 pub(crate) struct StoreArgs {
-    /// Address of a store node; repeatable, the nodes are tried in order
+    /// Address of a store node to ask instead of a host; repeatable, the nodes are tried in order
     #[arg(
         long = "store",
         env = "TIDEPOOL_STORE",
         value_name = "HOST:PORT",
-        value_delimiter = ',',
-        required = true
+        value_delimiter = ','
     )]
     pub(crate) store: Vec<Address>,
-    /// Directory with an operator's certificate (ca.pem, client.pem, client.key)
+    /// Directory with an operator's certificate; the socket of a host with a store node needs none
+    /// [default: /etc/tidepool/operator]
     #[arg(long, env = "TIDEPOOL_IDENTITY", value_name = "DIR")]
-    pub(crate) identity: PathBuf,
+    pub(crate) identity: Option<PathBuf>,
 }
 
 impl StoreArgs {
-    pub(crate) async fn connect(&self) -> Result<Client, Failure> {
-        connect(&self.store, &self.identity).await
+    /// Returns the directory of the certificate, if one is named or the default exists.
+    pub(crate) fn find_identity(&self) -> Option<&Path> {
+        let default = || Some(Path::new(DEFAULT_IDENTITY)).filter(|dir| dir.exists());
+        self.identity.as_deref().or_else(default)
+    }
+
+    /// Chooses the way to the store.
+    pub(crate) async fn open(&self, client: &Client) -> Result<Store> {
+        let identity = self.find_identity();
+        if !self.store.is_empty() {
+            return connect(&self.store, identity.unwrap_or(DEFAULT_IDENTITY.as_ref())).await;
+        }
+        let host = identity.map_or_else(|| client.clone(), |dir| client.with_identity(dir));
+        let access = host.ask(&calls::show_store()).await;
+        let access = access.map_err(|e| match e.kind() {
+            Some(ErrorKind::NotFound) => Failure::usage("this host's daemon is too old for this")
+                .hint("upgrade it, or name a store node with --store HOST:PORT --identity DIR"),
+            Some(ErrorKind::Unavailable) => {
+                e.hint("to ask a store node instead, set --store HOST:PORT --identity DIR")
+            }
+            _ => e,
+        })?;
+        // A host without a store node may be a tenant's, so the store grants it no operator's
+        // rights. The caller's own certificate has them.
+        match identity.filter(|_| !access.is_operator) {
+            Some(identity) => connect(&parse_addresses(&access)?, identity).await,
+            None => Ok(Store::Host(host)),
+        }
     }
 }
 
+fn parse_addresses(access: &StoreAccess) -> Result<Vec<Address>> {
+    let addresses = access.addresses.iter().map(|text| text.parse::<Address>());
+    let addresses: std::result::Result<_, _> = addresses.collect();
+    addresses.map_err(|e| Failure::failed(format!("the host names its store wrongly: {e}")))
+}
+
 /// Connects to the first node that answers, with the certificate in the directory `identity`.
-pub(crate) async fn connect(nodes: &[Address], identity: &Path) -> Result<Client, Failure> {
+async fn connect(nodes: &[Address], identity: &Path) -> Result<Store> {
     let certificate = ClientIdentity::load(identity).map_err(|e| {
         Failure::usage(format!(
             "cannot load the certificate in {}: {e}",
@@ -45,11 +88,122 @@ pub(crate) async fn connect(nodes: &[Address], identity: &Path) -> Result<Client
     })?;
     let addrs = resolve_any(nodes).await;
     let addrs = addrs.map_err(|e| Failure::unavailable(format!("store: {e}")))?;
-    Ok(Client::connect(ClientConfig::new(addrs, certificate)).await?)
+    let config = ClientConfig::new(addrs, certificate);
+    Ok(Store::Direct(store_client::Client::connect(config).await?))
 }
 
 impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
         Failure::new(e.kind(), format!("store: {e}"))
+    }
+}
+
+/// An open way to the store. On both ways, the same functions do the work.
+pub(crate) enum Store {
+    Host(Client),
+    Direct(store_client::Client),
+}
+
+impl Store {
+    pub(crate) async fn list_node_ids(&self) -> Result<Vec<NodeId>> {
+        match self {
+            Self::Host(host) => Ok(host.ask(&calls::show_store()).await?.nodes),
+            Self::Direct(store) => Ok(nodes::list_node_ids(store).await?),
+        }
+    }
+
+    pub(crate) async fn list_nodes(&self) -> Result<Vec<StoreNode>> {
+        match self {
+            Self::Host(host) => host.ask(&calls::list_nodes()).await,
+            Self::Direct(store) => Ok(nodes::list_nodes(store).await?),
+        }
+    }
+
+    pub(crate) async fn invite_nodes(&self, request: &InviteNodes) -> Result<NodeInvitation> {
+        match self {
+            Self::Host(host) => host.ask(&calls::invite_nodes(request)).await,
+            Self::Direct(store) => Ok(nodes::invite_nodes(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn change_node(&self, node: NodeId, request: &SetNodeState) -> Result<()> {
+        match self {
+            Self::Host(host) => host.ask(&calls::change_node(node, request)).await,
+            Self::Direct(store) => Ok(nodes::change_node(store, node, request).await?),
+        }
+    }
+
+    pub(crate) async fn show_scrub(&self, node: NodeId) -> Result<NodeScrub> {
+        match self {
+            Self::Host(host) => host.ask(&calls::show_scrub(node)).await,
+            Self::Direct(store) => Ok(nodes::show_scrub(store, node).await?),
+        }
+    }
+
+    pub(crate) async fn start_scrub(
+        &self,
+        node: NodeId,
+        request: &StartScrub,
+    ) -> Result<NodeScrub> {
+        match self {
+            Self::Host(host) => host.ask(&calls::start_scrub(node, request)).await,
+            Self::Direct(store) => Ok(nodes::start_scrub(store, node, request).await?),
+        }
+    }
+
+    pub(crate) async fn show_gc(&self) -> Result<GcReport> {
+        match self {
+            Self::Host(host) => host.ask(&calls::show_gc()).await,
+            Self::Direct(store) => Ok(gc::show_gc(store).await?),
+        }
+    }
+
+    pub(crate) async fn run_gc(&self, request: &RunGc) -> Result<GcReport> {
+        match self {
+            Self::Host(host) => host.ask(&calls::run_gc(request)).await,
+            Self::Direct(store) => Ok(gc::run_gc(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn list_rules(&self) -> Result<RuleList> {
+        match self {
+            Self::Host(host) => host.ask(&calls::list_rules()).await,
+            Self::Direct(store) => Ok(retention::list_rules(store).await?),
+        }
+    }
+
+    pub(crate) async fn set_rule(&self, request: &SetRule) -> Result<RuleList> {
+        match self {
+            Self::Host(host) => host.ask(&calls::set_rule(request)).await,
+            Self::Direct(store) => Ok(retention::set_rule(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn set_labels(&self, request: &SetLabels) -> Result<SandboxLabels> {
+        match self {
+            Self::Host(host) => host.ask(&calls::set_labels(request)).await,
+            Self::Direct(store) => Ok(retention::set_labels(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn keep_checkpoint(&self, request: &KeepCheckpoint) -> Result<KeptCheckpoint> {
+        match self {
+            Self::Host(host) => host.ask(&calls::keep_checkpoint(request)).await,
+            Self::Direct(store) => Ok(retention::keep_checkpoint(store, request).await?),
+        }
+    }
+
+    pub(crate) async fn plan_retention(&self) -> Result<RetentionPlan> {
+        match self {
+            Self::Host(host) => host.ask(&calls::plan_retention()).await,
+            Self::Direct(store) => Ok(plan::make_plan(store).await?),
+        }
+    }
+
+    pub(crate) async fn apply_plan(&self, request: &RetentionPlan) -> Result<AppliedPlan> {
+        match self {
+            Self::Host(host) => host.ask(&calls::apply_plan(request)).await,
+            Self::Direct(store) => Ok(plan::apply_plan(store, request).await?),
+        }
     }
 }

@@ -5,19 +5,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, JobInfo, SendInput, SendSignal};
+use tidepool_host_client::{Events, calls};
+use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, JobInfo, SendInput};
 use tidepool_proto::turn::ExitStatus;
-use tokio_util::codec::{FramedRead, LinesCodec};
-use tokio_util::io::StreamReader;
 
 use crate::error::{Code, Result, allow};
-use crate::host::{Call, Retry, describe_break};
+use crate::host::Retry;
 use crate::sandbox::Sandbox;
 
-const MAX_LINE: usize = 16 << 20;
 /// The most bytes of input in one request to the host.
 const INPUT_PIECE: usize = 1 << 20;
 /// The longest wait for a killed process to end.
@@ -37,7 +32,7 @@ pub(crate) struct Command {
     sandbox: Sandbox,
     request: ExecRequest,
     progress: ExecProgress,
-    lines: Option<BoxStream<'static, Result<String>>>,
+    events: Option<Events<ExecEvent>>,
     /// The reader has joined late and got nothing yet, so missing output is no loss.
     is_joining: bool,
 }
@@ -49,7 +44,7 @@ impl Command {
             sandbox: sandbox.clone(),
             request,
             progress: ExecProgress::default(),
-            lines: None,
+            events: None,
             is_joining: false,
         }
     }
@@ -76,7 +71,7 @@ impl Command {
                 // command without output may see many failovers.
                 Ok(None) => retry = Retry::new(),
                 Err(e) => {
-                    self.lines = None;
+                    self.events = None;
                     self.sandbox.recover(&mut retry, e).await?;
                 }
             }
@@ -85,13 +80,14 @@ impl Command {
 
     /// Reads one event. Returns `None` if it repeats an earlier event.
     async fn read_event(&mut self) -> Result<Option<CommandEvent>> {
-        let lines = match &mut self.lines {
-            Some(lines) => lines,
-            none => none.insert(send_request(&self.sandbox, &self.request).await?),
+        let events = match &mut self.events {
+            Some(events) => events,
+            none => {
+                let call = calls::run_exec(&self.sandbox.id, &self.request);
+                none.insert(self.sandbox.ask(call).await?)
+            }
         };
-        // The end of the stream gives an empty line, which fails below as a broken connection.
-        let line = lines.try_next().await?.unwrap_or_default();
-        let event = serde_json::from_str(&line).map_err(describe_break)?;
+        let event = events.next_event().await?;
         if !self.is_joining && self.progress.has_gap_before(&event) {
             let text =
                 "output was lost while a connection was broken; connect to the process again";
@@ -119,30 +115,6 @@ impl Command {
     }
 }
 
-async fn send_request(
-    sandbox: &Sandbox,
-    request: &ExecRequest,
-) -> Result<BoxStream<'static, Result<String>>> {
-    let response = sandbox
-        .open(Call::post(sandbox.path("/exec"), request))
-        .await?;
-    let bytes = response
-        .into_body()
-        .into_data_stream()
-        .map_err(std::io::Error::other);
-    let lines = FramedRead::new(
-        StreamReader::new(bytes),
-        LinesCodec::new_with_max_length(MAX_LINE),
-    );
-    Ok(lines.map_err(describe_break).boxed())
-}
-
-/// Returns the path of a request for a running command, below that of its sandbox.
-pub(crate) fn build_job_path(job: &JobInfo, action: &str) -> String {
-    let key = utf8_percent_encode(&job.request.key, NON_ALPHANUMERIC);
-    format!("/execs/{key}/{action}")
-}
-
 /// Appends to the input of a command. The options of `last` apply after the last byte.
 pub(crate) async fn send_input(
     sandbox: &Sandbox,
@@ -150,7 +122,7 @@ pub(crate) async fn send_input(
     data: &[u8],
     last: SendInput,
 ) -> Result<()> {
-    let path = build_job_path(job, "input");
+    let send = |piece| sandbox.ask(calls::send_input(&sandbox.id, &job.request.key, &piece));
     let (mut offset, mut rest) = (job.stdin_bytes, data);
     while rest.len() > INPUT_PIECE {
         let data = STANDARD.encode(&rest[..INPUT_PIECE]);
@@ -159,7 +131,7 @@ pub(crate) async fn send_input(
             data,
             ..SendInput::default()
         };
-        sandbox.post(&path, &piece).await?;
+        send(piece).await?;
         (offset, rest) = (offset + INPUT_PIECE as u64, &rest[INPUT_PIECE..]);
     }
     let data = STANDARD.encode(rest);
@@ -168,18 +140,15 @@ pub(crate) async fn send_input(
         data,
         ..last
     };
-    sandbox.post(&path, &piece).await
+    send(piece).await
 }
 
 /// Signals a command, then takes a checkpoint so that no restore undoes the signal.
 pub(crate) async fn send_signal(sandbox: &Sandbox, job: &JobInfo, signal: u8) -> Result<()> {
-    let path = build_job_path(job, "signal");
     loop {
         let epoch = sandbox.read_info().await?.epoch;
-        allow(
-            Code::NotFound,
-            sandbox.post(&path, &SendSignal { signal }).await,
-        )?;
+        let call = calls::signal_exec(&sandbox.id, &job.request.key, signal);
+        allow(Code::NotFound, sandbox.ask(call).await)?;
         if i32::from(signal) == libc::SIGKILL {
             wait_for_death(sandbox, job).await?;
         }

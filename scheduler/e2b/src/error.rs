@@ -6,9 +6,9 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use tidepool_host_client::ClientError;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ApiError;
-use tidepool_proto::api::files::FileError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -103,18 +103,22 @@ impl From<ApiError> for Error {
     }
 }
 
-impl From<FileError> for Error {
-    fn from(
-        FileError {
-            kind,
-            message,
-            errno,
-            ..
-        }: FileError,
-    ) -> Self {
-        match errno {
-            Some(libc::ENOSPC | libc::EDQUOT) => Code::DiskFull.because(message),
-            _ => ApiError::new(kind, message).into(),
+impl From<ClientError> for Error {
+    fn from(e: ClientError) -> Self {
+        match e {
+            ClientError::Api {
+                error,
+                errno: Some(libc::ENOSPC | libc::EDQUOT),
+            } => Code::DiskFull.because(error.message),
+            ClientError::Api { error, .. } => error.into(),
+            ClientError::Status { .. } | ClientError::Unsendable(_) | ClientError::Upload(_) => {
+                Code::Invalid.because(e)
+            }
+            ClientError::Unexpected { .. } => Code::Failed.because(e),
+            ClientError::Lost(why) => {
+                Code::Unavailable.because(format!("the connection to the sandbox broke: {why}"))
+            }
+            _ => Code::Unavailable.because(e),
         }
     }
 }

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use axum::http::HeaderMap;
+use tidepool_host_client::{HostClient, calls};
 use tidepool_proto::api::Annotation;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::error::{Code, Result};
-use crate::host::{Call, HostClient};
+use crate::host::Host;
 use crate::record::Record;
 
 pub struct GatewayConfig {
@@ -22,7 +23,7 @@ pub struct GatewayConfig {
 }
 
 pub(crate) struct Gateway {
-    pub(crate) host: HostClient,
+    pub(crate) host: Host,
     pub(crate) domain: String,
     api_key: String,
     /// The locks of [`Self::lock_input`], by process.
@@ -38,7 +39,7 @@ impl Gateway {
         }: GatewayConfig,
     ) -> Self {
         Self {
-            host: HostClient { socket },
+            host: Host(HostClient::on_socket(socket)),
             domain,
             api_key,
             inputs: Default::default(),
@@ -74,7 +75,7 @@ impl Gateway {
 
     /// Lists all sandboxes and snapshots with their ids, newest first.
     pub(crate) async fn list_records(&self) -> Result<Vec<(String, Record)>> {
-        let annotations: Vec<Annotation> = self.host.ask(Call::get("/annotations")).await?;
+        let annotations = self.host.ask(calls::list_annotations()).await?;
         let decode = |a: Annotation| Some((a.sandbox, Record::decode(&a.text)?));
         let mut all: Vec<_> = annotations.into_iter().filter_map(decode).collect();
         all.sort_by(|(a, of_a), (b, of_b)| (of_b.started_ms, b).cmp(&(of_a.started_ms, a)));

@@ -12,7 +12,7 @@
 //! | `ports` | HTTP requests for servers inside a sandbox |
 //! | `command` | one command, followed through restores |
 //! | `sandbox` | one sandbox: requests that outlast its host; pause, resume, kill, time-out |
-//! | `gateway`, `host` | secrets, and the client of the host's API |
+//! | `gateway`, `host` | secrets, and the repetition of requests to the host |
 //! | `record`, `error` | the E2B state of a sandbox; errors |
 
 mod command;

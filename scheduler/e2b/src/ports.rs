@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::Response;
-use hyper_util::rt::TokioIo;
+use tidepool_host_client::{Connection, calls};
 
 use crate::error::{Code, Result, allow};
 use crate::gateway::{Gateway, find_header};
-use crate::host::{Call, describe_break, exchange};
 use crate::sandbox::Sandbox;
 
 /// The port of E2B's services for processes and files, which the gateway answers itself.
@@ -40,34 +40,18 @@ pub(crate) async fn route_to_port(
     };
     let sandbox = Sandbox::new(&gateway, id)?;
     sandbox.wake().await?;
-    let call = Call {
-        is_upgrade: true,
-        ..Call::get(sandbox.path(&format!("/ports/{port}")))
-    };
-    let opened = allow(Code::NotFound, sandbox.open(call).await)?;
+    let call = calls::open_port(&sandbox.id, port);
+    let opened = allow(Code::NotFound, sandbox.ask(call).await)?;
     let closed = || {
         Code::NotRunning.because(format!(
             "the sandbox runs, but its port is not open: {port}"
         ))
     };
-    let stream = hyper::upgrade::on(opened.ok_or_else(closed)?)
-        .await
-        .map_err(describe_break)?;
+    let server = Connection::over(opened.ok_or_else(closed)?).await?;
 
     // The API key gives access to all sandboxes, so no sandbox may see it.
     if gateway.check_api_key(request.headers()).is_ok() {
         request.headers_mut().remove("X-API-Key");
     }
-    let client = hyper::upgrade::on(&mut request);
-    let mut response = exchange(stream, request).await?;
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let server = hyper::upgrade::on(&mut response);
-        tokio::spawn(async {
-            if let Ok((client, server)) = tokio::try_join!(client, server) {
-                let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
-                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
-            }
-        });
-    }
-    Ok(response)
+    Ok(server.relay(request).await?.map(Body::new))
 }

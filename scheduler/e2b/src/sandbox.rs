@@ -7,17 +7,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::Method;
-use axum::response::Response;
-use bytes::Bytes;
-use serde::Serialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
-use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
+use tidepool_host_client::{Call, calls};
+use tidepool_proto::api::{JobInfo, RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::ids::valid_label;
 
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
-use crate::host::{Call, Retry};
+use crate::host::Retry;
 use crate::record::{Phase, Record, compute_end_ms, now_ms};
 
 const MAX_ID: usize = 63;
@@ -42,18 +38,13 @@ impl Sandbox {
         Ok(sandbox)
     }
 
-    /// Returns the path of one of its requests in the host's API.
-    pub(crate) fn path(&self, rest: &str) -> String {
-        format!("/sandboxes/{}{rest}", self.id)
-    }
-
     pub(crate) fn describe_absence(&self, code: Code) -> Error {
         // The SDKs look for the words "was not found".
         code.because(format!("a running sandbox {} was not found", self.id))
     }
 
     pub(crate) async fn read_info(&self) -> Result<SandboxInfo> {
-        self.gateway.host.ask(Call::get(self.path(""))).await
+        self.gateway.host.ask(calls::show_sandbox(&self.id)).await
     }
 
     /// Reads the record of a sandbox that runs or is paused.
@@ -83,9 +74,9 @@ impl Sandbox {
         &self,
         change: impl Fn(&mut Record) -> Result<()>,
     ) -> Result<Record> {
-        let (host, path) = (&self.gateway.host, self.path("/annotation"));
+        let host = &self.gateway.host;
         loop {
-            let mut annotation: Annotation = host.ask(Call::get(&path)).await?;
+            let mut annotation = host.ask(calls::read_annotation(&self.id)).await?;
             // Require the exact name: the host also accepts an id prefix, which is easy to guess.
             let old = Record::decode(&annotation.text).filter(|_| annotation.sandbox == self.id);
             let old = old.ok_or_else(|| self.describe_absence(Code::NotFound))?;
@@ -93,7 +84,7 @@ impl Sandbox {
             change(&mut record)?;
             annotation.text = record.encode();
             // The request is sent only if awaited. A conflict means that another writer came first.
-            let replace = host.ask::<IgnoredAny>(Call::post(&path, &annotation));
+            let replace = host.ask(calls::replace_annotation(&self.id, &annotation));
             if record == old || allow(Code::Conflict, replace.await)?.is_some() {
                 return Ok(record);
             }
@@ -101,41 +92,19 @@ impl Sandbox {
     }
 
     /// Returns the result of a call that needs the sandbox running.
-    pub(crate) async fn ask<T: DeserializeOwned>(&self, call: Call) -> Result<T> {
+    pub(crate) async fn ask<T>(&self, call: Call<T>) -> Result<T> {
         let mut retry = Retry::new();
         loop {
-            match self.gateway.host.ask_once(&call).await {
+            let error = match self.gateway.host.ask_once(&call).await {
                 Ok(result) => return Ok(result),
-                Err(e) => self.recover(&mut retry, e).await?,
-            }
+                Err(e) => e,
+            };
+            self.recover(&mut retry, error).await?;
         }
-    }
-
-    /// As [`Self::ask`], for a response that streams.
-    pub(crate) async fn open(&self, call: Call) -> Result<Response> {
-        let mut retry = Retry::new();
-        loop {
-            match self
-                .gateway
-                .host
-                .send(&call, call.body.clone().into())
-                .await
-            {
-                Ok(response) => return Ok(response),
-                Err(e) => self.recover(&mut retry, e).await?,
-            }
-        }
-    }
-
-    /// As [`Self::ask`], for a request without a result.
-    pub(crate) async fn post(&self, rest: &str, body: &impl Serialize) -> Result<()> {
-        self.ask::<IgnoredAny>(Call::post(self.path(rest), body))
-            .await
-            .map(drop)
     }
 
     pub(crate) async fn list_jobs(&self) -> Result<Vec<JobInfo>> {
-        self.ask(Call::get(self.path("/jobs"))).await
+        self.ask(calls::list_jobs(&self.id)).await
     }
 
     pub(crate) async fn wait_until_running(&self) -> Result<()> {
@@ -144,7 +113,7 @@ impl Sandbox {
     }
 
     pub(crate) async fn take_checkpoint(&self) -> Result<()> {
-        self.post("/checkpoints", &()).await
+        self.ask(calls::take_checkpoint(&self.id)).await.map(drop)
     }
 
     /// Prepares the next try of a request. Restores the sandbox if it shall run and is dead.
@@ -162,8 +131,8 @@ impl Sandbox {
         if let Some(why) = info.last_death.and_then(|death| death.not_restored) {
             return Err(Code::Failed.because(format!("the sandbox ran out of memory: {why}")));
         }
-        let restore = Call::post(self.path("/restore"), &RestoreRequest::default());
-        match self.gateway.host.ask_once::<IgnoredAny>(&restore).await {
+        let restore = calls::restore_sandbox(&self.id, &RestoreRequest::default());
+        match self.gateway.host.ask_once(&restore).await {
             // Another request or the cluster may have been faster.
             Err(e) if !matches!(e.code, Code::Conflict | Code::Unavailable) => Err(e),
             _ => self.repeat_pause().await,
@@ -229,11 +198,10 @@ impl Sandbox {
         });
         let (begun, host) = (begun.await?, &self.gateway.host);
         if begun.phase == Phase::Killed {
-            let remove = Call::new(Method::DELETE, self.path("?forget=true"), Bytes::new());
-            return allow(Code::NotFound, host.ask::<IgnoredAny>(remove).await).map(drop);
+            let remove = calls::remove_sandbox(&self.id, true);
+            return allow(Code::NotFound, host.ask(remove).await).map(drop);
         }
-        host.ask::<IgnoredAny>(Call::post(self.path("/stop"), &()))
-            .await?;
+        host.ask(calls::stop_sandbox(&self.id)).await?;
         let ended = self.update_record(|record| {
             if *record == begun {
                 (record.phase, record.end_ms) = (Phase::Paused, now_ms());

@@ -1,6 +1,5 @@
 //! The daemon's process: options, logging, start, signals, end.
 
-use std::future::IntoFuture;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
@@ -17,11 +16,18 @@ use tidepool_startup::{config_file, manuals, service_manager};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
+/// With this argument, `ops/api-reference` gets the OpenAPI document without a running daemon.
+const PRINT_OPENAPI: &str = "--print-openapi";
+
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
         Some(first) if first == lease_guard::ARGUMENT => return lease_guard::run(arguments),
         Some(first) if first == image_hook::ARGUMENT => return image_hook::run(),
+        Some(first) if first == PRINT_OPENAPI => {
+            print!("{}", *api::OPENAPI);
+            return ExitCode::SUCCESS;
+        }
         _ => {}
     }
     // SAFETY: no other thread has been started.
@@ -80,15 +86,13 @@ async fn run(config: Config) -> Result<()> {
     tracing::info!(socket = %socket.display(), "ready");
     service_manager::report_ready();
     if let Some(listener) = tls_listener {
-        let serve = axum::serve(listener, api::router(daemon.clone()));
-        tokio::spawn(serve.into_future());
+        tokio::spawn(api::serve_tls(listener, daemon.clone()));
     }
     let (mut failed, mut stop) = (None, Stop::Daemon);
-    let serve = axum::serve(listener, api::router(daemon.clone()));
     // Stopping does not wait for open responses. Turns run in their own tasks, and `shutdown` waits
     // for their commits.
     tokio::select! {
-        done = serve.into_future() => {
+        done = api::serve_socket(listener, daemon.clone()) => {
             if let Err(e) = done {
                 tracing::error!(error = %e, "the API stopped");
             }

@@ -14,6 +14,7 @@
 //!
 //! Layers, from top to bottom; imports go down:
 //! - `host_tls`: TLS of the hosts' API, for the same certificates
+//! - [`operator`]: an operator's tasks, each of several requests
 //! - `client`: the methods of [`Client`], one file for each subject
 //! - `routing`: chooses a node for each request, repeats it, and splits it by shard
 //! - `connection`: QUIC connections, frames, and the detection of silent nodes
@@ -41,6 +42,7 @@ mod error;
 mod futures;
 pub mod host_tls;
 mod identity;
+pub mod operator;
 mod records;
 mod routing;
 

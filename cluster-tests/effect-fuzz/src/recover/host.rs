@@ -6,16 +6,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hyper::Method;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use serde_json::Value;
 use tempfile::TempDir;
 use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::api::{Api, ExecAnswer, ProbedStage};
+use tidepool_cluster_tests::api::{Api, ExecAnswer, ProbedStage, calls};
 use tidepool_inspector::pid_ns_inode;
 use tidepool_proto::api::{
-    CreateSandbox, ExecRequest, ForkRequest, MountSpec, RestoreInfo, RestoreRequest, SandboxInfo,
+    CreateSandbox, ExecRequest, ForkRequest, MountSpec, RestoreRequest, SandboxInfo,
 };
 
 use crate::recover::snapshot::Snapshot;
@@ -75,7 +73,7 @@ impl Host {
             require_processes: true,
             ..CreateSandbox::default()
         };
-        let created: SandboxInfo = self.api.follow("/v1/sandboxes", &request)?;
+        let created = self.api.ask(calls::create_sandbox(&request))?;
         self.locate_sandbox(&created)
     }
 
@@ -126,8 +124,8 @@ impl Host {
 
     /// Restores the newest state of a sandbox that was killed.
     pub(crate) fn restore(&self, sandbox: &str) -> Result<Running> {
-        let path = format!("/v1/sandboxes/{sandbox}/restore");
-        let done: RestoreInfo = self.api.follow(&path, &RestoreRequest::default())?;
+        let call = calls::restore_sandbox(sandbox, &RestoreRequest::default());
+        let done = self.api.ask(call)?;
         self.locate_sandbox(&done.sandbox)
     }
 
@@ -138,14 +136,13 @@ impl Host {
         sandbox: &Running,
         turn: u64,
     ) -> Result<(Running, Vec<ProbedStage>)> {
-        let path = format!("/v1/sandboxes/{}/rollback", sandbox.name);
         let request = RestoreRequest {
             checkpoint: Some(format!("@{turn}")),
             ..RestoreRequest::default()
         };
         let (done, stages) = self
             .api
-            .follow_probing::<RestoreInfo>(&path, &request, || {
+            .follow_probing(calls::roll_back(&sandbox.name, &request), || {
                 is_init(sandbox.init, &sandbox.id)
             })?;
         Ok((self.locate_sandbox(&done.sandbox)?, stages))
@@ -153,21 +150,18 @@ impl Host {
 
     /// Restores the end of a turn into a new sandbox.
     pub(crate) fn fork(&self, sandbox: &str, name: &str, turn: u64) -> Result<Running> {
-        let path = format!("/v1/sandboxes/{sandbox}/fork");
         let request = ForkRequest {
             name: name.into(),
             checkpoint: Some(format!("@{turn}")),
             ..ForkRequest::default()
         };
-        let done: RestoreInfo = self.api.follow(&path, &request)?;
+        let done = self.api.ask(calls::fork_sandbox(sandbox, &request))?;
         self.locate_sandbox(&done.sandbox)
     }
 
     /// Removes a sandbox and its checkpoints.
     pub(crate) fn remove(&self, sandbox: &str) -> Result<()> {
-        let path = format!("/v1/sandboxes/{sandbox}?forget=true");
-        self.api.ask::<Value>(Method::DELETE, &path)?;
-        Ok(())
+        self.api.ask(calls::remove_sandbox(sandbox, true))
     }
 }
 

@@ -1,11 +1,12 @@
 //! `tidepool checkpoint`: creates, lists, shows and compares checkpoints. `merge.rs` merges them.
 
 use clap::Subcommand;
-use tidepool_proto::api::{CheckpointDiff, CheckpointInfo, TurnInfo};
+use tidepool_host_client::calls;
+use tidepool_proto::api::{CheckpointDiff, CheckpointInfo};
 
 use crate::args::{SandboxArg, parse_not_empty};
-use crate::client::{Client, path, query};
-use crate::commands::NO_BODY;
+use crate::client::Client;
+
 use crate::commands::changes::diff_table;
 use crate::commands::merge::{MergeArgs, merge};
 use crate::failure::Failure;
@@ -60,8 +61,7 @@ pub(crate) async fn run(
 ) -> Result<(), Failure> {
     match command {
         CheckpointCommand::Create { sandbox } => {
-            let path = path(&["sandboxes", &sandbox.name, "checkpoints"]);
-            let turn: TurnInfo = client.post_with_progress(&path, NO_BODY).await?;
+            let turn = client.ask(&calls::take_checkpoint(&sandbox.name)).await?;
             ui.print_result(&turn, || {
                 format!(
                     "checkpoint {} at turn {}: {}; captured {}, sent {}",
@@ -74,16 +74,15 @@ pub(crate) async fn run(
             })
         }
         CheckpointCommand::List { sandbox } => {
-            let path = path(&["sandboxes", &sandbox.name, "checkpoints"]);
-            let all: Vec<CheckpointInfo> = client.get(&path).await?;
+            let all = client.ask(&calls::list_checkpoints(&sandbox.name)).await?;
             ui.print_result(&all, || checkpoint_table(&all))
         }
         CheckpointCommand::Show {
             sandbox,
             checkpoint,
         } => {
-            let path = path(&["sandboxes", &sandbox.name, "checkpoints", &checkpoint]);
-            let info: CheckpointInfo = client.get(&path).await?;
+            let call = calls::show_checkpoint(&sandbox.name, &checkpoint);
+            let info = client.ask(&call).await?;
             ui.print_result(&info, || describe(&info))
         }
         CheckpointCommand::Diff { sandbox, from, to } => {
@@ -108,10 +107,8 @@ pub(crate) async fn fetch_diff(
     to: Option<&str>,
     client: &Client,
 ) -> Result<CheckpointDiff, Failure> {
-    let mut pairs = vec![("from", from.to_owned())];
-    pairs.extend(to.map(|to| ("to", to.to_owned())));
     client
-        .get(&query(path(&["sandboxes", sandbox, "diff"]), &pairs))
+        .ask(&calls::compare_checkpoints(sandbox, from, to))
         .await
 }
 

@@ -2,11 +2,12 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
-use tidepool_proto::api::{ExecInfo, ExecState, SandboxInfo, SandboxState, SendSignal};
+use tidepool_host_client::calls;
+use tidepool_proto::api::{ExecInfo, ExecState, SandboxState};
 use tidepool_proto::error::ErrorKind;
 
 use crate::args::{SandboxArg, parse_not_empty};
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -80,11 +81,11 @@ pub(crate) async fn list_in_sandbox(
     sandbox: &str,
     client: &Client,
 ) -> Result<Vec<ExecInfo>, Failure> {
-    client.get(&path(&["sandboxes", sandbox, "execs"])).await
+    client.ask(&calls::list_execs(sandbox)).await
 }
 
 async fn list_in_all_sandboxes(client: &Client) -> Result<Vec<ExecInfo>, Failure> {
-    let sandboxes: Vec<SandboxInfo> = client.get(&path(&["sandboxes"])).await?;
+    let sandboxes = client.ask(&calls::list_sandboxes()).await?;
     let mut all = Vec::new();
     for sandbox in sandboxes.iter().filter(|s| s.state != SandboxState::Dead) {
         match list_in_sandbox(&sandbox.id.to_string(), client).await {
@@ -100,11 +101,8 @@ async fn list_in_all_sandboxes(client: &Client) -> Result<Vec<ExecInfo>, Failure
 async fn kill_command(args: KillArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     let (sandbox, key) = (args.sandbox.name.as_str(), args.key.as_str());
     let signal = args.signal;
-    let body = SendSignal {
-        signal: signal as u8,
-    };
-    let path = path(&["sandboxes", sandbox, "execs", key, "signal"]);
-    let _: serde_json::Value = client.post(&path, Some(&body)).await?;
+    let call = calls::signal_exec(sandbox, key, signal as u8);
+    client.ask(&call).await?;
     let sent = SentSignal {
         sandbox,
         key,

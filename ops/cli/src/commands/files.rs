@@ -6,16 +6,17 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
-use http_body_util::BodyExt;
+use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::files::{FileInfo, FileKind, FileQuery};
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio_util::io::ReaderStream;
 
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::{Ui, flexible, left, right, table};
@@ -71,16 +72,10 @@ impl RemotePath {
         })
     }
 
-    fn build_url(&self, view: &str) -> String {
-        let query = serde_urlencoded::to_string(&self.query).expect("a query is flat");
-        format!(
-            "{}?{query}",
-            path(&["sandboxes", &self.sandbox, "files", view])
-        )
-    }
-
     async fn read_info(&self, client: &Client) -> Result<FileInfo, Failure> {
-        client.get(&self.build_url("stat")).await
+        client
+            .ask(&calls::describe_path(&self.sandbox, &self.query))
+            .await
     }
 }
 
@@ -90,7 +85,11 @@ pub(crate) async fn list(args: ListArgs, client: &Client, ui: Ui) -> Result<(), 
     let mut remote = remote.ok_or_else(|| Failure::usage("name a path as SANDBOX:PATH"))?;
     remote.query.depth = Some(args.depth);
     let files = match remote.read_info(client).await? {
-        dir if dir.kind == FileKind::Directory => client.get(&remote.build_url("list")).await?,
+        dir if dir.kind == FileKind::Directory => {
+            client
+                .ask(&calls::list_dir(&remote.sandbox, &remote.query))
+                .await?
+        }
         file => vec![file],
     };
     ui.print_result(&files, || file_table(&files))
@@ -168,7 +167,8 @@ async fn upload(from: &str, mut to: RemotePath, client: &Client) -> Result<FileI
     // A read error aborts the request, so that half a file does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
     let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
-    client.put_stream(&to.build_url("content"), content).await
+    let call = calls::write_file(&to.sandbox, &to.query, Bytes::new());
+    Ok(client.host.upload(&call, content).await?)
 }
 
 fn read_local(path: &Path, is_archive: bool, mut output: File) -> io::Result<()> {
@@ -195,10 +195,8 @@ async fn download(mut from: RemotePath, to: &str, client: &Client) -> Result<Fil
         let text = format!("{} is a symbolic link", target.display());
         return Err(Failure::usage(text).hint("remove it, or name its target"));
     }
-    let mut content = client
-        .get_stream(&from.build_url("content"))
-        .await?
-        .into_data_stream();
+    let call = calls::read_file(&from.sandbox, &from.query);
+    let mut content = client.ask(&call).await?;
     let (reader, writer) = open_pipe().map_err(failed)?;
     let source = info.clone();
     let unpacking =

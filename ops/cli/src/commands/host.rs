@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use tidepool_proto::api::{
-    ChangeHost, EvacuateHost, Evacuation, HostInfo, HostInvitation, InviteHosts,
-};
+use tidepool_host_client::calls;
+use tidepool_proto::api::{ChangeHost, EvacuateHost, HostInfo, InviteHosts};
 
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::commands::status;
 use crate::failure::Failure;
 use crate::help;
@@ -72,7 +71,7 @@ pub(crate) async fn run(command: HostCommand, client: &Client, ui: Ui) -> Result
 }
 
 async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let hosts: Vec<HostInfo> = client.get(&path(&["hosts"])).await?;
+    let hosts = client.ask(&calls::list_hosts()).await?;
     ui.print_result(&hosts, || {
         let columns = [
             flexible("HOST"),
@@ -101,7 +100,7 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
 
 async fn invite_hosts(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
     let request = InviteHosts { minutes, uses };
-    let invitation: HostInvitation = client.post(&path(&["hosts"]), Some(&request)).await?;
+    let invitation = client.ask(&calls::invite_hosts(&request)).await?;
     ui.note("on the new host, set `listen` and `join` in /etc/tidepool/host.toml and restart it");
     ui.note("without the service, run: tidepool-host --listen HOST:PORT --join TOKEN");
     ui.print_result(&invitation, || invitation.token.clone())
@@ -111,8 +110,7 @@ async fn change_host(client: &Client, ui: Ui, host: &str, state: &str) -> Result
     let request = ChangeHost {
         state: state.to_owned(),
     };
-    let path = path(&["hosts", host, "state"]);
-    let _: serde_json::Value = client.post(&path, Some(&request)).await?;
+    client.ask(&calls::change_host(host, &request)).await?;
     ui.print_result(&request, || format!("{} is {state}", human::escape(host)))
 }
 
@@ -125,8 +123,7 @@ async fn evacuate_host(
     let request = EvacuateHost {
         deadline_ms: u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX),
     };
-    let path = path(&["hosts", host, "evacuate"]);
-    let done: Evacuation = client.post_with_progress(&path, Some(&request)).await?;
+    let done = client.ask(&calls::evacuate_host(host, &request)).await?;
     let moved = human::count(done.moved, "sandbox", "sandboxes");
     ui.print_result(&done, || format!("{moved} left {}", human::escape(host)))?;
     if done.remaining.is_empty() {

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
+use tidepool_host_client::calls;
 use tidepool_proto::api::{ImageInfo, ImageKind, ImportImage};
 
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -75,9 +76,7 @@ async fn import_image(args: ImportArgs, client: &Client, ui: Ui) -> Result<(), F
         source: source.to_owned(),
         kind: args.kind.map(Into::into),
     };
-    let image: ImageInfo = client
-        .post_with_progress(&path(&["images"]), Some(&request))
-        .await?;
+    let image = client.ask(&calls::import_image(&request)).await?;
     ui.print_result(&image, || {
         format!(
             "imported {}: {}, {}; {} sent to the store",
@@ -90,7 +89,7 @@ async fn import_image(args: ImportArgs, client: &Client, ui: Ui) -> Result<(), F
 }
 
 async fn list_images(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let images: Vec<ImageInfo> = client.get(&path(&["images"])).await?;
+    let images = client.ask(&calls::list_images()).await?;
     ui.print_result(&images, || {
         let columns = [
             flexible("NAME"),

@@ -1,11 +1,12 @@
 //! `tidepool checkpoint merge`: brings the file changes of a fork into another sandbox.
 
 use clap::Args;
+use tidepool_host_client::calls;
 use tidepool_proto::api::{MergeConflict, MergeInfo, MergeRequest, MergeSide};
 use tidepool_proto::error::ErrorKind;
 
 use crate::args::parse_not_empty;
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::commands::changes::{change_name, diff_table};
 use crate::failure::Failure;
 use crate::human;
@@ -44,8 +45,8 @@ pub(crate) async fn merge(args: MergeArgs, client: &Client, ui: Ui) -> Result<()
         },
         key: args.key,
     };
-    let path = path(&["sandboxes", &args.into, "merge"]);
-    let info: MergeInfo = client.post_with_progress(&path, Some(&request)).await?;
+    let call = calls::merge_sandbox(&args.into, &request);
+    let info = client.ask(&call).await?;
     ui.print_result(&info, || describe(&info, &request, &args.into))?;
     if info.truncated {
         ui.warn("the list is incomplete: more paths differ");

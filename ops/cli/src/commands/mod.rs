@@ -24,9 +24,6 @@ use tidepool_proto::api::{SandboxInfo, SandboxState};
 use crate::human;
 use crate::ui::Ui;
 
-/// A request without a body.
-const NO_BODY: Option<&()> = None;
-
 fn state_name(state: SandboxState) -> &'static str {
     match state {
         SandboxState::Running => "running",

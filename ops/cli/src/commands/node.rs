@@ -1,43 +1,39 @@
 //! `tidepool node`: the nodes of the store cluster.
 
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_proto::NodeId;
-use tidepool_proto::cluster::NodeState;
+use tidepool_proto::api::store::{InviteNodes, SetNodeState, StoreNode, WantedNodeState};
 use tidepool_startup::address::Address;
-use tidepool_store_client::{Client, NodeStatus};
 
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
-use crate::store::connect;
+use crate::store::{Store, StoreArgs};
 use crate::ui::{Ui, flexible, left, right, table};
 
-/// Arguments of all node commands. The defaults need a node that listens on loopback, and a
-/// certificate in `/etc/tidepool/operator`.
+/// The address of a store node that listens on loopback.
+const LOCAL_NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
+
+/// Arguments of all node commands.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// Address of a store node; repeatable, the nodes are tried in order
+    /// Address of a store node to ask instead of a host; repeatable [default: 127.0.0.1:7480 if a
+    /// node listens there and there is a certificate]
     #[arg(
         long,
         global = true,
         env = "TIDEPOOL_STORE",
         value_name = "HOST:PORT",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7480"
+        value_delimiter = ','
     )]
     store: Vec<Address>,
-    /// Directory with an operator's certificate
-    #[arg(
-        long,
-        global = true,
-        env = "TIDEPOOL_IDENTITY",
-        value_name = "DIR",
-        default_value = "/etc/tidepool/operator"
-    )]
-    identity: PathBuf,
+    /// Directory with an operator's certificate [default: /etc/tidepool/operator]
+    #[arg(long, global = true, env = "TIDEPOOL_IDENTITY", value_name = "DIR")]
+    identity: Option<PathBuf>,
     #[command(subcommand)]
     command: NodeCommand,
 }
@@ -73,69 +69,48 @@ enum NodeCommand {
     },
 }
 
-/// One node in the output of `node list`.
-#[derive(Debug, Serialize)]
-struct NodeInfo {
-    id: NodeId,
-    addr: String,
-    zone: String,
-    state: &'static str,
-    reachable: bool,
-    /// The number of raft groups with a replica on this node. Every member holds meta, so a drained
-    /// node has 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    replicas: Option<usize>,
-    /// The number of those groups that this node leads.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    leads: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    chunks: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    chunk_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    free_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    full: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    corruptions: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct JoinToken {
-    token: String,
-    minutes: u64,
-    uses: u32,
-}
-
 #[derive(Debug, Serialize)]
 struct ChangedNode {
     id: NodeId,
-    state: &'static str,
+    state: WantedNodeState,
 }
 
-pub(crate) async fn run(args: NodeArgs, ui: Ui) -> Result<(), Failure> {
-    let client = connect(&args.store, &args.identity).await?;
+pub(crate) async fn run(args: NodeArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let mut way = StoreArgs {
+        store: args.store,
+        identity: args.identity,
+    };
+    let names_nothing = way.store.is_empty() && !client.has_named_hosts();
+    if names_nothing && way.find_identity().is_some() && is_taken(LOCAL_NODE) {
+        way.store.push(Address::Ip(LOCAL_NODE));
+    }
+    let store = way.open(client).await?;
     match args.command {
-        NodeCommand::List => list_nodes(&client, ui).await,
-        NodeCommand::Join { minutes, uses } => print_join_token(&client, ui, minutes, uses).await,
+        NodeCommand::List => list_nodes(&store, ui).await,
+        NodeCommand::Join { minutes, uses } => print_join_token(&store, ui, minutes, uses).await,
         NodeCommand::Drain { node, undo } => {
             let state = if undo {
-                NodeState::Active
+                WantedNodeState::Active
             } else {
-                NodeState::Draining
+                WantedNodeState::Draining
             };
-            change_node(&client, ui, node, state, false).await
+            change_node(&store, ui, node, SetNodeState { state, dead: false }).await
         }
         NodeCommand::Remove { node, dead } => {
-            change_node(&client, ui, node, NodeState::Removed, dead).await
+            let state = WantedNodeState::Removed;
+            change_node(&store, ui, node, SetNodeState { state, dead }).await
         }
     }
 }
 
-async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let nodes: Vec<NodeInfo> = client.nodes().await?.into_iter().map(node_info).collect();
+/// Returns whether a program listens on a UDP address of this machine. Asking it would take a
+/// whole time-out if none does.
+fn is_taken(addr: SocketAddr) -> bool {
+    UdpSocket::bind(addr).is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+}
+
+async fn list_nodes(store: &Store, ui: Ui) -> Result<(), Failure> {
+    let nodes = store.list_nodes().await?;
     ui.print_result(&nodes, || {
         let columns = [
             right("NODE"),
@@ -150,7 +125,7 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
             left("ANSWER"),
         ];
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-        let row = |n: &NodeInfo| {
+        let row = |n: &StoreNode| {
             vec![
                 n.id.to_string(),
                 human::escape(&n.addr),
@@ -180,65 +155,23 @@ async fn list_nodes(client: &Client, ui: Ui) -> Result<(), Failure> {
     })
 }
 
-fn node_info(node: NodeStatus) -> NodeInfo {
-    let mut info = NodeInfo {
-        id: node.id,
-        addr: node.addr,
-        zone: node.zone,
-        state: node.state.name(),
-        reachable: node.answer.is_ok(),
-        replicas: None,
-        leads: None,
-        chunks: None,
-        chunk_bytes: None,
-        free_bytes: None,
-        full: None,
-        corruptions: None,
-        error: None,
-    };
-    match node.answer {
-        Ok((status, topology)) => {
-            let here = topology.groups.iter().filter(|g| g.here);
-            let led = here.clone().filter(|g| g.leader == node.id.0);
-            info.replicas = Some(here.count());
-            info.leads = Some(led.count());
-            info.chunks = Some(status.chunks);
-            info.chunk_bytes = Some(status.chunk_bytes);
-            info.free_bytes = Some(status.free_bytes);
-            info.full = Some(status.full);
-            info.corruptions = Some(status.corruptions);
-        }
-        Err(e) => info.error = Some(e.to_string()),
-    }
-    info
-}
-
-async fn print_join_token(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
-    let ttl = Duration::from_secs(minutes * 60);
-    let token = client.issue_token(ttl, uses).await?;
+async fn print_join_token(store: &Store, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
+    let invitation = store.invite_nodes(&InviteNodes { minutes, uses }).await?;
     ui.note(
         "run this on the new node: tidepool-store join --data DIR --listen ADDRESS --token TOKEN",
     );
-    let result = JoinToken {
-        token,
-        minutes,
-        uses,
-    };
-    ui.print_result(&result, || result.token.clone())
+    ui.print_result(&invitation, || invitation.token.clone())
 }
 
-/// Sets the state of a node. `dead` allows the removal of a lost node that still has replicas.
 async fn change_node(
-    client: &Client,
+    store: &Store,
     ui: Ui,
-    node: NodeId,
-    state: NodeState,
-    dead: bool,
+    id: NodeId,
+    request: SetNodeState,
 ) -> Result<(), Failure> {
-    client.change_node(node, state, dead).await?;
-    let changed = ChangedNode {
-        id: node,
-        state: state.name(),
-    };
-    ui.print_result(&changed, || format!("node {node} is {}", state.name()))
+    store.change_node(id, &request).await?;
+    let state = request.state;
+    ui.print_result(&ChangedNode { id, state }, || {
+        format!("node {id} is {state:?}").to_lowercase()
+    })
 }

@@ -4,12 +4,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
 use serde_json::json;
-use tidepool_proto::api::SandboxInfo;
+use tidepool_host_client::calls;
 use tidepool_startup::address::parse_listen_address;
 use tokio::net::TcpListener;
 
 use crate::args::SandboxArg;
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::Ui;
@@ -26,9 +26,7 @@ pub(crate) struct PortArgs {
 }
 
 pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let sandbox: SandboxInfo = client
-        .get(&path(&["sandboxes", &args.sandbox.name]))
-        .await?;
+    let sandbox = client.ask(&calls::show_sandbox(&args.sandbox.name)).await?;
     let addr = args
         .listen
         .unwrap_or((Ipv4Addr::LOCALHOST, args.port).into());
@@ -45,18 +43,15 @@ pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), F
             human::escape(&sandbox.name)
         )
     })?;
-    let target = path(&[
-        "sandboxes",
-        &sandbox.id.to_string(),
-        "ports",
-        &args.port.to_string(),
-    ]);
     loop {
         let (mut local, _) = listener.accept().await.map_err(failed)?;
-        let (client, target) = (client.clone(), target.clone());
+        let (client, call) = (
+            client.clone(),
+            calls::open_port(&sandbox.id.to_string(), args.port),
+        );
         tokio::spawn(async move {
             let _ = local.set_nodelay(true);
-            match client.open_tunnel(&target).await {
+            match client.ask(&call).await {
                 Ok(mut remote) => {
                     drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await)
                 }

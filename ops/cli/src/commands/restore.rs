@@ -5,14 +5,15 @@
 
 use clap::Args;
 use serde::Serialize;
+use tidepool_host_client::calls;
 use tidepool_proto::api::{
-    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, Forks, RestoreInfo, RestoreRequest,
+    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, RestoreInfo, RestoreRequest,
     SandboxInfo, SandboxState,
 };
 use tidepool_proto::error::ErrorKind;
 
 use crate::args::{SandboxArg, parse_not_empty};
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::commands::changes::diff_table;
 use crate::commands::{checkpoint, state_name, warn_about_gaps};
 use crate::failure::Failure;
@@ -105,7 +106,8 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
     if args.dry_run {
         return print_plan("restore", sandbox, &request, client, ui).await;
     }
-    send_restore("restore", sandbox, &request, client, ui).await
+    let call = calls::restore_sandbox(sandbox, &request);
+    print_outcome("restored", &client.ask_keyed(&call).await?, ui)
 }
 
 pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -120,7 +122,8 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
     if args.dry_run {
         return print_plan("rollback", sandbox, &request, client, ui).await;
     }
-    send_restore("rollback", sandbox, &request, client, ui).await
+    let call = calls::roll_back(sandbox, &request);
+    print_outcome("rolled back", &client.ask_keyed(&call).await?, ui)
 }
 
 pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -134,8 +137,8 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
         key: args.key.choose(client)?,
         ..ForkRequest::default()
     };
-    let path = path(&["sandboxes", &args.sandbox.name, "fork"]);
-    let info: RestoreInfo = client.post_keyed(&path, &request).await?;
+    let call = calls::fork_sandbox(&args.sandbox.name, &request);
+    let info = client.ask_keyed(&call).await?;
     print_outcome("forked as", &info, ui)
 }
 
@@ -149,8 +152,8 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,
     };
-    let path = path(&["sandboxes", &args.sandbox.name, "forks"]);
-    let forks: Forks = client.post_keyed(&path, &request).await?;
+    let call = calls::fork_many(&args.sandbox.name, &request);
+    let forks = client.ask_keyed(&call).await?;
     for fork in &forks.made {
         warn_about_lost_processes(fork, ui);
     }
@@ -181,24 +184,6 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         human::escape(&first.reason)
     );
     Err(Failure::partial(text).already_reported())
-}
-
-/// Sends the request and prints its outcome. `action` is the endpoint: `restore` or `rollback`.
-async fn send_restore(
-    action: &str,
-    sandbox: &str,
-    request: &RestoreRequest,
-    client: &Client,
-    ui: Ui,
-) -> Result<(), Failure> {
-    let path = path(&["sandboxes", sandbox, action]);
-    let info: RestoreInfo = client.post_keyed(&path, request).await?;
-    let done = if action == "rollback" {
-        "rolled back"
-    } else {
-        "restored"
-    };
-    print_outcome(done, &info, ui)
 }
 
 fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
@@ -243,7 +228,7 @@ async fn print_plan(
     client: &Client,
     ui: Ui,
 ) -> Result<(), Failure> {
-    let sandbox: SandboxInfo = client.get(&path(&["sandboxes", name])).await?;
+    let sandbox = client.ask(&calls::show_sandbox(name)).await?;
     let id = sandbox.id.to_string();
     let chosen = match (&request.checkpoint, sandbox.checkpoint) {
         (Some(text), _) => text.clone(),
@@ -256,9 +241,7 @@ async fn print_plan(
             ));
         }
     };
-    let found: CheckpointInfo = client
-        .get(&path(&["sandboxes", &id, "checkpoints", &chosen]))
-        .await?;
+    let found = client.ask(&calls::show_checkpoint(&id, &chosen)).await?;
     if sandbox.state != SandboxState::Dead && !request.force {
         return Err(Failure::new(
             ErrorKind::Conflict,

@@ -1,11 +1,11 @@
 //! `tidepool run`: `sandbox create` and `exec` of an agent in one command.
 
 use clap::Args;
-use tidepool_proto::api::SandboxInfo;
+use tidepool_host_client::calls;
 use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::args::SandboxArg;
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::commands::sandbox::SandboxOptions;
 use crate::commands::warn_about_gaps;
 use crate::exec::{self, ExecArgs, ExecOptions};
@@ -41,7 +41,7 @@ pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Fa
     request.name = args.name.unwrap_or_else(|| format!("{agent}-{digits}"));
     request.key = options.key.get_or_insert(random).clone();
 
-    let info: SandboxInfo = client.post_keyed(&path(&["sandboxes"]), &request).await?;
+    let info = client.ask_keyed(&calls::create_sandbox(&request)).await?;
     warn_about_gaps(&info, ui);
     let (name, key) = (request.name, shell_quote(&request.key));
     ui.note(&format!("running with --name {name} --key {key}"));

@@ -2,14 +2,15 @@
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
+use tidepool_host_client::{Call, calls};
 use tidepool_proto::api::{
     Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, SandboxInfo,
     SandboxLimits, SandboxState,
 };
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
-use crate::client::{Client, path, query};
-use crate::commands::{NO_BODY, state_name, warn_about_gaps, warn_about_unrecognized_requests};
+use crate::client::Client;
+use crate::commands::{state_name, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
 use crate::human;
@@ -217,17 +218,19 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
         SandboxCommand::Create(args) => create_sandbox(*args, client, ui).await,
         SandboxCommand::List => list_sandboxes(client, ui).await,
         SandboxCommand::Show { sandbox } => {
-            let info: SandboxInfo = client.get(&path(&["sandboxes", &sandbox.name])).await?;
+            let info = client.ask(&calls::show_sandbox(&sandbox.name)).await?;
             warn_about_unrecognized_requests(&info, ui);
             ui.print_result(&info, || describe(&info))
         }
         SandboxCommand::Rm(args) => remove_sandboxes(args, client, ui).await,
-        SandboxCommand::Pause { sandbox } => change_state(&sandbox.name, "pause", client, ui).await,
+        SandboxCommand::Pause { sandbox } => {
+            change_state(calls::pause_sandbox(&sandbox.name), client, ui).await
+        }
         SandboxCommand::Move { sandbox, host } => {
             move_sandbox(&sandbox.name, host, client, ui).await
         }
         SandboxCommand::Resume { sandbox } => {
-            change_state(&sandbox.name, "resume", client, ui).await
+            change_state(calls::resume_sandbox(&sandbox.name), client, ui).await
         }
     }
 }
@@ -241,7 +244,7 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
         key: args.key.choose(client)?,
         ..args.options.into_request(args.name, image)
     };
-    let info: SandboxInfo = client.post_keyed(&path(&["sandboxes"]), &request).await?;
+    let info = client.ask_keyed(&calls::create_sandbox(&request)).await?;
     warn_about_gaps(&info, ui);
     ui.print_result(&info, || {
         format!(
@@ -255,7 +258,7 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
 }
 
 async fn list_sandboxes(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let sandboxes: Vec<SandboxInfo> = client.get(&path(&["sandboxes"])).await?;
+    let sandboxes = client.ask(&calls::list_sandboxes()).await?;
     ui.print_result(&sandboxes, || {
         let columns = [
             flexible("NAME"),
@@ -415,10 +418,8 @@ fn describe_limits(limits: SandboxLimits) -> String {
     )
 }
 
-async fn change_state(sandbox: &str, verb: &str, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let info: SandboxInfo = client
-        .post(&path(&["sandboxes", sandbox, verb]), NO_BODY)
-        .await?;
+async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let info = client.ask(&call).await?;
     ui.print_result(&info, || {
         format!(
             "{} is {}",
@@ -429,8 +430,8 @@ async fn change_state(sandbox: &str, verb: &str, client: &Client, ui: Ui) -> Res
 }
 
 async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let path = path(&["sandboxes", sandbox, "move"]);
-    let info: SandboxInfo = client.post(&path, Some(&MoveSandbox { host })).await?;
+    let call = calls::move_sandbox(sandbox, &MoveSandbox { host });
+    let info = client.ask(&call).await?;
     ui.print_result(&info, || {
         format!("{} is {}", human::escape(&info.name), describe_state(&info))
     })
@@ -512,20 +513,17 @@ async fn remove_sandbox(
     dry_run: bool,
     client: &Client,
 ) -> Result<Removed, Failure> {
-    let path = path(&["sandboxes", sandbox]);
     let mut removed = Removed {
         sandbox: sandbox.to_owned(),
         info: None,
         restorable: !forget,
     };
     if dry_run {
-        let info: SandboxInfo = client.get(&path).await?;
+        let info = client.ask(&calls::show_sandbox(sandbox)).await?;
         removed.restorable &= info.checkpoint.is_some();
         removed.info = Some(info);
     } else {
-        client
-            .delete(&query(path, &[("forget", forget.to_string())]))
-            .await?;
+        client.ask(&calls::remove_sandbox(sandbox, forget)).await?;
     }
     Ok(removed)
 }

@@ -6,14 +6,13 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde::{Deserialize, Serialize};
-use tidepool_proto::cluster::NodeState;
+use tidepool_proto::api::store::{NodeScrub, StartScrub};
 use tidepool_proto::{ErrorKind, NodeId};
-use tidepool_store_client::{Client, ClientError};
 
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
-use crate::store::StoreArgs;
+use crate::store::{Store, StoreArgs};
 use crate::ui::{Ui, flexible, left, right, table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,80 +63,39 @@ fn parse_pace(text: &str) -> Result<u64, String> {
     }
 }
 
-/// The report that a node gives on its scrub.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct Report {
-    running: bool,
-    /// In bytes per second.
-    pace: u64,
-    /// 0 if no scrub ran since the node started.
-    started_ms: u64,
-    ended_ms: u64,
-    bodies: u64,
-    bytes: u64,
-    damaged: u64,
-    repaired: u64,
-    /// Damaged chunks for which the node found no good copy on another node.
-    quarantined: u64,
-    quarantined_names: Vec<String>,
-    /// Stored bodies that the node has no record of.
-    orphans: u64,
-    orphan_bytes: u64,
-    orphans_removed: u64,
-    /// Why the scrub ended early, or why the node did not answer.
-    error: Option<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct NodeScrub {
-    node: NodeId,
-    reachable: bool,
-    #[serde(flatten)]
-    report: Report,
-}
-
-pub(crate) async fn run(command: ScrubCommand, ui: Ui) -> Result<(), Failure> {
+pub(crate) async fn run(command: ScrubCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let mut scrubs = Vec::new();
     match command {
         ScrubCommand::Start(args) => {
-            let client = args.store.connect().await?;
-            let nodes = args.nodes.resolve(&client).await?;
-            let grace = args
-                .orphan_grace
-                .map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX));
-            // 0 stands for the node's own pace.
-            let pace = args.pace.unwrap_or(0);
-            let mut scrubs = Vec::with_capacity(nodes.len());
-            for node in nodes {
-                let answer = client.scrub_start_on(node, pace, grace).await;
-                scrubs.push(read_answer(node, answer)?);
+            let store = args.store.open(client).await?;
+            let request = StartScrub {
+                pace: args.pace,
+                orphan_grace_ms: args
+                    .orphan_grace
+                    .map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
+            };
+            for node in args.nodes.resolve(&store).await? {
+                scrubs.push(store.start_scrub(node, &request).await?);
             }
             if args.wait {
-                wait_for_end(&client, &mut scrubs).await?;
+                wait_for_end(&store, &mut scrubs).await?;
             }
-            print_scrubs(&scrubs, ui)?;
-            check_scrubs(&scrubs)
         }
         ScrubCommand::Status { store, nodes } => {
-            let client = store.connect().await?;
-            let mut scrubs = Vec::new();
-            for node in nodes.resolve(&client).await? {
-                scrubs.push(read_answer(node, client.scrub_status_of(node).await)?);
+            let store = store.open(client).await?;
+            for node in nodes.resolve(&store).await? {
+                scrubs.push(store.show_scrub(node).await?);
             }
-            print_scrubs(&scrubs, ui)?;
-            check_scrubs(&scrubs)
         }
     }
+    print_scrubs(&scrubs, ui)?;
+    check_scrubs(&scrubs)
 }
 
 impl NodeSelection {
     /// Returns the selected nodes, or all nodes if none are selected.
-    async fn resolve(self, client: &Client) -> Result<Vec<NodeId>, Failure> {
-        let known = client.topology().await?.nodes;
-        let present = known
-            .iter()
-            .filter(|n| NodeState::of(n.state) != Some(NodeState::Removed));
-        let known: Vec<NodeId> = present.map(|n| NodeId(n.id)).collect();
+    async fn resolve(self, store: &Store) -> Result<Vec<NodeId>, Failure> {
+        let known = store.list_node_ids().await?;
         if self.nodes.is_empty() {
             return Ok(known);
         }
@@ -151,39 +109,8 @@ impl NodeSelection {
     }
 }
 
-/// Parses a node's answer. An unreachable node gets a row, so that the others are still shown.
-fn read_answer(node: NodeId, answer: Result<Vec<u8>, ClientError>) -> Result<NodeScrub, Failure> {
-    let (reachable, report) = match answer {
-        Ok(bytes) => {
-            let report = serde_json::from_slice(&bytes).map_err(|e| {
-                Failure::failed(format!("cannot parse the scrub report of node {node}: {e}"))
-            })?;
-            (true, report)
-        }
-        Err(e) if e.kind() == ErrorKind::Unavailable => {
-            let error = Some(e.to_string());
-            (
-                false,
-                Report {
-                    error,
-                    ..Report::default()
-                },
-            )
-        }
-        Err(e) => {
-            let refusal = format!("node {node} refused the request: {e}");
-            return Err(Failure::new(e.kind(), refusal));
-        }
-    };
-    Ok(NodeScrub {
-        node,
-        reachable,
-        report,
-    })
-}
-
 /// Polls all nodes until their scrubs have ended. A node may be silent for up to `MAX_SILENCE`.
-async fn wait_for_end(client: &Client, scrubs: &mut [NodeScrub]) -> Result<(), Failure> {
+async fn wait_for_end(store: &Store, scrubs: &mut [NodeScrub]) -> Result<(), Failure> {
     let mut last_answers = vec![Instant::now(); scrubs.len()];
     while scrubs.iter().any(|s| s.report.running) {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -191,7 +118,7 @@ async fn wait_for_end(client: &Client, scrubs: &mut [NodeScrub]) -> Result<(), F
             if !scrub.report.running {
                 continue;
             }
-            let latest = read_answer(scrub.node, client.scrub_status_of(scrub.node).await)?;
+            let latest = store.show_scrub(scrub.node).await?;
             if latest.reachable && latest.report.started_ms == 0 {
                 scrub.report.running = false;
                 scrub.report.error = Some("the node restarted; start its scrub again".into());
@@ -307,12 +234,18 @@ mod tests {
     use super::*;
 
     fn scrub(node: u64, json: &str) -> NodeScrub {
-        read_answer(NodeId(node), Ok(json.as_bytes().to_vec())).unwrap()
+        NodeScrub {
+            node: NodeId(node),
+            reachable: true,
+            report: serde_json::from_str(json).unwrap(),
+        }
     }
 
     fn silent(node: u64) -> NodeScrub {
-        let e = ClientError::new(ErrorKind::Unavailable, "gone");
-        read_answer(NodeId(node), Err(e)).unwrap()
+        NodeScrub {
+            reachable: false,
+            ..scrub(node, r#"{"error":"gone"}"#)
+        }
     }
 
     #[test]
@@ -334,11 +267,6 @@ mod tests {
         assert_eq!(
             code(&[silent(1), scrub(2, early), scrub(3, lost)]),
             Some(13)
-        );
-        let refused = ClientError::new(ErrorKind::Denied, "no");
-        assert!(
-            read_answer(NodeId(1), Err(refused)).is_err()
-                && read_answer(NodeId(1), Ok(b"x".to_vec())).is_err()
         );
     }
 

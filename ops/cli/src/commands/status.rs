@@ -1,14 +1,15 @@
 //! `tidepool status` and `tidepool host show`: the state of one host daemon and its store.
 
+use tidepool_host_client::calls;
 use tidepool_proto::api::HostStatus;
 
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::{Ui, fields};
 
 pub(crate) async fn run(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let status: HostStatus = client.get(&path(&["status"])).await?;
+    let status = client.ask(&calls::read_status()).await?;
     ui.print_result(&status, || describe(&status))?;
     if !status.store.ready {
         return Err(Failure::unavailable(

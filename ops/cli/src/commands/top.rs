@@ -5,10 +5,11 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
+use tidepool_host_client::calls;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::turn::Verdict;
 
-use crate::client::{Client, path};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::ui::{Ui, flexible, left, right, table};
 use crate::{human, terminal};
@@ -25,7 +26,7 @@ pub(crate) struct TopArgs {
 
 pub(crate) async fn run(args: TopArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     loop {
-        let mut sandboxes: Vec<SandboxInfo> = client.get(&path(&["sandboxes"])).await?;
+        let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
         sandboxes.retain(|s| s.state != SandboxState::Dead);
         // The sandbox with the longest recent wait for a checkpoint comes first.
         sandboxes.sort_by_key(|s| Reverse(s.activity.exposed_us.iter().max().copied()));

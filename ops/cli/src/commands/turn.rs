@@ -1,12 +1,13 @@
 //! `tidepool turn`: lists and shows the turns of a sandbox, with their changes and costs.
 
 use clap::{Args, Subcommand};
+use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{SandboxInfo, TurnInfo};
+use tidepool_proto::api::TurnInfo;
 use tidepool_proto::turn::TurnStats;
 
 use crate::args::SandboxArg;
-use crate::client::{Client, path, query};
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -102,7 +103,7 @@ async fn list_turns(args: TurnListArgs, client: &Client, ui: Ui) -> Result<(), F
     let sandbox = &args.sandbox.name;
     let (from, limit) = match args.last {
         Some(last) => {
-            let info: SandboxInfo = client.get(&path(&["sandboxes", sandbox])).await?;
+            let info = client.ask(&calls::show_sandbox(sandbox)).await?;
             ((info.turn.0 + 1).saturating_sub(last), u64::MAX)
         }
         None => (args.from, args.limit.unwrap_or(u64::MAX)),
@@ -131,10 +132,8 @@ async fn fetch_turns(
         if wanted == 0 {
             return Ok(turns);
         }
-        let pairs = [("from", from.to_string()), ("limit", wanted.to_string())];
-        let page: Vec<TurnInfo> = client
-            .get(&query(path(&["sandboxes", sandbox, "turns"]), &pairs))
-            .await?;
+        let call = calls::list_turns(sandbox, from, wanted as u32);
+        let page = client.ask(&call).await?;
         let page_start = from;
         for turn in page.into_iter().take(TURNS_PER_PAGE as usize) {
             if turn.turn.0 < from {

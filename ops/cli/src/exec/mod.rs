@@ -14,18 +14,19 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use futures::StreamExt;
 use serde::Serialize;
-use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, SendSignal, TurnInfo};
+use tidepool_host_client::{ClientError, Events, calls};
+use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, TurnInfo};
 use tidepool_proto::turn::ExitStatus;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use crate::args::{SandboxArg, parse_variable};
-use crate::client::{Client, MAX_REPEATS, REPEAT_PAUSE, line_too_long, parse_line, path};
+use crate::client::{Client, MAX_REPEATS, REPEAT_PAUSE};
 use crate::failure::{Cause, Failure};
 use crate::human;
 use crate::key::{generate_key, parse_key, shell_quote};
-use crate::lines::{LineError, Lines};
 use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
@@ -302,17 +303,17 @@ impl Exec {
         started: &mut Option<oneshot::Sender<Started>>,
         progress: &mut ExecProgress,
     ) -> Result<FinishedCommand, Failure> {
-        let path = path(&["sandboxes", &self.sandbox, "exec"]);
-        let mut lines = match self.client.post_lines(&path, Some(&self.request)).await {
-            Ok(lines) => lines,
-            Err(f) if f.outcome_unknown => return Err(self.connection_lost(&f.message)),
-            Err(f) => return Err(f),
+        let call = calls::run_exec(&self.sandbox, &self.request);
+        let mut events = match self.client.host.ask(&call).await {
+            Ok(events) => events,
+            Err(ClientError::Lost(why)) => return Err(self.connection_lost(&why)),
+            Err(e) => return Err(e.into()),
         };
         let mut replayed = false;
         loop {
             // If another host resumes the command, skip its `Started` and the known output.
             // Any other `Started` passes, and the output begins again.
-            let Some(event) = progress.take_new(self.next_event(&mut lines).await?) else {
+            let Some(event) = progress.take_new(self.next_event(&mut events).await?) else {
                 continue;
             };
             match event {
@@ -358,20 +359,11 @@ impl Exec {
         }
     }
 
-    async fn next_event(&self, lines: &mut Lines) -> Result<ExecEvent, Failure> {
-        match lines.next().await {
-            Ok(Some(line)) => match parse_line(&line) {
-                Ok(event) => Ok(event),
-                // An incomplete last line means that the connection was lost.
-                Err(failure) => match lines.next().await {
-                    Ok(Some(_)) => Err(self.with_repeat_hint(failure)),
-                    _ => Err(self.connection_lost("it closed in the middle of an answer")),
-                },
-            },
-            Ok(None) => Err(self.connection_lost("it closed before the end of the command")),
-            Err(LineError::Lost(why)) => Err(self.connection_lost(&why)),
-            Err(LineError::TooLong) => Err(self.with_repeat_hint(line_too_long())),
-        }
+    async fn next_event(&self, events: &mut Events<ExecEvent>) -> Result<ExecEvent, Failure> {
+        events.next_event().await.map_err(|e| match e {
+            ClientError::Lost(why) => self.connection_lost(&why),
+            e => self.with_repeat_hint(e.into()),
+        })
     }
 
     async fn write_output(
@@ -467,19 +459,16 @@ impl Exec {
         Ok(ended.status.shell_code())
     }
 
-    fn endpoint(&self, name: &str) -> String {
-        path(&["sandboxes", &self.sandbox, "execs", &self.request.key, name])
-    }
-
     /// Forwards stdin to the command in the background.
     /// Three Ctrl-] in a row notify `escape`; a raw terminal passes Ctrl-C on to the command.
     fn forward_stdin(&self, escape: Option<oneshot::Sender<()>>) -> Result<(), Failure> {
         let stream = stdin::read_stdin(escape)?;
-        let (client, ui, endpoint) = (self.client.clone(), self.ui, self.endpoint("stdin"));
+        let (host, ui) = (self.client.host.clone(), self.ui);
+        let call = calls::stream_stdin(&self.sandbox, &self.request.key);
         tokio::spawn(async move {
-            if let Err(e) = client.post_stream(&endpoint, stream).await {
+            if let Err(e) = host.upload(&call, stream.map(Ok)).await {
                 // Usually the command ended before its input. The events report a lost daemon.
-                ui.detail(&format!("stopped sending stdin: {}", e.message));
+                ui.detail(&format!("stopped sending stdin: {e}"));
             }
         });
         Ok(())
@@ -487,14 +476,15 @@ impl Exec {
 
     /// Forwards new sizes of the terminal in the background, only the newest of several.
     fn forward_sizes(&self, mut sizes: watch::Receiver<Option<tidepool_proto::api::Resize>>) {
-        let (client, ui, endpoint) = (self.client.clone(), self.ui, self.endpoint("resize"));
+        let (client, ui) = (self.client.clone(), self.ui);
+        let (sandbox, key) = (self.sandbox.clone(), self.request.key.clone());
         tokio::spawn(async move {
             while sizes.changed().await.is_ok() {
                 let Some(size) = *sizes.borrow_and_update() else {
                     continue;
                 };
-                let sent: Result<serde_json::Value, _> = client.post(&endpoint, Some(&size)).await;
-                if let Err(e) = sent {
+                let call = calls::resize_terminal(&sandbox, &key, &size);
+                if let Err(e) = client.ask(&call).await {
                     ui.detail(&format!("cannot send the new terminal size: {}", e.message));
                 }
             }
@@ -502,11 +492,10 @@ impl Exec {
     }
 
     fn signal_in_background(&self, signal: u8) {
-        let (client, ui, endpoint) = (self.client.clone(), self.ui, self.endpoint("signal"));
+        let (client, ui) = (self.client.clone(), self.ui);
+        let call = calls::signal_exec(&self.sandbox, &self.request.key, signal);
         tokio::spawn(async move {
-            let body = SendSignal { signal };
-            let sent: Result<serde_json::Value, _> = client.post(&endpoint, Some(&body)).await;
-            if let Err(e) = sent {
+            if let Err(e) = client.ask(&call).await {
                 ui.note(&format!(
                     "cannot send signal {signal} to the command: {}",
                     e.message
@@ -516,12 +505,8 @@ impl Exec {
     }
 
     async fn post_signal(&self, signal: u8) -> Result<(), Failure> {
-        let body = SendSignal { signal };
-        let endpoint = self.endpoint("signal");
-        self.client
-            .post::<_, serde_json::Value>(&endpoint, Some(&body))
-            .await
-            .map(drop)
+        let call = calls::signal_exec(&self.sandbox, &self.request.key, signal);
+        self.client.ask(&call).await
     }
 
     fn connection_lost(&self, why: &str) -> Failure {

@@ -8,8 +8,8 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tidepool_host_client::{Call, calls};
 use tidepool_proto::api::{
     CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo, MAX_FORKS,
 };
@@ -20,7 +20,7 @@ use crate::control::documents::{Options, describe_sandbox};
 use crate::control::snapshots::find_snapshot;
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::{Gateway, find_header};
-use crate::host::{Call, generate_id};
+use crate::host::generate_id;
 use crate::record::{Phase, Record, compute_end_ms, now_ms};
 use crate::sandbox::Sandbox;
 
@@ -76,7 +76,7 @@ pub(super) async fn create_sandbox(
     let key = find_header(&headers, "Idempotency-Key");
     let id = key.map_or_else(generate_id, |key| gateway.derive_id(key));
     let sandbox = Sandbox::new(&gateway, &id)?;
-    let images: Vec<ImageInfo> = gateway.host.ask(Call::get("/images")).await?;
+    let images: Vec<ImageInfo> = gateway.host.ask(calls::list_images()).await?;
     match images.iter().find(|image| image.name == new.template) {
         Some(image) => start_image(&sandbox, image, &new).await?,
         None => start_snapshot(&sandbox, &new).await?,
@@ -109,7 +109,7 @@ async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> 
         key: sandbox.id.clone(),
         ..CreateSandbox::default()
     };
-    make_once(sandbox, Call::post("/sandboxes", &create)).await?;
+    make_once(sandbox, calls::create_sandbox(&create)).await?;
     let add_user = ExecRequest {
         argv: ["/bin/sh", "-c", ADD_USER].map(String::from).into(),
         key: "e2b-add-user".into(),
@@ -141,16 +141,12 @@ async fn start_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<()> {
         key: sandbox.id.clone(),
         ..ForkRequest::default()
     };
-    make_once(sandbox, Call::post(snapshot.path("/fork"), &fork)).await
+    make_once(sandbox, calls::fork_sandbox(&snapshot.id, &fork)).await
 }
 
 /// Makes a sandbox, unless a request with the same idempotency key has taken its name.
-async fn make_once(sandbox: &Sandbox, call: Call) -> Result<()> {
-    allow(
-        Code::Conflict,
-        sandbox.gateway.host.ask::<IgnoredAny>(call).await,
-    )
-    .map(drop)
+async fn make_once<T>(sandbox: &Sandbox, call: Call<T>) -> Result<()> {
+    allow(Code::Conflict, sandbox.gateway.host.ask(call).await).map(drop)
 }
 
 #[derive(Deserialize)]
@@ -184,7 +180,7 @@ pub(super) async fn fork_sandbox(
     let forks: Forks = parent
         .gateway
         .host
-        .ask(Call::post(parent.path("/forks"), &request))
+        .ask(calls::fork_many(&parent.id, &request))
         .await?;
     let describe_failure = |error: Error| json!({"error": error.to_json()});
     let mut results = Vec::new();

@@ -10,12 +10,12 @@ use percent_encoding::percent_decode_str;
 use prost_types::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
+use tidepool_host_client::calls;
 use tidepool_proto::api::SandboxInfo;
 
 use crate::control::documents::{Page, describe_sandbox};
 use crate::error::{Error, Result};
 use crate::gateway::Gateway;
-use crate::host::Call;
 use crate::record::Record;
 use crate::sandbox::Sandbox;
 
@@ -70,7 +70,7 @@ pub(super) async fn list_sandboxes(
 ) -> Result<Response> {
     let is_wanted = filter.compile()?;
     let mut records = gateway.list_records().await?;
-    let infos: Vec<SandboxInfo> = gateway.host.ask(Call::get("/sandboxes")).await?;
+    let infos: Vec<SandboxInfo> = gateway.host.ask(calls::list_sandboxes()).await?;
     let limits: HashMap<_, _> = infos.into_iter().map(|s| (s.name, s.limits)).collect();
     records.retain(|(id, record)| is_wanted(record) && limits.contains_key(id));
     Ok(page.answer(records, |id, record| {

@@ -7,11 +7,11 @@ use axum::Json;
 use axum::extract::Query;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tidepool_proto::api::{SandboxUsage, TurnInfo};
+use tidepool_host_client::calls;
+use tidepool_proto::api::TurnInfo;
 
 use crate::control::documents::count_processors;
 use crate::error::Result;
-use crate::host::Call;
 use crate::record::{Phase, format_time, now_ms};
 use crate::sandbox::Sandbox;
 
@@ -39,7 +39,7 @@ pub(super) async fn read_metrics(
     if sandbox.read_record().await?.phase != Phase::Running || !is_wanted {
         return Ok(Json(json!([])));
     }
-    let read_usage = || sandbox.ask::<SandboxUsage>(Call::get(sandbox.path("/usage")));
+    let read_usage = || sandbox.ask(calls::read_usage(&sandbox.id));
     let (before, since) = (read_usage().await?, Instant::now());
     tokio::time::sleep(SAMPLE_TIME).await;
     let usage = read_usage().await?;
@@ -78,8 +78,8 @@ pub(super) async fn read_logs(
     // This only checks that the sandbox exists for E2B clients.
     sandbox.read_record().await?;
     let from = sandbox.read_info().await?.turn.0.saturating_sub(MAX_TURNS) + 1;
-    let path = sandbox.path(&format!("/turns?from={from}&limit={MAX_TURNS}"));
-    let mut turns: Vec<TurnInfo> = sandbox.gateway.host.ask(Call::get(path)).await?;
+    let call = calls::list_turns(&sandbox.id, from, MAX_TURNS as u32);
+    let mut turns: Vec<TurnInfo> = sandbox.gateway.host.ask(call).await?;
     if query.direction.as_deref() == Some("backward") {
         turns.retain(|turn| turn.ended_ms <= query.cursor.unwrap_or(u64::MAX));
         turns.reverse();

@@ -8,14 +8,14 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use tidepool_host_client::calls;
 use tidepool_proto::api::ForkRequest;
 
 use crate::control::documents::{Options, Page};
 use crate::error::{Code, Result};
 use crate::gateway::Gateway;
-use crate::host::{Call, generate_id};
+use crate::host::generate_id;
 use crate::record::{Phase, Record, now_ms};
 use crate::sandbox::Sandbox;
 
@@ -51,8 +51,8 @@ pub(super) async fn create_snapshot(
         annotation: record.encode(),
         key: generate_id(),
     };
-    let call = Call::post(sandbox.path("/fork"), &fork);
-    sandbox.gateway.host.ask::<IgnoredAny>(call).await?;
+    let call = calls::fork_sandbox(&sandbox.id, &fork);
+    sandbox.gateway.host.ask(call).await?;
     Ok((
         StatusCode::CREATED,
         Json(describe_snapshot(&fork.name, &record)),

@@ -69,16 +69,13 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
 }
 
 impl Caller {
-    /// Returns the URL path and query of a file request to the host. `view` is the endpoint, such
-    /// as `stat`; `path` names the file in the sandbox.
-    pub(super) fn build_file_path(&self, view: &str, path: &str, options: FileQuery) -> String {
-        let query = FileQuery {
+    /// Completes the parameters of a file request to the host: the path, and this caller's user.
+    pub(super) fn build_query(&self, path: &str, options: FileQuery) -> FileQuery {
+        FileQuery {
             path: anchor_path(path),
             user: Some(self.user.clone()),
             ..options
-        };
-        let query = serde_urlencoded::to_string(query).expect("a query is flat");
-        self.sandbox.path(&format!("/files/{view}?{query}"))
+        }
     }
 }
 

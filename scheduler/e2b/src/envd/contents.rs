@@ -6,12 +6,14 @@ use async_compression::tokio::bufread::GzipDecoder;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::Query;
-use axum::http::{HeaderMap, Method};
-use axum::response::Response;
+use axum::http::HeaderMap;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
+use tidepool_host_client::calls;
 use tidepool_proto::api::files::FileQuery;
 use tokio_util::io::{ReaderStream, StreamReader};
 
@@ -19,7 +21,7 @@ use crate::envd::caller::{Caller, FileUrl};
 use crate::envd::entries::convert_info;
 use crate::error::{Error, Result};
 use crate::gateway::find_header;
-use crate::host::{Call, generate_id, read_result};
+use crate::host::generate_id;
 
 /// A file up to this size waits in memory, and is sent again if its sandbox's host dies.
 const MAX_REPEATABLE: usize = 8 << 20;
@@ -30,8 +32,10 @@ const MAX_FORM_BYTES: u64 = 1 << 30;
 type Content = BoxStream<'static, io::Result<Bytes>>;
 
 pub(super) async fn download_file(caller: Caller, Query(url): Query<FileUrl>) -> Result<Response> {
-    let path = caller.build_file_path("content", &url.path, FileQuery::default());
-    caller.sandbox.open(Call::get(path)).await
+    let query = caller.build_query(&url.path, FileQuery::default());
+    let call = calls::read_file(&caller.sandbox.id, &query);
+    let content = Body::from_stream(caller.sandbox.ask(call).await?);
+    Ok(([(CONTENT_TYPE, "application/octet-stream")], content).into_response())
 }
 
 /// Writes an upload to the query's `path`. Without a `path`, a form's files go to their own names.
@@ -86,25 +90,15 @@ async fn write_file(caller: &Caller, path: &str, mut content: Content) -> Result
         key: generate_id(),
         ..FileQuery::default()
     };
-    let call = Call::new(
-        Method::PUT,
-        caller.build_file_path("content", path, options),
-        start.freeze(),
-    );
-    let sandbox = &caller.sandbox;
-    let entry = convert_info(if call.body.len() <= MAX_REPEATABLE {
+    let (sandbox, start) = (&caller.sandbox, start.freeze());
+    let query = caller.build_query(path, options);
+    let call = calls::write_file(&sandbox.id, &query, start.clone());
+    let entry = convert_info(if start.len() <= MAX_REPEATABLE {
         sandbox.ask(call).await?
     } else {
         sandbox.wait_until_running().await?;
-        let whole = futures::stream::iter([Ok(call.body.clone())]).chain(content);
-        read_result(
-            sandbox
-                .gateway
-                .host
-                .send(&call, Body::from_stream(whole))
-                .await?,
-        )
-        .await?
+        let whole = futures::stream::iter([Ok(start)]).chain(content);
+        sandbox.gateway.host.0.upload(&call, whole).await?
     });
     Ok(json!({"name": entry.name, "path": entry.path, "type": "file"}))
 }

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use tidepool_host_client::calls;
 use tidepool_proto::api::files::{ChangeFiles, FileChange, FileInfo, FileKind, FileQuery};
 
 use crate::envd::caller::{Caller, anchor_path};
 use crate::envd::messages::filesystem::*;
 use crate::error::{Code, Error, Result};
-use crate::host::{Call, generate_id};
+use crate::host::generate_id;
 
 /// The last time that a message can hold: the end of the year 9999.
 const MAX_TIME_MS: i64 = 253_402_300_799_000;
@@ -23,7 +24,8 @@ pub(super) async fn list_dir(caller: Caller, request: PathRequest) -> Result<Ent
         depth: Some(request.depth),
         ..FileQuery::default()
     };
-    let call = Call::get(caller.build_file_path("list", &request.path, options));
+    let query = caller.build_query(&request.path, options);
+    let call = calls::list_dir(&caller.sandbox.id, &query);
     let infos: Vec<FileInfo> = caller.sandbox.ask(call).await?;
     Ok(EntryList {
         entries: infos.into_iter().map(convert_info).collect(),
@@ -69,7 +71,8 @@ pub(super) async fn require_dir(caller: &Caller, path: &str) -> Result<()> {
 }
 
 async fn read_info(caller: &Caller, path: &str) -> Result<FileInfo> {
-    let call = Call::get(caller.build_file_path("stat", path, FileQuery::default()));
+    let query = caller.build_query(path, FileQuery::default());
+    let call = calls::describe_path(&caller.sandbox.id, &query);
     caller.sandbox.ask(call).await
 }
 
@@ -79,7 +82,7 @@ async fn apply_change(caller: &Caller, change: FileChange) -> Result<EntryRespon
         user: Some(caller.user.clone()),
         key: generate_id(),
     };
-    let call = Call::post(caller.sandbox.path("/files"), &request);
+    let call = calls::change_files(&caller.sandbox.id, &request);
     let info: Option<FileInfo> = caller.sandbox.ask(call).await?;
     Ok(EntryResponse {
         entry: info.map(convert_info),

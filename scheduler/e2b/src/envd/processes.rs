@@ -3,11 +3,12 @@
 
 use futures::TryStreamExt;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use tidepool_host_client::calls;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::{ExecRequest, JobInfo, Resize, SendInput};
 use tidepool_proto::turn::ExitStatus;
 
-use crate::command::{Command, CommandEvent, build_job_path, send_input, send_signal};
+use crate::command::{Command, CommandEvent, send_input, send_signal};
 use crate::envd::caller::{Caller, anchor_path};
 use crate::envd::connect::{Requests, Responses};
 use crate::envd::messages::process::{self, event::Kind, *};
@@ -138,10 +139,8 @@ pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessLi
 pub(super) async fn resize_terminal(caller: Caller, request: UpdateRequest) -> Result<Empty> {
     let job = find_job(&caller, &request.process).await?;
     if let Some(size) = request.pty.map(convert_size).transpose()? {
-        caller
-            .sandbox
-            .post(&build_job_path(&job, "resize"), &size)
-            .await?;
+        let call = calls::resize_terminal(&caller.sandbox.id, &job.request.key, &size);
+        caller.sandbox.ask(call).await?;
         caller.sandbox.take_checkpoint().await?;
     }
     Ok(Empty {})

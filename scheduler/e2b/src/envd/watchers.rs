@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures::StreamExt;
+use tidepool_host_client::calls;
 use tidepool_proto::api::files::{FILE_TOOL, FileEvent, FileEventKind, FileQuery};
 use tidepool_proto::api::{ExecRequest, JobInfo, SendInput};
 
@@ -15,7 +15,7 @@ use crate::envd::connect::Responses;
 use crate::envd::entries::require_dir;
 use crate::envd::messages::filesystem::{watch_response::Kind, *};
 use crate::error::{Code, Error, Result};
-use crate::host::{Call, generate_id};
+use crate::host::generate_id;
 
 const MAX_LINE: usize = 16 << 20;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -55,16 +55,12 @@ async fn report_events(
         recursive: request.recursive,
         ..FileQuery::default()
     };
-    let watch = Call::get(caller.build_file_path("watch", &request.path, options));
-    let mut lines = caller
-        .sandbox
-        .open(watch)
-        .await?
-        .into_body()
-        .into_data_stream();
+    let query = caller.build_query(&request.path, options);
+    let watch = calls::watch_dir(&caller.sandbox.id, &query);
+    let mut changes = caller.sandbox.ask(watch).await?;
     let (has_news, mut news) = tokio::sync::watch::channel(());
     let listen = async {
-        while let Some(Ok(_)) = lines.next().await {
+        while changes.next_event().await.is_ok() {
             has_news.send_replace(());
         }
         drop(has_news);

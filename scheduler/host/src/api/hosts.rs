@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use tidepool_proto::api::*;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
-use super::responses::{Done, stream_work};
+use super::authority::Operator;
+use super::responses::{Done, LINES, stream_work};
 use crate::cluster::evacuation::leave_machine;
 use crate::daemon::Daemon;
 use crate::error::Result;
@@ -18,36 +20,67 @@ use crate::membership::peers::FORWARDED;
 
 type WithDaemon = State<Arc<Daemon>>;
 
-pub(super) fn router(daemon: Arc<Daemon>) -> Router {
-    Router::new()
-        .route("/v1/status", get(read_status))
-        .route("/v1/hosts", get(list_hosts).post(invite_hosts))
-        .route("/v1/hosts/key", post(give_key))
-        .route("/v1/hosts/{host}/state", post(change_host))
-        .route("/v1/hosts/{host}/evacuate", post(evacuate_host))
-        .route("/v1/sandboxes/{sandbox}/move", post(move_sandbox))
-        .with_state(daemon)
+pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
+    OpenApiRouter::new()
+        .routes(routes!(read_status))
+        .routes(routes!(list_hosts))
+        .routes(routes!(invite_hosts))
+        .routes(routes!(give_key))
+        .routes(routes!(change_host))
+        .routes(routes!(evacuate_host))
+        .routes(routes!(move_sandbox))
 }
 
+/// Shows the daemon, its machine and its store.
+#[utoipa::path(
+    get, path = "/v1/status", tag = "hosts",
+    responses((status = 200, body = HostStatus)),
+)]
 async fn read_status(State(daemon): WithDaemon) -> Result<Json<HostStatus>> {
     daemon.read_status().await.map(Json)
 }
 
+/// Lists the hosts of the cluster.
+#[utoipa::path(
+    get, path = "/v1/hosts", tag = "hosts",
+    responses((status = 200, body = Vec<HostInfo>)),
+)]
 async fn list_hosts(State(daemon): WithDaemon) -> Result<Json<Vec<HostInfo>>> {
     daemon.fleet()?.list_hosts().await.map(Json)
 }
 
+/// Makes a token with which hosts join the cluster.
+///
+/// Only for operators: a host that joins gets a store node, and with it the authority's key.
+#[utoipa::path(
+    post, path = "/v1/hosts", tag = "hosts",
+    request_body = InviteHosts, responses((status = 200, body = HostInvitation)),
+)]
 async fn invite_hosts(
+    _: Operator,
     State(daemon): WithDaemon,
     Json(request): Json<InviteHosts>,
 ) -> Result<Json<HostInvitation>> {
     daemon.fleet()?.invite_hosts(&request).await.map(Json)
 }
 
+/// Gives the domain key to a joining host.
+///
+/// The request is the secret of an invitation, and the response the key, both in hex.
+#[utoipa::path(
+    post, path = "/v1/hosts/key", tag = "between hosts",
+    request_body(content = String, content_type = "text/plain"),
+    responses((status = 200, body = String, content_type = "text/plain")),
+)]
 async fn give_key(State(daemon): WithDaemon, secret: String) -> Result<String> {
     daemon.fleet()?.give_key(&secret)
 }
 
+/// Drains a host, makes it active again, or removes it.
+#[utoipa::path(
+    post, path = "/v1/hosts/{host}/state", tag = "hosts",
+    request_body = ChangeHost, responses((status = 200, body = EmptyResult)),
+)]
 async fn change_host(
     State(daemon): WithDaemon,
     Path(which): Path<String>,
@@ -57,6 +90,12 @@ async fn change_host(
     Ok(Done)
 }
 
+/// Moves all sandboxes of a host to others before a deadline.
+#[utoipa::path(
+    post, path = "/v1/hosts/{host}/evacuate", tag = "hosts",
+    request_body = EvacuateHost,
+    responses((status = 200, body = Event<Evacuation>, content_type = LINES)),
+)]
 async fn evacuate_host(
     State(daemon): WithDaemon,
     Path(which): Path<String>,
@@ -73,6 +112,11 @@ async fn evacuate_host(
     })
 }
 
+/// Moves a sandbox to another host, and answers once it runs there.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/move", tag = "sandboxes",
+    request_body = MoveSandbox, responses((status = 200, body = SandboxInfo)),
+)]
 async fn move_sandbox(
     State(daemon): WithDaemon,
     Path(name): Path<String>,

@@ -3,21 +3,20 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
-use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use hyper_util::rt::TokioIo;
-use tidepool_proto::api::files::{ChangeFiles, FileQuery};
-use tidepool_proto::api::{JobInfo, Resize, SandboxState, SandboxUsage, SendInput};
+use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
+use tidepool_proto::api::{EmptyResult, JobInfo, Resize, SandboxState, SandboxUsage, SendInput};
 use tidepool_runtime::INIT_PORT;
 use tidepool_scheduler_core::agents::PROXY_PORT;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
-use super::responses::Done;
-use crate::cluster::forwarding::forward_to_running;
+use super::responses::{BYTES, Done, LINES};
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
 use crate::operations::files::Files;
@@ -26,19 +25,20 @@ use crate::sandbox::file_job::FileResult;
 
 type WithHost = State<Arc<Host>>;
 
-pub(super) fn router(host: Arc<Host>) -> Router {
-    let at = |rest: &str| format!("/v1/sandboxes/{{sandbox}}{rest}");
-    Router::new()
-        .route(&at("/files"), post(change_files))
-        .route(&at("/files/{view}"), get(read_files).put(write_file))
-        .route(&at("/ports/{port}"), get(open_port))
-        .route(&at("/jobs"), get(list_jobs))
-        .route(&at("/execs/{key}/input"), post(send_input))
-        .route(&at("/execs/{key}/resize"), post(resize_terminal))
-        .route(&at("/usage"), get(read_usage))
-        .route(&at("/stop"), post(stop_sandbox))
-        .route_layer(from_fn_with_state(host.clone(), forward_to_running))
-        .with_state(host)
+pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(change_files))
+        .routes(routes!(read_file))
+        .routes(routes!(write_file))
+        .routes(routes!(describe_path))
+        .routes(routes!(list_dir))
+        .routes(routes!(watch_dir))
+        .routes(routes!(open_port))
+        .routes(routes!(list_jobs))
+        .routes(routes!(send_input))
+        .routes(routes!(resize_terminal))
+        .routes(routes!(read_usage))
+        .routes(routes!(stop_sandbox))
 }
 
 /// Runs a file request in a task of its own, so that a client that leaves cuts no turn short.
@@ -52,41 +52,103 @@ async fn answer_files<T: IntoResponse + Send + 'static>(
     Ok(answer.into_response())
 }
 
-async fn read_files(
+/// Reads a file, or a directory as a tar.
+///
+/// A failure midway breaks the connection.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/files/content", tag = "files and ports",
+    params(FileQuery), responses((status = 200, body = String, content_type = BYTES)),
+)]
+async fn read_file(
     State(host): WithHost,
-    Path((name, view)): Path<(String, String)>,
+    Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
     let files = Files::new(host, &name, query.user.clone())?;
-    let stream = |kind, body: Body| ([(header::CONTENT_TYPE, kind)], body).into_response();
     answer_files(async move {
-        Ok(match view.as_str() {
-            "content" => stream(
-                "application/octet-stream",
-                files.read_content(&query).await?,
-            ),
-            "watch" => stream("application/x-ndjson", files.watch_dir(&query).await?),
-            "stat" => Json(files.describe_path(&query.path).await?).into_response(),
-            "list" => Json(files.list_dir(&query).await?).into_response(),
-            _ => HostError::invalid(format!("files have no {view}")).into_response(),
-        })
+        Ok((
+            [(header::CONTENT_TYPE, BYTES)],
+            files.read_content(&query).await?,
+        ))
     })
     .await
 }
 
+/// Describes a file.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/files/stat", tag = "files and ports",
+    params(FileQuery), responses((status = 200, body = FileInfo)),
+)]
+async fn describe_path(
+    State(host): WithHost,
+    Path(name): Path<String>,
+    Query(query): Query<FileQuery>,
+) -> Result<Response> {
+    let files = Files::new(host, &name, query.user.clone())?;
+    answer_files(async move { files.describe_path(&query.path).await.map(Json) }).await
+}
+
+/// Lists a directory, sorted by path.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/files/list", tag = "files and ports",
+    params(FileQuery), responses((status = 200, body = Vec<FileInfo>)),
+)]
+async fn list_dir(
+    State(host): WithHost,
+    Path(name): Path<String>,
+    Query(query): Query<FileQuery>,
+) -> Result<Response> {
+    let files = Files::new(host, &name, query.user.clone())?;
+    answer_files(async move { files.list_dir(&query).await.map(Json) }).await
+}
+
+/// Reports the changes in a directory, until the client leaves.
+///
+/// The first line is an empty list.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/files/watch", tag = "files and ports",
+    params(FileQuery), responses((status = 200, body = Vec<FileEvent>, content_type = LINES)),
+)]
+async fn watch_dir(
+    State(host): WithHost,
+    Path(name): Path<String>,
+    Query(query): Query<FileQuery>,
+) -> Result<Response> {
+    let files = Files::new(host, &name, query.user.clone())?;
+    answer_files(async move {
+        Ok((
+            [(header::CONTENT_TYPE, LINES)],
+            files.watch_dir(&query).await?,
+        ))
+    })
+    .await
+}
+
+/// Writes a file or unpacks a tar, as one turn.
+///
+/// It makes missing parent directories, and answers once the turn is committed.
+#[utoipa::path(
+    put, path = "/v1/sandboxes/{sandbox}/files/content", tag = "files and ports",
+    params(FileQuery), request_body(content = String, content_type = BYTES),
+    responses((status = 200, body = FileInfo)),
+)]
 async fn write_file(
     State(host): WithHost,
-    Path((name, view)): Path<(String, String)>,
+    Path(name): Path<String>,
     Query(query): Query<FileQuery>,
     content: Body,
 ) -> Result<Response> {
-    if view != "content" {
-        return Err(HostError::invalid("only the content of a file can be put"));
-    }
     let files = Files::new(host, &name, query.user.clone())?;
     answer_files(async move { files.write_content(&query, content).await.map(Json) }).await
 }
 
+/// Makes a directory, moves or removes, as one turn.
+///
+/// It makes missing parent directories. The response is `null` after a removal.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/files", tag = "files and ports",
+    request_body = ChangeFiles, responses((status = 200, body = Option<FileInfo>)),
+)]
 async fn change_files(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -96,6 +158,13 @@ async fn change_files(
     answer_files(async move { files.apply_change(&change, key).await.map(Json) }).await
 }
 
+/// Opens a TCP stream to a port on the sandbox's loopback.
+///
+/// The request needs the headers `Connection: upgrade` and `Upgrade: tcp`.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/ports/{port}", tag = "files and ports",
+    responses((status = 101, description = "The connection carries the TCP stream.")),
+)]
 async fn open_port(
     State(host): WithHost,
     Path((name, port)): Path<(String, u16)>,
@@ -138,10 +207,20 @@ async fn open_port(
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
+/// Lists the running commands with their requests and positions.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/jobs", tag = "commands",
+    responses((status = 200, body = Vec<JobInfo>)),
+)]
 async fn list_jobs(State(host): WithHost, Path(name): Path<String>) -> Result<Json<Vec<JobInfo>>> {
     background::list_jobs(&host, &name).await.map(Json)
 }
 
+/// Sends input to a background command.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/execs/{key}/input", tag = "commands",
+    request_body = SendInput, responses((status = 200, body = EmptyResult)),
+)]
 async fn send_input(
     State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
@@ -151,6 +230,11 @@ async fn send_input(
     Ok(Done)
 }
 
+/// Changes the size of a command's terminal.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/execs/{key}/resize", tag = "commands",
+    request_body = Resize, responses((status = 200, body = EmptyResult)),
+)]
 async fn resize_terminal(
     State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
@@ -169,6 +253,11 @@ async fn resize_terminal(
     Ok(Done)
 }
 
+/// Shows the CPU time, memory and disk space that a sandbox uses.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/usage", tag = "sandboxes",
+    responses((status = 200, body = SandboxUsage)),
+)]
 async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
     let sandbox = host.sandboxes.find(&name)?;
     let mut state = sandbox.lock_turn_state().await;
@@ -188,6 +277,11 @@ async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<J
     }))
 }
 
+/// Ends a sandbox after a checkpoint.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes",
+    responses((status = 200, body = EmptyResult)),
+)]
 async fn stop_sandbox(State(host): WithHost, Path(name): Path<String>) -> Result<Done> {
     tokio::spawn(async move { lifecycle::stop_sandbox(&host, &name).await }).await??;
     Ok(Done)

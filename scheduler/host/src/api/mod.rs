@@ -1,51 +1,123 @@
 //! The HTTP API. `main.rs` serves it on a unix socket, and in a cluster also over TLS.
-//! [`tidepool_proto::api`] describes its types.
+//! [`tidepool_proto::api`] has its types. A handler's attribute gives both its route and its part
+//! of the OpenAPI document, and its comment is read by users.
 //!
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
 
+mod authority;
+mod document;
 mod hosts;
 mod inside;
 pub mod model;
 mod responses;
 mod sandboxes;
+mod store;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
+use axum::middleware::{from_extractor, from_fn_with_state, map_response};
+use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
+use tidepool_proto::api::ApiError;
+use tidepool_proto::api::files::FileError;
 use tokio::net::{TcpListener, UnixListener};
+use utoipa::OpenApi;
 
+use self::authority::{Authority, Operator};
+use crate::cluster::forwarding::{forward, forward_to_running};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
+use crate::membership::tls::TlsListener;
 use crate::metrics::METRICS;
 
 /// The most bytes of a JSON request.
 const MAX_REQUEST: usize = 4 << 20;
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The routes that are in no list of routes, and the errors of all.
+#[derive(OpenApi)]
+#[openapi(
+    paths(read_openapi, read_metrics, model::ask_model),
+    components(schemas(ApiError, FileError))
+)]
+struct OtherRoutes;
+
+/// The OpenAPI document of all routes of [`router`], as JSON.
+pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
+    let all = OtherRoutes::openapi()
+        .merge_from(hosts::list_routes().into_openapi())
+        .merge_from(store::list_routes().into_openapi())
+        .merge_from(sandboxes::list_own_routes().into_openapi())
+        .merge_from(sandboxes::list_forwarded_routes().into_openapi())
+        .merge_from(inside::list_routes().into_openapi());
+    format!("{:#}\n", document::complete_document(&all))
+});
 
 /// Builds the API's routes.
-pub fn router(daemon: Arc<Daemon>) -> Router {
+fn router(daemon: Arc<Daemon>) -> Router {
     let host = daemon.host.clone();
-    hosts::router(daemon)
-        .merge(sandboxes::router(host.clone()))
-        .merge(inside::router(host.clone()))
-        .layer(DefaultBodyLimit::max(MAX_REQUEST))
-        .fallback(|| async { HostError::not_found("no such request; see the API's description") })
-        .merge(model::router(host))
+    let of_daemon = store::list_routes()
+        .route_layer(from_extractor::<Operator>())
+        .merge(hosts::list_routes());
+    let to_holder = from_fn_with_state(host.clone(), forward);
+    let to_running = from_fn_with_state(host.clone(), forward_to_running);
+    let of_host = sandboxes::list_own_routes()
+        .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
+        .merge(inside::list_routes().route_layer(to_running));
+    Router::from(of_daemon.with_state::<()>(daemon))
+        .merge(of_host.with_state::<()>(host.clone()))
+        .route("/v1/openapi.json", get(read_openapi))
         .merge(metrics_router())
+        .layer(DefaultBodyLimit::max(MAX_REQUEST))
+        .layer(map_response(responses::describe_rejection))
+        .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })
+        .merge(model::router(host))
+}
+
+/// Serves the API to root on this host. It never ends.
+pub async fn serve_socket(listener: UnixListener, daemon: Arc<Daemon>) -> std::io::Result<()> {
+    let routes = router(daemon).into_make_service_with_connect_info::<Authority>();
+    axum::serve(listener, routes).await
+}
+
+/// Serves the API to hosts, users and operators in the network. It never ends.
+pub async fn serve_tls(listener: TlsListener, daemon: Arc<Daemon>) -> std::io::Result<()> {
+    let routes = router(daemon).into_make_service_with_connect_info::<Authority>();
+    axum::serve(listener, routes).await
 }
 
 /// Builds the route for Prometheus.
 pub fn metrics_router() -> Router {
-    const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let read = || async { ([(header::CONTENT_TYPE, OPEN_METRICS)], METRICS.encode()) };
-    Router::new().route("/metrics", get(read))
+    Router::new().route("/metrics", get(read_metrics))
+}
+
+/// Returns the metrics of this host, for Prometheus.
+#[utoipa::path(
+    get, path = "/metrics", tag = "hosts",
+    responses((status = 200, body = String, content_type = "application/openmetrics-text")),
+)]
+async fn read_metrics() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, OPEN_METRICS)], METRICS.encode())
+}
+
+/// Returns the OpenAPI document of this daemon.
+#[utoipa::path(
+    get, path = "/v1/openapi.json", tag = "hosts",
+    responses((status = 200, body = Object)),
+)]
+async fn read_openapi() -> impl IntoResponse {
+    (
+        [(header::CONTENT_TYPE, "application/json")],
+        OPENAPI.as_str(),
+    )
 }
 
 /// Serves routes in plain HTTP in the background, if there is an address for them.

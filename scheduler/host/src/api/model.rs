@@ -23,7 +23,14 @@ pub fn router(host: Arc<Host>) -> Router {
         .with_state(host)
 }
 
-async fn ask_model(
+/// Sends a request of an agent outside its sandbox through the model proxy.
+///
+/// Any method works. The request and its response are those of the model's service.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/model/{service}/{path}", tag = "agents",
+    responses((status = "default", description = "The response of the model's service.")),
+)]
+pub(super) async fn ask_model(
     State(host): State<Arc<Host>>,
     Path((name, _)): Path<(String, String)>,
     mut request: Request,

@@ -8,11 +8,17 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::Serialize;
-use tidepool_proto::api::Event;
+use tidepool_proto::api::{EmptyResult, Event};
 use tokio::sync::mpsc;
 
 use crate::error::{HostError, Result};
 use crate::progress::{QUEUED_EVENTS, Reporter};
+
+/// The content type of a response with one JSON document in each line.
+pub(super) const LINES: &str = "application/x-ndjson";
+pub(super) const BYTES: &str = "application/octet-stream";
+/// The most bytes of a rejection that its error quotes.
+const MAX_REJECTION: usize = 1024;
 
 impl IntoResponse for HostError {
     fn into_response(self) -> Response {
@@ -22,12 +28,32 @@ impl IntoResponse for HostError {
     }
 }
 
+/// Gives the router's own rejections, such as that of malformed JSON, the body of every other
+/// error. Their status stays.
+pub(super) async fn describe_rejection(response: Response) -> Response {
+    let kind = response.headers().get(header::CONTENT_TYPE);
+    let is_json = kind.is_some_and(|kind| kind == "application/json");
+    if is_json || !response.status().is_client_error() {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let text = axum::body::to_bytes(body, usize::MAX).await;
+    let text = text.unwrap_or_default();
+    let text = match &text[..text.len().min(MAX_REJECTION)] {
+        [] => head.status.to_string(),
+        start => String::from_utf8_lossy(start).into_owned(),
+    };
+    head.headers.remove(header::CONTENT_TYPE);
+    head.headers.remove(header::CONTENT_LENGTH);
+    (head, Json(HostError::invalid(text).to_api())).into_response()
+}
+
 /// The answer `{}` of a request that has no result.
 pub(super) struct Done;
 
 impl IntoResponse for Done {
     fn into_response(self) -> Response {
-        Json(serde_json::json!({})).into_response()
+        Json(EmptyResult {}).into_response()
     }
 }
 
@@ -37,7 +63,7 @@ pub(super) fn stream_events<T: Serialize + Send + 'static>(events: mpsc::Receive
         let line = encode_line(&events.recv().await?);
         Some((Ok::<_, Infallible>(line), events))
     });
-    let headers = [(header::CONTENT_TYPE, "application/x-ndjson")];
+    let headers = [(header::CONTENT_TYPE, LINES)];
     (headers, Body::from_stream(lines)).into_response()
 }
 

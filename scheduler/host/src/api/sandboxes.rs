@@ -3,22 +3,23 @@
 
 use std::sync::Arc;
 
+use axum::Json;
 use axum::body::Body;
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
-use axum::middleware::from_fn_with_state;
 use axum::response::Response;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use futures::StreamExt;
+use serde::Serialize;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
 
-use super::responses::{Done, stream_events, stream_work};
+use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
 use crate::cluster::exec::ExecRelay;
-use crate::cluster::forwarding::forward;
 use crate::cluster::{forks, prefetch};
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -35,61 +36,87 @@ const MAX_TURNS: u32 = 10_000;
 
 type WithHost = State<Arc<Host>>;
 
-pub(super) fn router(host: Arc<Host>) -> Router {
-    let at = |rest: &str| format!("/v1/sandboxes/{{sandbox}}{rest}");
-    let forwarded_to_holder = Router::new()
-        .route(&at(""), get(show_sandbox).delete(remove_sandbox))
-        .route(&at("/pause"), post(pause_sandbox))
-        .route(&at("/resume"), post(resume_sandbox))
-        .route(&at("/execs"), get(list_execs))
-        .route(
-            &at("/execs/{key}/stdin"),
-            post(stream_stdin).layer(DefaultBodyLimit::disable()),
-        )
-        .route(&at("/execs/{key}/signal"), post(signal_exec))
-        .route(&at("/turns"), get(list_turns))
-        .route(
-            &at("/checkpoints"),
-            get(list_checkpoints).post(checkpoint_now),
-        )
-        .route(&at("/checkpoints/{checkpoint}"), get(show_checkpoint))
-        .route(&at("/diff"), get(compare_checkpoints))
-        .route(&at("/restore"), post(restore_sandbox))
-        .route(&at("/rollback"), post(roll_back))
-        .route(&at("/fork"), post(fork_sandbox))
-        .route(&at("/forks"), post(fork_many))
-        .route(&at("/merge"), post(merge_sandbox))
-        .route_layer(from_fn_with_state(host.clone(), forward));
-    Router::new()
-        .route("/v1/images", get(list_images).post(import_image))
-        .route("/v1/sandboxes", get(list_sandboxes).post(create_sandbox))
-        .route(&at("/exec"), post(run_exec))
-        .route(&at("/prefetch"), post(prefetch_sandbox))
-        .route("/v1/annotations", get(list_annotations))
-        .route(
-            &at("/annotation"),
-            get(read_annotation).post(replace_annotation),
-        )
-        .merge(forwarded_to_holder)
-        .with_state(host)
+/// The routes that the asked host answers itself.
+pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(list_images))
+        .routes(routes!(import_image))
+        .routes(routes!(list_sandboxes))
+        .routes(routes!(create_sandbox))
+        .routes(routes!(run_exec))
+        .routes(routes!(prefetch_sandbox))
+        .routes(routes!(list_annotations))
+        .routes(routes!(read_annotation))
+        .routes(routes!(replace_annotation))
 }
 
+/// The routes that the sandbox's host answers.
+pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(show_sandbox))
+        .routes(routes!(remove_sandbox))
+        .routes(routes!(pause_sandbox))
+        .routes(routes!(resume_sandbox))
+        .routes(routes!(list_execs))
+        .routes(routes!(stream_stdin))
+        .routes(routes!(signal_exec))
+        .routes(routes!(list_turns))
+        .routes(routes!(list_checkpoints))
+        .routes(routes!(take_checkpoint))
+        .routes(routes!(show_checkpoint))
+        .routes(routes!(compare_checkpoints))
+        .routes(routes!(restore_sandbox))
+        .routes(routes!(roll_back))
+        .routes(routes!(fork_sandbox))
+        .routes(routes!(fork_many))
+        .routes(routes!(merge_sandbox))
+}
+
+/// The result of a prefetch, which is `null`.
+#[derive(Serialize, ToSchema)]
+struct Prefetched;
+
+/// Fetches the newest checkpoint of a sandbox that is about to move here.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/prefetch", tag = "between hosts",
+    request_body = Prefetch,
+    responses((status = 200, body = Event<Prefetched>, content_type = LINES)),
+)]
 async fn prefetch_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
     Json(request): Json<Prefetch>,
 ) -> Response {
-    stream_work(|_| async move { prefetch::prefetch_sandbox(&host, &name, &request).await })
+    stream_work(|_| async move {
+        prefetch::prefetch_sandbox(&host, &name, &request).await?;
+        Ok(Prefetched)
+    })
 }
 
+/// Lists the images.
+#[utoipa::path(
+    get, path = "/v1/images", tag = "images",
+    responses((status = 200, body = Vec<ImageInfo>)),
+)]
 async fn list_images(State(host): WithHost) -> Result<Json<Vec<ImageInfo>>> {
     host.images.list_images().await.map(Json)
 }
 
+/// Imports an image from a path on this host.
+#[utoipa::path(
+    post, path = "/v1/images", tag = "images",
+    request_body = ImportImage,
+    responses((status = 200, body = Event<ImageInfo>, content_type = LINES)),
+)]
 async fn import_image(State(host): WithHost, Json(request): Json<ImportImage>) -> Response {
     stream_work(|report| async move { host.images.import_image(request, report).await })
 }
 
+/// Lists the sandboxes of all hosts.
+#[utoipa::path(
+    get, path = "/v1/sandboxes", tag = "sandboxes",
+    responses((status = 200, body = Vec<SandboxInfo>)),
+)]
 async fn list_sandboxes(
     State(host): WithHost,
     headers: HeaderMap,
@@ -100,10 +127,21 @@ async fn list_sandboxes(
     host.locator().list_everywhere().await.map(Json)
 }
 
+/// Creates and starts a sandbox.
+#[utoipa::path(
+    post, path = "/v1/sandboxes", tag = "sandboxes",
+    request_body = CreateSandbox,
+    responses((status = 200, body = Event<SandboxInfo>, content_type = LINES)),
+)]
 async fn create_sandbox(State(host): WithHost, Json(request): Json<CreateSandbox>) -> Response {
     stream_work(|report| async move { create::create_sandbox(&host, request, report).await })
 }
 
+/// Shows a sandbox.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
+    responses((status = 200, body = SandboxInfo)),
+)]
 async fn show_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -111,10 +149,20 @@ async fn show_sandbox(
     host.locator().show_sandbox(&name).await.map(Json)
 }
 
+/// Lists the annotations of all sandboxes that have one.
+#[utoipa::path(
+    get, path = "/v1/annotations", tag = "sandboxes",
+    responses((status = 200, body = Vec<Annotation>)),
+)]
 async fn list_annotations(State(host): WithHost) -> Result<Json<Vec<Annotation>>> {
     annotations::list_annotations(&host).await.map(Json)
 }
 
+/// Reads the annotation of a sandbox.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/annotation", tag = "sandboxes",
+    responses((status = 200, body = Annotation)),
+)]
 async fn read_annotation(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -122,6 +170,11 @@ async fn read_annotation(
     annotations::read_annotation(&host, &name).await.map(Json)
 }
 
+/// Replaces the annotation of a sandbox.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/annotation", tag = "sandboxes",
+    request_body = Annotation, responses((status = 200, body = EmptyResult)),
+)]
 async fn replace_annotation(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -131,6 +184,11 @@ async fn replace_annotation(
     Ok(Done)
 }
 
+/// Ends a sandbox. Without `forget`, it can be restored.
+#[utoipa::path(
+    delete, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
+    params(RemoveQuery), responses((status = 200, body = EmptyResult)),
+)]
 async fn remove_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -141,6 +199,11 @@ async fn remove_sandbox(
     Ok(Done)
 }
 
+/// Freezes the processes of a sandbox.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/pause", tag = "sandboxes",
+    responses((status = 200, body = SandboxInfo)),
+)]
 async fn pause_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -150,6 +213,11 @@ async fn pause_sandbox(
         .map(Json)
 }
 
+/// Lets a paused sandbox run again.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/resume", tag = "sandboxes",
+    responses((status = 200, body = SandboxInfo)),
+)]
 async fn resume_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -159,6 +227,13 @@ async fn resume_sandbox(
         .map(Json)
 }
 
+/// Runs a command as one turn.
+///
+/// The last line is `exit` or `error`.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/exec", tag = "commands",
+    request_body = ExecRequest, responses((status = 200, body = ExecEvent, content_type = LINES)),
+)]
 async fn run_exec(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -176,6 +251,11 @@ async fn run_exec(
     Ok(stream_events(rx))
 }
 
+/// Lists the commands under way.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/execs", tag = "commands",
+    responses((status = 200, body = Vec<ExecInfo>)),
+)]
 async fn list_execs(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -183,6 +263,14 @@ async fn list_execs(
     commands::list_execs(&host, &name).await.map(Json)
 }
 
+/// Streams input to a command.
+///
+/// The end of the body closes the command's stdin. If the body is cut off, the command gets SIGHUP.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/execs/{key}/stdin", tag = "commands",
+    request_body(content = String, content_type = BYTES),
+    responses((status = 200, body = EmptyResult)),
+)]
 async fn stream_stdin(
     State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
@@ -209,6 +297,11 @@ async fn stream_stdin(
     Ok(Done)
 }
 
+/// Sends a signal to a command.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/execs/{key}/signal", tag = "commands",
+    request_body = SendSignal, responses((status = 200, body = EmptyResult)),
+)]
 async fn signal_exec(
     State(host): WithHost,
     Path((name, key)): Path<(String, String)>,
@@ -218,6 +311,11 @@ async fn signal_exec(
     Ok(Done)
 }
 
+/// Lists committed turns, oldest first.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/turns", tag = "checkpoints",
+    params(TurnRange), responses((status = 200, body = Vec<TurnInfo>)),
+)]
 async fn list_turns(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -229,6 +327,11 @@ async fn list_turns(
         .map(Json)
 }
 
+/// Lists the checkpoints of a sandbox.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/checkpoints", tag = "checkpoints",
+    responses((status = 200, body = Vec<CheckpointInfo>)),
+)]
 async fn list_checkpoints(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -236,13 +339,23 @@ async fn list_checkpoints(
     history::list_checkpoints(&host, &name).await.map(Json)
 }
 
-async fn checkpoint_now(State(host): WithHost, Path(name): Path<String>) -> Response {
+/// Takes a checkpoint now, as a turn without a command.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/checkpoints", tag = "checkpoints",
+    responses((status = 200, body = Event<TurnInfo>, content_type = LINES)),
+)]
+async fn take_checkpoint(State(host): WithHost, Path(name): Path<String>) -> Response {
     stream_work(|_| async move {
         let sandbox = host.sandboxes.find(&name)?;
         checkpoint::checkpoint_now(&host, &sandbox).await
     })
 }
 
+/// Shows a checkpoint.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", tag = "checkpoints",
+    responses((status = 200, body = CheckpointInfo)),
+)]
 async fn show_checkpoint(
     State(host): WithHost,
     Path((name, which)): Path<(String, String)>,
@@ -252,6 +365,11 @@ async fn show_checkpoint(
         .map(Json)
 }
 
+/// Lists the paths that differ between two checkpoints.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/diff", tag = "checkpoints",
+    params(DiffQuery), responses((status = 200, body = CheckpointDiff)),
+)]
 async fn compare_checkpoints(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -262,6 +380,12 @@ async fn compare_checkpoints(
         .map(Json)
 }
 
+/// Restores a sandbox from a checkpoint.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/restore", tag = "checkpoints",
+    request_body = RestoreRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
 async fn restore_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -273,6 +397,12 @@ async fn restore_sandbox(
     })
 }
 
+/// Returns a sandbox to an earlier checkpoint.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/rollback", tag = "checkpoints",
+    request_body = RestoreRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
 async fn roll_back(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -286,6 +416,12 @@ async fn roll_back(
     })
 }
 
+/// Creates a sandbox from a checkpoint of this one.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/fork", tag = "checkpoints",
+    request_body = ForkRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
 async fn fork_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -294,6 +430,11 @@ async fn fork_sandbox(
     stream_work(|report| async move { fork::fork_sandbox(&host, &name, request, report).await })
 }
 
+/// Creates up to 1,000 sandboxes from one checkpoint, on all hosts.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/forks", tag = "checkpoints",
+    request_body = ForkMany, responses((status = 200, body = Event<Forks>, content_type = LINES)),
+)]
 async fn fork_many(
     State(host): WithHost,
     Path(name): Path<String>,
@@ -302,6 +443,12 @@ async fn fork_many(
     stream_work(|report| async move { forks::fork_many(host, &name, request, report).await })
 }
 
+/// Merges the file changes of another sandbox into this one.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/merge", tag = "checkpoints",
+    request_body = MergeRequest,
+    responses((status = 200, body = Event<MergeInfo>, content_type = LINES)),
+)]
 async fn merge_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,

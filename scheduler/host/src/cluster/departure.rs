@@ -8,7 +8,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tidepool_proto::api::{Prefetch, SandboxInfo};
+use tidepool_host_client::calls;
+use tidepool_proto::api::Prefetch;
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -196,8 +197,8 @@ impl Departure<'_> {
         let Some(addr) = self.find_new_holder().await? else {
             return Ok(());
         };
-        let path = format!("/v1/sandboxes/{}/prefetch", self.id);
-        let fetched = self.membership.peers.post::<()>(addr, &path, &request);
+        let call = calls::prefetch_sandbox(&self.id.to_string(), &request);
+        let fetched = self.membership.peers.ask(addr, call);
         tokio::select! {
             fetched = tokio::time::timeout(FETCH_TIME, fetched) => fetched.unwrap_or_else(|_| {
                 let text = "the new host did not fetch the files in time";
@@ -212,8 +213,8 @@ impl Departure<'_> {
     async fn wake_new_holder(&self) {
         if let Ok(Some(addr)) = self.find_new_holder().await {
             // A host that is asked for its sandbox looks for new assignments.
-            let path = format!("/v1/sandboxes/{}", self.id);
-            let asked = self.membership.peers.get::<SandboxInfo>(addr, &path);
+            let call = calls::show_sandbox(&self.id.to_string());
+            let asked = self.membership.peers.ask(addr, call);
             let _ = tokio::time::timeout(WAKE_TIME, asked).await;
         }
     }

@@ -8,20 +8,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::extract::Request;
-use axum::http::header::CONTENT_TYPE;
-use futures::{Stream, StreamExt};
+use tidepool_host_client::calls;
 use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest};
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tokio::sync::mpsc;
-use tokio_util::codec::LinesCodecError;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::{Location, RemoteSandbox, blames_request};
 use crate::membership::Membership;
-use crate::membership::peers::read_lines;
 use crate::operations::exec::run_exec;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::Sandbox;
@@ -137,15 +132,16 @@ impl ExecRelay {
         membership: &Membership,
         remote: &RemoteSandbox,
     ) -> Result<Attempt> {
-        let mut lines = match self.send_to(membership, remote).await {
+        let call = calls::run_exec(&remote.id.to_string(), &self.request);
+        let mut events = match membership.peers.ask(remote.addr, call).await {
             // The host does not answer, or has not started the sandbox yet.
             Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
-            lines => lines?,
+            events => events?,
         };
         let mut started = false;
         loop {
-            let line = tokio::select! {
-                line = lines.next() => line,
+            let event = tokio::select! {
+                event = events.next_event() => Some(event),
                 () = self.tx.closed() => return Ok(Attempt::Done),
                 () = tokio::time::sleep(SILENCE) => {
                     match self.host.locator().is_still_there(remote).await {
@@ -155,7 +151,6 @@ impl ExecRelay {
                     }
                 }
             };
-            let event = line.and_then(Result::ok).map(|l| serde_json::from_str(&l));
             let error = match event {
                 Some(Ok(ExecEvent::Error { error })) => {
                     self.complete_reason(error.into(), remote).await
@@ -175,21 +170,6 @@ impl ExecRelay {
             };
             return self.judge_error(error, started);
         }
-    }
-
-    /// Sends the command to another host. Returns the lines of its answer.
-    async fn send_to(
-        &self,
-        membership: &Membership,
-        remote: &RemoteSandbox,
-    ) -> Result<impl Stream<Item = Result<String, LinesCodecError>> + use<>> {
-        let body = serde_json::to_vec(&self.request).expect("a request has only text keys");
-        let request = Request::post(format!("/v1/sandboxes/{}/exec", remote.id))
-            .header(CONTENT_TYPE, "application/json")
-            .body(Body::from(body))
-            .expect("a valid request");
-        let response = membership.peers.connect(remote.addr).await?.send(request);
-        read_lines(response.await?).await
     }
 
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tidepool_host_client::calls;
 use tidepool_proto::api::{
     ChangeHost, EvacuateHost, Evacuation, HostInfo, HostInvitation, InviteHosts, SandboxInfo,
     SandboxState,
@@ -110,8 +111,8 @@ impl Fleet<'_> {
         let leaving = hosts.iter().find(|host| host.id == id.0[..]);
         let addr = leaving.and_then(|host| host.addr.parse().ok());
         let addr = addr.ok_or_else(|| HostError::failed(format!("{which} has no address")))?;
-        let path = format!("/v1/hosts/{id}/evacuate");
-        self.membership.peers.post(addr, &path, request).await
+        let call = calls::evacuate_host(&id.to_string(), request);
+        self.membership.peers.ask(addr, call).await
     }
 
     /// Finds a host by its name, or by at least 4 leading digits of its id.
@@ -148,10 +149,10 @@ impl Fleet<'_> {
         let version = |info: &AssignmentInfo| info.assignment.as_ref().map(|a| a.version);
         let addr = assigned.holder.as_ref().and_then(|h| h.addr.parse().ok());
         let addr = addr.ok_or_else(|| HostError::failed(format!("{to} has no address")))?;
-        let path = format!("/v1/sandboxes/{}", sandbox.id);
         loop {
+            let call = calls::show_sandbox(&sandbox.id.to_string());
             // The new host may not know the sandbox yet.
-            if let Ok(info) = self.membership.peers.get::<SandboxInfo>(addr, &path).await
+            if let Ok(info) = self.membership.peers.ask(addr, call).await
                 && matches!(info.state, SandboxState::Running | SandboxState::Paused)
             {
                 return Ok(info);

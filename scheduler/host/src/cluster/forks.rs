@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
 use tidepool_proto::hosts::HostState;
 use tidepool_proto::{CheckpointId, ErrorKind};
@@ -140,9 +141,10 @@ impl ForkBatch {
         let Some(addr) = addr else {
             return fork_sandbox(&self.host, &self.parent, fork.clone(), self.report.clone()).await;
         };
-        let path = format!("/v1/sandboxes/{}/fork", self.parent);
         let peers = &self.host.require_membership()?.peers;
-        peers.post(addr, &path, fork).await
+        peers
+            .ask(addr, calls::fork_sandbox(&self.parent, fork))
+            .await
     }
 
     /// Takes the results. Forks that no host made count as failed.

@@ -77,6 +77,15 @@ impl Daemon {
         })
     }
 
+    /// Returns the client with an operator's rights. Fails if no store node runs here.
+    pub(crate) fn require_operator(&self) -> Result<&Client> {
+        self.operator.as_ref().ok_or_else(|| {
+            let text = "this host has no store node, and so no operator's rights; ask a host that \
+                        has one, or give `tidepool` an operator's certificate with --identity DIR";
+            HostError::new(ErrorKind::Denied, text)
+        })
+    }
+
     /// Describes the daemon, its store and the programs it uses.
     pub(crate) async fn read_status(&self) -> Result<HostStatus> {
         let host = &self.host;

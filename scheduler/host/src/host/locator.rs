@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_host_client::calls;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, HostState};
 use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
@@ -275,9 +276,7 @@ impl Locator<'_> {
         let lists = others
             .filter_map(|host| host.addr.parse().ok())
             .map(|addr| {
-                let list = membership
-                    .peers
-                    .get::<Vec<SandboxInfo>>(addr, "/v1/sandboxes");
+                let list = membership.peers.ask(addr, calls::list_sandboxes());
                 tokio::time::timeout(LIST_TIME, list)
             });
         let lists = futures::future::join_all(lists).await;

@@ -7,11 +7,10 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use axum::body::Body;
-use axum::extract::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
+use tidepool_host_client::calls;
 use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::{DomainId, ErrorKind, FormatError};
 use tidepool_store_client::ClientIdentity;
@@ -90,24 +89,12 @@ impl Invitation {
 
     /// Fetches the domain key from the host that invited this one.
     pub(crate) async fn fetch_key(&self, identity: &ClientIdentity) -> Result<[u8; 32]> {
-        let request = Request::post("/v1/hosts/key").body(Body::from(hex::encode(self.secret)));
-        let request = request.expect("a valid request");
-        let peer = Peers::new(identity)?.connect(self.addr).await?;
-        let response = peer.send(request).await?;
-        let status = response.status();
-        let body = axum::body::to_bytes(response.into_body(), 4096).await;
-        let body = body.map_err(|e| HostError::failed(e.to_string()))?;
-        let key = hex::decode(&body).ok().and_then(|key| key.try_into().ok());
-        key.filter(|_| status.is_success()).ok_or_else(|| {
-            let text = String::from_utf8_lossy(&body);
-            HostError::new(
-                ErrorKind::Denied,
-                format!(
-                    "the host at {} did not give the domain key: {text}",
-                    self.addr
-                ),
-            )
-        })
+        let call = calls::give_key(hex::encode(self.secret));
+        let failure = format!("the host at {} did not give the domain key", self.addr);
+        let key = Peers::new(identity)?.ask(self.addr, call).await;
+        let key = hex::decode(key.map_err(|e| e.context(&failure))?).ok();
+        key.and_then(|key| key.try_into().ok())
+            .ok_or_else(|| HostError::failed(format!("{failure}: its answer is no key")))
     }
 }
 

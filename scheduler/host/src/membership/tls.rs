@@ -1,15 +1,22 @@
 //! The API for other hosts and for users: TCP with TLS, certificates on both sides.
 //! `daemon/startup.rs` starts the listener, and `main.rs` serves it.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::DomainId;
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tidepool_proto::{DomainId, ErrorKind};
 use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::host_tls::server_config;
 use tidepool_store_node::Role;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
@@ -32,7 +39,7 @@ pub struct TlsListener {
 }
 
 impl TlsListener {
-    /// Starts to accept connections of hosts and users of a domain.
+    /// Starts to accept connections of operators, and of a domain's hosts and users.
     pub fn start(
         listener: std::net::TcpListener,
         identity: &ClientIdentity,
@@ -89,24 +96,86 @@ async fn accept_all(
         tokio::spawn(async move {
             // Lines of output are small and wanted at once.
             let _ = stream.set_nodelay(true);
-            let handshake = tokio::time::timeout(HANDSHAKE_TIME, tls.accept(stream));
-            match handshake.await {
-                Ok(Ok(stream)) if may_use_api(&stream, &domain) => {
+            let admitted = tokio::time::timeout(HANDSHAKE_TIME, admit(&tls, stream, &domain, addr));
+            match admitted.await {
+                Ok(Some(stream)) => {
                     drop(permit);
                     let _ = accepted.send((stream, addr)).await;
                 }
-                Ok(Ok(_)) => tracing::warn!(%addr, "refused a certificate that is not for the API"),
-                Ok(Err(e)) => tracing::debug!(%addr, error = %e, "a TLS handshake failed"),
+                Ok(None) => {}
                 Err(_) => tracing::debug!(%addr, "a TLS handshake took too long"),
             }
         });
     }
 }
 
-/// Returns whether a certificate is that of a host or a user of the domain. TLS has verified it.
-fn may_use_api(stream: &TlsStream<TcpStream>, domain: &DomainId) -> bool {
+/// Returns the connection if its certificate allows to use the API. Otherwise tells the caller why
+/// not: a connection that only closes looks like a lost host, and would be tried again.
+async fn admit(
+    tls: &TlsAcceptor,
+    stream: TcpStream,
+    domain: &DomainId,
+    addr: SocketAddr,
+) -> Option<TlsStream<TcpStream>> {
+    let stream = match tls.accept(stream).into_fallible().await {
+        Ok(stream) => stream,
+        Err((e, stream)) => {
+            tracing::debug!(%addr, error = %e, "a TLS handshake failed");
+            close_gently(stream).await;
+            return None;
+        }
+    };
+    let Some(reason) = judge_role(read_role(&stream), domain) else {
+        return Some(stream);
+    };
+    tracing::warn!(%addr, reason, "refused a certificate that is not for the API");
+    refuse_request(stream, &reason).await;
+    None
+}
+
+/// Reads the role in the certificate of a connection. TLS has verified it.
+pub(crate) fn read_role(stream: &TlsStream<TcpStream>) -> Option<Role> {
     let (_, connection) = stream.get_ref();
-    let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let role = certificate.and_then(|der| tidepool_store_node::role_of(der).ok());
-    matches!(role, Some(Role::Host(of) | Role::User(of)) if of == *domain)
+    let certificate = connection.peer_certificates()?.first()?;
+    tidepool_store_node::role_of(certificate).ok()
+}
+
+/// Returns why a role may not use the API of a domain's host, or `None` if it may.
+fn judge_role(role: Option<Role>, domain: &DomainId) -> Option<String> {
+    Some(match role {
+        Some(Role::Operator) => return None,
+        Some(Role::Host(of) | Role::User(of)) if of == *domain => return None,
+        Some(Role::Host(of) | Role::User(of)) => {
+            format!("it is for the domain {of}, and this host serves another")
+        }
+        Some(role) => format!("it has the role {}", role.name()),
+        None => "it names no role".to_owned(),
+    })
+}
+
+/// Answers one request with status 403. A stranger never reaches the API's routes.
+async fn refuse_request(stream: TlsStream<TcpStream>, reason: &str) {
+    let text = format!(
+        "the host refused the certificate: {reason}; use one of an operator, or of a user of the \
+         host's domain"
+    );
+    let error = HostError::new(ErrorKind::Denied, text).to_api();
+    let refuse = service_fn(|_| {
+        let response = (StatusCode::FORBIDDEN, Json(&error)).into_response();
+        std::future::ready(Ok::<_, Infallible>(response))
+    });
+    let mut http = hyper::server::conn::http1::Builder::new();
+    let connection = http
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), refuse);
+    if let Ok(parts) = connection.without_shutdown().await {
+        close_gently(parts.io.into_inner()).await;
+    }
+}
+
+/// Reads until the caller closes. Closing on unread bytes would reset the connection, and the
+/// caller could miss the refusal.
+async fn close_gently(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let _ = stream.shutdown().await;
+    let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tidepool_host_client::calls;
 use tidepool_proto::api::{RestoreInfo, SandboxInfo};
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
@@ -52,8 +53,8 @@ pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<
     let location = host.locator().locate_sandbox(&id).await?;
     let info = match (&host.membership, location) {
         (Some(membership), Location::At(remote)) => {
-            let path = format!("/v1/sandboxes/{id}");
-            membership.peers.get(remote.addr, &path).await?
+            let call = calls::show_sandbox(&id);
+            membership.peers.ask(remote.addr, call).await?
         }
         _ => host.sandboxes.describe(sandbox),
     };

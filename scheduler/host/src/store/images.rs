@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use tidepool_fs::TreeKind;
 use tidepool_fs::images::{self as import, ImageError, ImportLimits, Imported};
-use tidepool_proto::api::{ImageInfo, ImportImage};
+use tidepool_proto::api::{ImageInfo, ImageKind, ImportImage};
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
 use tidepool_scheduler_core::engine::Urgency;
@@ -54,7 +54,15 @@ fn check_import_request(request: &ImportImage) -> Result<()> {
             "{source} does not exist on this host"
         )));
     }
-    Ok(())
+    let needed = match (request.kind, source.is_dir()) {
+        (Some(ImageKind::Tar), true) => "a tar",
+        (Some(ImageKind::Directory), false) => "a directory",
+        _ => return Ok(()),
+    };
+    let source = source.display();
+    Err(HostError::invalid(format!(
+        "{source} is not {needed}; name another kind, or none"
+    )))
 }
 
 /// The images of the store, and their copies on this host.

@@ -6,17 +6,17 @@
 
 mod plan;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use tidepool_proto::{CheckpointId, DomainId, ErrorKind, SandboxId};
-use tidepool_store_client::{Client, SandboxRecord};
-use tidepool_store_state_machine::retention::{
-    Keep, RetentionRules, Rule, Scope, decode_labels, encode_labels,
+use tidepool_proto::DomainId;
+use tidepool_proto::api::retention::{
+    Keep, KeepCheckpoint, Label, Rule, RuleList, SetLabels, SetRule,
 };
 
+use self::plan::format_scope;
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::store::StoreArgs;
@@ -110,28 +110,22 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-pub(crate) async fn run(command: RetentionCommand, ui: Ui) -> Result<(), Failure> {
+pub(crate) async fn run(command: RetentionCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
     match command {
-        RetentionCommand::Set(args) => set_rule(args, ui).await,
-        RetentionCommand::Show { store } => show_rules(&store.connect().await?, ui).await,
+        RetentionCommand::Set(args) => set_rule(args, client, ui).await,
+        RetentionCommand::Show { store } => {
+            print_rules(&store.open(client).await?.list_rules().await?, ui)
+        }
         RetentionCommand::Label {
             store,
             sandbox,
             labels,
         } => {
-            let client = store.connect().await?;
-            let record = find_sandbox(&client, &sandbox).await?;
-            let mut all = read_labels(&record)?;
-            for (key, value) in labels {
-                match value.is_empty() {
-                    true => drop(all.remove(&key)),
-                    false => drop(all.insert(key, value)),
-                }
-            }
-            let encoded = encode_labels(&all);
-            client.label_sandbox(record.id, encoded).await?;
-            ui.print_result(&all, || {
-                format!("{} is labelled", human::escape(&record.name))
+            let labels = labels.into_iter().collect();
+            let request = SetLabels { sandbox, labels };
+            let all = store.open(client).await?.set_labels(&request).await?;
+            ui.print_result(&all.labels, || {
+                format!("{} is labelled", human::escape(&all.sandbox))
             })
         }
         RetentionCommand::Keep {
@@ -140,48 +134,32 @@ pub(crate) async fn run(command: RetentionCommand, ui: Ui) -> Result<(), Failure
             checkpoint,
             release,
         } => {
-            let client = store.connect().await?;
-            let record = find_sandbox(&client, &sandbox).await?;
-            let id = find_checkpoint(&client, record.id, &checkpoint).await?;
-            client.keep_checkpoint(record.id, id, !release).await?;
+            let request = KeepCheckpoint {
+                sandbox,
+                checkpoint,
+                kept: !release,
+            };
+            let done = store.open(client).await?.keep_checkpoint(&request).await?;
             let what = if release { "released" } else { "kept" };
-            ui.print_result(
-                &serde_json::json!({"checkpoint": id, "kept": !release}),
-                || format!("checkpoint {} is {what}", id.short()),
-            )
+            ui.print_result(&done, || {
+                format!("checkpoint {} is {what}", done.checkpoint.short())
+            })
         }
         RetentionCommand::Plan { store, out } => {
-            let made = plan::make_plan(&store.connect().await?).await?;
+            let made = store.open(client).await?.plan_retention().await?;
             if let Some(path) = &out {
                 plan::write_plan(path, &made)?;
             }
             ui.print_result(&made, || plan::describe_plan(&made))
         }
-        RetentionCommand::Apply { store, plan: file } => plan::apply_plan(&store, &file, ui).await,
-    }
-}
-
-async fn fetch_rules(client: &Client) -> Result<RetentionRules, Failure> {
-    let bytes = client.retention_rules().await?;
-    match bytes.is_empty() {
-        true => Ok(RetentionRules::default()),
-        false => {
-            RetentionRules::decode(&bytes).map_err(|e| Failure::new(ErrorKind::Corruption, e.0))
+        RetentionCommand::Apply { store, plan: file } => {
+            let made = plan::read_plan(&file)?;
+            plan::apply_plan(&store.open(client).await?, &made, ui).await
         }
     }
 }
 
-async fn set_rule(args: SetArgs, ui: Ui) -> Result<(), Failure> {
-    let client = args.store.connect().await?;
-    let scope = if let Some(which) = &args.sandbox {
-        Scope::Sandbox(find_sandbox(&client, which).await?.id)
-    } else if let Some((key, value)) = args.label {
-        Scope::Label { key, value }
-    } else if let Some(domain) = args.domain {
-        Scope::Domain(domain)
-    } else {
-        Scope::All
-    };
+async fn set_rule(args: SetArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     let keep = Keep {
         last: args.keep_last,
         within_ms: args
@@ -197,16 +175,19 @@ async fn set_rule(args: SetArgs, ui: Ui) -> Result<(), Failure> {
              --daily or --weekly",
         ));
     }
-    let mut all = fetch_rules(&client).await?;
-    // `None` removes the rule of this scope.
-    all.set_rule(scope, (!args.clear).then_some(keep));
-    client.set_retention_rules(all.encode()).await?;
-    show_rules(&client, ui).await
+    let request = SetRule {
+        sandbox: args.sandbox,
+        label: args.label.map(|(key, value)| Label { key, value }),
+        domain: args.domain,
+        keep: (!args.clear).then_some(keep),
+        clear: args.clear,
+    };
+    let store = args.store.open(client).await?;
+    print_rules(&store.set_rule(&request).await?, ui)
 }
 
-async fn show_rules(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let all = fetch_rules(client).await?;
-    ui.print_result(&all, || {
+fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
+    ui.print_result(all, || {
         if all.rules.is_empty() {
             return "no rules: every checkpoint stays".to_owned();
         }
@@ -231,49 +212,4 @@ async fn show_rules(client: &Client, ui: Ui) -> Result<(), Failure> {
         ];
         table(&columns, all.rules.iter().map(row).collect())
     })
-}
-
-fn format_scope(scope: &Scope) -> String {
-    match scope {
-        Scope::All => "all".to_owned(),
-        Scope::Domain(domain) => format!("domain {domain}"),
-        Scope::Label { key, value } => {
-            format!("label {}={}", human::escape(key), human::escape(value))
-        }
-        Scope::Sandbox(id) => format!("sandbox {}", id.short()),
-    }
-}
-
-fn read_labels(record: &SandboxRecord) -> Result<BTreeMap<String, String>, Failure> {
-    decode_labels(&record.labels).map_err(|e| Failure::new(ErrorKind::Corruption, e.0))
-}
-
-async fn find_sandbox(client: &Client, which: &str) -> Result<SandboxRecord, Failure> {
-    let all = client.sandboxes().await?;
-    let id: Option<SandboxId> = which.parse().ok();
-    all.into_iter()
-        .find(|s| s.name == which || Some(s.id) == id)
-        .ok_or_else(|| Failure::new(ErrorKind::NotFound, format!("there is no sandbox {which}")))
-}
-
-async fn find_checkpoint(
-    client: &Client,
-    sandbox: SandboxId,
-    which: &str,
-) -> Result<CheckpointId, Failure> {
-    let all = client.manifests(sandbox).await?;
-    let mut fitting = all
-        .into_iter()
-        .map(|(_, id, _)| id)
-        .filter(|id| id.to_string().starts_with(which));
-    match (fitting.next(), fitting.next()) {
-        (Some(id), None) => Ok(id),
-        (None, _) => Err(Failure::new(
-            ErrorKind::NotFound,
-            format!("there is no checkpoint {which}"),
-        )),
-        (Some(_), Some(_)) => Err(Failure::usage(format!(
-            "{which} matches more than one checkpoint; give more digits"
-        ))),
-    }
 }

@@ -1,115 +1,23 @@
-//! `tidepool retention plan` and `apply`: lists the checkpoints that the rules remove, writes that
-//! plan to a file, and later removes exactly those.
+//! `tidepool retention plan` and `apply`: shows a plan, writes it to a file, and applies that file.
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use serde::{Deserialize, Serialize};
-use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{CheckpointId, ErrorKind, SandboxId};
-use tidepool_store_client::Client;
-use tidepool_store_state_machine::retention::{
-    Checkpoint, Reason, SandboxHistory, SandboxPlan, plan_retention,
-};
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::retention::{Reason, RetentionPlan, Scope};
 
-use super::{fetch_rules, format_scope, read_labels};
-use crate::commands::gc::measure_garbage;
 use crate::failure::Failure;
 use crate::human;
-use crate::store::StoreArgs;
+use crate::store::Store;
 use crate::ui::{Ui, left, table};
 
-/// The maximum number of checkpoints that one request removes.
-const BATCH: usize = 4096;
-
-/// A plan: the output of `retention plan` and the content of its file.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Plan {
-    cluster: String,
-    made_ms: u64,
-    /// The version of the rules that the plan is based on.
-    #[serde(rename = "policies")]
-    rules_version: u64,
-    removes: u64,
-    keeps: u64,
-    /// The approximate space that a collection frees after the plan is applied.
-    bytes_back: u64,
-    sandboxes: Vec<SandboxPlan>,
-}
-
-async fn fetch_histories(client: &Client) -> Result<Vec<SandboxHistory>, Failure> {
-    let mut out = Vec::new();
-    for record in client.sandboxes().await? {
-        let kept = client.kept(record.id).await?;
-        let mut domain = None;
-        let mut checkpoints = Vec::new();
-        for (turn, id, bytes) in client.manifests(record.id).await? {
-            let manifest = Manifest::decode(&bytes).map_err(|e| {
-                Failure::new(ErrorKind::Corruption, format!("checkpoint {id}: {e}"))
-            })?;
-            domain = Some(manifest.domain);
-            checkpoints.push(Checkpoint {
-                id,
-                turn,
-                created_ms: manifest.created_ms,
-                parent: manifest.parent,
-                kept_on_request: kept.contains(&id),
-            });
-        }
-        out.push(SandboxHistory {
-            id: record.id,
-            labels: read_labels(&record)?,
-            name: record.name,
-            domain,
-            // This counter was read before the checkpoints, so a change in between makes `apply`
-            // refuse the plan.
-            changes: record.changes,
-            head: record.head,
-            checkpoints,
-        });
-    }
-    Ok(out)
-}
-
-pub(super) async fn make_plan(client: &Client) -> Result<Plan, Failure> {
-    let rules = fetch_rules(client).await?;
-    let histories = fetch_histories(client).await?;
-    let made_ms = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| d.as_millis() as u64);
-    let sandboxes = plan_retention(&rules, &histories, made_ms);
-    let removed: Vec<CheckpointId> = sandboxes
-        .iter()
-        .flat_map(SandboxPlan::checkpoints_to_remove)
-        .collect();
-    let bytes_back = if removed.is_empty() {
-        0
-    } else {
-        let now = measure_garbage(client, &[]).await?;
-        measure_garbage(client, &removed).await?.saturating_sub(now)
-    };
-    let all: usize = sandboxes.iter().map(|s| s.decisions.len()).sum();
-    Ok(Plan {
-        cluster: client.status().await?.cluster,
-        made_ms,
-        rules_version: rules.version,
-        removes: removed.len() as u64,
-        keeps: (all - removed.len()) as u64,
-        bytes_back,
-        sandboxes,
-    })
-}
-
-pub(super) fn write_plan(path: &Path, plan: &Plan) -> Result<(), Failure> {
+pub(super) fn write_plan(path: &Path, plan: &RetentionPlan) -> Result<(), Failure> {
     let json = serde_json::to_vec_pretty(plan)
         .map_err(|e| Failure::failed(format!("cannot write the plan as JSON: {e}")))?;
     std::fs::write(path, json)
         .map_err(|e| Failure::failed(format!("cannot write {}: {e}", path.display())))
 }
 
-pub(super) fn describe_plan(plan: &Plan) -> String {
+pub(super) fn describe_plan(plan: &RetentionPlan) -> String {
     let columns = [
         left("SANDBOX"),
         left("TURN"),
@@ -139,6 +47,17 @@ pub(super) fn describe_plan(plan: &Plan) -> String {
     )
 }
 
+pub(super) fn format_scope(scope: &Scope) -> String {
+    match scope {
+        Scope::All => "all".to_owned(),
+        Scope::Domain(domain) => format!("domain {domain}"),
+        Scope::Label { key, value } => {
+            format!("label {}={}", human::escape(key), human::escape(value))
+        }
+        Scope::Sandbox(id) => format!("sandbox {}", id.short()),
+    }
+}
+
 fn format_reason(reason: &Reason) -> String {
     match reason {
         Reason::Head => "the sandbox stands on it".to_owned(),
@@ -154,67 +73,18 @@ fn format_reason(reason: &Reason) -> String {
     }
 }
 
-#[derive(Debug, Default, Serialize)]
-struct AppliedPlan {
-    removed: u64,
-    sandboxes: u64,
-    /// Sandboxes that changed meanwhile, so that (further) removals were refused.
-    changed: Vec<String>,
-}
-
-pub(super) async fn apply_plan(store: &StoreArgs, path: &Path, ui: Ui) -> Result<(), Failure> {
+pub(super) fn read_plan(path: &Path) -> Result<RetentionPlan, Failure> {
     let bytes = std::fs::read(path)
         .map_err(|e| Failure::usage(format!("cannot read the plan {}: {e}", path.display())))?;
-    let plan: Plan = serde_json::from_slice(&bytes)
-        .map_err(|e| Failure::usage(format!("{} is not a retention plan: {e}", path.display())))?;
-    let client = store.connect().await?;
-    let conflict = |why: &str| {
-        Failure::new(ErrorKind::Conflict, why)
-            .hint("make a new plan: tidepool retention plan --out FILE")
-    };
-    if client.status().await?.cluster != plan.cluster {
-        return Err(conflict("the plan was made for another cluster"));
-    }
-    if fetch_rules(&client).await?.version != plan.rules_version {
-        return Err(conflict("the rules have changed since the plan was made"));
-    }
-    // A new fork may depend on a checkpoint in the plan, so any change of a sandbox makes it stale.
-    let now: BTreeMap<SandboxId, u64> = client
-        .sandboxes()
-        .await?
-        .into_iter()
-        .map(|s| (s.id, s.changes))
-        .collect();
-    let then: BTreeMap<SandboxId, u64> = plan
-        .sandboxes
-        .iter()
-        .map(|s| (s.sandbox, s.changes))
-        .collect();
-    if now != then {
-        return Err(conflict("sandboxes have changed since the plan was made"));
-    }
-    let mut done = AppliedPlan::default();
-    for sandbox in &plan.sandboxes {
-        let to_remove: Vec<CheckpointId> = sandbox.checkpoints_to_remove().collect();
-        let removed_before = done.removed;
-        // The store refuses a request unless `changes` equals the sandbox's change counter.
-        // Each request raises that counter by one.
-        for (at, part) in to_remove.chunks(BATCH).enumerate() {
-            let changes = sandbox.changes + at as u64;
-            match client
-                .remove_checkpoints(sandbox.sandbox, changes, part)
-                .await
-            {
-                Ok(()) => done.removed += part.len() as u64,
-                Err(e) if e.kind() == ErrorKind::Conflict => {
-                    done.changed.push(sandbox.name.clone());
-                    break;
-                }
-                Err(e) => return Err(e.into()),
-            }
-        }
-        done.sandboxes += u64::from(done.removed > removed_before);
-    }
+    serde_json::from_slice(&bytes)
+        .map_err(|e| Failure::usage(format!("{} is not a retention plan: {e}", path.display())))
+}
+
+pub(super) async fn apply_plan(store: &Store, plan: &RetentionPlan, ui: Ui) -> Result<(), Failure> {
+    let done = store.apply_plan(plan).await.map_err(|e| match e.kind() {
+        Some(ErrorKind::Conflict) => e.hint("make a new plan: tidepool retention plan --out FILE"),
+        _ => e,
+    })?;
     ui.print_result(&done, || {
         format!(
             "removed {} of {}",

@@ -1,0 +1,63 @@
+"""Writes docs/reference/openapi.json and api.md from the built daemon, or checks them."""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from api_compatibility import find_breaks, list_promises
+from api_markdown import render_reference
+
+ROOT = Path(__file__).resolve().parents[2]
+RELEASED = ROOT / "scheduler/host/released-api.txt"
+RELEASED_HEADER = """\
+# The API that releases have promised. `ops/api-reference --check` compares today's with it.
+# At a release, `ops/api-reference --release` writes it anew. Nobody edits it.
+"""
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser("ops/api-reference", description=__doc__)
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument("--daemon", type=Path, help="default: tidepool-host of `cargo build`")
+    source.add_argument("--document", type=Path, help="an OpenAPI document in place of a daemon")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--check", action="store_true", help="write nothing; fail if a file is stale")
+    mode.add_argument("--release", action="store_true", help="also promise today's whole API")
+    return parser.parse_args()
+
+
+def read_document(options: argparse.Namespace) -> str:
+    if options.document:
+        return Path(options.document).read_text()
+    daemon = options.daemon or Path(os.environ["CARGO_TARGET_DIR"], "debug/tidepool-host")
+    if not daemon.exists():
+        sys.exit(f"error: {daemon} does not exist: run `cargo build --workspace` first")
+    return subprocess.check_output([daemon.resolve(), "--print-openapi"], text=True)
+
+
+def main() -> None:
+    options = parse_options()
+    text = read_document(options)
+    document = json.loads(text)
+    released = [line for line in RELEASED.read_text().splitlines() if not line.startswith("#")]
+    faults = [f"breaks the released API: {why}" for why in find_breaks(released, document)]
+    files = {
+        ROOT / "docs/reference/openapi.json": text,
+        ROOT / "docs/reference/api.md": render_reference(document),
+    }
+    if options.release and not faults:
+        files[RELEASED] = RELEASED_HEADER + "\n".join(list_promises(document)) + "\n"
+    for path, content in files.items():
+        if not options.check:
+            path.write_text(content)
+        elif not path.exists() or path.read_text() != content:
+            faults.append(f"{path.relative_to(ROOT)} is stale: build, then run ops/api-reference")
+    if faults:
+        sys.exit("\n".join(f"error: {fault}" for fault in faults))
+
+
+if __name__ == "__main__":
+    main()

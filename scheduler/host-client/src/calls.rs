@@ -1,0 +1,329 @@
+//! One function for each request of the API, named as its operation in `docs/reference/api.md`.
+//! No other Rust client knows a path.
+//!
+//! `sandbox` is a name, an id or a unique prefix of an id. `key` is that of a running command.
+
+use bytes::Bytes;
+use hyper::Method;
+use tidepool_proto::NodeId;
+use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
+use tidepool_proto::api::retention::*;
+use tidepool_proto::api::store::*;
+use tidepool_proto::api::*;
+
+use crate::call::{Call, Route};
+use crate::connection::Tunnel;
+use crate::response::{Download, Events};
+
+fn get(segments: &[&str]) -> Route {
+    Route::new(Method::GET, segments)
+}
+
+fn post(segments: &[&str]) -> Route {
+    Route::new(Method::POST, segments)
+}
+
+// Hosts
+
+pub fn read_openapi() -> Call<serde_json::Value> {
+    get(&["openapi.json"]).document()
+}
+
+pub fn read_status() -> Call<HostStatus> {
+    get(&["status"]).document()
+}
+
+pub fn list_hosts() -> Call<Vec<HostInfo>> {
+    get(&["hosts"]).document()
+}
+
+pub fn invite_hosts(request: &InviteHosts) -> Call<HostInvitation> {
+    post(&["hosts"]).json(request).document()
+}
+
+/// Trades an invitation's secret for the domain key, both in hex.
+pub fn give_key(secret: String) -> Call<String> {
+    post(&["hosts", "key"]).bytes(secret.into()).text()
+}
+
+pub fn change_host(host: &str, request: &ChangeHost) -> Call<()> {
+    post(&["hosts", host, "state"]).json(request).done()
+}
+
+pub fn evacuate_host(host: &str, request: &EvacuateHost) -> Call<Evacuation> {
+    post(&["hosts", host, "evacuate"]).json(request).work()
+}
+
+// Images and sandboxes
+
+pub fn list_images() -> Call<Vec<ImageInfo>> {
+    get(&["images"]).document()
+}
+
+pub fn import_image(request: &ImportImage) -> Call<ImageInfo> {
+    post(&["images"]).json(request).work()
+}
+
+pub fn list_sandboxes() -> Call<Vec<SandboxInfo>> {
+    get(&["sandboxes"]).document()
+}
+
+pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
+    post(&["sandboxes"]).json(request).work()
+}
+
+pub fn show_sandbox(sandbox: &str) -> Call<SandboxInfo> {
+    get(&["sandboxes", sandbox]).document()
+}
+
+/// With `forget`, its checkpoints go too.
+pub fn remove_sandbox(sandbox: &str, forget: bool) -> Call<()> {
+    Route::new(Method::DELETE, &["sandboxes", sandbox])
+        .query(&RemoveQuery { forget })
+        .done()
+}
+
+pub fn pause_sandbox(sandbox: &str) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "pause"]).document()
+}
+
+pub fn resume_sandbox(sandbox: &str) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "resume"]).document()
+}
+
+pub fn stop_sandbox(sandbox: &str) -> Call<()> {
+    post(&["sandboxes", sandbox, "stop"]).done()
+}
+
+pub fn move_sandbox(sandbox: &str, request: &MoveSandbox) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "move"])
+        .json(request)
+        .document()
+}
+
+pub fn prefetch_sandbox(sandbox: &str, request: &Prefetch) -> Call<()> {
+    post(&["sandboxes", sandbox, "prefetch"])
+        .json(request)
+        .work()
+}
+
+pub fn read_usage(sandbox: &str) -> Call<SandboxUsage> {
+    get(&["sandboxes", sandbox, "usage"]).document()
+}
+
+pub fn list_annotations() -> Call<Vec<Annotation>> {
+    get(&["annotations"]).document()
+}
+
+pub fn read_annotation(sandbox: &str) -> Call<Annotation> {
+    get(&["sandboxes", sandbox, "annotation"]).document()
+}
+
+pub fn replace_annotation(sandbox: &str, request: &Annotation) -> Call<()> {
+    post(&["sandboxes", sandbox, "annotation"])
+        .json(request)
+        .done()
+}
+
+// Commands
+
+pub fn run_exec(sandbox: &str, request: &ExecRequest) -> Call<Events<ExecEvent>> {
+    post(&["sandboxes", sandbox, "exec"]).json(request).events()
+}
+
+pub fn list_execs(sandbox: &str) -> Call<Vec<ExecInfo>> {
+    get(&["sandboxes", sandbox, "execs"]).document()
+}
+
+pub fn list_jobs(sandbox: &str) -> Call<Vec<JobInfo>> {
+    get(&["sandboxes", sandbox, "jobs"]).document()
+}
+
+pub fn send_input(sandbox: &str, key: &str, request: &SendInput) -> Call<()> {
+    post(&["sandboxes", sandbox, "execs", key, "input"])
+        .json(request)
+        .done()
+}
+
+/// For [`crate::HostClient::upload`]. The end of the stream closes the command's stdin.
+pub fn stream_stdin(sandbox: &str, key: &str) -> Call<()> {
+    post(&["sandboxes", sandbox, "execs", key, "stdin"])
+        .bytes(Bytes::new())
+        .done()
+}
+
+pub fn resize_terminal(sandbox: &str, key: &str, request: &Resize) -> Call<()> {
+    post(&["sandboxes", sandbox, "execs", key, "resize"])
+        .json(request)
+        .done()
+}
+
+pub fn signal_exec(sandbox: &str, key: &str, signal: u8) -> Call<()> {
+    post(&["sandboxes", sandbox, "execs", key, "signal"])
+        .json(&SendSignal { signal })
+        .done()
+}
+
+// Files and ports
+
+pub fn read_file(sandbox: &str, query: &FileQuery) -> Call<Download> {
+    get(&["sandboxes", sandbox, "files", "content"])
+        .query(query)
+        .download()
+}
+
+/// For large content, see [`crate::HostClient::upload`].
+pub fn write_file(sandbox: &str, query: &FileQuery, content: Bytes) -> Call<FileInfo> {
+    Route::new(Method::PUT, &["sandboxes", sandbox, "files", "content"])
+        .query(query)
+        .bytes(content)
+        .document()
+}
+
+pub fn describe_path(sandbox: &str, query: &FileQuery) -> Call<FileInfo> {
+    get(&["sandboxes", sandbox, "files", "stat"])
+        .query(query)
+        .document()
+}
+
+pub fn list_dir(sandbox: &str, query: &FileQuery) -> Call<Vec<FileInfo>> {
+    get(&["sandboxes", sandbox, "files", "list"])
+        .query(query)
+        .document()
+}
+
+pub fn watch_dir(sandbox: &str, query: &FileQuery) -> Call<Events<Vec<FileEvent>>> {
+    get(&["sandboxes", sandbox, "files", "watch"])
+        .query(query)
+        .events()
+}
+
+pub fn change_files(sandbox: &str, request: &ChangeFiles) -> Call<Option<FileInfo>> {
+    post(&["sandboxes", sandbox, "files"])
+        .json(request)
+        .document()
+}
+
+pub fn open_port(sandbox: &str, port: u16) -> Call<Tunnel> {
+    get(&["sandboxes", sandbox, "ports", &port.to_string()]).tunnel()
+}
+
+// Turns and checkpoints
+
+pub fn list_turns(sandbox: &str, from: u64, limit: u32) -> Call<Vec<TurnInfo>> {
+    let range = TurnRange {
+        from: Some(from),
+        limit: Some(limit),
+    };
+    get(&["sandboxes", sandbox, "turns"])
+        .query(&range)
+        .document()
+}
+
+pub fn list_checkpoints(sandbox: &str) -> Call<Vec<CheckpointInfo>> {
+    get(&["sandboxes", sandbox, "checkpoints"]).document()
+}
+
+pub fn take_checkpoint(sandbox: &str) -> Call<TurnInfo> {
+    post(&["sandboxes", sandbox, "checkpoints"]).work()
+}
+
+pub fn show_checkpoint(sandbox: &str, checkpoint: &str) -> Call<CheckpointInfo> {
+    get(&["sandboxes", sandbox, "checkpoints", checkpoint]).document()
+}
+
+pub fn compare_checkpoints(sandbox: &str, from: &str, to: Option<&str>) -> Call<CheckpointDiff> {
+    let query = DiffQuery {
+        from: from.to_owned(),
+        to: to.map(str::to_owned),
+    };
+    get(&["sandboxes", sandbox, "diff"])
+        .query(&query)
+        .document()
+}
+
+pub fn restore_sandbox(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
+    post(&["sandboxes", sandbox, "restore"])
+        .json(request)
+        .work()
+}
+
+pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
+    post(&["sandboxes", sandbox, "rollback"])
+        .json(request)
+        .work()
+}
+
+pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
+    post(&["sandboxes", sandbox, "fork"]).json(request).work()
+}
+
+pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {
+    post(&["sandboxes", sandbox, "forks"]).json(request).work()
+}
+
+pub fn merge_sandbox(sandbox: &str, request: &MergeRequest) -> Call<MergeInfo> {
+    post(&["sandboxes", sandbox, "merge"]).json(request).work()
+}
+
+// The store, for operators
+
+pub fn show_store() -> Call<StoreAccess> {
+    get(&["store"]).document()
+}
+
+pub fn list_nodes() -> Call<Vec<StoreNode>> {
+    get(&["store", "nodes"]).document()
+}
+
+pub fn invite_nodes(request: &InviteNodes) -> Call<NodeInvitation> {
+    post(&["store", "nodes"]).json(request).document()
+}
+
+pub fn change_node(node: NodeId, request: &SetNodeState) -> Call<()> {
+    post(&["store", "nodes", &node.to_string(), "state"])
+        .json(request)
+        .done()
+}
+
+pub fn show_scrub(node: NodeId) -> Call<NodeScrub> {
+    get(&["store", "nodes", &node.to_string(), "scrub"]).document()
+}
+
+pub fn start_scrub(node: NodeId, request: &StartScrub) -> Call<NodeScrub> {
+    post(&["store", "nodes", &node.to_string(), "scrub"])
+        .json(request)
+        .document()
+}
+
+pub fn show_gc() -> Call<GcReport> {
+    get(&["store", "gc"]).document()
+}
+
+pub fn run_gc(request: &RunGc) -> Call<GcReport> {
+    post(&["store", "gc"]).json(request).work()
+}
+
+pub fn list_rules() -> Call<RuleList> {
+    get(&["retention", "rules"]).document()
+}
+
+pub fn set_rule(request: &SetRule) -> Call<RuleList> {
+    post(&["retention", "rules"]).json(request).document()
+}
+
+pub fn set_labels(request: &SetLabels) -> Call<SandboxLabels> {
+    post(&["retention", "labels"]).json(request).document()
+}
+
+pub fn keep_checkpoint(request: &KeepCheckpoint) -> Call<KeptCheckpoint> {
+    post(&["retention", "keep"]).json(request).document()
+}
+
+pub fn plan_retention() -> Call<RetentionPlan> {
+    post(&["retention", "plan"]).document()
+}
+
+pub fn apply_plan(plan: &RetentionPlan) -> Call<AppliedPlan> {
+    post(&["retention", "apply"]).json(plan).document()
+}

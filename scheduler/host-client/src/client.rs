@@ -1,0 +1,173 @@
+//! [`HostClient`]: chooses a host, and sends calls to it.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
+use http_body_util::{Full, StreamBody};
+use hyper::Response;
+use hyper::body::{Frame, Incoming};
+use hyper::header::{HeaderName, HeaderValue};
+use serde::de::DeserializeOwned;
+use tidepool_proto::api::{Event, Progress};
+use tidepool_startup::address::Address;
+
+use crate::call::Call;
+use crate::connection::{Connection, RequestBody, box_body};
+use crate::endpoint::{Certificate, Endpoint};
+use crate::error::{ClientError, Result};
+use crate::response::{Events, check_status, stream_bytes};
+
+/// The header that marks a request of another host. The receiver must not forward it again.
+pub const FORWARDED: HeaderName = HeaderName::from_static("tidepool-forwarded");
+/// A host that does not answer within this time is skipped.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+/// The same between hosts. It is shorter than a lease.
+const PEER_CONNECT_TIME: Duration = Duration::from_secs(2);
+
+/// Gets the method and the path of a request, the status of its response, and the time between.
+type Observer = Arc<dyn Fn(&str, u16, Duration) + Send + Sync>;
+
+/// A client of one or more daemons, each of which can answer for every sandbox. Clones share the
+/// choice among them.
+#[derive(Clone)]
+pub struct HostClient {
+    endpoints: Arc<[Endpoint]>,
+    /// The index of the daemon that answered last.
+    current: Arc<AtomicUsize>,
+    certificate: Certificate,
+    is_peer: bool,
+    observer: Option<Observer>,
+}
+
+impl HostClient {
+    /// Makes a client that asks the first of these daemons that answers.
+    pub fn new(endpoints: Vec<Endpoint>, certificate: Certificate) -> Self {
+        Self {
+            endpoints: endpoints.into(),
+            current: Arc::default(),
+            certificate,
+            is_peer: false,
+            observer: None,
+        }
+    }
+
+    pub fn on_socket(socket: impl Into<PathBuf>) -> Self {
+        Self::new(vec![Endpoint::Socket(socket.into())], Certificate::None)
+    }
+
+    /// Makes the client with which one host asks another. Its requests are marked [`FORWARDED`].
+    pub fn of_peer(addr: SocketAddr, certificate: Certificate) -> Self {
+        Self {
+            is_peer: true,
+            ..Self::new(vec![Endpoint::Host(Address::Ip(addr))], certificate)
+        }
+    }
+
+    pub fn with_certificate(self, certificate: Certificate) -> Self {
+        Self {
+            certificate,
+            ..self
+        }
+    }
+
+    /// Calls `observe` for each response: with its request, its status and its delay.
+    pub fn with_observer(
+        self,
+        observe: impl Fn(&str, u16, Duration) + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            observer: Some(Arc::new(observe)),
+            ..self
+        }
+    }
+
+    pub fn endpoints(&self) -> &[Endpoint] {
+        &self.endpoints
+    }
+
+    /// Sends a call and returns its result.
+    pub async fn ask<T>(&self, call: &Call<T>) -> Result<T> {
+        self.follow(call, |_| {}).await
+    }
+
+    /// As [`Self::ask`], and passes on the progress of a long request.
+    pub async fn follow<T>(
+        &self,
+        call: &Call<T>,
+        mut on_progress: impl FnMut(Progress) + Send,
+    ) -> Result<T> {
+        let response = self.send_whole(call).await?;
+        (call.read)(response, &mut on_progress).await
+    }
+
+    /// Starts a long request, for a caller that reads its events at its own pace.
+    pub async fn start<T: DeserializeOwned>(&self, call: &Call<T>) -> Result<Events<Event<T>>> {
+        Ok(Events::new(stream_bytes(self.send_whole(call).await?)))
+    }
+
+    /// Sends a call with `content` in place of its bytes. An error of the stream aborts the request.
+    pub async fn upload<T>(
+        &self,
+        call: &Call<T>,
+        content: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<T> {
+        let body = box_body(StreamBody::new(content.map_ok(Frame::data)));
+        let response = self.send(call, body).await?;
+        (call.read)(response, &mut |_| {}).await
+    }
+
+    /// Tries each daemon once, beginning with the one that answered last.
+    ///
+    /// # Errors
+    /// That of a refused certificate if there is one, or else that of the last daemon.
+    pub async fn connect(&self) -> Result<Connection> {
+        let first = self.current.load(Ordering::Relaxed);
+        let count = self.endpoints.len();
+        let limit = if self.is_peer {
+            PEER_CONNECT_TIME
+        } else {
+            CONNECT_TIME
+        };
+        let mut failure = ClientError::Unsendable("no host is given".into());
+        for i in (0..count).map(|i| (first + i) % count) {
+            match self.endpoints[i].connect(&self.certificate, limit).await {
+                Ok(mut connection) => {
+                    self.current.store(i, Ordering::Relaxed);
+                    if self.is_peer {
+                        let mark = HeaderValue::from_static("1");
+                        connection.headers.insert(FORWARDED, mark);
+                    }
+                    return Ok(connection);
+                }
+                Err(_) if matches!(failure, ClientError::CertificateRefused(_)) => {}
+                Err(e) => failure = e,
+            }
+        }
+        Err(failure)
+    }
+
+    async fn send_whole<T>(&self, call: &Call<T>) -> Result<Response<Incoming>> {
+        let body = box_body(Full::new(call.route.body.clone()));
+        self.send(call, body).await
+    }
+
+    async fn send<T>(&self, call: &Call<T>, body: RequestBody) -> Result<Response<Incoming>> {
+        let since = Instant::now();
+        let request = call.route.build_request(body)?;
+        let response = self.connect().await?.exchange(request).await?;
+        if let Some(observe) = &self.observer {
+            observe(
+                &call.to_string(),
+                response.status().as_u16(),
+                since.elapsed(),
+            );
+        }
+        check_status(response).await
+    }
+}

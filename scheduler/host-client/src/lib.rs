@@ -1,0 +1,40 @@
+//! The client of a host's API. The command line, the E2B gateway, other hosts and the tests use it.
+//!
+//! A function of [`calls`] describes a request and the type of its result. [`HostClient`] sends it,
+//! on a connection of its own. The client never repeats a request: only its caller knows whether
+//! that is safe.
+//!
+//! ```no_run
+//! use tidepool_host_client::{HostClient, calls};
+//!
+//! # async fn example() -> Result<(), tidepool_host_client::ClientError> {
+//! let host = HostClient::on_socket("/run/tidepool/host.sock");
+//! for sandbox in host.ask(&calls::list_sandboxes()).await? {
+//!     let turn = host.ask(&calls::take_checkpoint(&sandbox.name)).await?;
+//!     println!("{} is safe at turn {}", sandbox.name, turn.turn);
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Layers, from top to bottom; imports go down:
+//! - `client`: chooses a host, and sends calls
+//! - [`calls`]: one function for each request; `call`: their parts
+//! - `endpoint`, `connection`: sockets, TLS and the exchange of one request
+//! - `response`: documents, lines of events and refusals, each with a limit
+//! - `error`
+
+mod call;
+pub mod calls;
+mod client;
+mod connection;
+mod endpoint;
+mod error;
+mod response;
+
+pub use call::Call;
+pub use client::{FORWARDED, HostClient};
+pub use connection::{Connection, Tunnel};
+pub use endpoint::{Certificate, Endpoint};
+pub use error::ClientError;
+pub use response::{Download, Events, MAX_DOCUMENT};

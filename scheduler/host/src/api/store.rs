@@ -1,0 +1,218 @@
+//! Requests of operators about the store: nodes, scrubs, collection and retention. `api::router`
+//! admits only operators to them. Each handler calls one function of the store client's `operator`.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{DefaultBodyLimit, Path, State};
+use axum::response::Response;
+use tidepool_host_client::MAX_DOCUMENT;
+use tidepool_proto::NodeId;
+use tidepool_proto::api::retention::*;
+use tidepool_proto::api::store::*;
+use tidepool_proto::api::{EmptyResult, Event};
+use tidepool_store_client::operator::{gc, nodes, plan, retention};
+use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt};
+use utoipa_axum::routes;
+
+use super::responses::{Done, LINES, stream_work};
+use crate::daemon::Daemon;
+use crate::error::Result;
+
+type WithDaemon = State<Arc<Daemon>>;
+
+pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
+    OpenApiRouter::new()
+        .routes(routes!(show_store))
+        .routes(routes!(list_nodes))
+        .routes(routes!(invite_nodes))
+        .routes(routes!(change_node))
+        .routes(routes!(show_scrub))
+        .routes(routes!(start_scrub))
+        .routes(routes!(show_gc))
+        .routes(routes!(run_gc))
+        .routes(routes!(list_rules))
+        .routes(routes!(set_rule))
+        .routes(routes!(set_labels))
+        .routes(routes!(keep_checkpoint))
+        .routes(routes!(plan_retention))
+        .routes(routes!(apply_plan).layer(DefaultBodyLimit::max(MAX_DOCUMENT)))
+}
+
+/// Shows how this host reaches its store.
+#[utoipa::path(
+    get, path = "/v1/store", tag = "store",
+    responses((status = 200, body = StoreAccess)),
+)]
+async fn show_store(State(daemon): WithDaemon) -> Result<Json<StoreAccess>> {
+    let host = &daemon.host;
+    Ok(Json(StoreAccess {
+        is_operator: daemon.require_operator().is_ok(),
+        addresses: host.config.store.iter().map(ToString::to_string).collect(),
+        nodes: nodes::list_node_ids(&host.store.client).await?,
+    }))
+}
+
+/// Lists the nodes with their state, load and free space.
+#[utoipa::path(
+    get, path = "/v1/store/nodes", tag = "store",
+    responses((status = 200, body = Vec<StoreNode>)),
+)]
+async fn list_nodes(State(daemon): WithDaemon) -> Result<Json<Vec<StoreNode>>> {
+    let store = &daemon.host.store.client;
+    Ok(Json(nodes::list_nodes(store).await?))
+}
+
+/// Makes a token with which nodes join the store.
+#[utoipa::path(
+    post, path = "/v1/store/nodes", tag = "store",
+    request_body = InviteNodes, responses((status = 200, body = NodeInvitation)),
+)]
+async fn invite_nodes(
+    State(daemon): WithDaemon,
+    Json(request): Json<InviteNodes>,
+) -> Result<Json<NodeInvitation>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(nodes::invite_nodes(store, &request).await?))
+}
+
+/// Drains a node, makes it active again, or removes it.
+#[utoipa::path(
+    post, path = "/v1/store/nodes/{node}/state", tag = "store",
+    request_body = SetNodeState, responses((status = 200, body = EmptyResult)),
+)]
+async fn change_node(
+    State(daemon): WithDaemon,
+    Path(node): Path<NodeId>,
+    Json(request): Json<SetNodeState>,
+) -> Result<Done> {
+    nodes::change_node(daemon.require_operator()?, node, &request).await?;
+    Ok(Done)
+}
+
+/// Shows the running or the last scrub of a node.
+#[utoipa::path(
+    get, path = "/v1/store/nodes/{node}/scrub", tag = "store",
+    responses((status = 200, body = NodeScrub)),
+)]
+async fn show_scrub(
+    State(daemon): WithDaemon,
+    Path(node): Path<NodeId>,
+) -> Result<Json<NodeScrub>> {
+    let store = &daemon.host.store.client;
+    Ok(Json(nodes::show_scrub(store, node).await?))
+}
+
+/// Starts a scrub of a node, or changes the settings of a running one.
+#[utoipa::path(
+    post, path = "/v1/store/nodes/{node}/scrub", tag = "store",
+    request_body = StartScrub, responses((status = 200, body = NodeScrub)),
+)]
+async fn start_scrub(
+    State(daemon): WithDaemon,
+    Path(node): Path<NodeId>,
+    Json(request): Json<StartScrub>,
+) -> Result<Json<NodeScrub>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(nodes::start_scrub(store, node, &request).await?))
+}
+
+/// Shows the running or the last collection.
+#[utoipa::path(
+    get, path = "/v1/store/gc", tag = "store",
+    responses((status = 200, body = GcReport)),
+)]
+async fn show_gc(State(daemon): WithDaemon) -> Result<Json<GcReport>> {
+    let store = &daemon.host.store.client;
+    Ok(Json(gc::show_gc(store).await?))
+}
+
+/// Deletes the chunks that no checkpoint and no image needs.
+///
+/// The result comes at the end of the collection. Its `error` tells of a failure.
+#[utoipa::path(
+    post, path = "/v1/store/gc", tag = "store",
+    request_body = RunGc, responses((status = 200, body = Event<GcReport>, content_type = LINES)),
+)]
+async fn run_gc(State(daemon): WithDaemon, Json(request): Json<RunGc>) -> Result<Response> {
+    let store = daemon.require_operator()?.clone();
+    Ok(stream_work(|_| async move {
+        Ok(gc::run_gc(&store, &request).await?)
+    }))
+}
+
+/// Lists the retention rules.
+#[utoipa::path(
+    get, path = "/v1/retention/rules", tag = "retention",
+    responses((status = 200, body = RuleList)),
+)]
+async fn list_rules(State(daemon): WithDaemon) -> Result<Json<RuleList>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(retention::list_rules(store).await?))
+}
+
+/// Sets or removes the rule for all sandboxes, a domain, a label or one sandbox.
+#[utoipa::path(
+    post, path = "/v1/retention/rules", tag = "retention",
+    request_body = SetRule, responses((status = 200, body = RuleList)),
+)]
+async fn set_rule(
+    State(daemon): WithDaemon,
+    Json(request): Json<SetRule>,
+) -> Result<Json<RuleList>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(retention::set_rule(store, &request).await?))
+}
+
+/// Changes labels of a sandbox.
+#[utoipa::path(
+    post, path = "/v1/retention/labels", tag = "retention",
+    request_body = SetLabels, responses((status = 200, body = SandboxLabels)),
+)]
+async fn set_labels(
+    State(daemon): WithDaemon,
+    Json(request): Json<SetLabels>,
+) -> Result<Json<SandboxLabels>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(retention::set_labels(store, &request).await?))
+}
+
+/// Keeps a checkpoint regardless of the rules, or lets them decide again.
+#[utoipa::path(
+    post, path = "/v1/retention/keep", tag = "retention",
+    request_body = KeepCheckpoint, responses((status = 200, body = KeptCheckpoint)),
+)]
+async fn keep_checkpoint(
+    State(daemon): WithDaemon,
+    Json(request): Json<KeepCheckpoint>,
+) -> Result<Json<KeptCheckpoint>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(retention::keep_checkpoint(store, &request).await?))
+}
+
+/// Lists the checkpoints that the rules remove. Removes nothing.
+#[utoipa::path(
+    post, path = "/v1/retention/plan", tag = "retention",
+    responses((status = 200, body = RetentionPlan)),
+)]
+async fn plan_retention(State(daemon): WithDaemon) -> Result<Json<RetentionPlan>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(plan::make_plan(store).await?))
+}
+
+/// Removes the checkpoints that a plan lists.
+///
+/// A plan has at most 64 MiB. The next collection frees the space.
+#[utoipa::path(
+    post, path = "/v1/retention/apply", tag = "retention",
+    request_body = RetentionPlan, responses((status = 200, body = AppliedPlan)),
+)]
+async fn apply_plan(
+    State(daemon): WithDaemon,
+    Json(request): Json<RetentionPlan>,
+) -> Result<Json<AppliedPlan>> {
+    let store = daemon.require_operator()?.clone();
+    // In a task: a client that goes away must not leave a plan half applied.
+    let applied = tokio::spawn(async move { plan::apply_plan(&store, &request).await });
+    Ok(Json(applied.await??))
+}

@@ -57,7 +57,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) socket: PathBuf,
-    /// Hosts of a cluster instead of the socket: HOST:PORT or socket path; the first that answers
+    /// Hosts of a cluster instead of the socket: HOST:PORT or socket path; the first that responds
     /// is asked
     #[arg(
         long,

@@ -37,7 +37,7 @@ A first session:
     tidepool restore web
     tidepool exec web -- cat /root/note
 
-  Return to an earlier turn, or experiment with a copy:
+  Return to an earlier turn, or experiment with a fork:
     tidepool rollback web --to @2
     tidepool fork web experiment
     tidepool checkpoint merge experiment --into web --dry-run
@@ -62,7 +62,7 @@ Exit codes:
   3    partial success: some of several operations failed
   10   not found
   11   conflict with the current state, or fenced by another host
-  12   unavailable: no daemon or store answers; a retry may help
+  12   unavailable: no daemon or store responds; a retry may help
   13   corrupt stored data
   130  cancelled
   `exec` returns the exit code of its command; see `tidepool exec --help`.";
@@ -125,7 +125,7 @@ Run a command in a sandbox as one turn. Its output appears immediately. `tidepoo
 after the turn is committed, so a returned exit code is safe.
 
 Each turn has an idempotency key: a random one, or that of --key. After a broken connection, \
-repeat the same command with the same key: you get the output and exit code of the first run, and \
+retry the same command with the same key: you get the output and exit code of the first run, and \
 nothing runs twice. Only if a restore has undone an uncommitted turn, the command runs again. A \
 used key with another command is refused with exit code 11; the command, -e, -w, -u and -i must \
 be the same.
@@ -156,11 +156,11 @@ Examples:
   tidepool exec -it web -- bash
   tar c src | tidepool exec -i web -w /root -- tar x
   tidepool exec web --timeout 5m -e CI=1 -- make test
-  tidepool exec web --key build-42 -- make install    safe to repeat";
+  tidepool exec web --key build-42 -- make install    safe to retry";
 
 pub(crate) const RUN_AFTER: &str = "\
 The agent reaches its model through the host, which checkpoints the sandbox at each request. The
-sandbox stays when the agent ends. Repeated with the same --name and --key, this command follows
+sandbox stays when the agent ends. Retried with the same --name and --key, this command follows
 the same agent, also after a restore.
 
 Examples:
@@ -171,7 +171,7 @@ pub(crate) const COMMAND_LIST: &str = "\
 List the commands that run in a sandbox, or in all sandboxes.
 
   running      its client waits for the result
-  detached     its client is gone; repeat the command with its key to get the result
+  detached     its client is gone; retry the command with its key to get the result
   committing   it ended, and its checkpoint is being committed";
 
 pub(crate) const COMMAND_LIST_AFTER: &str = "\
@@ -283,7 +283,7 @@ Examples:
 
 pub(crate) const FORK: &str = "\
 Create a new sandbox from a checkpoint of another. Without --checkpoint a running sandbox gets a \
-new checkpoint first, so that the copy starts from its current state; it keeps running. Both \
+new checkpoint first, so that the fork starts from its current state; it keeps running. Both \
 share all unchanged data.";
 
 pub(crate) const FORK_AFTER: &str = "\
@@ -292,7 +292,7 @@ Examples:
   tidepool fork web before --checkpoint @2";
 
 pub(crate) const STATUS_AFTER: &str = "\
-The exit code is 12 if the daemon does not answer or its store is not ready.
+The exit code is 12 if the daemon does not respond or its store is not ready.
 
 Examples:
   tidepool status

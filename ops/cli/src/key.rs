@@ -10,7 +10,7 @@ use crate::failure::Failure;
 /// The option of commands that make or restore a sandbox.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArg {
-    /// Idempotency key: a repeated command with the same key does nothing again
+    /// Idempotency key: a retry with the same key does nothing again
     #[arg(long, value_parser = parse_key)]
     key: Option<String>,
 }

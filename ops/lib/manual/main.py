@@ -68,6 +68,11 @@ def find_stale_references(references: dict[Path, str]) -> Iterator[str]:
             yield f"{path.relative_to(ROOT)} is stale: run ops/manual generate\n{changes}"
 
 
+def run_api_reference(binaries: Path, *options: str) -> list[str]:
+    argv = [str(ROOT / "ops/api-reference"), "--daemon", str(binaries / "tidepool-host"), *options]
+    return ["ops/api-reference has failed"] if subprocess.call(argv) else []
+
+
 def find_wrong_examples(helps: dict[str, Help]) -> Iterator[str]:
     for file in list_files():
         # The other pages have diagrams and key contexts that begin like commands.
@@ -93,8 +98,9 @@ def run_task(task: str, binaries: Path | None) -> list[str]:
     if task == "generate":
         for path, text in references.items():
             path.write_text(text)
-        return []
-    return [*find_stale_references(references), *find_wrong_examples(helps)]
+        return run_api_reference(binaries)
+    stale = [*find_stale_references(references), *run_api_reference(binaries, "--check")]
+    return [*stale, *find_wrong_examples(helps)]
 
 
 def main() -> int:

@@ -69,7 +69,7 @@ pub struct LimitOptions {
 /// When agents inside sandboxes get the answers of their models.
 #[derive(Debug, Clone, Args)]
 pub struct AnswerOptions {
-    /// How safe a turn has to be before its agent may act on the next answer
+    /// How safe a turn has to be before its agent may act on the next response
     #[arg(long, value_enum, default_value_t)]
     pub durability: DurabilityOption,
 
@@ -77,7 +77,7 @@ pub struct AnswerOptions {
     #[arg(long, value_enum, default_value_t)]
     pub slow_checkpoint: SlowCheckpoint,
 
-    /// How long an answer waits for its checkpoint before that counts as slow
+    /// How long a response waits for its checkpoint before that counts as slow
     #[arg(long, value_name = "TIME", default_value = "30s")]
     pub checkpoint_limit: humantime::Duration,
 }
@@ -114,7 +114,7 @@ fn parse_idle_limit(text: &str) -> Result<humantime::Duration, String> {
 /// The choice of a [`Durability`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum DurabilityOption {
-    /// Its checkpoint and the answer are committed.
+    /// Its checkpoint and the response are committed.
     #[default]
     Committed,
     /// Its checkpoint is taken. The death of the host loses it.
@@ -170,12 +170,12 @@ pub struct Config {
     )]
     pub socket: PathBuf,
 
-    /// The runc program, 1.2.8, 1.3.3, 1.4.0 or newer [default: Tidepool's own if it is
+    /// The runc binary, 1.2.8, 1.3.3, 1.4.0 or newer [default: Tidepool's own if it is
     /// installed, else `runc`].
     #[arg(long, env = "TIDEPOOL_RUNC")]
     pub runc: Option<PathBuf>,
 
-    /// The CRIU program, 4.2.1 or newer [default: Tidepool's own if it is installed, else `criu`].
+    /// The CRIU binary, 4.2.1 or newer [default: Tidepool's own if it is installed, else `criu`].
     /// Without it, processes cannot be checkpointed.
     #[arg(long, env = "TIDEPOOL_CRIU")]
     pub criu: Option<PathBuf>,

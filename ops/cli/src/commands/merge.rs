@@ -29,7 +29,7 @@ pub(crate) struct MergeArgs {
     /// In a conflict, take the version of the fork
     #[arg(long)]
     theirs: bool,
-    /// Idempotency key: a repeated merge with the same key changes nothing
+    /// Idempotency key: a retry with the same key changes nothing
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
 }

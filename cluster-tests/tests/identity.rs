@@ -137,3 +137,25 @@ fn git_is_told_once_to_ignore_the_numbers_of_files() {
         Some(1)
     );
 }
+
+#[test]
+fn forks_from_a_cloned_disk_have_all_files_and_go_their_own_ways() {
+    let host = TestHost::new();
+    host.create("a");
+    host.exec(
+        "a",
+        &format!("{MAKE_FILES}; head -c 3M /dev/urandom > large"),
+    );
+    let hash = "sha256sum /root/large /etc/profile";
+    let (numbers, hashes) = (list_numbers(&host, "a"), stdout_of(&host.exec("a", hash)));
+    let fetched = ["b", "c", "d", "e"].map(|name| {
+        let forked = host.cli(["fork", "a", name]).json();
+        assert_same_numbers(&numbers, &list_numbers(&host, name));
+        assert_eq!(stdout_of(&host.exec(name, hash)), hashes);
+        host.exec(name, &format!("echo {name} > /root/large"));
+        forked["fetched_bytes"].as_u64().unwrap() > 0
+    });
+    assert_eq!(fetched, [true, true, false, false]);
+    host.kill_and_restore("d");
+    assert_eq!(stdout_of(&host.exec("d", "cat /root/large")), "d\n");
+}

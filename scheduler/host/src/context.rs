@@ -21,6 +21,7 @@ use crate::state::lease::{FreezerLock, LeaseFile};
 use crate::state::limits::Limits;
 use crate::state::pages::RestoredPacks;
 use crate::state::spare_disks::SpareDisks;
+use crate::state::staged_disks::StagedDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::images::Images;
@@ -47,6 +48,7 @@ pub struct HostContext {
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) spare_disks: Arc<SpareDisks>,
+    pub(crate) staged_disks: Arc<StagedDisks>,
     pub(crate) trash: Trash,
     pub(crate) images: Images,
     /// None if this host is alone.

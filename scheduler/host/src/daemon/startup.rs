@@ -130,6 +130,7 @@ async fn build_context(
         models,
         spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         restored_packs: Default::default(),
+        staged_disks: Arc::default(),
         trash,
         lease: None,
         store,

@@ -1,6 +1,7 @@
 //! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
 //! Restores, forks and moves call [`HostContext::stage`].
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,6 +20,7 @@ use crate::sandbox::record::{SandboxDir, create_disk};
 use crate::sandbox::restore_plan::offer_files_only;
 use crate::state::dumps::DumpDir;
 use crate::state::free_space::Promise;
+use crate::state::staged_disks::{DiskSource, StagedDisk, VerifiedFiles};
 use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
 use crate::store::old_inits::fetch_old_init;
@@ -26,6 +28,9 @@ use crate::store::old_inits::fetch_old_init;
 /// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
 const FIXED_IMAGES: u64 = 1 << 20;
 const IMAGE_ROUNDING: u64 = 128 << 10;
+
+/// Smaller trees are fetched onto a spare disk sooner than a clone is mounted.
+const LEAST_CLONED_BYTES: u64 = 1 << 20;
 
 /// A checkpoint that was fetched and verified.
 pub(crate) struct StagedCheckpoint {
@@ -76,6 +81,19 @@ fn describe_renumbered(renumbered: &Renumbered) -> Option<String> {
     Some(format!(
         "{cause} their inode numbers; restart programs that compare them"
     ))
+}
+
+async fn clone_disk(from: Arc<StagedDisk>, to: &SandboxDir, limit: u64) -> Result<VerifiedFiles> {
+    let disk = to.disk();
+    let cloned = tokio::task::spawn_blocking(move || {
+        disk.clone_image(&from.image, limit)?;
+        let root = std::fs::metadata(disk.root()).context("reading a cloned disk")?;
+        Ok(VerifiedFiles {
+            index: Arc::new(from.files.index.for_device(root.dev())),
+            lost_numbers: from.files.lost_numbers.clone(),
+        })
+    });
+    cloned.await?
 }
 
 impl HostContext {
@@ -129,9 +147,53 @@ impl HostContext {
             .limits
             .complete(self.store.open_spec(manifest)?, manifest.upper_bytes);
         let limit = spec.disk_bytes.unwrap_or(manifest.upper_bytes);
-        let space = manifest.upper_bytes.min(limit);
-        let space = self.disk_space.promise(space, "the checkpoint")?;
-        create_disk(&self.spare_disks, &files, limit).await?;
+        let bytes = manifest.upper_bytes.min(limit);
+        let promise = || self.disk_space.promise(bytes, "the checkpoint");
+        let space = promise().or_else(|_| {
+            self.staged_disks.clear();
+            promise()
+        })?;
+        let source = if manifest.upper_bytes < LEAST_CLONED_BYTES {
+            DiskSource::Fetch
+        } else {
+            self.staged_disks.choose_source(manifest.upper, limit).await
+        };
+        let (verified, fetched) = match &source {
+            DiskSource::Clone(disk) => (clone_disk(disk.clone(), &files, limit).await?, 0),
+            _ => self.fetch_files(manifest, &files, limit, report).await?,
+        };
+        if let DiskSource::FetchAndKeep(mut slot) = source
+            && let Ok(_space) = promise()
+        {
+            let disk = files.disk();
+            match tokio::task::spawn_blocking(move || disk.copy_image()).await? {
+                Ok(image) => {
+                    let files = verified.clone();
+                    *slot = Some(Arc::new(StagedDisk { image, files }));
+                }
+                Err(e) => tracing::warn!(error = %e, "cannot keep a copy of a staged disk"),
+            }
+        }
+        let files = StagedFiles {
+            dir,
+            tree: manifest.upper,
+            index: verified.index,
+            lost_numbers: verified.lost_numbers,
+            _space: space,
+        };
+        Ok((files, fetched))
+    }
+
+    /// Writes the files of a checkpoint to a new disk. Also returns the fetched bytes.
+    async fn fetch_files(
+        &self,
+        manifest: &Manifest,
+        files: &SandboxDir,
+        limit: u64,
+        report: &Reporter,
+    ) -> Result<(VerifiedFiles, u64)> {
+        create_disk(&self.spare_disks, files, limit).await?;
+        let files = files.clone();
         let (key, mut source) = (self.store.key.clone(), self.store.fetcher());
         let (fetched, report) = (source.fetched(), report.clone());
         let (tree, bytes) = (manifest.upper, Some(manifest.upper_bytes));
@@ -146,18 +208,12 @@ impl HostContext {
             let verified = verify_numbered(&files.upper(), &key, tree, &renumbered)
                 .map_err(|e| restore_error(&e))
                 .context("the restored files are not those of the checkpoint")?;
-            Ok((verified, describe_renumbered(&renumbered)))
+            Ok(VerifiedFiles {
+                index: Arc::new(verified.index),
+                lost_numbers: describe_renumbered(&renumbered),
+            })
         });
-        let (verified, lost_numbers) = restored.await??;
-        let fetched = fetched.load(Ordering::Relaxed);
-        let files = StagedFiles {
-            dir,
-            tree: manifest.upper,
-            index: Arc::new(verified.index),
-            lost_numbers,
-            _space: space,
-        };
-        Ok((files, fetched))
+        Ok((restored.await??, fetched.load(Ordering::Relaxed)))
     }
 
     /// Returns the process images of a checkpoint, and how many bytes came from the store.

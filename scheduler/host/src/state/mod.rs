@@ -21,6 +21,7 @@ mod programs;
 pub mod sandbox_disk;
 pub(crate) mod spare_disks;
 pub(crate) mod sparse_copy;
+pub(crate) mod staged_disks;
 pub mod state_dir;
 pub mod synced_file;
 pub mod trash;

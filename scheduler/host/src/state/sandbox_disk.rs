@@ -15,9 +15,10 @@ use rustix::fs::{AtFlags, CWD, statvfs};
 use rustix::mount::UnmountFlags;
 
 use crate::error::{Context, Result};
-use crate::state::detached_mount::DetachedMount;
+use crate::state::detached_mount::{DetachedMount, name_descriptor};
 use crate::state::empty_disks::{BLOCK, write_empty_disk};
 use crate::state::loop_device::LoopDevice;
+use crate::state::sparse_copy::copy_sparse;
 
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
 /// tables, and lets the files of a full disk fit on a new disk.
@@ -100,6 +101,39 @@ impl Disk {
         let image = options.open(&self.image).context(failed())?;
         write_empty_disk(&image, choose_size(limit))?;
         self.mount_image(limit)
+    }
+
+    /// Copies the disk into a file without a name. Nothing may write to it meanwhile.
+    pub(crate) fn copy_image(&self) -> io::Result<File> {
+        rustix::fs::syncfs(File::open(&self.root)?)?;
+        let mut options = File::options();
+        options.read(true).write(true).mode(0o600);
+        let dir = self.image.parent().ok_or(io::ErrorKind::NotFound)?;
+        let copy = options.custom_flags(libc::O_TMPFILE).open(dir)?;
+        copy_sparse(&File::open(&self.image)?, &copy)?;
+        Ok(copy)
+    }
+
+    /// Makes and mounts this disk as a clone of a copy, whose limit was `limit`.
+    pub(crate) fn clone_image(&self, copy: &File, limit: u64) -> Result<()> {
+        let clone = || {
+            let mut options = File::options();
+            options.write(true).create_new(true).mode(0o600);
+            // Opened anew, so that each clone reads at a position of its own.
+            copy_sparse(
+                &File::open(name_descriptor(copy))?,
+                &options.open(&self.image)?,
+            )
+        };
+        clone().context(format!("cloning a disk to {}", self.image.display()))?;
+        self.mount_image(0)?;
+        let cannot_limit = || format!("limiting the disk {}", self.image.display());
+        let used = self
+            .read_usage()
+            .context(cannot_limit())?
+            .map_or(0, |usage| usage.used);
+        self.set_room(limit.saturating_sub(used))
+            .context(cannot_limit())
     }
 
     /// Mounts a disk whose sparse file is in place, and lets programs fill `room` more bytes.

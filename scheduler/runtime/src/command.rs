@@ -6,7 +6,7 @@ use crate::error::{Context, Result, SandboxError};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 /// Bytes to keep from the end of each output stream. Up to twice as many may remain.
 const MAX_OUTPUT: usize = 64 * 1024;
@@ -64,10 +64,17 @@ impl Drop for KillGroup {
 ///
 /// Do not pipe the streams of a program whose children may outlive it.
 pub(crate) async fn run(what: &str, command: &mut Command, limit: Duration) -> Result<Output> {
-    command.process_group(0).kill_on_drop(true);
-    let mut child = command
-        .spawn()
-        .context(|| format!("{what}: cannot run {:?}", command.as_std().get_program()))?;
+    wait(what, spawn(what, command)?, limit).await
+}
+
+/// The first half of [`run`].
+pub(crate) fn spawn(what: &str, command: &mut Command) -> Result<Child> {
+    let child = command.process_group(0).kill_on_drop(true).spawn();
+    child.context(|| format!("{what}: cannot run {:?}", command.as_std().get_program()))
+}
+
+/// The second half of [`run`].
+pub(crate) async fn wait(what: &str, mut child: Child, limit: Duration) -> Result<Output> {
     let mut group = KillGroup(child.id().and_then(|id| i32::try_from(id).ok()));
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let all = async { tokio::join!(read_tail(stdout), read_tail(stderr), child.wait()) };

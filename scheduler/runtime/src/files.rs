@@ -13,6 +13,11 @@ pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     replace_file(path, bytes, None)
 }
 
+/// Writes a file that only a living container needs, so that a crash of the machine may lose it.
+pub(crate) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<()> {
+    fs::write(path, bytes).context(|| format!("cannot write {}", path.display()))
+}
+
 /// As [`write_atomically`]. The file has its mode before it has its name.
 pub(crate) fn write_program(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     replace_file(path, bytes, Some(mode))

@@ -9,7 +9,7 @@ use super::waiting_workers::WaitingWorkers;
 use crate::container::cgroup::Cgroups;
 use crate::container::runc::Runc;
 use crate::error::{Result, SandboxError};
-use crate::files::write_atomically;
+use crate::files::write_unsynced;
 use crate::record::Record;
 use crate::shortcuts::Shortcuts;
 use std::fs;
@@ -50,7 +50,7 @@ pub(crate) struct CriuTarget {
 /// Writes CRIU's configuration file as [`CRIU_OPTIONS`] plus `more`, and returns its path.
 pub(crate) fn write_criu_config(bundle: &Path, more: &str) -> Result<PathBuf> {
     let path = bundle.join("criu.conf");
-    write_atomically(&path, format!("{CRIU_OPTIONS}{more}").as_bytes())?;
+    write_unsynced(&path, format!("{CRIU_OPTIONS}{more}").as_bytes())?;
     Ok(path)
 }
 

@@ -2,12 +2,16 @@
 //!
 //! A container's bundle is its directory on this host. It also holds the logs of these commands.
 
-use crate::command::{ERROR_TAIL_BYTES, run, tail};
+use crate::command::{ERROR_TAIL_BYTES, Output, run, spawn, tail, wait};
 use crate::config::{RuntimeConfig, SandboxName};
-use crate::error::{Context, Result, SandboxError};
+use crate::error::{Context, Result, SandboxError, blocking};
+use crate::network::netns;
+use crate::processes::has_ended;
 use crate::programs::{self, PLUGIN_DIR_VARIABLE, ROOT_ID_VARIABLE};
 use crate::record::Record;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{Resource, getrlimit};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::ffi::OsString;
 use std::fs;
@@ -15,7 +19,7 @@ use std::io::{self, PipeReader};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::process::Command;
 
 /// Time limit of every command that does not restore processes.
@@ -71,16 +75,32 @@ impl Runc {
         setup: PipeReader,
     ) -> Result<i32> {
         let (log, pid_file) = (bundle.join("create.log"), bundle.join("init.pid"));
-        let mut command = self.command_inside(record, &log, limit_open_files)?;
+        let mut command = self.with_open_file_limit(&log);
         command.arg("create").arg("--bundle").arg(bundle);
         command.arg("--pid-file").arg(&pid_file);
         command.arg(record.name.as_str());
         command.stdin(setup);
-        run_logged("runc create", &mut command, &log, TIME_LIMIT).await?;
+        // A child inherits the namespace of its thread. `pre_exec` would fork the whole daemon.
+        let (netns, tokio) = (record.netns.clone(), tokio::runtime::Handle::current());
+        let child = blocking(move || {
+            netns::run_inside(&netns, || {
+                let _context = tokio.enter();
+                spawn("runc create", &mut command)
+            })
+        });
+        let output = wait("runc create", child.await?, TIME_LIMIT).await?;
+        require_success("runc create", &output, &log)?;
         read_pid(&pid_file)
     }
 
+    /// Lets the init of a created container run.
     pub(crate) async fn start(&self, name: &SandboxName, bundle: &Path) -> Result<()> {
+        let (fifo, init) = (self.start_fifo(name), read_pid(&bundle.join("init.pid")));
+        // `runc start` would only read this fifo, after the 10 ms of its own start.
+        if let (Ok(init), true) = (init, fifo.exists()) {
+            let read = move || release_init(&fifo, init).context(|| "cannot start init".into());
+            return blocking(read).await;
+        }
         let log = bundle.join("start.log");
         let mut command = self.command(Some(&log));
         command.arg("start").arg(name.as_str());
@@ -89,7 +109,11 @@ impl Runc {
 
     /// Returns whether a container is created, and waits for [`Self::start`].
     pub(crate) fn awaits_start(&self, name: &SandboxName) -> bool {
-        self.root.join(name.as_str()).join("exec.fifo").exists()
+        self.start_fifo(name).exists()
+    }
+
+    fn start_fifo(&self, name: &SandboxName) -> PathBuf {
+        self.root.join(name.as_str()).join("exec.fifo")
     }
 
     /// Returns nothing for a container that is unknown or has no running init.
@@ -118,7 +142,7 @@ impl Runc {
         criu: CriuRun<'_>,
     ) -> Result<i32> {
         let (log, pid_file) = (bundle.join("restore.log"), bundle.join("init.pid"));
-        let mut command = self.command_inside(record, &log, raise_hard_limits)?;
+        let mut command = self.command_inside(record, &log)?;
         command.args(["restore", "--detach", "--file-locks", "--bundle"]);
         command.arg(bundle).arg("--image-path").arg(criu.images);
         command.args(IGNORE_CGROUPS);
@@ -141,16 +165,11 @@ impl Runc {
         run("runc delete", &mut command, TIME_LIMIT).await.map(drop)
     }
 
-    /// Returns a command that starts in the sandbox's network namespace, after `set_limits`.
+    /// Returns a command that starts in the sandbox's network namespace, for a restore.
     ///
     /// The container stays in that namespace. The host owns it, so neither the container's root nor
     /// CRIU could enter it from the sandbox's user namespace.
-    fn command_inside(
-        &self,
-        record: &Record,
-        log: &PathBuf,
-        set_limits: fn() -> io::Result<()>,
-    ) -> Result<Command> {
+    fn command_inside(&self, record: &Record, log: &PathBuf) -> Result<Command> {
         let netns = &record.netns;
         let namespace = fs::File::open(netns)
             .context(|| format!("cannot open the network namespace {}", netns.display()))?;
@@ -161,14 +180,29 @@ impl Runc {
         unsafe {
             command.pre_exec(move || {
                 move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-                set_limits()
+                raise_hard_limits()
             });
         }
         Ok(command)
     }
 
+    /// Returns a command with the limit of open files that its container inherits.
+    ///
+    /// The OCI runtime could set it only with CAP_SYS_RESOURCE, which some machines withhold.
+    fn with_open_file_limit(&self, log: &PathBuf) -> Command {
+        let host = getrlimit(Resource::Nofile).maximum;
+        let limit = host.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &format!(r#"ulimit -n {limit} && exec "$0" "$@""#)]);
+        shell.arg(&self.program);
+        self.complete_command(shell, Some(log))
+    }
+
     fn command(&self, log: Option<&PathBuf>) -> Command {
-        let mut command = Command::new(&self.program);
+        self.complete_command(Command::new(&self.program), log)
+    }
+
+    fn complete_command(&self, mut command: Command, log: Option<&PathBuf>) -> Command {
         command.arg("--root").arg(&self.root);
         command.env("PATH", &self.search_path);
         if let Some(log) = log {
@@ -182,17 +216,33 @@ impl Runc {
     }
 }
 
-/// Sets the limit of open files, which the container inherits.
-///
-/// The OCI runtime could set it only with CAP_SYS_RESOURCE, which some machines withhold from root.
-fn limit_open_files() -> io::Result<()> {
-    let host = getrlimit(Resource::Nofile).maximum;
-    let limit = Some(host.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES));
-    let limit = Rlimit {
-        current: limit,
-        maximum: limit,
+/// Reads the fifo at which a created container waits, until it has run its init. Then removes the
+/// fifo, by which the OCI runtime tells a created container from a running one.
+fn release_init(path: &Path, init_pid: i32) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let fifo = rustix::fs::open(path, flags, Mode::empty())?;
+    let until = Instant::now() + TIME_LIMIT;
+    let interval = Timespec {
+        tv_sec: 0,
+        tv_nsec: 100_000_000,
     };
-    Ok(setrlimit(Resource::Nofile, limit)?)
+    loop {
+        // Without events to wait for, this reports only that a writer has come and gone.
+        match poll(
+            &mut [PollFd::new(&fifo, PollFlags::empty())],
+            Some(&interval),
+        ) {
+            Ok(0) | Err(rustix::io::Errno::INTR) => {}
+            Ok(_) => return fs::remove_file(path),
+            Err(e) => return Err(e.into()),
+        }
+        if has_ended(init_pid) {
+            return Err(io::Error::other("its process has ended"));
+        }
+        if Instant::now() > until {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+    }
 }
 
 /// Makes each hard limit unlimited; if the kernel refuses, that limit stays as it is.
@@ -213,7 +263,10 @@ fn raise_hard_limits() -> io::Result<()> {
 
 /// Runs a command; an error carries the end of its log.
 async fn run_logged(what: &str, command: &mut Command, log: &Path, limit: Duration) -> Result<()> {
-    let output = run(what, command, limit).await?;
+    require_success(what, &run(what, command, limit).await?, log)
+}
+
+fn require_success(what: &str, output: &Output, log: &Path) -> Result<()> {
     if output.status.success() {
         return Ok(());
     }

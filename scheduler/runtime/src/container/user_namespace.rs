@@ -21,13 +21,13 @@ const UNCHANGED: u32 = u32::MAX;
 pub(crate) fn create(ids: IdRange) -> Result<OwnedFd> {
     let cannot_create = || "cannot create a user namespace".to_owned();
     let (mut created, report) = io::pipe().context(cannot_create)?;
-    let child = NamespaceProcess::fork(ids, &report).context(cannot_create)?;
+    let child = NamespaceProcess::start(ids, &report).context(cannot_create)?;
     drop(report);
     let error = read_errno(&mut created).context(cannot_create)?;
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error)).context(cannot_create);
     }
-    let proc = format!("/proc/{}", child.0);
+    let proc = format!("/proc/{}", child.pid);
     for map in ["gid_map", "uid_map"] {
         fs::write(format!("{proc}/{map}"), ids.map_line()).context(cannot_create)?;
     }
@@ -43,17 +43,53 @@ fn read_errno(created: &mut PipeReader) -> io::Result<i32> {
 
 /// A process that keeps a user namespace alive until the host opens it. Dropping this kills the
 /// process.
-struct NamespaceProcess(libc::pid_t);
+struct NamespaceProcess {
+    pid: libc::pid_t,
+    /// It shares this process's memory: a fork would copy all page tables of the daemon.
+    _memory: Box<ChildMemory>,
+}
+
+/// The stack and the arguments of a [`NamespaceProcess`].
+#[repr(C, align(16))]
+struct ChildMemory {
+    stack: [u8; 64 << 10],
+    root_id: u32,
+    report: RawFd,
+    parent: u32,
+}
 
 impl NamespaceProcess {
-    fn fork(ids: IdRange, report: &PipeWriter) -> io::Result<Self> {
-        let (id, report) = (ids.root_id(), report.as_raw_fd());
-        let parent = std::process::id();
-        // SAFETY: the child only makes system calls, which is safe after a fork of many threads.
-        match unsafe { libc::fork() } {
+    fn start(ids: IdRange, report: &PipeWriter) -> io::Result<Self> {
+        extern "C" fn run(memory: *mut libc::c_void) -> libc::c_int {
+            let memory = memory.cast::<ChildMemory>();
+            // SAFETY: the parent keeps this memory, and leaves it alone, until the child has ended.
+            let arguments = unsafe { ((*memory).root_id, (*memory).report, (*memory).parent) };
+            hold_new_namespace(arguments.0, arguments.1, arguments.2)
+        }
+        let mut memory = Box::new(ChildMemory {
+            stack: [0; 64 << 10],
+            root_id: ids.root_id(),
+            report: report.as_raw_fd(),
+            parent: std::process::id(),
+        });
+        let stack_top = memory.stack.as_mut_ptr_range().end.cast();
+        let flags = libc::CLONE_VM | libc::SIGCHLD;
+        // SAFETY: the child runs on its own stack and only makes system calls. It starts with all
+        // signals blocked, so that no handler of the daemon runs there.
+        let pid = unsafe {
+            let [mut all, mut old]: [libc::sigset_t; 2] = std::mem::zeroed();
+            libc::sigfillset(&mut all);
+            libc::pthread_sigmask(libc::SIG_SETMASK, &all, &mut old);
+            let pid = libc::clone(run, stack_top, flags, (&raw mut *memory).cast());
+            libc::pthread_sigmask(libc::SIG_SETMASK, &old, std::ptr::null_mut());
+            pid
+        };
+        match pid {
             -1 => Err(io::Error::last_os_error()),
-            0 => hold_new_namespace(id, report, parent),
-            child => Ok(Self(child)),
+            pid => Ok(Self {
+                pid,
+                _memory: memory,
+            }),
         }
     }
 }
@@ -62,13 +98,17 @@ impl Drop for NamespaceProcess {
     fn drop(&mut self) {
         // SAFETY: the process is our unreaped child, so its pid is not reused.
         unsafe {
-            libc::kill(self.0, libc::SIGKILL);
-            libc::waitpid(self.0, std::ptr::null_mut(), 0);
+            libc::kill(self.pid, libc::SIGKILL);
+            while libc::waitpid(self.pid, std::ptr::null_mut(), 0) == -1
+                && io::Error::last_os_error().kind() == io::ErrorKind::Interrupted
+            {}
         }
     }
 }
 
-/// Creates a user namespace in a forked child, reports the error or 0, and waits to be killed.
+/// Creates a user namespace in the child, reports the error or 0, and waits to be killed.
+///
+/// The C library's `write` and `pause` would change the state of the parent's thread.
 fn hold_new_namespace(id: u32, report: RawFd, parent: u32) -> ! {
     // SAFETY: plain system calls; the number to write outlives its call.
     unsafe {
@@ -84,13 +124,13 @@ fn hold_new_namespace(id: u32, report: RawFd, parent: u32) -> ! {
         } else {
             *libc::__errno_location()
         };
-        libc::write(report, (&raw const error).cast(), size_of::<i32>());
+        libc::syscall(libc::SYS_write, report, &raw const error, size_of::<i32>());
         // An orphan would keep the daemon's descriptors, and with them its lock.
         if !created {
             libc::_exit(1);
         }
         loop {
-            libc::pause();
+            libc::syscall(libc::SYS_ppoll, 0usize, 0usize, 0usize, 0usize, 0usize);
         }
     }
 }

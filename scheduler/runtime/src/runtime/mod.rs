@@ -18,7 +18,7 @@ use crate::container::stage::Stage;
 use crate::container::user_namespace::{self, run_as_root_inside};
 use crate::container::{identity, overlay};
 use crate::error::{Context, Result, SandboxError, blocking};
-use crate::files::write_atomically;
+use crate::files::write_unsynced;
 use crate::id_range::IdRange;
 use crate::init_client::InitClient;
 use crate::inits::Inits;
@@ -208,10 +208,14 @@ impl Runtime {
                 }
                 Err(_) => {}
             }
-            if matches!(self.state(name).await?, State::Stopped | State::Absent) {
+            if self
+                .cgroups
+                .list_processes(&record.cgroup)
+                .map_or(true, |pids| pids.is_empty())
+            {
                 return Err(SandboxError::Init("it ended right after its start".into()));
             }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 
@@ -442,7 +446,7 @@ impl Runtime {
             let config = oci_config::build(&record, &spec, user_namespace, &criu_config);
             let json = serde_json::to_vec_pretty(&config)
                 .context(|| "cannot encode the OCI configuration".into())?;
-            write_atomically(&bundle.join("config.json"), &json)?;
+            write_unsynced(&bundle.join("config.json"), &json)?;
             Ok(record)
         })
         .await?;

@@ -42,6 +42,9 @@ with open("/tmp/mapped", "w+b") as file:
     file.write((TAG + b"of the file").ljust(PAGE) * 64)
     file.flush()
     mapped = create(64, PRIVATE, file.fileno())
+with open("/tmp/shrinking", "w+b") as file:
+    file.truncate(32 * PAGE)
+    create(32, PRIVATE, file.fileno())
 hidden = create(8)
 
 
@@ -77,6 +80,8 @@ def step(number):
     call(libc.mprotect, hidden, 8 * PAGE, 0)
     if number == 3:
         fork(stay)
+    if number == 7:
+        os.truncate("/tmp/shrinking", 0)
     if number == 5:
         os.write(children[1], b"x")
 

@@ -2,6 +2,8 @@
 import os
 import stat
 
+from prelude import checkpoint
+
 
 def describe():
     found = {}

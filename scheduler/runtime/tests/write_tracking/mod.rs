@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use tidepool_runtime::{
     DumpedPages, InitClient, PagePart, PageSource, Reuse, Runtime, RuntimeConfig, Shortcut,
-    Shortcuts,
+    Shortcuts, State,
 };
 
 const PAGE: usize = 4096;
@@ -122,4 +122,16 @@ async fn written_moved_and_discarded_pages_are_dumped_as_by_criu() {
 #[ignore = "takes minutes"]
 async fn pages_are_dumped_as_by_criu_over_many_steps() {
     check_steps(200).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sandbox_is_ended_if_a_daemon_died_during_a_call_in_its_process() {
+    let host = Host::new().await;
+    let [(hit, _), (other, _)] = [host.sandbox("hit").await, host.sandbox("other").await];
+    let bundle = host.dir.path().join("run/sandboxes").join(hit.as_str());
+    fs::write(bundle.join("call-in-progress"), "").expect("written");
+    host.runtime.finish_interrupted().await.expect("finished");
+    let state = |name| host.runtime.state(name);
+    assert_eq!(state(&hit).await.expect("a state"), State::Stopped);
+    assert!(matches!(state(&other).await, Ok(State::Running(_))));
 }

@@ -62,10 +62,15 @@ impl Tracker {
     /// Returns whether the process has replaced its memory by `exec`, or has ended.
     pub(super) fn is_outdated(&self) -> bool {
         // Any page will do: at worst it counts as written afterwards.
-        let mut request = [1 << 20, PAGE, 0];
-        // SAFETY: the addresses in `uffdio_writeprotect` are not accessed.
-        let result = unsafe { call(&self.0, UFFDIO_WRITEPROTECT, &mut request) };
+        let result = self.unprotect(&(1 << 20..(1 << 20) + PAGE));
         result.is_err_and(|e| e.raw_os_error() == Some(libc::ESRCH))
+    }
+
+    /// Makes pages count as written, and removes the marks that discarded pages have left.
+    pub(super) fn unprotect(&self, range: &Range<u64>) -> io::Result<()> {
+        let mut request = [range.start, range.end - range.start, 0];
+        // SAFETY: the addresses in `uffdio_writeprotect` are not accessed.
+        unsafe { call(&self.0, UFFDIO_WRITEPROTECT, &mut request) }.map(drop)
     }
 }
 
@@ -75,6 +80,8 @@ pub(super) struct OwnPages {
     pub(super) range: Range<u64>,
     /// They were not written since they were protected.
     pub(super) is_clean: bool,
+    /// Otherwise they are swapped, or look so.
+    pub(super) is_present: bool,
 }
 
 /// The page tables and the memory of a process.
@@ -118,12 +125,11 @@ impl AddressSpace {
                 if categories & GUARD != 0 {
                     continue;
                 }
-                if categories & PRESENT == 0 && flags != 0 {
-                    found.extend(self.list_swapped(start..end)?);
-                    continue;
-                }
-                let (range, is_clean) = (start..end, categories == TRACKED | PRESENT);
-                found.push(OwnPages { range, is_clean });
+                found.push(OwnPages {
+                    range: start..end,
+                    is_clean: categories == TRACKED | PRESENT,
+                    is_present: categories & PRESENT != 0,
+                });
             }
             let last_end = regions[..count].last().map_or(0, |region| region[1]);
             if walk_end.max(last_end) <= start {
@@ -132,17 +138,6 @@ impl AddressSpace {
             start = walk_end.max(last_end);
         }
         Ok(found)
-    }
-
-    /// Lists the own pages among those that look swapped. A discarded page of a file mapping leaves
-    /// a mark that looks so too, until the file's page is read.
-    fn list_swapped(&self, range: Range<u64>) -> io::Result<Vec<OwnPages>> {
-        for address in range.clone().step_by(PAGE as usize) {
-            self.read(address, &mut [0])?;
-        }
-        let mut own = self.list_pages(&range)?;
-        own.iter_mut().for_each(|pages| pages.is_clean = false);
-        Ok(own)
     }
 
     /// Returns the number of regions found, and the address at which to go on.
@@ -251,6 +246,7 @@ unsafe fn try_on_pages(pages: *mut u8) -> io::Result<bool> {
     let expected = [(0, false), (1, true)].map(|(page, is_clean)| OwnPages {
         range: at(page)..at(page + 1),
         is_clean,
+        is_present: true,
     });
     let mut bytes = [0; 2];
     space.read(at(0), &mut bytes)?;

@@ -148,7 +148,11 @@ mod tests {
             last_dump: &runs([(5..35, last(1000)), (40..100, last(2000))]),
         };
         let own = [(12..20, false), (20..50, true), (80..90, true)];
-        let own = own.map(|(range, is_clean)| OwnPages { range, is_clean });
+        let own = own.map(|(range, is_clean)| OwnPages {
+            range,
+            is_clean,
+            is_present: true,
+        });
         let planned = plan_area(&(10..95), &own, known);
         let expected = runs([
             (10..12, pack(110)),

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A smaller process is read whole: that is faster than getting a tracker.
 const MIN_TRACKED_BYTES: u64 = 1 << 20;
-/// Tracking slows the first reads of a mapped file, so it must save this much.
+/// Tracking slows the first reads of a mapped file. So it has to save this much, or an eighth.
 const MIN_TRACKED_FILE_BYTES: u64 = 64 << 10;
 /// Limit of the trackers of a sandbox. Each is a descriptor of the daemon.
 const MAX_TRACKERS: usize = 128;
@@ -258,14 +258,14 @@ impl Process {
         if self.is_trackable
             && let Some(own) = space.protect_pages(&area.range)?
         {
-            return Ok(own);
+            return self.drop_stale_marks(space, own);
         }
         let mut own = space.list_pages(&area.range)?;
         // An area that `mremap` has moved is no longer tracked, but keeps its old marks.
         own.iter_mut().for_each(|pages| pages.is_clean = false);
         let bytes: u64 = own.iter().map(|p| p.range.end - p.range.start).sum();
         let min_bytes = if area.is_of_file {
-            MIN_TRACKED_FILE_BYTES
+            MIN_TRACKED_FILE_BYTES.min((area.range.end - area.range.start) / 8)
         } else {
             1
         };
@@ -276,6 +276,24 @@ impl Process {
             && tracker.register(&area.range).is_ok()
         {
             space.protect_pages(&area.range)?;
+        }
+        Ok(own)
+    }
+
+    /// A discarded page of a mapped file leaves a mark that looks like a swapped page.
+    fn drop_stale_marks(
+        &self,
+        space: &AddressSpace,
+        all: Vec<OwnPages>,
+    ) -> io::Result<Vec<OwnPages>> {
+        let mut own = Vec::with_capacity(all.len());
+        for pages in all {
+            let tracker = self.history.tracker.as_ref().filter(|_| !pages.is_present);
+            if tracker.is_some_and(|tracker| tracker.unprotect(&pages.range).is_ok()) {
+                own.extend(space.list_pages(&pages.range)?);
+            } else {
+                own.push(pages);
+            }
         }
         Ok(own)
     }

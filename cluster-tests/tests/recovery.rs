@@ -17,7 +17,7 @@ fn run_turn(host: &TestHost, script: &str) -> Value {
 
 #[test]
 fn file_in_a_directory_copied_up_by_a_dump_is_restored() {
-    let host = TestHost::new();
+    let host = TestHost::with_options(["--without-shortcut=tmpfs-archives".into()]);
     host.create("a");
     // The dump creates a directory in `/tmp`, which copies `/tmp` from the image into the upper.
     run_turn(&host, "nohup sleep 1000 >/dev/null 2>&1 &");

@@ -1,13 +1,13 @@
 //! Tidepool's CRIU plugin. It makes the owner of a sandbox's user namespace an ordinary user of the
-//! host, and lets the host take over parts of a dump.
+//! host, and lets the host read the memory of a dump.
 //!
 //! The kernel counts inotify instances, pending signals and the like also for the creator of a user
 //! namespace. CRIU creates it as root, so each restored sandbox would use up the limits of root.
 //! This plugin gives CRIU's main process the effective user of the sandbox's root and keeps its
 //! capabilities. See `docs/design/45-user-namespaces.md`.
 //!
-//! A dumping CRIU also preloads it, so that it stands in for two functions of the C library: see
-//! `docs/design/57-fast-dumps.md`. Files in CRIU's work directory switch that on.
+//! A dumping CRIU also preloads it, so that it stands in for the C library's `ioctl`: see
+//! `docs/design/57-fast-dumps.md`. A file in CRIU's work directory switches that on.
 //!
 //! `build.rs` compiles this file by itself. CRIU loads the result when a dump or restore begins.
 
@@ -18,12 +18,8 @@ use core::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
 
 #[link(name = "c")]
 unsafe extern "C" {
-    static environ: *const *const c_char;
-    fn _exit(status: c_int) -> !;
     fn access(path: *const c_char, mode: c_int) -> c_int;
     fn dlsym(library: *mut c_void, name: *const c_char) -> *mut c_void;
-    fn execvpe(file: *const c_char, argv: *const *const c_char, env: *const *const c_char) -> c_int;
-    fn strcmp(one: *const c_char, other: *const c_char) -> c_int;
     fn unsetenv(name: *const c_char) -> c_int;
     fn atol(text: *const c_char) -> c_long;
     fn getenv(name: *const c_char) -> *const c_char;
@@ -54,8 +50,6 @@ const PAGEMAP_SCAN: c_uint = 0xc060_6610;
 /// The categories `PAGE_IS_FILE` and `PAGE_IS_PFNZERO`, which CRIU leaves out of a dump.
 const NOT_DUMPED: u64 = 1 << 2 | 1 << 5;
 
-/// The host packs the memory file systems.
-static LEAVES_ARCHIVES: AtomicBool = AtomicBool::new(false);
 /// The host reads the private pages.
 static LEAVES_PAGES: AtomicBool = AtomicBool::new(false);
 static REAL_IOCTL: AtomicPtr<c_void> = AtomicPtr::new(core::ptr::null_mut());
@@ -94,18 +88,19 @@ pub unsafe extern "C" fn ioctl(fd: c_int, request: c_ulong, argument: *mut c_voi
     }
 }
 
-/// Ends CRIU's child in place of `tar`, if the host packs the memory file systems.
-///
-/// # Safety
-/// As the C library's function.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn execvp(file: *const c_char, argv: *const *const c_char) -> c_int {
-    // SAFETY: the caller's.
+/// Runs when a worker starts, before the sandbox is frozen.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static AT_LOAD: extern "C" fn() = read_processor_ahead;
+
+/// Has CRIU read and keep the processor's features, which takes milliseconds in a virtual machine.
+extern "C" fn read_processor_ahead() {
+    // SAFETY: the name is a C string, and this is the signature in compel's public header.
     unsafe {
-        if LEAVES_ARCHIVES.load(Relaxed) && strcmp(file, c"tar".as_ptr()) == 0 {
-            _exit(0);
+        let function = dlsym(core::ptr::null_mut(), c"compel_cpu_has_feature".as_ptr());
+        if !function.is_null() {
+            core::mem::transmute::<*mut c_void, extern "C" fn(c_uint) -> bool>(function)(0);
         }
-        execvpe(file, argv, environ)
     }
 }
 
@@ -146,7 +141,6 @@ fn read_root_id() -> Option<c_uint> {
 extern "C" fn init(_stage: c_int) -> c_int {
     // SAFETY: the names are C strings, and CRIU has one thread.
     unsafe {
-        LEAVES_ARCHIVES.store(access(c"leave-archives".as_ptr(), 0) == 0, Relaxed);
         LEAVES_PAGES.store(access(c"leave-pages".as_ptr(), 0) == 0, Relaxed);
         // CRIU's helpers may be users who cannot read this library.
         unsetenv(c"LD_PRELOAD".as_ptr());

@@ -51,9 +51,8 @@ const MAX_INTERRUPTIONS: usize = 3;
 /// Limit of retries after descriptors of `/dev/tty` were replaced. Processes may open new ones.
 const MAX_TTY_REPLACEMENTS: usize = 2;
 const LOG: &str = "dump.log";
-/// Files in the work directory that tell the plugin to leave work to the host.
+/// A file in the work directory that tells the plugin to leave the private pages to the host.
 const LEAVE_PAGES: &str = "leave-pages";
-const LEAVE_ARCHIVES: &str = "leave-archives";
 /// The standard streams of init, without which the OCI runtime does not restore.
 const DESCRIPTORS: (&str, &str) = (
     "descriptors.json",
@@ -178,9 +177,8 @@ fn run_criu(target: &CriuTarget, survey: &Survey, freezer: Option<&CriuFreezer>)
     let archives = (target.shortcuts.is_on(Shortcut::TmpfsArchives))
         .then(|| TmpfsArchives::plan(&mounts, init_pid, record.ids))
         .flatten();
-    if archives.is_some() {
-        File::create(work.join(LEAVE_ARCHIVES)).context(cannot_prepare)?;
-    }
+    let mut external = mounts.list_external(&survey.sandbox().root);
+    external.extend(archives.iter().flat_map(TmpfsArchives::list_external));
     fs::write(target.images.join(DESCRIPTORS.0), DESCRIPTORS.1).context(cannot_prepare)?;
     let config = work.join("criu.conf");
     let lines = survey.config.clone() + &freezer.map(CriuFreezer::config_line).unwrap_or_default();
@@ -193,7 +191,7 @@ fn run_criu(target: &CriuTarget, survey: &Survey, freezer: Option<&CriuFreezer>)
         pid: Some(init_pid),
         leave_running: Some(true),
         root: Some(encode_path(&Stage(&record.stage).root())),
-        ext_mnt: mounts.list_external(&survey.sandbox().root),
+        ext_mnt: external,
         freeze_cgroup: Some(encode_path(&target.cgroups.freezer_dir(&record.cgroup)?)),
         config_file: (!lines.is_empty()).then(|| encode_path(&config)),
         ..CriuOptions::new(&images_dir, &work_dir, LOG)

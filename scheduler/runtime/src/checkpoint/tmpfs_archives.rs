@@ -1,10 +1,13 @@
 //! Packs `/dev` and `/dev/shm` of a frozen sandbox, for `dump`.
 //!
-//! CRIU would run `tar` and `gzip` for each. The host writes the same kind of archive, without
-//! compression. Unusual contents are left to `tar`.
+//! CRIU would run `tar` and `gzip` for each. It skips them if they are declared external. The host
+//! takes that back in the images, and writes the same kind of archive without compression. Unusual
+//! contents are left to CRIU.
 
+use super::criu_rpc::ExternalMount;
 use super::external_mounts::ContainerMounts;
 use super::frozen_sandbox::kernel_device;
+use super::images::Images;
 use crate::id_range::IdRange;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -16,6 +19,10 @@ use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header};
 
 const MOUNT_POINTS: [&str; 2] = ["/dev", "/dev/shm"];
+/// Their name as external mounts. Those of real ones are paths.
+const EXTERNAL_NAME: &[u8] = b"packed-by-the-host";
+/// The tag of that name in `mnt_entry`.
+const EXTERNAL_KEY: u32 = 18;
 /// Limits of the contents that the host packs. Its archives store holes as zeros.
 const MAX_ENTRIES: usize = 512;
 const MAX_HOLE_BYTES: u64 = 2 << 20;
@@ -51,26 +58,28 @@ impl TmpfsArchives {
         this.roots.iter().all(is_plain).then_some(this)
     }
 
-    /// Replaces the archives that CRIU has left empty. Call it while its temporary names exist.
+    /// Lists the mounts that CRIU must skip.
+    pub(super) fn list_external(&self) -> [ExternalMount; 2] {
+        MOUNT_POINTS.map(|point| ExternalMount {
+            key: point.into(),
+            value: EXTERNAL_NAME.into(),
+        })
+    }
+
+    /// Adds the archives to the images. Call it while CRIU's temporary names exist.
     pub(super) fn write(&self, images: &Path) -> io::Result<()> {
+        make_mounts_internal(images)?;
         for root in &self.roots {
             let entries = list_entries(root, usize::MAX)?;
             let device = kernel_device(entries[0].status.dev());
             let path = images.join(format!("tmpfs-dev-{device}.tar.gz.img"));
-            let file = File::options().write(true).truncate(true).open(path)?;
+            let file = File::create_new(path)?;
             let mut archive = Builder::new(GzEncoder::new(
                 BufWriter::with_capacity(256 << 10, file),
                 Compression::none(),
             ));
             self.append_all(&mut archive, root, &entries)?;
             archive.into_inner()?.finish()?.flush()?;
-        }
-        for image in fs::read_dir(images)? {
-            let image = image?;
-            let is_archive = image.file_name().as_encoded_bytes().starts_with(b"tmpfs-");
-            if is_archive && image.metadata()?.len() == 0 {
-                return Err(io::Error::other("the sandbox has an unknown one"));
-            }
         }
         Ok(())
     }
@@ -146,6 +155,30 @@ impl TmpfsArchives {
         header.set_size(0);
         header
     }
+}
+
+fn make_mounts_internal(images: &Path) -> io::Result<()> {
+    let mut changed = 0;
+    for entry in fs::read_dir(images)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if !name.starts_with("mountpoints-") {
+            continue;
+        }
+        let mut image = Images::new(images).read(&name)?;
+        for mount in &mut image.entries {
+            if mount.bytes(EXTERNAL_KEY) == EXTERNAL_NAME {
+                mount.remove(EXTERNAL_KEY);
+                changed += 1;
+            }
+        }
+        fs::write(images.join(name), image.encode())?;
+    }
+    if changed != MOUNT_POINTS.len() {
+        return Err(io::Error::other(
+            "CRIU has found other mounts than the host",
+        ));
+    }
+    Ok(())
 }
 
 /// Lists a file system without entering its mounts: the root first, each directory before its

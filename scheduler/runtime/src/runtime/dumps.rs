@@ -105,18 +105,13 @@ impl Runtime {
         let tried = self.require_criu();
         let tried = tried.and_then(|()| self.criu.try_worker(&self.config.run_dir));
         let tried = tried.map_err(|e| e.to_string());
-        let require_plugin = || {
-            if tried.clone()? {
-                Ok(())
-            } else {
-                Err("CRIU does not preload Tidepool's plugin".to_owned())
-            }
-        };
         let shortcuts = self.shortcuts();
         shortcuts.prove(Shortcut::WaitingCriu, || tried.clone().map(drop));
-        shortcuts.prove(Shortcut::TmpfsArchives, require_plugin);
+        shortcuts.prove(Shortcut::TmpfsArchives, || tried.clone().map(drop));
         shortcuts.prove(Shortcut::WriteTracking, || {
-            checkpoint::try_write_tracking().and_then(|()| require_plugin())
+            checkpoint::try_write_tracking()?;
+            let no_plugin = || "CRIU does not preload Tidepool's plugin".to_owned();
+            tried?.then_some(()).ok_or_else(no_plugin)
         });
     }
 }

@@ -11,8 +11,9 @@ use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
 
 pub use crate::messages::{
-    AssignSandbox, Assignment, AssignmentInfo, AssignmentRequest, ChangeHost, Host, HostProfile,
-    Hosts, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease,
+    AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
+    HostProfile, Hosts, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease,
+    WatchAssignments,
 };
 
 /// The length of a lease, from the moment in which the host asked for it.

@@ -1,11 +1,9 @@
 //! The parts of a running node that requests and background tasks work with.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use rustix::time::{ClockId, clock_gettime};
 use tidepool_proto::cluster::NodeInfo;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GcRound, GroupId, NodeId};
@@ -16,7 +14,9 @@ use tidepool_store_state_machine::{
     Command, GcState, KvRead, ReadError, Reply, ShardMap, ShardStats, keys,
 };
 
+use crate::clock::Clock;
 use crate::maintenance::free_space::FreeSpace;
+use crate::membership::host_news::HostNews;
 use crate::membership::pki::Pki;
 use crate::replication::driver::{DriverError, DriverHandle, await_reply};
 use crate::replication::peers::Peers;
@@ -45,17 +45,8 @@ pub(crate) struct NodeContext {
     pub(crate) counters: Arc<Counters>,
     /// The leases of hosts, while this node leads the meta group.
     pub(crate) leases: Mutex<Leases>,
+    pub(crate) host_news: HostNews,
     pub(crate) clock: Clock,
-}
-
-/// The time since the machine started. It never goes back and counts times of sleep.
-pub(crate) struct Clock;
-
-impl Clock {
-    pub(crate) fn now(&self) -> Duration {
-        let time = clock_gettime(ClockId::Boottime);
-        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-    }
 }
 
 /// The state of the meta group on this node.

@@ -59,6 +59,7 @@
 //! ```
 
 mod api;
+mod clock;
 mod config;
 mod context;
 mod error;

@@ -20,8 +20,9 @@ use tidepool_store_state_machine::ShardMap;
 use tokio::task::JoinSet;
 
 use crate::api::Api;
+use crate::clock::Clock;
 use crate::config::NodeConfig;
-use crate::context::{Clock, NodeContext};
+use crate::context::NodeContext;
 use crate::error::StoreError;
 use crate::maintenance::free_space::FreeSpace;
 use crate::maintenance::gc::Collector;
@@ -137,6 +138,7 @@ impl Node {
             peers: replication.peers,
             counters: replication.counters,
             leases: Mutex::default(),
+            host_news: Default::default(),
             clock: Clock,
         });
         load_quarantined(&context)?;

@@ -128,3 +128,30 @@ async fn live_host_is_removed_only_after_its_sandbox_has_stopped() {
     operator.change_host(id, HostState::Removed).await.unwrap();
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watching_host_expects_the_sandbox_of_a_silent_one_and_then_learns_of_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = client(&node).await;
+    let (watcher, sandbox) = (HostId([2; 16]), sandbox_id(9));
+    let unknown = client.watch_assignments(watcher, 0).await;
+    assert_eq!(unknown.unwrap_err().kind(), ErrorKind::NotFound);
+    client.register_host(host(1, 1)).await.unwrap();
+    let assigned = client.assign_sandbox(sandbox, HostId([1; 16]), "created", true);
+    assigned.await.unwrap();
+    let seen = client.register_host(host(2, 2)).await.unwrap().list;
+    let watch = async {
+        let mut expected = Vec::new();
+        loop {
+            let news = client.watch_assignments(watcher, seen).await.unwrap();
+            expected.extend(news.expected);
+            if news.list != seen {
+                return expected;
+            }
+        }
+    };
+    let (expected, given) = tokio::join!(watch, wait_for_assignment(&client, 2));
+    assert_eq!(expected, [given.sandbox]);
+    node.shutdown().await;
+}

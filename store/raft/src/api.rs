@@ -186,6 +186,9 @@ pub struct GroupStatus {
     pub leader: Option<NodeId>,
     /// This node leads and can answer reads and writes.
     pub leads: bool,
+    /// On the leader of the meta group, if it is known: every read that an earlier leader confirmed
+    /// began before this uptime.
+    pub earlier_leaders_end: Option<std::time::Duration>,
     pub conf: ConfState,
     pub applied: LogIndex,
     pub commit: LogIndex,

@@ -82,6 +82,7 @@ fn deliberate_bugs_are_found_within_a_number_of_seeds() {
         (Bug::InstallBeforeBodies, 60),
         (Bug::SweepNamed, 100),
         (Bug::NoLeaseGrace, 100),
+        (Bug::ShortLeaseGrace, 100),
         (Bug::MoveWithoutLeaving, 30),
         (Bug::NoFailover, 30),
     ] {

@@ -23,8 +23,10 @@ pub enum Bug {
     SweepNamed,
     /// A raft snapshot is installed before its bodies are stored.
     InstallBeforeBodies,
-    /// A new leader of the meta group does not wait for a full lease before it declares hosts lost.
+    /// A new leader of the meta group declares hosts lost without waiting for their leases.
     NoLeaseGrace,
+    /// A new leader of the meta group waits only as long as hosts need to find it.
+    ShortLeaseGrace,
     /// A sandbox moves from a living host without waiting until that host has stopped its copy.
     MoveWithoutLeaving,
     /// The supervisor does not look for a new host.
@@ -32,7 +34,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    pub const ALL: [Bug; 11] = [
+    pub const ALL: [Bug; 12] = [
         Bug::AckBeforeFsync,
         Bug::AppendBeforeBodies,
         Bug::NoFence,
@@ -42,6 +44,7 @@ impl Bug {
         Bug::SweepNamed,
         Bug::InstallBeforeBodies,
         Bug::NoLeaseGrace,
+        Bug::ShortLeaseGrace,
         Bug::MoveWithoutLeaving,
         Bug::NoFailover,
     ];

@@ -4,8 +4,8 @@
 //! life of a host's daemon; a lease belongs to one run.
 //!
 //! The leader of the meta group remembers when each host renewed its lease. Renewals are not in the
-//! log. A new leader knows no renewals, so it gives every host one full lease: see
-//! `docs/design/70-hosts-and-leases.md`.
+//! log. A new leader does not know them, so it counts every lease from the last moment in which an
+//! earlier leader could give one: see `docs/design/70-hosts-and-leases.md`.
 //!
 //! [`plan`] compares the intended with the present state and returns the commands that bring them
 //! together. It may be called at any time, also after half of its commands were lost.
@@ -23,6 +23,12 @@ use crate::hosts::{host_state, read_id};
 
 /// Time beyond the end of a lease before its host counts as lost: clocks run at different rates.
 const CLOCK_DRIFT: Duration = Duration::from_millis(100);
+/// The least time that living hosts get to find a new leader.
+const MIN_GRACE: Duration = Duration::from_millis(1500);
+/// A host that has not renewed its lease for this long has missed two renewals.
+const SILENCE: Duration = Duration::from_millis(1300);
+/// Under a new leader, no host counts as silent for this long.
+const SILENCE_GRACE: Duration = Duration::from_millis(700);
 /// How long a sandbox that every host refused waits until the first of them tries again.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
@@ -31,24 +37,82 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Leases {
     term: u64,
+    takeover: Takeover,
     /// The run of each host and its last renewal, or the moment at which [`plan`] saw it begin.
     renewed: BTreeMap<HostId, (HostRun, Duration)>,
+    /// The last renewal of each host from before this term was noted. Some may be of this term.
+    renewed_before: BTreeMap<HostId, Duration>,
     /// Runs that [`plan`] declared lost. The command may be under way, so they get no lease any
     /// more.
     lost: BTreeSet<HostRun>,
+    /// Hosts that were reported as silent since their last renewal.
+    silent: BTreeSet<HostId>,
     /// Sandboxes that no host takes: the version of the assignment, and since when.
     stranded: BTreeMap<Bytes, (u64, Duration)>,
 }
 
+/// The step from the leases of earlier leaders to those of this one.
+#[derive(Debug, Clone, Copy)]
+enum Takeover {
+    /// The next [`plan`] is the first of its term.
+    Due {
+        earlier_leaders_end: Option<Duration>,
+    },
+    Done {
+        at: Duration,
+    },
+}
+
+impl Default for Takeover {
+    fn default() -> Self {
+        Self::Due {
+            earlier_leaders_end: None,
+        }
+    }
+}
+
 impl Leases {
-    /// Notes that this node leads in a term. In a new term it knows no renewals, so every host has
-    /// a full lease from the first [`plan`] on.
-    pub fn lead(&mut self, term: u64) {
+    /// Notes that this node leads in a term. Earlier leaders gave no lease that was asked for after
+    /// `earlier_leaders_end`. If that is unknown, every host has a full lease from the first
+    /// [`plan`] on.
+    pub fn lead(&mut self, term: u64, earlier_leaders_end: Option<Duration>) {
         if self.term != term {
+            let mut renewed_before = std::mem::take(&mut self.renewed_before);
+            renewed_before.extend(self.renewed.iter().map(|(id, (_, at))| (*id, *at)));
             *self = Self {
                 term,
+                takeover: Takeover::Due {
+                    earlier_leaders_end,
+                },
+                renewed_before,
                 ..Self::default()
             };
+        }
+    }
+
+    /// Counts all leases from the last moment in which an earlier leader could give one.
+    fn take_over(&mut self, fleet: &Fleet, now: Duration) {
+        let Takeover::Due {
+            earlier_leaders_end,
+        } = self.takeover
+        else {
+            return;
+        };
+        self.takeover = Takeover::Done { at: now };
+        let shortest = (now + MIN_GRACE).saturating_sub(LEASE + CLOCK_DRIFT);
+        let begin = match earlier_leaders_end {
+            _ if bugs::is_armed(Bug::NoLeaseGrace) => Duration::ZERO,
+            _ if bugs::is_armed(Bug::ShortLeaseGrace) => shortest,
+            Some(end) if now < end + LEASE => end.max(shortest),
+            // After a long time without a leader, hosts are slow to find the new one.
+            _ => now,
+        };
+        for host in &fleet.hosts {
+            if let (Some(id), Ok(run)) = (read_id(&host.id), host.run.as_ref().try_into()) {
+                let own = self.renewed_before.remove(&id).unwrap_or(begin);
+                let renewal = (HostRun(run), own.max(begin));
+                self.renewed.entry(id).or_insert(renewal);
+            }
         }
     }
 
@@ -59,6 +123,7 @@ impl Leases {
             return false;
         }
         self.renewed.insert(host, (run, now));
+        self.silent.remove(&host);
         true
     }
 
@@ -69,20 +134,36 @@ impl Leases {
         let (Some(id), Ok(run)) = (read_id(&host.id), run) else {
             return true;
         };
-        let first_seen = match bugs::is_armed(Bug::NoLeaseGrace) {
-            true => Duration::ZERO,
-            false => now,
-        };
-        let (known_run, renewed) = self.renewed.entry(id).or_insert((run, first_seen));
+        let (known_run, renewed) = self.renewed.entry(id).or_insert((run, now));
         // A late registration can bring an old run back while the lease of a newer one holds.
         if *known_run != run {
-            (*known_run, *renewed) = (run, first_seen);
+            (*known_run, *renewed) = (run, now);
         }
         let has_expired = now > *renewed + LEASE + CLOCK_DRIFT;
         if has_expired {
             self.lost.insert(run);
         }
         has_expired
+    }
+
+    /// Returns the time at which the first lease of the fleet expires, unless it is renewed.
+    pub fn find_next_expiry(&self, fleet: &Fleet) -> Option<Duration> {
+        let renewals = list_lease_holders(fleet).filter_map(|id| self.renewed.get(&id));
+        renewals.map(|(_, at)| *at + LEASE + CLOCK_DRIFT).min()
+    }
+
+    /// Lists all hosts that will probably be lost soon, if one of them was not listed before.
+    pub fn take_newly_silent(&mut self, fleet: &Fleet, now: Duration) -> Vec<HostId> {
+        if !matches!(self.takeover, Takeover::Done { at } if now >= at + SILENCE_GRACE) {
+            return Vec::new();
+        }
+        let is_silent = |id: &HostId| self.renewed.get(id).is_some_and(|r| now > r.1 + SILENCE);
+        let silent: Vec<HostId> = list_lease_holders(fleet).filter(is_silent).collect();
+        if silent.iter().all(|id| self.silent.contains(id)) {
+            return Vec::new();
+        }
+        self.silent.extend(&silent);
+        silent
     }
 
     /// Returns whether hosts that refused a sandbox shall try again.
@@ -117,6 +198,7 @@ pub struct Fleet {
 
 /// Returns the commands that the meta group needs now.
 pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
+    leases.take_over(fleet, now);
     leases.forget_obsolete(fleet);
     let mut commands = Vec::new();
     for host in &fleet.hosts {
@@ -137,6 +219,24 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
         }
     }
     commands
+}
+
+/// Returns the hosts that [`plan`] would choose for the displaced sandboxes, with their ids.
+pub fn foresee_successors(fleet: &Fleet) -> Vec<(HostId, Bytes)> {
+    let mut load = fleet.load.clone();
+    let is_held = |a: &&Assignment| a.wanted && !a.holder.is_empty() && a.leaving.is_empty();
+    let choose = |assignment: &Assignment| {
+        let host = choose_emptiest(&list_candidates(fleet, assignment), &load, assignment)?;
+        *load.entry(host).or_default() += 1;
+        Some((host, assignment.sandbox.clone()))
+    };
+    let held = fleet.displaced.iter().filter(is_held);
+    held.filter_map(choose).collect()
+}
+
+fn list_lease_holders(fleet: &Fleet) -> impl Iterator<Item = HostId> {
+    let holders = (fleet.hosts.iter()).filter(|host| host_state(Some(host)).has_lease());
+    holders.filter_map(|host| read_id(&host.id))
 }
 
 fn declare_lost(host: &Host) -> Op {
@@ -291,7 +391,7 @@ mod tests {
             ..Fleet::default()
         };
         let mut leases = Leases::default();
-        leases.lead(1);
+        leases.lead(1, None);
         assert!(leases.renew(HostId([1; 16]), HostRun([1; 16]), SECOND * 12));
         // Host 2 may have registered a moment ago.
         assert!(plan(&fleet, &mut leases, SECOND * 13).is_empty());
@@ -302,10 +402,61 @@ mod tests {
             "it comes too late"
         );
         assert_eq!(lost(&plan(&fleet, &mut leases, SECOND * 17)), 2);
-        leases.lead(2);
+        leases.lead(2, None);
         assert!(plan(&fleet, &mut leases, SECOND * 18).is_empty());
         assert!(plan(&fleet, &mut leases, SECOND * 21).is_empty());
         assert_eq!(lost(&plan(&fleet, &mut leases, SECOND * 22)), 2);
+    }
+
+    fn fleet_of_two() -> Fleet {
+        Fleet {
+            hosts: vec![host(1, HostState::Active), host(2, HostState::Active)],
+            ..Fleet::default()
+        }
+    }
+
+    #[test]
+    fn new_leader_counts_leases_from_the_end_of_the_old_one_but_leaves_time_to_find_it() {
+        let fleet = fleet_of_two();
+        let find_expiry_ms = |first_plan_ms| {
+            let mut leases = Leases::default();
+            leases.lead(1, Some(SECOND * 10));
+            assert!(plan(&fleet, &mut leases, Duration::from_millis(first_plan_ms)).is_empty());
+            let expiry = leases.find_next_expiry(&fleet).unwrap();
+            assert!(plan(&fleet, &mut leases, expiry).is_empty());
+            let later = expiry + Duration::from_millis(1);
+            assert_eq!(plan(&fleet, &mut leases, later).len(), 2);
+            expiry.as_millis()
+        };
+        assert_eq!(find_expiry_ms(11_200), 13_100);
+        assert_eq!(find_expiry_ms(12_500), 14_000, "a slow election");
+        assert_eq!(find_expiry_ms(20_000), 23_100, "a long time without one");
+    }
+
+    #[test]
+    fn renewal_before_the_first_plan_of_a_term_counts() {
+        let (fleet, mut leases) = (fleet_of_two(), Leases::default());
+        assert!(leases.renew(HostId([1; 16]), HostRun([1; 16]), SECOND * 11));
+        leases.lead(1, Some(SECOND * 10));
+        assert!(plan(&fleet, &mut leases, SECOND * 11).is_empty());
+        let lost = plan(&fleet, &mut leases, SECOND * 14);
+        assert!(matches!(&lost[..], [Op::SetHostState(c)] if c.host[0] == 2));
+    }
+
+    #[test]
+    fn silent_host_is_reported_once_and_its_successor_is_foreseen() {
+        let (mut fleet, mut leases) = (fleet_of_two(), Leases::default());
+        plan(&fleet, &mut leases, SECOND);
+        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), SECOND * 2));
+        assert_eq!(leases.take_newly_silent(&fleet, SECOND * 2), []);
+        let silent = leases.take_newly_silent(&fleet, SECOND * 3);
+        assert_eq!(silent, [HostId([1; 16])]);
+        assert_eq!(leases.take_newly_silent(&fleet, SECOND * 3), []);
+        fleet.hosts[0] = host(1, HostState::Lost);
+        fleet.displaced = vec![assignment(1)];
+        let foreseen = foresee_successors(&fleet);
+        assert_eq!(foreseen, [(HostId([2; 16]), assignment(1).sandbox)]);
+        assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), Some(2));
     }
 
     #[test]
@@ -334,7 +485,7 @@ mod tests {
             displaced: vec![assignment(1)],
         };
         let mut leases = Leases::default();
-        leases.lead(1);
+        leases.lead(1, None);
         let mut choose = |fleet: &Fleet| target_of(&plan(fleet, &mut leases, SECOND));
         assert_eq!(choose(&fleet), Some(3));
         fleet.displaced[0].refused_by = vec![3; 16].into();
@@ -377,7 +528,7 @@ mod tests {
             ..Fleet::default()
         };
         let mut leases = Leases::default();
-        leases.lead(1);
+        leases.lead(1, None);
         for run in [HostRun([1; 16]), HostRun([2; 16])] {
             assert!(leases.renew(HostId(run.0), run, SECOND * 31));
         }
@@ -404,7 +555,7 @@ mod tests {
             ..Fleet::default()
         };
         let mut leases = Leases::default();
-        leases.lead(1);
+        leases.lead(1, None);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND)), None);
         fleet.hosts.push(in_domain(host(3, HostState::Active)));
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND)), Some(3));

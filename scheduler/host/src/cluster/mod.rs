@@ -3,6 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`lease_keeper`] | renews the lease, and with it learns this host's assignments |
+//! | [`watcher`] | hears at once of new assignments, and of those that are likely to come |
 //! | [`founding`] | claims the sandboxes that ran here before the host had a cluster |
 //! | [`reconciler`] | compares the assignments with the sandboxes that run here |
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
@@ -22,3 +23,4 @@ pub(crate) mod lease_keeper;
 pub(crate) mod prefetch;
 pub(crate) mod readiness;
 pub(crate) mod reconciler;
+pub(crate) mod watcher;

@@ -23,6 +23,7 @@ use crate::cluster::founding::claim_lone_sandboxes;
 use crate::cluster::lease_keeper::LeaseKeeper;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
+use crate::cluster::watcher::watch_assignments;
 use crate::config::Config;
 use crate::context::HostContext;
 use crate::engine::Engine;
@@ -195,6 +196,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     keeper.register_first().await?;
     let reconciler = Reconciler::new(host.clone(), membership.clone());
     tokio::spawn(keeper.run(reconciler.clone()));
+    tokio::spawn(watch_assignments(host.clone(), membership.clone()));
     tokio::spawn(probe_store(host.clone(), membership.clone()));
     tokio::spawn(fetch_images(host.clone()));
     // The lease guard may keep sandboxes frozen until the lease is valid.

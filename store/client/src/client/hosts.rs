@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{
-    AssignSandbox, Assignment, AssignmentInfo, AssignmentRequest, ChangeHost, Host, HostState,
-    HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease,
+    AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
+    HostState, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
 };
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{HostId, HostRun, SandboxId};
@@ -39,6 +39,21 @@ impl Client {
             seen,
         });
         self.call_for_lease(op).await
+    }
+
+    /// Waits up to a second until a host's list of assignments has another number than `seen`, or
+    /// the host is likely to get sandboxes. Older nodes refuse the request.
+    pub async fn watch_assignments(
+        &self,
+        host: HostId,
+        seen: u64,
+    ) -> Result<AssignmentNews, ClientError> {
+        let host = Bytes::copy_from_slice(&host.0);
+        let op = request::Op::WatchAssignments(WatchAssignments { host, seen });
+        match self.router.call(op).await? {
+            response::Op::AssignmentNews(news) => Ok(news),
+            _ => Err(ClientError::unexpected_reply()),
+        }
     }
 
     async fn call_for_lease(&self, op: request::Op) -> Result<Lease, ClientError> {

@@ -52,6 +52,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         | Op::RetentionRules(_)
         | Op::RegisterHost(_)
         | Op::RenewLease(_)
+        | Op::WatchAssignments(_)
         | Op::Hosts(_)
         | Op::ChangeHost(_)
         | Op::Assignment(_)

@@ -304,9 +304,11 @@ impl Router {
 
     fn choose_lane(&self, request: &Request) -> &Semaphore {
         match request.op {
-            Some(request::Op::RenewLease(_) | request::Op::RegisterHost(_)) => {
-                &self.leases_in_flight
-            }
+            Some(
+                request::Op::RenewLease(_)
+                | request::Op::RegisterHost(_)
+                | request::Op::WatchAssignments(_),
+            ) => &self.leases_in_flight,
             _ => &self.in_flight,
         }
     }

@@ -8,11 +8,12 @@
 //! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{
-    AssignSandbox, AssignmentInfo, AssignmentRequest, ChangeHost, HostState, Hosts, LEASE, Lease,
-    LeaveSandbox, RegisterHost, RenewLease,
+    AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, HostState, Hosts,
+    LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
 };
 use tidepool_proto::wire::{array, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
@@ -26,13 +27,23 @@ use crate::context::NodeContext;
 use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::request_error::RequestError;
 
+/// How long a watch waits. Its host then asks again, and so finds a new leader.
+const WATCH_TIME: Duration = Duration::from_secs(1);
+
 async fn propose(
     context: &Arc<NodeContext>,
     scope: &DomainScope,
     op: op::Op,
 ) -> Result<(), RequestError> {
+    // These may leave a sandbox without an active holder.
+    let may_displace = matches!(op, op::Op::LeaveSandbox(_) | op::Op::SetHostState(_));
     let command = Command::from(op).within(scope);
-    context.propose_here(GroupId::META, command).await.map(drop)
+    context.propose_here(GroupId::META, command).await?;
+    context.host_news.wake_hosts();
+    if may_displace {
+        context.host_news.wake_supervisor();
+    }
+    Ok(())
 }
 
 pub(super) async fn register_host(
@@ -85,6 +96,32 @@ pub(super) async fn renew_lease(
             }))
         })
         .await
+}
+
+pub(super) async fn watch_assignments(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: WatchAssignments,
+) -> OperationResult {
+    let id = HostId(array(&r.host, "a host id has 16 bytes")?);
+    let until = tokio::time::Instant::now() + WATCH_TIME;
+    let mut changes = context.host_news.subscribe();
+    let load = move |context: &NodeContext| Ok(load_host_within(&context.meta(), id, &scope)?);
+    if context.read_group(GroupId::META, load).await?.is_none() {
+        let text = format!("host {id} is not registered");
+        return Err(RequestError::new(ErrorKind::NotFound, text));
+    }
+    loop {
+        // News are hints, so this node need not confirm again that it leads.
+        let load = move |context: &NodeContext| Ok(load_list_number(&context.meta(), id)?);
+        let list = context.run_blocking(load).await?;
+        let expected = context.host_news.take_expected(id);
+        let has_news = list != r.seen || !expected.is_empty();
+        if has_news || (tokio::time::timeout_at(until, changes.changed()).await).is_err() {
+            let news = AssignmentNews { list, expected };
+            return Ok(response::Op::AssignmentNews(news));
+        }
+    }
 }
 
 pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -> OperationResult {

@@ -51,6 +51,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::PutImage(_)
         | Op::RegisterHost(_)
         | Op::RenewLease(_)
+        | Op::WatchAssignments(_)
         | Op::LeaveSandbox(_) => Permission::Hosts,
         Op::IssueToken(_)
         | Op::ChangeNode(_)

@@ -2,6 +2,7 @@
 //! follows the list of nodes. The records of hosts and their supervisor are here too.
 
 pub(crate) mod cluster;
+pub(crate) mod host_news;
 pub(crate) mod host_records;
 pub(crate) mod identity;
 pub(crate) mod join;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::GroupId;
 use tidepool_proto::hosts::{Host, HostState};
+use tidepool_proto::{GroupId, HostId};
 use tidepool_store_state_machine::Command;
 use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
 use tidepool_store_state_machine::supervisor::{self, Fleet};
@@ -18,55 +18,84 @@ use super::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
+/// The longest time between two passes.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs until the task is aborted.
 pub(crate) async fn run(context: Arc<NodeContext>) {
+    let mut pause = INTERVAL;
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        if let Err(e) = supervise_hosts(&context).await {
+        let _ = tokio::time::timeout(pause, context.host_news.wait_for_supervisor_wake()).await;
+        pause = supervise_hosts(&context).await.unwrap_or_else(|e| {
             tracing::debug!(error = %e, "cannot look after the hosts");
-        }
+            INTERVAL
+        });
     }
 }
 
-async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<(), RequestError> {
-    let Some(term) = find_own_term(context) else {
-        return Ok(());
+/// Makes one pass. Returns the time until the next one.
+async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, RequestError> {
+    let Some((term, earlier_leaders_end)) = find_own_term(context) else {
+        return Ok(INTERVAL);
     };
-    context.leases.lock().lead(term);
+    context.leases.lock().lead(term, earlier_leaders_end);
     // A store without hosts skips the quorum read. A stale answer only delays it to a later pass.
     if context.run_blocking(load_hosts).await?.is_empty() {
-        return Ok(());
+        return Ok(INTERVAL);
     }
     // A new leader must not judge by a state that lacks the last commands of the old one.
     let fleet = context.read_group(GroupId::META, load_fleet).await?;
-    if find_own_term(context) != Some(term) {
+    if find_own_term(context).is_none_or(|(now, _)| now != term) {
         // Another node may have renewed leases meanwhile, so those in memory here are outdated.
-        return Ok(());
+        return Ok(INTERVAL);
     }
-    let commands = {
-        let mut leases = context.leases.lock();
-        supervisor::plan(&fleet, &mut leases, context.clock.now())
+    let (commands, silent) = {
+        let (mut leases, now) = (context.leases.lock(), context.clock.now());
+        let commands = supervisor::plan(&fleet, &mut leases, now);
+        (commands, leases.take_newly_silent(&fleet, now))
     };
     for op in commands {
         tracing::info!(?op, "looking after the hosts");
         // The next pass plans refused or lost commands again.
         let command = Command::from(op);
         context.propose_here(GroupId::META, command).await?;
+        context.host_news.wake_hosts();
     }
+    if !silent.is_empty() {
+        let announce = move |context: &NodeContext| announce_successors(context, &silent);
+        context.run_blocking(announce).await?;
+    }
+    // A host that was just declared lost has an expiry in the past: its sandboxes follow at once.
+    let expiry = context.leases.lock().find_next_expiry(&fleet);
+    let left = expiry.map_or(INTERVAL, |at| at.saturating_sub(context.clock.now()));
+    Ok(left.min(INTERVAL))
+}
+
+/// Tells hosts which sandboxes they get if the `silent` hosts do not come back.
+fn announce_successors(context: &NodeContext, silent: &[HostId]) -> Result<(), RequestError> {
+    let mut hosts = load_hosts(context)?;
+    for host in &mut hosts {
+        if read_id(&host.id).is_some_and(|id| silent.contains(&id)) {
+            host.state = HostState::Lost.code();
+        }
+    }
+    let successors = supervisor::foresee_successors(&complete_fleet(context, hosts)?);
+    context.host_news.announce(successors);
     Ok(())
 }
 
-/// Returns the term of the meta group, if this node leads it.
-fn find_own_term(context: &NodeContext) -> Option<u64> {
+/// Returns the term of the meta group, if this node leads it, and the end of earlier leaders.
+fn find_own_term(context: &NodeContext) -> Option<(u64, Option<Duration>)> {
     let statuses = context.driver.statuses();
     let meta = statuses.iter().find(|s| s.group == GroupId::META)?;
-    meta.leads.then_some(meta.term)
+    meta.leads.then_some((meta.term, meta.earlier_leaders_end))
 }
 
 fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {
-    let hosts = load_hosts(context)?;
+    complete_fleet(context, load_hosts(context)?)
+}
+
+fn complete_fleet(context: &NodeContext, hosts: Vec<Host>) -> Result<Fleet, RequestError> {
     let is_active = |host: &&Host| host_state(Some(host)) == HostState::Active;
     let (active, others): (Vec<&Host>, Vec<&Host>) = hosts.iter().partition(is_active);
     let others = others.into_iter().filter_map(|host| read_id(&host.id));

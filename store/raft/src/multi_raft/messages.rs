@@ -50,6 +50,9 @@ impl<D: Disk> MultiRaft<D> {
         if message.from != from.0 || message.to != self.config.node.0 {
             return Ok(());
         }
+        if group == GroupId::META {
+            self.meta_contact.note_received(&message);
+        }
         let is_from_leader = is_from_leader(&message);
         // Only a leader's message creates a replica.
         if !self.replicas.contains_key(&group) && is_from_leader {

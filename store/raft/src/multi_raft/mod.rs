@@ -13,6 +13,7 @@ mod apply;
 mod batch;
 mod calls;
 mod fetches;
+mod leader_contact;
 mod membership;
 mod messages;
 mod outputs;
@@ -23,6 +24,7 @@ mod status;
 mod write_capacity;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raft::eraftpb::{ConfState, HardState};
 use tidepool_proto::{GroupId, NodeId};
@@ -33,6 +35,7 @@ use crate::ids::{LogIndex, LogPosition};
 use crate::members::Members as _;
 use crate::replica::{GroupConfig, LogBounds, Replica};
 use batch::Batch;
+use leader_contact::LeaderContact;
 use outputs::Outputs;
 use pending_calls::PendingCalls;
 use pending_fetches::PendingFetches;
@@ -99,6 +102,7 @@ pub struct MultiRaft<D> {
     fetches: PendingFetches,
     outputs: Outputs,
     capacity: WriteCapacity,
+    meta_contact: LeaderContact,
     /// The next batch, if it is collected already or waits for disk space.
     batch: Option<Batch>,
     ticks: u64,
@@ -124,6 +128,7 @@ impl<D: Disk> MultiRaft<D> {
             calls: PendingCalls::default(),
             fetches: PendingFetches::default(),
             outputs: Outputs::default(),
+            meta_contact: LeaderContact::default(),
             batch: None,
             ticks: 0,
             now_ms: 0,
@@ -132,6 +137,14 @@ impl<D: Disk> MultiRaft<D> {
             core.open_replica(group)?;
         }
         Ok(core)
+    }
+
+    /// Sets a clock that never jumps. Call it before handling inputs that have arrived by `now`.
+    /// It serves only [`GroupStatus::earlier_leaders_end`](crate::GroupStatus).
+    pub fn set_uptime(&mut self, now: Duration) {
+        let meta = self.replicas.get(&GroupId::META).map(|r| &r.raft);
+        let leading = meta.filter(|raft| raft.is_leader()).map(|raft| raft.term());
+        self.meta_contact.advance(now, leading);
     }
 
     fn open_replica(&mut self, group: GroupId) -> Result<(), MultiRaftError> {

@@ -57,7 +57,10 @@ impl<D: Disk> MultiRaft<D> {
         Ok(())
     }
 
-    pub(super) fn send_raft_message(&mut self, group: GroupId, message: Message) {
+    pub(super) fn send_raft_message(&mut self, group: GroupId, mut message: Message) {
+        if group == GroupId::META {
+            self.meta_contact.annotate(&mut message);
+        }
         let to = NodeId(message.to);
         self.outputs.send(to, group, Body::Raft(Box::new(message)));
     }

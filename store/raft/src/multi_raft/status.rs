@@ -25,6 +25,8 @@ impl<D: Disk> MultiRaft<D> {
             term: raft.term(),
             leader: leader.filter(|node| *node != self.config.node || !is_mute),
             leads: raft.can_serve() && !is_mute,
+            earlier_leaders_end: (self.meta_contact.find_end_of_earlier_leaders(raft.term()))
+                .filter(|_| group == GroupId::META),
             conf: raft.members().clone(),
             applied: raft.applied_position().index,
             commit: raft.commit(),

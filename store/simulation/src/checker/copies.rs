@@ -4,12 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use tidepool_proto::{HostId, SandboxId};
+use tidepool_proto::{HostId, HostRun, SandboxId};
 
 /// The copies that run, and until when: a host freezes its copies before its lease ends.
 #[derive(Default)]
 pub(crate) struct RunningCopies {
     until_us: BTreeMap<(SandboxId, HostId), u64>,
+    /// The end of each run's last lease, without the margin of its host.
+    leases_us: BTreeMap<HostRun, u64>,
 }
 
 impl RunningCopies {
@@ -34,6 +36,20 @@ impl RunningCopies {
         }
         self.until_us.insert((sandbox, host), until_us);
         Ok(())
+    }
+
+    pub(crate) fn note_lease(&mut self, run: HostRun, until_us: u64) {
+        self.leases_us.insert(run, until_us);
+    }
+
+    pub(super) fn check_lease_ended(&self, run: HostRun, now_us: u64) -> Result<(), String> {
+        match self.leases_us.get(&run) {
+            Some(until) if *until > now_us => Err(format!(
+                "a host is declared lost {} ms before its lease ends",
+                (until - now_us) / 1000
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn is_running(&self, sandbox: SandboxId, now_us: u64) -> bool {

@@ -127,6 +127,12 @@ impl Checker {
         self.report_on_error(started);
     }
 
+    /// Checks that the lease of a run that is now recorded as lost has ended.
+    pub(crate) fn check_lost_run(&mut self, run: tidepool_proto::HostRun, now_us: u64) {
+        let ended = self.copies.check_lease_ended(run, now_us);
+        self.report_on_error(ended);
+    }
+
     fn apply_to_reference(&mut self, group: GroupId, entry: &Entry) -> Result<(), String> {
         let Some(reference) = self.references.get_mut(&group) else {
             return Ok(());

@@ -91,7 +91,7 @@ impl HostDaemon<'_> {
                     // The clock of a host may be up to two percent fast or slow.
                     let rate = self.client.rng.borrow_mut().between(98, 102);
                     let until_us = sent_us + (length_us - MARGIN.as_micros() as u64) * rate / 100;
-                    self.renew_copies(until_us);
+                    self.renew_copies(until_us, sent_us + length_us);
                     self.follow_assignments(assignments, until_us).await;
                     self.client.count_finished_operation();
                 }
@@ -110,9 +110,10 @@ impl HostDaemon<'_> {
         End::LeaseLost
     }
 
-    fn renew_copies(&self, until_us: u64) {
+    fn renew_copies(&self, until_us: u64, lease_end_us: u64) {
         let mut checker = self.client.env.checker.borrow_mut();
         checker.copies.renew(self.host, until_us);
+        checker.copies.note_lease(self.run, lease_end_us);
     }
 
     /// Starts and stops copies as the assignments say, and asks for more sandboxes.

@@ -11,6 +11,7 @@ use tidepool_store_state_machine::hosts::{
     NO_HOST, decode_host, host_state, load_assignment, load_host, read_id,
 };
 use tidepool_store_state_machine::keys::{self, Table};
+use tidepool_store_state_machine::op::Op;
 use tidepool_store_state_machine::supervisor::{self, Fleet};
 
 use super::Node;
@@ -25,7 +26,7 @@ impl Node {
         let Some(status) = self.raft.status(meta).filter(|status| status.leads) else {
             return Ok(());
         };
-        self.leases.lead(status.term);
+        self.leases.lead(status.term, status.earlier_leaders_end);
         let token = self.new_token();
         self.supervisions.insert(token);
         self.raft.handle(now_ms, Input::Read { group: meta, token })
@@ -40,7 +41,16 @@ impl Node {
             return Ok(());
         };
         for command in supervisor::plan(&fleet, &mut self.leases, self.uptime) {
-            self.propose(now_ms, GroupId::META, Proposer::Supervisor, command)?;
+            let lost = match &command {
+                Op::SetHostState(lost) => lost.run.as_ref().try_into().ok().map(HostRun),
+                _ => None,
+            };
+            self.propose(
+                now_ms,
+                GroupId::META,
+                Proposer::Supervisor { lost },
+                command,
+            )?;
         }
         Ok(())
     }

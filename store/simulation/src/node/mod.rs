@@ -207,6 +207,7 @@ impl Node {
     pub(crate) fn process_inbox(&mut self, now_us: u64) -> Result<(), MultiRaftError> {
         self.early_outputs = 0;
         self.uptime = Duration::from_micros(now_us);
+        self.raft.set_uptime(self.uptime);
         let now_ms = self.clock.wall_ms(now_us);
         bugs::set_clock(now_ms);
         self.raft.disk_mut().spent_us = 0;

@@ -20,7 +20,10 @@ const MAX_PUT_ATTEMPTS: u32 = 3;
 /// The part of the node that waits for the result of a proposal.
 pub(super) enum Proposer {
     Client(CallId),
-    Supervisor,
+    /// `lost` is the run of a host that the command declares lost.
+    Supervisor {
+        lost: Option<tidepool_proto::HostRun>,
+    },
     Put(CallToken),
 }
 
@@ -172,7 +175,12 @@ impl Node {
                 self.reply(call, result);
             }
             // The next supervisor pass repeats refused commands that are still needed.
-            Some(Proposer::Supervisor) => {}
+            Some(Proposer::Supervisor { lost }) => {
+                if let Some(run) = lost.filter(|_| result.is_ok()) {
+                    let now_us = self.uptime.as_micros() as u64;
+                    self.env.checker.borrow_mut().check_lost_run(run, now_us);
+                }
+            }
             Some(Proposer::Put(id)) => self.finish_put(now_ms, id, result)?,
             None => self.report_violation(format!(
                 "node {} answers the unknown or finished proposal {token}",

@@ -26,6 +26,7 @@ use tidepool_store_raft::{
 use tidepool_store_state_machine::Reply;
 use tokio::sync::{oneshot, watch};
 
+use crate::clock::Clock;
 use crate::error::StoreError;
 use crate::maintenance::free_space::FreeSpace;
 use crate::replication::raft_storage::NodeDisk;
@@ -133,6 +134,7 @@ impl<T: Transport + 'static> Driver<T> {
                     next_tick = now + TICK;
                 }
                 self.check_space()?;
+                self.core.set_uptime(Clock.now());
                 self.core.handle(now_ms(), RaftInput::Tick)?;
             }
             // A write that waits for disk space is repeated once a tick.
@@ -206,6 +208,7 @@ impl<T: Transport + 'static> Driver<T> {
 
     fn handle_input(&mut self, input: Input) -> Result<(), StoreError> {
         let now = now_ms();
+        self.core.set_uptime(Clock.now());
         match input {
             Input::Propose {
                 group,

@@ -19,6 +19,9 @@ const FORMAT: &str = "turn record";
 /// Older versions are read, but not written. Version 1 has no request digest and no truncated flag,
 /// version 2 has no conversation, `observed_us` or `captured_us`.
 const VERSION: u8 = 4;
+/// Version 4, followed by [`ExecResult::rerun`]. Only records that have one get this version, which
+/// older releases refuse: they would restore the checkpoint without the command's effects.
+const RERUN_VERSION: u8 = 5;
 /// Marks a sealed record: a header in clear, then an encrypted record of any other version.
 const SEALED_VERSION: u8 = 3;
 /// The most bytes of an encoded record, sealed or not.
@@ -35,6 +38,8 @@ pub const MAX_ANSWER_HEAD: usize = 16 << 10;
 /// An answer up to this many bytes is stored inside the record, so that its agent waits for two
 /// store requests fewer.
 pub const MAX_INLINE_ANSWER: usize = 32 << 10;
+/// The most bytes of [`ExecResult::rerun`].
+pub const MAX_RERUN: usize = 32 << 10;
 const MAX_SAMPLES: usize = 64;
 const MAX_TEXT: usize = 4096;
 
@@ -107,8 +112,21 @@ pub struct Evidence {
 const OUT_OF_MEMORY: &str = "out of memory: ";
 /// Begins the line about processes that a checkpoint lacks.
 const LACKS_PROCESSES: &str = "processes: ";
+/// Begins the line about a command that ran again with another result.
+const DIVERGED: &str = "diverged: ";
 
 impl Evidence {
+    /// Describes a command that ran again with another result, as a line of `not_covered`.
+    pub fn describe_divergence(what: &str) -> String {
+        format!("{DIVERGED}{what}")
+    }
+
+    /// Returns the text in the line of [`Self::describe_divergence`], if there is one.
+    pub fn divergence(&self) -> Option<&str> {
+        let mut lines = self.not_covered.iter();
+        lines.find_map(|line| line.strip_prefix(DIVERGED))
+    }
+
     /// Describes why a checkpoint lacks its processes, as a line of `not_covered`.
     pub fn describe_lack_of_processes(why: &str) -> String {
         format!("{LACKS_PROCESSES}{why}")
@@ -143,6 +161,9 @@ pub struct ExecResult {
     pub truncated: bool,
     /// `None` in records of version 1, which match any request with their key.
     pub request: Option<RequestDigest>,
+    /// Set if the turn's checkpoint lacks the command's effects, which the next turn saves. Tells a
+    /// host how to run the command again if that turn never comes.
+    pub rerun: Option<Vec<u8>>,
 }
 
 /// A keyed hash of an exec request. It tells a repeated request from another one with the same key.
@@ -337,6 +358,11 @@ impl TurnRecord {
         Ok(record)
     }
 
+    /// Returns [`ExecResult::rerun`].
+    pub fn rerun(&self) -> Option<&[u8]> {
+        self.result.as_ref()?.rerun.as_deref()
+    }
+
     /// Returns the chunks of journaled output and answers. These chunks link to no others.
     pub fn links(&self) -> impl Iterator<Item = ChunkName> + '_ {
         let outputs = self.result.iter().flat_map(|r| [&r.stdout, &r.stderr]);
@@ -351,7 +377,8 @@ impl TurnRecord {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::versioned(VERSION);
+        let rerun = self.rerun();
+        let mut w = Writer::versioned(rerun.map_or(VERSION, |_| RERUN_VERSION));
         w.varint(self.turn.0);
         w.bytes(self.key.as_bytes());
         w.bytes(self.command.as_bytes());
@@ -383,6 +410,9 @@ impl TurnRecord {
         }
         w.option(self.result.as_ref(), |w, result| result.write(w));
         self.conversation.write(&mut w);
+        if let Some(rerun) = rerun {
+            w.bytes(rerun);
+        }
         w.into_bytes()
     }
 
@@ -390,7 +420,7 @@ impl TurnRecord {
         check_len(bytes)?;
         let mut r = Reader::new(FORMAT, bytes);
         let version = match r.u8()? {
-            version @ (1 | 2 | VERSION) => version,
+            version @ (1 | 2 | VERSION | RERUN_VERSION) => version,
             found => {
                 return Err(FormatError::Version {
                     format: FORMAT,
@@ -424,14 +454,20 @@ impl TurnRecord {
             exposed_us: r.varint()?,
             ..TurnStats::default()
         };
-        if version == VERSION {
+        if version >= VERSION {
             (stats.observed_us, stats.captured_us) = (r.varint()?, r.varint()?);
         }
-        let result = r.option(|r| ExecResult::read(r, version))?;
+        let mut result = r.option(|r| ExecResult::read(r, version))?;
         let conversation = match version {
-            VERSION => Conversation::read(&mut r)?,
+            VERSION.. => Conversation::read(&mut r)?,
             _ => Conversation::default(),
         };
+        if version == RERUN_VERSION {
+            let Some(result) = &mut result else {
+                return Err(r.invalid("a command to run again has no result".to_owned()));
+            };
+            result.rerun = Some(r.bytes(MAX_RERUN)?.to_vec());
+        }
         r.finish()?;
         Ok(Self {
             turn,
@@ -514,6 +550,7 @@ impl ExecResult {
             stderr,
             truncated,
             request,
+            rerun: None,
         })
     }
 }
@@ -576,6 +613,7 @@ mod tests {
                 stderr: output("stderr"),
                 truncated: true,
                 request: Some(RequestDigest([1; 32])),
+                rerun: Some(vec![b'r'; MAX_RERUN]),
             }),
             conversation: Conversation::default(),
         };

@@ -72,6 +72,9 @@ fn records_equal_their_golden_files() {
     );
     let turn = common::turn();
     check_golden("turn-4.bin", &turn, turn.encode(), TurnRecord::decode);
+    let mut turn = turn;
+    turn.result.as_mut().unwrap().rerun = Some(b"{}".to_vec());
+    check_golden("turn-5.bin", &turn, turn.encode(), TurnRecord::decode);
 }
 
 /// Returns the sample as records of version 2 have it.

@@ -71,6 +71,34 @@ def test_fork_and_rollback_start_at_their_checkpoint(sandbox):
     assert sandbox.files.read("n") == b"1"
 
 
+def test_journaled_result_names_the_state_after_its_command(client):
+    with client.create(IMAGE, durability="journaled") as sandbox:
+        first = sandbox.exec("printf 1 >n")
+        assert first.checkpoint.startswith("@") and first.diverged is None
+        with sandbox.fork(checkpoint=first.checkpoint) as fork:
+            assert fork.files.read("n") == b"1"
+        sandbox.exec("printf 2 >n")
+        sandbox.rollback(first.checkpoint)
+        assert sandbox.files.read("n") == b"1"
+
+
+def test_next_result_tells_of_a_command_that_ran_again_differently(client):
+    with client.create(IMAGE, durability="journaled") as sandbox:
+        # The hook holds the checkpoint back for five seconds, unless a restore came before.
+        hooks = {"before-checkpoint": "test -e /x -a ! -e /back && sleep 9", "on-restore": ">/back"}
+        for name, script in hooks.items():
+            path = f"/etc/tidepool/{name}"
+            write = f"echo '#!/bin/sh\n{script}' >{path}; chmod +x {path}"
+            sandbox.exec(f"mkdir -p /etc/tidepool; {write}")
+        sandbox.exec("touch /x; cat /proc/sys/kernel/random/uuid")
+        kill_sandbox(sandbox)
+        with pytest.raises(DeadSandboxError):
+            sandbox.exec("true")
+        sandbox.restore()
+        assert "its stdout differs" in sandbox.exec("test -e /x", check=True).diverged
+        assert sandbox.exec("true").diverged is None
+
+
 @pytest.mark.parametrize("end", [tidepool.Sandbox.stop, kill_sandbox])
 def test_ended_sandbox_is_dead_until_restored(sandbox, end):
     command = sandbox.start("read a; read b; echo $a $b", stdin=True)

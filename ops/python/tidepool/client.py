@@ -5,7 +5,7 @@ Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Self
+from typing import Literal, Self
 from urllib.parse import quote
 
 from .api import Api, make_key
@@ -58,11 +58,16 @@ class AsyncClient:
         disk_bytes: int | None = None,
         pids: int | None = None,
         ignore: Sequence[str] = (),
+        durability: Literal["committed", "journaled"] = "committed",
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
         Makes `cwd` if the image lacks it. `network` allows connections to public addresses.
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
+
+        With the durability `journaled`, a result returns before its checkpoint. If the host dies
+        in between, the command runs again, and the next result has `diverged` if that went
+        differently.
         """
         request = {
             "image": image,
@@ -77,6 +82,8 @@ class AsyncClient:
             "ignore": list(ignore),
             "key": make_key(),
         }
+        if durability != "committed":
+            request["durability"] = durability
         sandbox = AsyncSandbox(self._api, await self._api.call("POST", "sandboxes", json=request))
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")

@@ -25,11 +25,14 @@ class ExecProgress:
             case "stdout" | "stderr":
                 return self._take_output(line["type"], line)
             case "exit":
+                turn = line["turn"]
+                follows = turn.get("checkpoint_follows")
                 return Exit(
                     code=parse_status(line["status"]),
                     timed_out=line["status"] == "timed_out",
                     truncated=self._has_gap or line.get("truncated", False),
-                    checkpoint=line["turn"]["checkpoint"],
+                    checkpoint=f"@{turn['turn']}" if follows else turn["checkpoint"],
+                    diverged=turn.get("diverged"),
                 )
             case "error":
                 raise parse_error(line["error"])
@@ -64,6 +67,7 @@ async def collect_result(events: AsyncIterable[ExecEvent], max_output: int | Non
             case Exit():
                 end = event
     stdout, stderr = map(bytes, kept.values())
+    truncated = end.truncated or is_cut
     return ExecResult(
-        end.code, end.timed_out, end.truncated or is_cut, end.checkpoint, stdout, stderr
+        end.code, end.timed_out, truncated, end.checkpoint, stdout, stderr, diverged=end.diverged
     )

@@ -5,7 +5,7 @@ The client builds them from a host's JSON, and programs import them from `tidepo
 
 import inspect
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Literal, TypeVar
 
@@ -40,6 +40,7 @@ class SandboxInfo:
     created_ms: int
     capture_error: str | None
     stranded: str | None
+    diverged: str | None = None
 
     @property
     def needs_restore(self) -> bool:
@@ -90,7 +91,9 @@ class Exit:
     truncated: bool
     """Some output is missing."""
     checkpoint: str
-    """The state of the sandbox after the command."""
+    """The state of the sandbox after the command: an id, or `@N` if the checkpoint follows."""
+    diverged: str | None = field(default=None, kw_only=True)
+    """An earlier command ran again after a restore, with another result than it had returned."""
 
 
 ExecEvent = Started | Output | Exit

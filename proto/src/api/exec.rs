@@ -145,7 +145,7 @@ pub enum ExecEvent {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         offset: Option<u64>,
     },
-    /// The command ended; the turn is committed.
+    /// The command ended; the turn is committed. Its checkpoint may follow, if the turn says so.
     Exit {
         status: ExitStatus,
         turn: Box<TurnInfo>,

@@ -23,6 +23,14 @@ pub struct TurnInfo {
     pub record_bytes: u64,
     /// `None` for a turn without a command.
     pub status: Option<ExitStatus>,
+    /// `checkpoint` is the state before the command, and the next turn saves its effects. As a
+    /// checkpoint, `@N` with this turn's number names the state after the command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checkpoint_follows: bool,
+    /// An earlier command ran again after a restore, and its result differed from the one that its
+    /// caller got. The turns up to that of the next command have this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diverged: Option<String>,
 }
 
 /// Selects a page of turns.

@@ -48,6 +48,9 @@ pub struct CreateSandbox {
     /// A turn fails if its processes cannot be dumped, instead of committing its files alone.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_processes: bool,
+    /// When the result of a command returns.
+    #[serde(skip_serializing_if = "ResultDurability::is_default")]
+    pub durability: ResultDurability,
     /// Lets programs such as bubblewrap make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
@@ -57,6 +60,24 @@ pub struct CreateSandbox {
     /// If set, repeating the request makes no second sandbox: it answers with the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+/// How much of a command's turn is safe when its result returns.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ResultDurability {
+    /// The result and the checkpoint are committed.
+    #[default]
+    Committed,
+    /// The result is committed, and the checkpoint follows before the next command starts. If the
+    /// sandbox or its host dies in between, the command runs again.
+    Journaled,
+}
+
+impl ResultDurability {
+    pub fn is_default(&self) -> bool {
+        *self == Self::Committed
+    }
 }
 
 /// The way on after a failure, if no host can restore the processes of the newest checkpoint.
@@ -130,6 +151,12 @@ pub struct SandboxInfo {
     /// Why processes that its last restore on this host brought back may not recognise their files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_lost: Option<String>,
+    #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
+    pub durability: ResultDurability,
+    /// A command ran again at its last restore on this host, and its result differed from the one
+    /// that its caller got.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diverged: Option<String>,
     /// State that no checkpoint covers, such as `host directory /data at /mnt`.
     pub not_covered: Vec<String>,
     /// Lines of gitignore syntax: the daemon's rules, the agent's and the sandbox's own. Changes of

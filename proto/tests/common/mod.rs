@@ -158,6 +158,7 @@ pub(crate) fn turn() -> TurnRecord {
             stderr: Output::Stored(blob(15)),
             truncated: true,
             request: Some(RequestDigest([17; 32])),
+            rerun: None,
         }),
         conversation: Conversation {
             unseen_from: Some(TurnNo(299)),
@@ -388,6 +389,7 @@ pub(crate) fn any_turn() -> impl Strategy<Value = TurnRecord> {
             stderr,
             truncated,
             request,
+            rerun: None,
         },
     );
     let answer = (any::<[u8; 32]>(), "\\PC{0,60}", output());

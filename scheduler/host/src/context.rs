@@ -66,17 +66,22 @@ impl HostContext {
         let Some(lease) = &self.lease else {
             return Ok(None);
         };
-        let lost = async {
-            while !lease.is_registering.load(Ordering::Acquire) {
-                tokio::time::sleep(LEASE_POLL).await;
-            }
-        };
         tokio::select! {
             lock = lease.keep_thawed(sandbox_dir) => lock.map(Some),
-            () = lost => {
-                let text = "this host lost its lease, and others may run its sandboxes";
-                Err(HostError::unavailable(ErrorReason::HostUnavailable, text))
-            }
+            lost = self.wait_for_lost_lease() => Err(lost),
         }
+    }
+
+    /// Waits until the host has lost its lease and ends the sandboxes that others took over. A task
+    /// that has locked a sandbox must not wait for that sandbox any longer.
+    pub(crate) async fn wait_for_lost_lease(&self) -> HostError {
+        let Some(lease) = &self.lease else {
+            return std::future::pending().await;
+        };
+        while !lease.is_registering.load(Ordering::Acquire) {
+            tokio::time::sleep(LEASE_POLL).await;
+        }
+        let text = "this host lost its lease, and others may run its sandboxes";
+        HostError::unavailable(ErrorReason::HostUnavailable, text)
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Metrics {
     answers: Family<Labels<1>, Counter>,
     pub(crate) turns_without_processes: Counter,
     pub(crate) restores_without_processes: Counter,
+    pub(crate) reruns: Counter,
+    pub(crate) diverged_reruns: Counter,
     unrecognized: Counter,
     sent_bytes: Counter,
     /// The logical bytes that a full checkpoint at every turn would have had.
@@ -84,6 +86,18 @@ impl Metrics {
                 r,
                 "restores_without_processes",
                 "Restores that left processes behind",
+                Counter::default(),
+            ),
+            reruns: add_metric(
+                r,
+                "reruns",
+                "Journaled commands that ran again, because their checkpoint was lost",
+                Counter::default(),
+            ),
+            diverged_reruns: add_metric(
+                r,
+                "diverged_reruns",
+                "Commands that ran again and had another result",
                 Counter::default(),
             ),
             unrecognized: add_metric(

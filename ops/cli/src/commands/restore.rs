@@ -190,6 +190,9 @@ fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
     if let Some(why) = &info.sandbox.identity_lost {
         ui.warn(&human::escape(why));
     }
+    if let Some(what) = &info.sandbox.diverged {
+        ui.warn(&human::escape(what));
+    }
     if let Some(why) = &info.processes_lost {
         let (name, why) = (human::escape(&info.sandbox.name), human::escape(why));
         ui.warn(&format!(

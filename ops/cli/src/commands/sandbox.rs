@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::api::{
-    Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, SandboxInfo,
-    SandboxLimits, SandboxState,
+    Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, ResultDurability,
+    SandboxInfo, SandboxLimits, SandboxState,
 };
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
@@ -119,9 +119,21 @@ pub(crate) struct SandboxOptions {
     /// Fail a turn whose processes cannot be dumped, instead of committing its files alone
     #[arg(long)]
     require_processes: bool,
+    /// When the result of a command returns
+    #[arg(long, value_enum, default_value_t)]
+    durability: DurabilityOption,
     /// Let programs such as bubblewrap make namespaces and mounts; they reach more of the kernel
     #[arg(long)]
     nested_namespaces: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
+enum DurabilityOption {
+    /// After its checkpoint
+    #[default]
+    Committed,
+    /// Before its checkpoint; if the host dies in between, the command runs again
+    Journaled,
 }
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -161,6 +173,10 @@ impl SandboxOptions {
             accept_older: self.accept_older,
             if_unrestorable: self.if_unrestorable.map(Fallback::from),
             require_processes: self.require_processes,
+            durability: match self.durability {
+                DurabilityOption::Committed => ResultDurability::Committed,
+                DurabilityOption::Journaled => ResultDurability::Journaled,
+            },
             nested_namespaces: self.nested_namespaces,
             ..CreateSandbox::default()
         }
@@ -327,6 +343,12 @@ fn describe(s: &SandboxInfo) -> String {
     }
     if let Some(why) = &s.processes_lost {
         rows.push(("processes lost", human::escape(why)));
+    }
+    if s.durability == ResultDurability::Journaled {
+        rows.push(("durability", "journaled".to_owned()));
+    }
+    if let Some(what) = &s.diverged {
+        rows.push(("diverged", human::escape(what)));
     }
     if let Some(death) = &s.last_death {
         let mut text = format!(

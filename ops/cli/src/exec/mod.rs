@@ -417,6 +417,9 @@ impl Exec {
                 human::escape(why)
             ));
         }
+        if let Some(what) = &turn.diverged {
+            self.ui.warn(&human::escape(what));
+        }
         if let Some(killed) = turn.evidence.oom_kills() {
             self.ui.note(&format!(
                 "{}; see --memory of `tidepool sandbox create`",

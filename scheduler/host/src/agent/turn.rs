@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tidepool_model_proxy::{Answer, TurnRequest};
 use tidepool_proto::TurnNo;
-use tidepool_proto::turn::{Conversation, Verdict};
+use tidepool_proto::turn::{Conversation, Evidence, Verdict};
 use tidepool_store_client::Commit;
 use tokio_util::sync::CancellationToken;
 
@@ -95,6 +95,10 @@ impl AgentTurn {
             store_answer(&host.store, upload, self.request.meaning, answer).await?;
         let mut state = self.instance.lock_state().await?;
         sandbox.refresh(host, &mut state).await?;
+        if state.unsaved == Some(state.turn) {
+            // A restore runs that command again only while its turn is the newest.
+            return Err(HostError::failed("the last command has no checkpoint"));
+        }
         let Some((checkpoint, _)) = state.previous else {
             return Err(HostError::failed("the sandbox has no checkpoint"));
         };
@@ -107,6 +111,8 @@ impl AgentTurn {
         record.ended_ms = record.ended_ms.saturating_sub(exposed.as_millis() as u64);
         record.stats.exposed_us = exposed.as_micros() as u64;
         record.stats.sent_bytes = uploaded.sent.bytes;
+        let divergence = state.untold_divergence.as_deref();
+        record.evidence.not_covered = Vec::from_iter(divergence.map(Evidence::describe_divergence));
         record.conversation = Conversation {
             unseen_from: Some(self.instance.journal.mark_unseen(turn)),
             answer: Some(answer.clone()),

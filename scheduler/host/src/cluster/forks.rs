@@ -27,6 +27,7 @@ pub(crate) async fn fork_many(
 ) -> Result<Forks> {
     check_request(&request)?;
     let parent = host.sandboxes.find(which)?;
+    parent.wait_for_deferred_checkpoint().await;
     let checkpoint = match &request.checkpoint {
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?.0,
         None => take_newest_checkpoint(&host, &parent, &report).await?.0,

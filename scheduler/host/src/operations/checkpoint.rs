@@ -1,9 +1,9 @@
 //! Checkpoints that no command asks for: on request, and before a fork, a merge, a stop or a move.
 //! Each is a turn of its own.
 
-use tidepool_proto::CheckpointId;
 use tidepool_proto::api::{SandboxState, TurnInfo};
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{CheckpointId, ErrorKind};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{HostError, Result};
@@ -84,6 +84,15 @@ pub(crate) async fn take_newest_checkpoint(
     if matches!(state, SandboxState::Running | SandboxState::Paused) {
         report.progress("taking a checkpoint", 0, None);
         checkpoint_now(host, sandbox).await?;
+    } else if let Some(newest) = sandbox.load_newest_if_journaled(host).await?
+        && newest.rerun().is_some()
+    {
+        let (name, turn) = (&sandbox.record.name, newest.turn);
+        let text = format!(
+            "turn {turn} of {name} has no checkpoint yet; repeat the request, after \
+             `tidepool restore {name}` if it is dead"
+        );
+        return Err(HostError::new(ErrorKind::Unavailable, text));
     }
     find_newest_checkpoint(host, sandbox).await
 }

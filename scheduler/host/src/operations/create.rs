@@ -85,6 +85,7 @@ async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxReco
         accept_older: fallback == Fallback::Older,
         accept_files: fallback == Fallback::Files,
         require_processes: request.require_processes,
+        durability: request.durability,
         annotation: request.annotation,
         origin,
         image_name: image.name,

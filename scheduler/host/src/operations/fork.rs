@@ -42,6 +42,7 @@ pub(crate) async fn fork_sandbox(
     check_sandbox_name(&request.name)?;
     // The parent may run on another host and be unknown here.
     let parent = host.sandboxes.find_or_learn(which).await?;
+    parent.wait_for_deferred_checkpoint().await;
     // `Origin` recognizes a repeated request. It omits the checkpoint, which may be newer then.
     let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
     let (checkpoint, manifest) = match &request.checkpoint {
@@ -133,6 +134,7 @@ fn build_record(
         accept_older: parent.record.accept_older,
         accept_files: parent.record.accept_files,
         require_processes: parent.record.require_processes,
+        durability: parent.record.durability,
         annotation: request.annotation.clone(),
         origin,
         init_nonce: manifest.init_nonce,

@@ -38,6 +38,7 @@ pub(crate) async fn show_checkpoint(
     checkpoint: &str,
 ) -> Result<CheckpointInfo> {
     let sandbox = host.sandboxes.find(which)?;
+    sandbox.wait_for_deferred_checkpoint().await;
     let (id, manifest) = host
         .store
         .resolve_checkpoint(sandbox.id, checkpoint)
@@ -55,6 +56,7 @@ pub(crate) async fn compare_checkpoints(
     // The most changed paths in an answer.
     const LIMIT: usize = 10_000;
     let sandbox = host.sandboxes.find(which)?;
+    sandbox.wait_for_deferred_checkpoint().await;
     let (from_id, before) = host.store.resolve_checkpoint(sandbox.id, from).await?;
     let (to_id, after) = match to {
         Some(to) => host.store.resolve_checkpoint(sandbox.id, to).await?,

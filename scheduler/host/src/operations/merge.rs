@@ -63,6 +63,8 @@ pub(crate) async fn merge_sandbox(
     if other.id == sandbox.id {
         return Err(HostError::invalid("a sandbox cannot be merged into itself"));
     }
+    sandbox.wait_for_deferred_checkpoint().await;
+    other.wait_for_deferred_checkpoint().await;
     let merge = SandboxMerge {
         base: find_common_checkpoint(&host.store, &other, &sandbox).await?,
         theirs: if request.apply {

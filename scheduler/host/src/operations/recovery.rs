@@ -17,6 +17,7 @@ use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::reboot::{is_of_earlier_boot, note_comeback};
 use crate::sandbox::record::SandboxDir;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::deferred::Rerun;
 
 /// Takes over a sandbox, or removes its remains from this host.
 pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()> {
@@ -66,6 +67,16 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
             note_comeback(host, &local)?;
         }
         return Ok(false);
+    }
+    let newest = sandbox.load_newest_if_journaled(host).await?;
+    state.inherit_divergence(newest.as_ref());
+    if let Some(rerun) = newest.as_ref().map(Rerun::of).transpose()?.flatten() {
+        if rerun.epoch != local.epoch {
+            // A restore was cut short while it ran that command again. It has to start over.
+            note_comeback(host, &local)?;
+            return Ok(false);
+        }
+        state.unsaved = Some(state.turn);
     }
     let name = sandbox.runtime_name()?;
     let created = match host.runtime.state(&name).await? {

@@ -21,12 +21,14 @@ use crate::host::predecessor::Predecessor;
 use crate::key::check_key;
 use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
+use crate::operations::exec::rerun::rerun_command;
 use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::restore_plan::RestorePlan;
 use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::deferred::Rerun;
 use crate::turn::record::build_host_record;
 
 const LOST_COMMAND: &str =
@@ -41,6 +43,8 @@ struct Target {
     files_only: bool,
     /// The request asks for the checkpoint that is newest when the sandbox starts.
     is_newest: bool,
+    /// A journaled command ran again, so `checkpoint` is one that this restore has taken.
+    has_rerun: bool,
     /// The idempotency key of the request, or empty.
     key: String,
     /// The start of the restore.
@@ -68,6 +72,7 @@ impl<'a> Restore<'a> {
     /// Restores a dead sandbox, or with `force` a running one.
     pub(crate) async fn run(&self, request: RestoreRequest) -> Result<RestoreInfo> {
         let sandbox = self.sandbox;
+        sandbox.wait_for_deferred_checkpoint().await;
         let dead = sandbox.lock_dead().await;
         if !request.key.is_empty() && sandbox.info().state == SandboxState::Starting {
             // Wait for the start: an earlier try of this request may have begun it.
@@ -239,6 +244,7 @@ impl<'a> Restore<'a> {
             stored,
             files_only: request.files_only,
             is_newest: which.is_none(),
+            has_rerun: false,
             key: request.key.clone(),
             since,
             fetch_time: Duration::ZERO,
@@ -266,12 +272,13 @@ impl<'a> Restore<'a> {
                 return Err(e);
             }
         };
-        if let Some(running) = &state.running {
-            sandbox.run_hook(&running.init, Hook::OnRestore).await;
+        if !target.has_rerun {
+            self.run_restore_hook(state).await;
+            sandbox.set_lacks_processes(None);
         }
+        sandbox.set_diverged(state.untold_divergence.clone());
         host.publish_running(sandbox, state).await;
         sandbox.set_capture_error(None);
-        sandbox.set_lacks_processes(None);
         sandbox.set_processes_lost(target.plan.notes.lacks_processes.clone());
         if target.plan.notes.lacks_processes.is_some() {
             METRICS.restores_without_processes.inc();
@@ -327,13 +334,54 @@ impl<'a> Restore<'a> {
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
         let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
-        if goes_back || !target.key.is_empty() {
+        let drops_command = self.settle_unsaved_turn(state, target).await?;
+        if goes_back || drops_command || !target.key.is_empty() {
             self.record_restore(state, target).await?;
         }
         if target.plan.notes.lacks_processes.is_some() {
             self.journal_lost_jobs(state, target).await?;
         }
         Ok(fetched)
+    }
+
+    async fn run_restore_hook(&self, state: &TurnState) {
+        if let Some(running) = &state.running {
+            self.sandbox.run_hook(&running.init, Hook::OnRestore).await;
+        }
+    }
+
+    /// Runs the newest turn's command again if no checkpoint has its effects. Returns true if a
+    /// rollback gives that command up instead.
+    async fn settle_unsaved_turn(
+        &self,
+        state: &mut TurnState,
+        target: &mut Target,
+    ) -> Result<bool> {
+        let (host, sandbox) = (self.host, self.sandbox);
+        let newest = sandbox.load_newest_if_journaled(host).await?;
+        state.inherit_divergence(newest.as_ref().filter(|_| target.is_newest));
+        let Some(turn) = newest else {
+            return Ok(false);
+        };
+        let rerun = match Rerun::of(&turn)? {
+            Some(rerun) if target.is_newest => rerun,
+            other => return Ok(other.is_some()),
+        };
+        self.run_restore_hook(state).await;
+        self.report
+            .progress("running the last command again", 0, None);
+        let ran = rerun_command(host, sandbox, state, &turn, &rerun.request).await;
+        ran.context(format!(
+            "running turn {} again (`tidepool rollback {} --to @{}` gives it up)",
+            turn.turn,
+            sandbox.record.name,
+            turn.turn.0 - 1
+        ))?;
+        if let Some(saved) = &state.previous {
+            (target.checkpoint, target.stored) = saved.clone();
+        }
+        target.has_rerun = true;
+        Ok(false)
     }
 
     /// Commits a turn that names the restored checkpoint. A later restore then starts from that
@@ -372,6 +420,7 @@ impl<'a> Restore<'a> {
                 stderr: Output::Inline(LOST_COMMAND.into()),
                 truncated: true,
                 request: None,
+                rerun: None,
             });
             self.commit_record(state, &record).await?;
         }

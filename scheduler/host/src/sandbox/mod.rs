@@ -83,6 +83,7 @@ struct Public {
     capture_error: Option<String>,
     lacks_processes: Option<String>,
     processes_lost: Option<String>,
+    diverged: Option<String>,
     identity_lost: Option<String>,
     init_pid: Option<u32>,
     init: Option<InitClient>,
@@ -101,6 +102,10 @@ pub struct TurnState {
     pub(crate) running: Option<RunningSandbox>,
     /// A turn failed. The store may have its commit anyway, so the next turn asks the store first.
     pub(crate) stale: bool,
+    /// A turn whose result is journaled, and whose effects are in no checkpoint yet.
+    pub(crate) unsaved: Option<TurnNo>,
+    /// A command ran again with another result, and no later result has told of that yet.
+    pub(crate) untold_divergence: Option<String>,
 }
 
 impl TurnState {
@@ -112,6 +117,8 @@ impl TurnState {
             previous: None,
             running: None,
             stale: false,
+            unsaved: None,
+            untold_divergence: None,
         }
     }
 
@@ -197,6 +204,7 @@ impl Sandbox {
                 capture_error: None,
                 lacks_processes: None,
                 processes_lost: None,
+                diverged: None,
                 identity_lost: None,
                 init_pid: None,
                 init: None,
@@ -242,6 +250,8 @@ impl Sandbox {
             lacks_processes: p.lacks_processes,
             processes_lost: p.processes_lost,
             identity_lost: p.identity_lost,
+            durability: self.record.durability,
+            diverged: p.diverged,
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
@@ -308,6 +318,10 @@ impl Sandbox {
 
     pub(crate) fn set_lacks_processes(&self, why: Option<String>) {
         self.public.lock().lacks_processes = why;
+    }
+
+    pub(crate) fn set_diverged(&self, what: Option<String>) {
+        self.public.lock().diverged = what;
     }
 
     pub(crate) fn set_processes_lost(&self, why: Option<String>) {

@@ -82,6 +82,11 @@ impl OpenJobs {
             .is_some()
     }
 
+    /// Returns whether the last process images hold all jobs.
+    pub(crate) fn are_dumped(&self) -> bool {
+        self.0.values().all(|job| job.is_dumped)
+    }
+
     pub(crate) fn needs_dump(&self, key: &str) -> bool {
         self.0.get(key).is_some_and(|job| !job.is_dumped)
     }

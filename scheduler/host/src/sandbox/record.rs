@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
 use tidepool_inspector::memory::MemoryFiles;
+use tidepool_proto::api::ResultDurability;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
@@ -50,6 +51,8 @@ pub struct SandboxRecord {
     /// A turn fails if its processes cannot be dumped.
     #[serde(default)]
     pub require_processes: bool,
+    #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
+    pub durability: ResultDurability,
     /// A client's text. `Sandbox::record` is never updated, so read the current one from the store.
     #[serde(default)]
     pub annotation: String,

@@ -12,6 +12,7 @@ use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TreeId, TurnNo};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
 use crate::error::{HostError, Result, chain};
+use crate::store::records::name_deferred_checkpoint;
 use crate::store::transfer::{Store, source_error};
 
 impl Store {
@@ -48,10 +49,8 @@ impl Store {
             if record.turn.0 != turn {
                 return Err(missing());
             }
-            return Ok((
-                record.checkpoint,
-                self.manifest(id, record.checkpoint).await?,
-            ));
+            let checkpoint = self.find_checkpoint_after(id, &record).await?;
+            return Ok((checkpoint, self.manifest(id, checkpoint).await?));
         }
         if let Ok(full) = which.parse::<CheckpointId>() {
             return Ok((full, self.manifest(id, full).await?));
@@ -73,6 +72,25 @@ impl Store {
                 "{which} begins the ids of several checkpoints"
             ))),
         }
+    }
+
+    /// Finds the checkpoint with the state at the end of a turn.
+    async fn find_checkpoint_after(
+        &self,
+        id: SandboxId,
+        record: &TurnRecord,
+    ) -> Result<CheckpointId> {
+        if record.rerun().is_none() {
+            return Ok(record.checkpoint);
+        }
+        let turn = record.turn;
+        let saved = self.find_turn(id, &name_deferred_checkpoint(turn)).await?;
+        saved.map(|saved| saved.record.checkpoint).ok_or_else(|| {
+            HostError::not_found(format!(
+                "turn {turn} is journaled, but has no checkpoint; @{} is the state before it",
+                turn.0 - 1
+            ))
+        })
     }
 
     /// Reads the checkpoint of the newest committed state, and the number of the newest turn.

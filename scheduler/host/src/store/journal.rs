@@ -89,6 +89,12 @@ impl Journal {
         *self.unseen_from.lock() = turn;
     }
 
+    /// Returns the turn of the first answer that the last checkpoint has not seen.
+    pub(crate) async fn find_unseen_from(&self, store: &Store) -> Result<Option<TurnNo>> {
+        self.load(store).await?;
+        Ok(*self.unseen_from.lock())
+    }
+
     /// Notes that the last checkpoint has not seen the answer in `turn`. Returns the turn of its
     /// first unseen answer, which may be an earlier one.
     pub(crate) fn mark_unseen(&self, turn: TurnNo) -> TurnNo {

@@ -63,12 +63,22 @@ impl CommandOutput {
 
     /// Offers the output to the upload and names its chunks, as the turn record keeps it.
     pub(crate) async fn journal(self, key: &DomainKey, upload: &Upload) -> Result<ExecResult> {
-        let (key, mut sink) = (key.clone(), upload.sink());
+        self.into_result(key, upload.sink()).await
+    }
+
+    /// Offers the output to `sink`. Equal output gives an equal result.
+    pub(crate) async fn into_result(
+        self,
+        key: &DomainKey,
+        mut sink: impl ChunkSink + Send + 'static,
+    ) -> Result<ExecResult> {
+        let key = key.clone();
         tokio::task::spawn_blocking(move || {
             Ok(ExecResult {
                 status: self.status,
                 truncated: self.truncated(),
                 request: Some(self.request),
+                rerun: None,
                 stdout: self.stdout.cut(&key, &mut sink)?,
                 stderr: self.stderr.cut(&key, &mut sink)?,
             })

@@ -17,6 +17,11 @@ pub(crate) fn is_unsealed(stored: &[u8]) -> bool {
     stored.starts_with(b"{")
 }
 
+/// Returns the key of the turn that saves the effects of a turn whose checkpoint follows.
+pub(crate) fn name_deferred_checkpoint(turn: TurnNo) -> String {
+    format!("checkpoint-of-turn-{turn}")
+}
+
 impl Store {
     /// Seals the record of a turn. Returns its idempotency key in the hashed form that the store
     /// sees, and the sealed record.
@@ -111,6 +116,8 @@ impl StoredTurn {
     pub(crate) fn info(&self) -> TurnInfo {
         let r = self.record.clone();
         TurnInfo {
+            checkpoint_follows: r.rerun().is_some(),
+            diverged: r.evidence.divergence().map(String::from),
             turn: r.turn,
             key: r.key,
             command: r.command,

@@ -2,12 +2,13 @@
 //!
 //! [`Sandbox::end_turn`] runs the steps. Each step has its own file: [`observe`], the rules in
 //! `scheduler/core`, [`capture`] with [`files`] and [`frozen`], [`record`], [`commit`] and
-//! [`remember`]. [`interval`] ends turns while a long command runs. The other callers are
-//! `operations/` and `agent/`.
+//! [`remember`]. [`interval`] ends turns while a long command runs, and [`deferred`] puts the
+//! checkpoint after the result. The other callers are `operations/` and `agent/`.
 
 pub(crate) mod capture;
 pub(crate) mod command;
 pub(crate) mod commit;
+pub(crate) mod deferred;
 pub(crate) mod files;
 pub(crate) mod frozen;
 pub(crate) mod interval;
@@ -118,6 +119,7 @@ impl Sandbox {
             end,
             observed_us,
             unseen_from,
+            divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };
         let committed = turn.commit(host, &command, result, uploaded).await?;
@@ -128,7 +130,10 @@ impl Sandbox {
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
         }
-        state.turn = number;
+        (state.turn, state.unsaved) = (number, None);
+        if committed.info.status.is_some() {
+            state.untold_divergence = None;
+        }
         if let Some(checkpoint) = committed.checkpoint {
             state.previous = Some((checkpoint.id, checkpoint.manifest));
         }

@@ -45,6 +45,8 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) observed_us: u64,
     /// The first journaled answer that the captured state has not seen.
     pub(crate) unseen_from: Option<TurnNo>,
+    /// See [`crate::sandbox::TurnState::untold_divergence`].
+    pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
 }
 
@@ -206,6 +208,9 @@ impl NewTurn<'_> {
         };
         let manifest_bytes = checkpoint.as_ref().map_or(0, |c| c.encoded.len() as u64);
         let uncovered = not_covered(&self.sandbox.record);
+        let mut evidence = build_evidence(self.capture, paths, change, uncovered);
+        let divergence = self.divergence.map(Evidence::describe_divergence);
+        evidence.not_covered.extend(divergence);
         Ok(TurnRecord {
             turn: self.number,
             key: command.key.clone(),
@@ -214,7 +219,7 @@ impl NewTurn<'_> {
             ended_ms: self.end.ms,
             verdict: change.verdict,
             checkpoint: id,
-            evidence: build_evidence(self.capture, paths, change, uncovered),
+            evidence,
             stats: self.measure(change, sent, manifest_bytes),
             result,
             conversation: Conversation {

@@ -93,6 +93,7 @@ impl Turn {
             stderr: Output::Inline(Vec::new()),
             truncated: false,
             request: None,
+            rerun: None,
         });
         TurnRecord {
             turn: self.turn,

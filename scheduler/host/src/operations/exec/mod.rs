@@ -9,13 +9,15 @@
 //!
 //! Several commands run side by side. The end of each is a boundary.
 //!
-//! [`crate::turn`] ends the turn, and [`crate::store::output`] keeps the output.
+//! [`ending`] ends the turn, and [`crate::store::output`] keeps the output.
 
+mod ending;
 mod request;
+pub(crate) mod rerun;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tidepool_proto::api::*;
 use tidepool_proto::turn::{ExitStatus, RequestDigest};
@@ -26,6 +28,7 @@ use tidepool_runtime::{
 };
 use tokio::sync::{MutexGuard, mpsc, watch};
 
+use self::ending::EndedCommand;
 pub(crate) use self::request::check_request;
 use self::request::job_request;
 use crate::clock::now_ms;
@@ -36,11 +39,9 @@ use crate::operations::deaths::handle_death;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::copy::SandboxCopy;
-use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
 use crate::store::records::StoredTurn;
-use crate::turn::command::FinishedCommand;
 use crate::turn::interval::begin_checkpoints;
 
 /// How long a command waits for its host to get a lease again.
@@ -101,6 +102,7 @@ impl Exec {
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let _shown = self.show_command().await?;
+        self.catch_up_on_checkpoint().await;
         let state = loop {
             let epoch = sandbox.info().epoch;
             if let Some(turn) = host.store.find_turn(sandbox.id, key).await? {
@@ -113,18 +115,25 @@ impl Exec {
                 break state;
             }
         };
-        let started_ms = now_ms();
+        let (started_ms, turn_before) = (now_ms(), state.turn);
         let (copy, job) = self.start_job(state).await?;
+        let is_new = matches!(&job, StartedJob::Runs(job) if job.new);
         let output = match job {
             StartedJob::Runs(job) => self.follow_job(&copy, job).await?,
             StartedJob::Failed(code, why) => self.fail_as_shell(code, &why).await,
         };
         let (status, truncated) = (output.status, output.truncated());
-        let turn = Box::new(self.commit_result(&copy, output, started_ms).await?);
-        if let Err(e) = copy.init.forget(key).await {
-            // Harmless: the job only takes memory in init, and the journal now answers for the key.
-            tracing::debug!(key, error = %e, "a finished job stays with init");
-        }
+        self.update_command(|running| running.has_ended = true);
+        let ended = EndedCommand {
+            host: host.clone(),
+            sandbox: sandbox.clone(),
+            copy,
+            request: self.request.clone(),
+            description: self.describe(),
+            started_ms,
+            began_after: is_new.then_some(turn_before),
+        };
+        let turn = Box::new(ended.end_turn(output).await?);
         Ok(ExecEvent::Exit {
             status,
             turn,
@@ -150,41 +159,22 @@ impl Exec {
         }
     }
 
-    /// Ends the turn of the command.
-    async fn commit_result(
-        &self,
-        copy: &SandboxCopy,
-        output: CommandOutput,
-        started_ms: u64,
-    ) -> Result<TurnInfo> {
-        let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
-        let (ended_at, code) = (Instant::now(), output.status.shell_code());
-        self.update_command(|running| running.has_ended = true);
-        let TurnGuard { state, boundary } = &mut sandbox.begin_turn().await;
-        let running = state
-            .running
-            .as_mut()
-            .filter(|r| r.init_pid == copy.init_pid);
-        let running = running.ok_or_else(|| sandbox.explain_end(copy, started_ms))?;
-        running.jobs.remove(key);
-        let command = FinishedCommand {
-            started_ms,
-            output: Some(output),
-            ..FinishedCommand::of_work(key.clone(), self.describe())
-        };
-        let ended = sandbox.end_turn(host, state, command, Some(boundary)).await;
-        sandbox.metrics().count_delay(ended_at.elapsed());
-        // After a failed commit, open the job again. Later checkpoints then keep its result for a
-        // retry, if this host can dump init.
-        if ended.is_err()
-            && host.runtime.capabilities().criu.is_ok()
-            && let Some(running) = &mut state.running
+    /// Takes the checkpoint of an earlier command, if it failed or its daemon ended before.
+    async fn catch_up_on_checkpoint(&self) {
+        let sandbox = &self.sandbox;
+        if sandbox.record.durability.is_default()
+            || sandbox.lock_turn_state().await.unsaved.is_none()
         {
-            running.jobs.insert(key.clone(), None);
+            return;
         }
-        ended.context(format!(
-            "the command ended with status {code}, but its turn could not be committed"
-        ))
+        let mut state = sandbox.begin_turn().await;
+        if sandbox.running_here(&mut state).is_ok() {
+            // After a failure this command runs all the same, as it may remove the cause. Its own
+            // turn then saves the effects of both.
+            let _ = sandbox
+                .take_deferred_checkpoint(&self.host, &mut state, None)
+                .await;
+        }
     }
 
     /// Returns the command line, for people.

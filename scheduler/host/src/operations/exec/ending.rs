@@ -1,0 +1,145 @@
+//! Ends the turn of a command: with its checkpoint, or with its result first if the sandbox's
+//! durability and the command allow that. `Exec::run` calls this.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use tidepool_proto::TurnNo;
+use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::api::{ExecRequest, ResultDurability, TurnInfo};
+use tidepool_proto::turn::{ExitStatus, MAX_RERUN};
+use tokio::sync::oneshot;
+
+use crate::clock::now_ms;
+use crate::error::{Context, HostError, Result};
+use crate::host::Host;
+use crate::sandbox::copy::SandboxCopy;
+use crate::sandbox::guard::TurnGuard;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::store::output::CommandOutput;
+use crate::turn::command::FinishedCommand;
+use crate::turn::deferred::Rerun;
+
+/// A longer command waits for its checkpoint: a restore would take that long again.
+const MAX_RERUN_MS: u64 = 30_000;
+
+/// A command that has ended, and has no turn yet.
+pub(super) struct EndedCommand {
+    pub(super) host: Arc<Host>,
+    pub(super) sandbox: Arc<Sandbox>,
+    pub(super) copy: SandboxCopy,
+    pub(super) request: ExecRequest,
+    /// The command line, for people.
+    pub(super) description: String,
+    pub(super) started_ms: u64,
+    /// The newest turn at its start. `None` if this request did not start a program.
+    pub(super) began_after: Option<TurnNo>,
+}
+
+impl EndedCommand {
+    /// Returns once the result is committed. A checkpoint that follows goes on in its own task.
+    pub(super) async fn end_turn(self, output: CommandOutput) -> Result<TurnInfo> {
+        let (tell, told) = oneshot::channel();
+        tokio::spawn(self.commit_and_tell(output, tell));
+        told.await.map_err(HostError::caused_by)?
+    }
+
+    async fn commit_and_tell(self, output: CommandOutput, tell: oneshot::Sender<Result<TurnInfo>>) {
+        let ended_at = Instant::now();
+        let mut guard = self.sandbox.begin_turn().await;
+        let turn = self.commit_result(&mut guard, output).await;
+        self.sandbox.metrics().count_delay(ended_at.elapsed());
+        if !turn.as_ref().is_ok_and(|turn| turn.checkpoint_follows) {
+            drop(guard);
+            if turn.is_ok() {
+                self.forget_job().await;
+            }
+            let _ = tell.send(turn);
+            return;
+        }
+        // The guard stays, so that no command starts before the checkpoint.
+        let _ = tell.send(turn);
+        tokio::select! {
+            () = self.forget_job() => {}
+            _ = self.host.wait_for_lost_lease() => return,
+        }
+        let TurnGuard { state, boundary } = &mut guard;
+        let saved = (self.sandbox).take_deferred_checkpoint(&self.host, state, Some(boundary));
+        // The sandbox's `capture_error` shows a failure, and the next command tries again.
+        let _ = saved.await;
+    }
+
+    async fn commit_result(
+        &self,
+        guard: &mut TurnGuard<'_>,
+        output: CommandOutput,
+    ) -> Result<TurnInfo> {
+        let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        let TurnGuard { state, boundary } = guard;
+        let running = state.running.as_mut();
+        let running = running.filter(|r| r.init_pid == self.copy.init_pid);
+        let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
+        running.jobs.remove(key);
+        let (code, rerun) = (output.status.shell_code(), self.plan_rerun(state, &output));
+        let command = FinishedCommand {
+            started_ms: self.started_ms,
+            output: Some(output),
+            ..FinishedCommand::of_work(key.clone(), self.description.clone())
+        };
+        let ended = match rerun {
+            Some(rerun) => sandbox.journal_result(host, state, command, rerun).await,
+            None => sandbox.end_turn(host, state, command, Some(boundary)).await,
+        };
+        // After a failed commit, open the job again. Later checkpoints then keep its result for a
+        // retry, if this host can dump init.
+        if ended.is_err()
+            && host.runtime.capabilities().criu.is_ok()
+            && let Some(running) = &mut state.running
+        {
+            running.jobs.insert(key.clone(), None);
+        }
+        ended.context(format!(
+            "the command ended with status {code}, but its turn could not be committed"
+        ))
+    }
+
+    /// Encodes the command for a restore. Returns `None` if its result has to wait for the
+    /// checkpoint.
+    fn plan_rerun(&self, state: &TurnState, output: &CommandOutput) -> Option<Vec<u8>> {
+        let running = state.running.as_ref()?;
+        // A failed turn takes the index away, and leaves effects that no checkpoint has.
+        let began_at_checkpoint = self.began_after == Some(state.turn)
+            && running.index.is_some()
+            && running.jobs.are_dumped();
+        let ended_by_itself = matches!(output.status, ExitStatus::Code(_))
+            && now_ms().saturating_sub(self.started_ms) <= MAX_RERUN_MS;
+        let may_defer = self.sandbox.record.durability == ResultDurability::Journaled
+            && began_at_checkpoint
+            && ended_by_itself
+            && is_repeatable(&self.request)
+            && !output.truncated()
+            && state.untold_divergence.is_none();
+        let rerun = may_defer.then(|| Rerun {
+            request: self.request.clone(),
+            epoch: state.epoch,
+        })?;
+        let encoded = serde_json::to_vec(&rerun).expect("a request has only text keys");
+        (encoded.len() <= MAX_RERUN).then_some(encoded)
+    }
+
+    async fn forget_job(&self) {
+        let key = &self.request.key;
+        if let Err(e) = self.copy.init.forget(key).await {
+            // Harmless: the job only takes memory in init, and the journal now answers for the key.
+            tracing::debug!(key, error = %e, "a finished job stays with init");
+        }
+    }
+}
+
+/// Returns whether a request holds all that its command depends on, and its output can be compared.
+fn is_repeatable(request: &ExecRequest) -> bool {
+    let has_input = request.stdin || request.tty.is_some();
+    // The file tool prints times.
+    let is_file_tool = request.argv.iter().take(FILE_TOOL.len()).eq(FILE_TOOL);
+    !(has_input || is_file_tool || request.background || request.resume.is_some())
+}

@@ -90,6 +90,30 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
 }
 
 #[test]
+fn move_sends_what_processes_wrote_before_its_pause() {
+    let fleet = Fleet::new(2);
+    let host = fleet.host(0);
+    let id = id_of(&host.create("a"));
+    // The writer takes long enough to make the last checkpoint too old for the move.
+    let writer = "(until test -e /root/go; do sleep 0.02; done; head -c 12M /dev/urandom >/root/big
+        sleep 2.1; touch /root/done; exec sleep 1000) >/dev/null 2>&1 &";
+    let started = host.exec("a", writer);
+    host.touch_inside(&id, "/root/go");
+    let done = host.upper_dir(&id).join("root/done");
+    wait_until("the file is written", || done.exists());
+    host.cli(["sandbox", "move", "a", "host-1"]).json();
+
+    let turns = host.cli(["turn", "list", "a"]).json();
+    let later = turns.as_array().expect("a list").iter();
+    let later = later.filter(|turn| turn["turn"].as_u64() > started["turn"]["turn"].as_u64());
+    let is_large = |turn: &Value| turn["stats"]["sent_bytes"].as_u64() > Some(8 << 20);
+    let sizes: Vec<bool> = later.map(is_large).collect();
+    assert_eq!(sizes, [true, false, false], "{turns}");
+    let size = stdout_of(&host.exec("a", "wc -c </root/big"));
+    assert_eq!(size, format!("{}\n", 12 << 20));
+}
+
+#[test]
 fn copy_stands_still_before_another_host_starts_its_own() {
     let mut fleet = Fleet::new(3);
     let id = id_of(&fleet.host(0).create("a"));

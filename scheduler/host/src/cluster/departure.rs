@@ -1,8 +1,8 @@
 //! Hands a sandbox of this host to another one. `reconciler.rs` calls this for a move, and after a
 //! step that failed here.
 //!
-//! A move keeps its pause short. While the sandbox still works here, the new host fetches the files
-//! of its newest checkpoint. The latest changes and the processes follow while the copy here ends.
+//! A move keeps its pause short. While the sandbox still works here, its memory and files go to the
+//! store, and the new host fetches the files. The latest changes follow while the copy here ends.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -13,11 +13,13 @@ use tidepool_proto::api::Prefetch;
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
+use tidepool_scheduler_core::turn::Occasion;
 
+use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::membership::Membership;
-use crate::operations::checkpoint::take_last_checkpoint;
+use crate::operations::checkpoint::{take_checkpoint, take_last_checkpoint};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 
@@ -27,6 +29,25 @@ const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
 const WAKE_TIME: Duration = Duration::from_secs(2);
 /// The time between two tries of a step that must succeed.
 const RETRY: Duration = Duration::from_millis(500);
+
+/// The most checkpoints that are taken ahead of the last one.
+const MAX_ROUNDS: usize = 3;
+/// A checkpoint of at most this age is as good as a new one.
+const FRESH_MS: u64 = 2000;
+/// A round that sends no more than this leaves little for the next one.
+const SMALL_ROUND_BYTES: u64 = 8 << 20;
+
+/// Returns whether another checkpoint ahead would shorten the pause. `sent` has the bytes of the
+/// rounds so far.
+fn is_round_useful(sent: &[u64]) -> bool {
+    match sent {
+        [] => true,
+        _ if sent.len() >= MAX_ROUNDS => false,
+        // The sandbox writes about as fast as this host sends.
+        [.., before, last] if *last > before / 2 => false,
+        [.., last] => *last > SMALL_ROUND_BYTES,
+    }
+}
 
 /// A sandbox that is to leave this host.
 pub(super) struct Departure<'a> {
@@ -45,6 +66,7 @@ impl Departure<'_> {
             self.report_left(reason).await;
             return Ok(());
         };
+        self.copy_ahead(&sandbox).await;
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
         let _boundary = self.wait_for_calm(&sandbox).await;
         let mut state = sandbox.lock_turn_state().await;
@@ -83,6 +105,27 @@ impl Departure<'_> {
             host.launcher.tear_down(&sandbox, &mut state).await
         };
         tokio::join!(prepared, ended).1
+    }
+
+    /// Sends what the sandbox has changed since its last checkpoint, while it goes on working. The
+    /// checkpoint within the pause then has little to send.
+    async fn copy_ahead(&self, sandbox: &Sandbox) {
+        let (last_call, mut sent) = (&self.membership.last_call, Vec::new());
+        // A machine that will be taken away has no time to send anything twice.
+        while is_round_useful(&sent) && !last_call.is_announced() {
+            let mut state = tokio::select! {
+                state = sandbox.begin_turn_for(Occasion::Interval) => state,
+                () = last_call.wait() => return,
+            };
+            if sent.is_empty() && !may_have_changed(sandbox, &mut state) {
+                return;
+            }
+            // The last checkpoint tells of a failure that lasts.
+            match take_checkpoint(self.host, sandbox, &mut state).await {
+                Ok(turn) => sent.push(turn.stats.sent_bytes),
+                Err(_) => return,
+            }
+        }
     }
 
     /// Ends what is left of the sandbox here after `error`, and lets another host run it. With
@@ -223,5 +266,30 @@ impl Departure<'_> {
         let hosts = self.host.store.client.hosts().await?;
         let holder = hosts.iter().find(|host| host.id == self.assignment.holder);
         Ok(holder.and_then(|host| host.addr.parse().ok()))
+    }
+}
+
+/// Returns whether processes have had time to work since the last checkpoint.
+fn may_have_changed(sandbox: &Sandbox, state: &mut TurnState) -> bool {
+    let Ok(has_jobs) = (sandbox.active_here(state)).map(|running| !running.jobs.is_empty()) else {
+        return false;
+    };
+    state.previous.as_ref().is_some_and(|(_, manifest)| {
+        let is_fresh = now_ms().saturating_sub(manifest.created_ms) <= FRESH_MS;
+        !is_fresh && (has_jobs || manifest.processes.is_some())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_go_on_while_they_are_large_and_shrink() {
+        let is_useful = |mib: &[u64]| is_round_useful(&Vec::from_iter(mib.iter().map(|n| n << 20)));
+        assert!(is_useful(&[]) && is_useful(&[500]) && is_useful(&[500, 100]));
+        assert!(!is_useful(&[1]) && !is_useful(&[500, 1]));
+        assert!(!is_useful(&[500, 400]));
+        assert!(!is_useful(&[500, 100, 20]));
     }
 }

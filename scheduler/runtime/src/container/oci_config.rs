@@ -74,7 +74,14 @@ fn kernel_mount(target: &str, kind: &str, options: &[&str]) -> Value {
     json!({"destination": target, "type": kind, "source": kind, "options": options})
 }
 
-fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>) -> Vec<Value> {
+/// Returns whether a container gets the file with its device number. Dumps of earlier releases have
+/// no such mount, and a restore could not make its mount point.
+fn mounts_device_number(stage: Stage<'_>, user_namespace: UserNamespace) -> bool {
+    let point = stage.root().join(DEVICE_PATH.trim_start_matches('/'));
+    user_namespace == UserNamespace::Host || point.symlink_metadata().is_ok()
+}
+
+fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>, user_namespace: UserNamespace) -> Vec<Value> {
     let mut mounts = vec![
         kernel_mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         kernel_mount(
@@ -112,7 +119,9 @@ fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>) -> Vec<Value> {
     let hidden = HIDDEN_DIRS.iter().map(Path::new).filter(|d| d.is_dir());
     mounts.extend(hidden.map(|dir| bind_with(&stage.empty(), dir, &["noexec", "ro"])));
     mounts.push(bind_with(&stage.init(), Path::new(INIT_PATH), &["ro"]));
-    mounts.push(bind_with(&stage.device(), Path::new(DEVICE_PATH), &["ro"]));
+    if mounts_device_number(stage, user_namespace) {
+        mounts.push(bind_with(&stage.device(), Path::new(DEVICE_PATH), &["ro"]));
+    }
     mounts.extend(spec.mounts.iter().enumerate().map(|(index, m)| {
         let access = if m.read_only { "ro" } else { "rw" };
         bind_with(&stage.host_mount(index), &m.target, &[access])
@@ -136,6 +145,7 @@ pub(crate) fn build(
     criu_config: &Path,
 ) -> Value {
     let stage = Stage(&record.stage);
+    let mounts = build_mounts(spec, stage, user_namespace);
     let capabilities = list_init_capabilities();
     let map = json!([{
         "containerID": 0,
@@ -173,7 +183,7 @@ pub(crate) fn build(
         },
         "root": {"path": stage.root(), "readonly": false},
         "hostname": spec.hostname_or(&record.name),
-        "mounts": build_mounts(spec, stage),
+        "mounts": mounts,
         "annotations": {"org.criu.config": criu_config},
         "linux": {
             "cgroupsPath": format!("/{}", record.cgroup),

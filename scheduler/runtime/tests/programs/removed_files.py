@@ -6,10 +6,10 @@ import os
 from prelude import checkpoint, expect, expect_error
 
 # A file of the image, opened twice and mapped.
-first, second = (os.open("/etc/profile", os.O_RDWR) for _ in range(2))
+first, second = (os.open("/etc/group", os.O_RDWR) for _ in range(2))
 mapping = mmap.mmap(second, 8)
 fcntl.flock(first, fcntl.LOCK_EX)
-os.unlink("/etc/profile")
+os.unlink("/etc/group")
 
 checkpoint()
 

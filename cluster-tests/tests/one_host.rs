@@ -427,3 +427,18 @@ fn program_that_cannot_start_exits_as_in_a_shell() {
         }
     }
 }
+
+/// After much new data, an upload stops asking which chunks the store lacks.
+#[test]
+fn known_data_after_much_new_data_is_mostly_not_sent_and_is_restored() {
+    let host = TestHost::new();
+    host.create("a");
+    host.exec("a", "head -c 40M /dev/urandom > /known");
+    let joined = "(head -c 52M /dev/urandom; cat /known) > /joined; rm /known; cksum /joined";
+    let joined = host.exec("a", joined);
+    let sent_mib = joined["turn"]["stats"]["sent_bytes"].as_u64().unwrap() >> 20;
+    assert!((52..52 + 28).contains(&sent_mib), "{sent_mib}");
+    host.kill_and_restore("a");
+    let restored = host.exec("a", "cksum /joined");
+    assert_eq!(stdout_of(&restored), stdout_of(&joined));
+}

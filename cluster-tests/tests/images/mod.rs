@@ -1,8 +1,9 @@
 //! Images on a host: their forms, contents that arrive late, and eviction.
 
+use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, rootfs, run_command, wait_until};
@@ -67,10 +68,7 @@ fn open_of_a_missing_content_fails_clearly_if_the_hook_is_killed() {
     let (mut host, id, image) = start_readers_without_content();
     host.touch_inside(&id, "/go-1");
     wait_for_reader(&host, &id);
-    let processes = fs::read_dir("/proc").unwrap().flatten();
-    let mut hooks =
-        processes.filter(|p| fs::read_link(p.path().join("cwd")).is_ok_and(|at| at == image));
-    run_command("kill", &["-KILL".into(), hooks.next().unwrap().file_name()]);
+    run_command("kill", &["-KILL".into(), find_hook(&image)]);
     let read = |name: &str| fs::read_to_string(host.upper_dir(&id).join(name)).unwrap();
     wait_until("the reader fails", || {
         read("error-1").contains("not connected")
@@ -80,6 +78,37 @@ fn open_of_a_missing_content_fails_clearly_if_the_hook_is_killed() {
     wait_until("the content arrives", || {
         stdout_of(&host.exec("a", "seq 2 | tac")) == "2\n1\n"
     });
+}
+
+#[test]
+#[ignore = "waits for the time limit of a freeze: ops/test --long"]
+fn open_that_never_ends_fails_a_freeze_and_harms_nothing() {
+    let (mut host, id, image) = start_readers_without_content();
+    let hook = find_hook(&image);
+    host.start();
+    // Any first open would wait for the stopped hook.
+    run(&host, "cat /dev/null");
+    host.touch_inside(&id, "/tmp");
+    run_command("kill", &["-STOP".into(), hook.clone()]);
+    host.touch_inside(&id, "/go-1");
+    wait_for_reader(&host, &id);
+    let paused = host.cli(["sandbox", "pause", "a"]);
+    run_command("kill", &["-CONT".into(), hook]);
+    assert!(
+        paused.code != 0 && paused.stderr.contains("freez"),
+        "{paused:?}"
+    );
+    run(
+        &host,
+        &format!("until cmp -s /copy-1 /{LATE}; do sleep 0.05; done"),
+    );
+}
+
+/// Returns the process id of the only hook of an image.
+fn find_hook(image: &Path) -> OsString {
+    let mut processes = fs::read_dir("/proc").unwrap().flatten();
+    let hook = processes.find(|p| fs::read_link(p.path().join("cwd")).is_ok_and(|at| at == image));
+    hook.unwrap().file_name()
 }
 
 /// Leaves a sandbox with two readers that are about to open a missing content, and no daemon.

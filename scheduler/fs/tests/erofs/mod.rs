@@ -102,8 +102,10 @@ fn fill_contents(tree: &ImageTree, dir: &Path, chunks: &mut Chunks) {
 fn both_forms_show_the_tree_with_the_pinned_numbers() {
     let (scratch, mut chunks) = (Scratch::new("erofs"), Chunks::default());
     make_sample(&scratch.dir("sample"));
-    let mut options = CaptureOptions::default();
-    options.kind = TreeKind::Image;
+    let options = CaptureOptions {
+        kind: TreeKind::Image,
+        ..CaptureOptions::default()
+    };
     let captured = capture_tree(&scratch.join("sample"), &key(), options, None, &mut chunks);
     let id = captured.unwrap().tree;
     let tree = ImageTree::load(id, &mut chunks).unwrap();

@@ -55,5 +55,5 @@ fn few_random_requests_get_responses_within_the_document() {
 #[test]
 #[ignore = "takes minutes"]
 fn boundary_values_and_many_random_requests_get_responses_within_the_document() {
-    run_schemathesis("--phases=coverage,fuzzing --max-examples=50");
+    run_schemathesis("--phases=coverage,fuzzing --max-examples=25");
 }

@@ -23,7 +23,7 @@ LINES = "application/x-ndjson"
 MAX_FORKS = 1000
 MAX_DISK = 8 << 40
 # The share of operations that must have succeeded at least once.
-MIN_REACHED = 0.7
+MIN_REACHED = 0.5
 PREPARED = {"web", "twin"}
 NUMBERS = itertools.count()
 

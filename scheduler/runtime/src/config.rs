@@ -247,6 +247,9 @@ impl SandboxSpec {
         if self.pids.is_some_and(|p| p < 4) {
             return invalid("a sandbox needs room for at least 4 processes");
         }
+        if self.pids.is_some_and(|p| p > 1 << 22) {
+            return invalid("Linux allows a limit of at most 4194304 processes");
+        }
         let disk_sizes = 16 * 1024 * 1024..=8 << 40;
         if self.disk_bytes.is_some_and(|d| !disk_sizes.contains(&d)) {
             return invalid("the disk of a sandbox can have 16 MiB to 8 TiB");

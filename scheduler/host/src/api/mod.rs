@@ -13,6 +13,7 @@ pub mod model;
 mod responses;
 mod sandboxes;
 mod store;
+mod unread_body;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -22,7 +23,7 @@ use std::sync::{Arc, LazyLock};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
-use axum::middleware::{from_extractor, from_fn_with_state, map_response};
+use axum::middleware::{from_extractor, from_fn_with_state, map_request, map_response};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
@@ -78,6 +79,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(metrics_router())
         .layer(DefaultBodyLimit::max(MAX_REQUEST))
         .layer(map_response(responses::describe_rejection))
+        .layer(map_request(unread_body::discard_rest_on_drop))
         .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })
         .merge(model::router(host))
 }

@@ -138,6 +138,10 @@ impl<'a> SeedRun<'a> {
         // The last turn only observes the restore of the one before.
         let expected = undisturbed.take_turns(&self.host, self.plan.turns + 1)?;
         undisturbed.remove(&self.host)?;
+        let mut lines = expected.iter().flatten();
+        if let Some(crash) = lines.find(|line| line.starts_with("crashed:")) {
+            bail!("the undisturbed program {crash}");
+        }
         let mut sandbox = Sandbox::start(&self.host, "disturbed", seed, areas)?;
         let mut rng = Rng::new(seed);
         for pair in expected.windows(2) {

@@ -67,9 +67,6 @@ impl Sandbox {
             bail!("the processes were not saved: {why}");
         }
         let text = stdout_of(&done);
-        if let Some(crash) = text.lines().find(|line| line.starts_with("crashed:")) {
-            bail!("the program in {name} {crash}");
-        }
         let turns = text.split_terminator("end of turn\n");
         let turns = Vec::from_iter(turns.map(|turn| turn.lines().map(String::from).collect()));
         ensure!(turns.len() == count, "the program in {name} has ended");

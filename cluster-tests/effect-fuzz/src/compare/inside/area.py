@@ -8,7 +8,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 # A limit for hangs, in seconds.
-PATIENCE = 60
+PATIENCE = 30
 
 
 class NothingToChoose(Exception):
@@ -46,6 +46,8 @@ def attempt(call: Callable[[], object]) -> object:
         return call()
     except NothingToChoose:
         return "skipped"
+    except TimeoutError:
+        raise
     except OSError as error:
         return errno.errorcode.get(error.errno or 0, type(error).__name__)
 

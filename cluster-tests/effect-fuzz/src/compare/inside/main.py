@@ -7,6 +7,7 @@ import os
 import random
 import sys
 import traceback
+from collections.abc import Iterator
 
 from area import Area
 from files import Files
@@ -18,14 +19,12 @@ AREAS = {"files": Files, "processes": Processes, "tcp": Tcp, "unix": Unix, "memo
 OPERATIONS_PER_TURN = 8
 
 
-def take_turn(rng: random.Random, areas: dict[str, Area]) -> list[str]:
+def take_turn(rng: random.Random, areas: dict[str, Area]) -> Iterator[str]:
     """Observes first, so that no operation covers up what a restore has changed."""
-    lines = []
     for name, area in areas.items():
-        lines += [f"{name}: {what} is {seen}" for what, seen in area.observe().items()]
+        yield from (f"{name}: {what} is {seen}" for what, seen in area.observe().items())
     for name in rng.choices(list(areas), k=OPERATIONS_PER_TURN):
-        lines.append(f"{name}: {areas[name].run_operation()}")
-    return lines
+        yield f"{name}: {areas[name].run_operation()}"
 
 
 def main() -> None:
@@ -41,10 +40,11 @@ def main() -> None:
     while True:
         with open(f"{home}/request") as request:
             request.read()
+        lines: list[str] = []
         try:
-            lines = take_turn(rng, areas)
+            lines.extend(take_turn(rng, areas))
         except Exception:
-            lines = [f"crashed: {traceback.format_exc()!r}"]
+            lines.append(f"crashed: {traceback.format_exc()!r}")
         with open(f"{home}/response", "w") as response:
             print(*lines, "end of turn", sep="\n", file=response)
 

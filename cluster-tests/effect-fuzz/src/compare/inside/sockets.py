@@ -20,6 +20,8 @@ class Sockets(Area):
         self.listeners: list[socket.socket] = []
         # Clients that their listener has not accepted yet, in order.
         self.waiting: list[tuple[socket.socket, socket.socket]] = []
+        # Otherwise a fault with waiting clients would hide all others.
+        self.accepts_at_once = rng.random() < 0.5
         # Each end, with its peer.
         self.peers: dict[socket.socket, socket.socket] = {}
         self.unread: dict[socket.socket, int] = {}
@@ -42,6 +44,8 @@ class Sockets(Area):
         client.connect(self.find_address(listener))
         client.sendall(b"hello")
         self.waiting.append((listener, client))
+        if self.accepts_at_once:
+            self.op_accept()
 
     def close_pair(self) -> None:
         end = self.choose(list(self.peers))

@@ -153,8 +153,10 @@ fn check_tenant(tenant: &Api, root: &Api) {
         for_operators.count(),
         "a request is missing above"
     );
-    let invitation = tenant.expect_failure(calls::invite_hosts(&InviteHosts { minutes, uses }));
-    for refusal in refusals.into_iter().chain([invitation]) {
+    // As in b337477.
+    let invitation = tenant.ask(calls::invite_hosts(&InviteHosts { minutes, uses }));
+    assert!(!invitation.unwrap().token.is_empty());
+    for refusal in refusals {
         assert_eq!(refusal.kind(), ErrorKind::Denied, "{refusal}");
     }
 }

@@ -11,7 +11,6 @@ use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::authority::Operator;
 use super::responses::{Done, LINES, stream_work};
 use crate::cluster::evacuation::leave_machine;
 use crate::daemon::Daemon;
@@ -51,13 +50,12 @@ async fn list_hosts(State(daemon): WithDaemon) -> Result<Json<Vec<HostInfo>>> {
 
 /// Makes a token with which hosts join the cluster.
 ///
-/// Only for operators: a host that joins gets a store node, and with it the authority's key.
+/// A host that joins gets a store node, and with it the authority's key.
 #[utoipa::path(
     post, path = "/v1/hosts", tag = "hosts",
     request_body = InviteHosts, responses((status = 200, body = HostInvitation)),
 )]
 async fn invite_hosts(
-    _: Operator,
     State(daemon): WithDaemon,
     Json(request): Json<InviteHosts>,
 ) -> Result<Json<HostInvitation>> {

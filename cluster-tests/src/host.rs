@@ -352,6 +352,22 @@ impl TestHost {
         pids.filter(is_inside).collect()
     }
 
+    /// Returns the pid of a sandbox's page server (`tidepool-pages`) or of the server's guard
+    /// (`tidepool-pguard`), if that process lives.
+    pub fn find_page_server(&self, id: &str, process_name: &str) -> Option<u32> {
+        let state = std::fs::canonicalize(self.state()).expect("a state directory");
+        let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
+        let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.find(|pid: &u32| {
+            let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+            // It works in the bundle of its sandbox.
+            let dir = std::fs::read_link(format!("/proc/{pid}/cwd")).unwrap_or_default();
+            name.trim() == process_name
+                && dir.starts_with(&state)
+                && dir.to_string_lossy().contains(id)
+        })
+    }
+
     fn find_init(&self, id: &str) -> u32 {
         self.processes(id)
             .into_iter()

@@ -7,7 +7,7 @@
 //! | `Started` | starting | running |
 //! | `Adopted` | absent | running or paused |
 //! | `SetPaused` | running, paused | paused, running |
-//! | `InitEnded`, `Died` | running, paused | dying |
+//! | `InitEnded`, `Died`, `LostMemory` | running, paused | dying |
 //! | `Ended` | any | absent |
 
 use tidepool_proto::api::{DeathReason, SandboxDeath, SandboxState};
@@ -64,6 +64,10 @@ pub enum LifeEvent {
     /// The sandbox ended although no user asked for that.
     Died {
         reason: DeathReason,
+        at_ms: u64,
+    },
+    /// The sandbox was killed because its page server failed.
+    LostMemory {
         at_ms: u64,
     },
     /// A restore that no user watches has failed.
@@ -132,7 +136,13 @@ impl LifeCycle {
                     death.not_restored = None;
                 }
             }
-            LifeEvent::Died { reason, at_ms } => self.record_death(reason, at_ms),
+            LifeEvent::Died { reason, at_ms } => {
+                let cause = (reason == DeathReason::OutOfMemory).then_some("ran out of memory");
+                self.record_death(reason, cause, at_ms);
+            }
+            LifeEvent::LostMemory { at_ms } => {
+                self.record_death(DeathReason::Killed, Some("lost its page server"), at_ms);
+            }
             LifeEvent::RestoreFailed { why, at_ms } => {
                 let death = self.last_death.get_or_insert(SandboxDeath {
                     reason: DeathReason::Killed,
@@ -154,22 +164,23 @@ impl LifeCycle {
         Ok(())
     }
 
-    /// Records a death, and decides whether the sandbox is to be restored.
-    fn record_death(&mut self, reason: DeathReason, at_ms: u64) {
+    /// Records a death, and decides whether the sandbox is to be restored. Only a death with a
+    /// `cause` calls for that.
+    fn record_death(&mut self, reason: DeathReason, cause: Option<&str>, at_ms: u64) {
         self.restores_ms
             .retain(|restored| at_ms.saturating_sub(*restored) < RESTORES_WITHIN_MS);
         let may_restore = self.restores_ms.len() < MAX_RESTORES;
-        self.is_restore_due = reason == DeathReason::OutOfMemory && may_restore;
+        self.is_restore_due = cause.is_some() && may_restore;
         if self.is_restore_due {
             self.restores_ms.push(at_ms);
         }
-        let gave_up = reason == DeathReason::OutOfMemory && !may_restore;
+        let gave_up = cause.filter(|_| !may_restore);
         self.last_death = Some(SandboxDeath {
             reason,
             at_ms,
-            not_restored: gave_up.then(|| {
+            not_restored: gave_up.map(|cause| {
                 format!(
-                    "it ran out of memory again after {MAX_RESTORES} restores within {} minutes; \
+                    "it {cause} again after {MAX_RESTORES} restores within {} minutes; \
                      restore an older checkpoint",
                     RESTORES_WITHIN_MS / 60_000
                 )
@@ -248,9 +259,10 @@ fn find_next_phase(phase: Phase, event: &LifeEvent) -> Option<Phase> {
         (_, LifeEvent::Started | LifeEvent::Adopted { .. } | LifeEvent::SetPaused(_)) => {
             return None;
         }
-        (Phase::Running | Phase::Paused, LifeEvent::InitEnded | LifeEvent::Died { .. }) => {
-            Phase::Dying
-        }
+        (
+            Phase::Running | Phase::Paused,
+            LifeEvent::InitEnded | LifeEvent::Died { .. } | LifeEvent::LostMemory { .. },
+        ) => Phase::Dying,
         // In other phases, the store's answer is older than the instance here.
         (Phase::Absent(_), LifeEvent::Located(whereabouts)) => Phase::Absent(*whereabouts),
         _ => phase,

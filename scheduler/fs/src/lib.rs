@@ -67,6 +67,7 @@ mod chunk_spool;
 mod chunks;
 mod dir_stack;
 pub mod dump;
+pub mod dump_tree;
 pub mod erofs;
 mod file_parts;
 mod ignorable_changes;

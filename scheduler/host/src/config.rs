@@ -251,6 +251,10 @@ pub struct Config {
     #[arg(long, default_value = "/dev/shm")]
     pub dump_dir: PathBuf,
 
+    /// Restores with at least this much process memory fetch it when it is touched.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "8MiB")]
+    pub lazy_memory_from: u64,
+
     #[command(flatten)]
     pub limits: LimitOptions,
 

@@ -25,6 +25,8 @@ use crate::state::staged_disks::StagedDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::images::Images;
+use crate::store::page_servers::PageServers;
+use crate::store::shared_images::SharedImages;
 use crate::store::transfer::Store;
 
 const LEASE_POLL: Duration = Duration::from_millis(10);
@@ -45,6 +47,8 @@ pub struct HostContext {
     pub(crate) xsave_bytes: Option<u32>,
     pub(crate) comebacks: Comebacks,
     pub(crate) dumps: Dumps,
+    pub(crate) shared_images: SharedImages,
+    pub(crate) page_servers: PageServers,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
     pub(crate) spare_disks: Arc<SpareDisks>,

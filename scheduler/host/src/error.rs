@@ -182,6 +182,7 @@ impl From<tidepool_runtime::SandboxError> for HostError {
             S::Exists(_) => ErrorKind::Conflict,
             S::NotFound(_) => ErrorKind::NotFound,
             S::NotRunning(_)
+            | S::MemoryLost(_)
             | S::Exhausted(_)
             | S::MissingRuntime { .. }
             | S::MissingCriu { .. }
@@ -195,7 +196,7 @@ impl From<tidepool_runtime::SandboxError> for HostError {
             _ => ErrorKind::Failed,
         };
         let reason = match &e {
-            S::NotRunning(_) => ErrorReason::Interrupted,
+            S::NotRunning(_) | S::MemoryLost(_) => ErrorReason::Interrupted,
             _ => ErrorReason::Other,
         };
         Self::new(kind, chain(&e)).because(reason).with_source(e)

@@ -12,12 +12,16 @@ use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::error::Result;
 use tidepool_host::membership::lease_guard;
 use tidepool_host::state::image_hook;
+use tidepool_runtime::{PAGE_SERVER_ARGUMENT, run_page_server};
 use tidepool_startup::{config_file, manuals, service_manager};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
 /// With this argument, `ops/api-reference` gets the OpenAPI document without a running daemon.
 const PRINT_OPENAPI: &str = "--print-openapi";
+
+/// The futures of a restore need more than the default stack in a build without optimisation.
+const STACK_BYTES: usize = 8 << 20;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
@@ -28,6 +32,7 @@ fn main() -> ExitCode {
             print!("{}", *api::OPENAPI);
             return ExitCode::SUCCESS;
         }
+        Some(first) if first == PAGE_SERVER_ARGUMENT => run_page_server(),
         _ => {}
     }
     // SAFETY: no other thread has been started.
@@ -43,6 +48,7 @@ fn main() -> ExitCode {
         .init();
     raise_open_file_limit();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()
     {

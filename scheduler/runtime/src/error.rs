@@ -53,6 +53,9 @@ pub enum SandboxError {
         /// The end of CRIU's log.
         log: String,
     },
+    /// The page server of a sandbox has failed, for this reason. The sandbox has to end.
+    #[error("the sandbox has lost memory: {0}")]
+    MemoryLost(String),
     /// Processes could not be restored.
     #[error("cannot restore the processes: {reason}")]
     Restore {

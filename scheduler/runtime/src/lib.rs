@@ -7,7 +7,7 @@
 //! Layers, each of which imports only lower ones:
 //! - `runtime`: [`Runtime`], the life cycle of a sandbox
 //! - `checkpoint`: process images; `init_client`: jobs
-//! - `network`, `container`: the parts of a sandbox
+//! - `network`, `container`, `page_server`: the parts of a sandbox
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
 //! - `command`, `files`, `mount_table`, `config`, `shortcuts`, `program_paths`, `error`
@@ -64,6 +64,7 @@ mod init_client;
 mod inits;
 mod mount_table;
 mod network;
+mod page_server;
 mod processes;
 mod program_paths;
 mod programs;
@@ -72,6 +73,7 @@ mod runtime;
 mod shortcuts;
 
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
+pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
@@ -80,6 +82,9 @@ pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
+pub use page_server::job::LazyMemory;
+pub use page_server::packs::PackDir;
+pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
 pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;

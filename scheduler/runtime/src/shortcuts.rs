@@ -24,6 +24,10 @@ pub enum Shortcut {
     TmpfsArchives,
     /// A dump reads only the pages that were written since the last one.
     WriteTracking,
+    /// CRIU restores without the OCI runtime.
+    DirectRestore,
+    /// Restored processes get their large memory when they touch it.
+    LazyMemory,
 }
 
 const NAMES: &[(Shortcut, &str)] = &[
@@ -33,6 +37,8 @@ const NAMES: &[(Shortcut, &str)] = &[
     (Shortcut::WaitingCriu, "waiting-criu"),
     (Shortcut::TmpfsArchives, "tmpfs-archives"),
     (Shortcut::WriteTracking, "write-tracking"),
+    (Shortcut::DirectRestore, "direct-restore"),
+    (Shortcut::LazyMemory, "lazy-memory"),
 ];
 
 impl fmt::Display for Shortcut {

@@ -17,8 +17,10 @@ use crate::operations::create::check_sandbox_name;
 use crate::operations::fork::fork_sandbox;
 use crate::progress::Reporter;
 
-/// Forks a sandbox many times. Each host makes one fork at a time, so it fetches shared chunks
-/// once, and faster hosts make more forks.
+/// The forks of a request that one host makes at a time. Much of a fork is waiting.
+const FORKS_AT_ONCE: usize = 4;
+
+/// Forks a sandbox many times. Faster hosts make more forks.
 pub(crate) async fn fork_many(
     host: Arc<Host>,
     which: &str,
@@ -43,7 +45,8 @@ pub(crate) async fn fork_many(
         failed: Mutex::default(),
         last_refusal: Mutex::default(),
     });
-    let makers = std::iter::once(None).chain(others).map(|addr| {
+    let hosts = Vec::from_iter(std::iter::once(None).chain(others));
+    let makers = hosts.repeat(FORKS_AT_ONCE).into_iter().map(|addr| {
         let batch = batch.clone();
         tokio::spawn(async move { batch.make_forks(addr).await })
     });

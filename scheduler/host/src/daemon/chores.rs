@@ -28,12 +28,22 @@ pub(super) fn start_chores(host: &Arc<Host>, operator: Option<Client>) {
     }
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
+    tokio::spawn(keep_checking_restored_memory(host.clone()));
     tokio::spawn(return_freed_memory());
     // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
     let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());
     std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
     let inspector = Arc::downgrade(&host.inspector);
     std::thread::spawn(move || keep_draining_logs(&inspector));
+}
+
+async fn keep_checking_restored_memory(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let own = host.clone();
+        let _ = tokio::task::spawn_blocking(move || own.dumps.evict_unused()).await;
+        host.page_servers.check_all().await;
+    }
 }
 
 async fn keep_sharing_disk_space(host: Arc<Host>) {

@@ -44,6 +44,8 @@ use crate::state::spare_disks::SpareDisks;
 use crate::state::state_dir::StateDir;
 use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
+use crate::store::packs::PackCache;
+use crate::store::page_servers::PageServers;
 use crate::store::transfer::Store;
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
@@ -122,7 +124,10 @@ async fn build_context(
         unsealed: Arc::default(),
     };
     let trash = Trash::open(state.trash())?;
+    let packs = PackCache::open(state.root().join("packs"), store.clone())?;
     Ok(HostContext {
+        page_servers: PageServers::adopt(packs, runtime.clone()).await?,
+        shared_images: Default::default(),
         inspector: load_inspector(&config, warnings)?,
         compat: read_compat(runtime.capabilities())?,
         xsave_bytes: read_xsave_bytes(),

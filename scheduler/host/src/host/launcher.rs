@@ -25,10 +25,11 @@ use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::RunningProxy;
 use crate::sandbox::record::{LocalRecord, create_disk};
 use crate::sandbox::restore_plan::offer_files_only;
-use crate::sandbox::staging::{StagedCheckpoint, StagedImages};
+use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
 use crate::store::local_images::MountableLayers;
+use crate::store::shared_images::StagedImages;
 use crate::turn::interval::begin_checkpoints;
 
 pub(crate) struct Launcher {
@@ -89,6 +90,7 @@ impl Launcher {
     }
 
     /// Starts a sandbox, whose directory is absent, from a staged checkpoint.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn start_staged(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -169,17 +171,22 @@ impl Launcher {
         let name = sandbox.runtime_name()?;
         let spec = context.store.open_spec(manifest)?;
         let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
+        let is_fork = sandbox.record.is_inherited(manifest);
+        let lazy = images.lazy.as_ref();
+        let lazy = lazy.map(|lazy| context.describe_lazy_restore(lazy, is_fork));
         let created = context
             .runtime
-            .restore(&name, &local.spec, &layers, &images.dir.path())
+            .restore_lazily(&name, &local.spec, &layers, &images.dir.path(), lazy)
             .await
             .map_err(|e| explain_differences(e.into(), manifest, &context.compat))?;
+        if let Some(lazy) = &images.lazy {
+            context.page_servers.add(name.clone(), lazy.packs.clone());
+        }
         // Saved only now, or a later daemon would mistake half a restore for a running sandbox.
         sandbox.dir.save(&local)?;
         let observed = self.observe_container(sandbox, &created)?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
         // The jobs in a fork's first checkpoint belong to its parent.
-        let is_fork = sandbox.record.is_inherited(manifest);
         self.take_over_jobs(sandbox, &mut running, is_fork).await?;
         running.jobs.mark_dumped();
         Ok(running)

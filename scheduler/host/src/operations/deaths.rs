@@ -12,7 +12,7 @@ use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::fallback::revive_or_keep_files;
-use crate::sandbox::record::LocalRecord;
+use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
 use crate::turn::observe::count_oom_kills;
 
@@ -60,13 +60,13 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
         Ok(restored) => {
             tracing::info!(
                 sandbox = %name, turn = %restored.turn,
-                "restored a sandbox that ran out of memory"
+                "restored a sandbox that ran out of memory or lost some"
             );
         }
         Err(e) => {
             tracing::error!(
                 sandbox = %name, error = %e,
-                "cannot restore a sandbox that ran out of memory"
+                "cannot restore a sandbox that ran out of memory or lost some"
             );
             let (why, at_ms) = (e.message, now_ms());
             sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
@@ -103,9 +103,14 @@ async fn restore_if_owned(
 /// Records why a sandbox died. Call [`handle_death`] afterwards.
 pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) {
     let reason = find_death_reason(host, local);
-    tracing::warn!(sandbox = %sandbox.record.name, ?reason, "sandbox died");
+    let name = name_instance(local.id, local.has_second_name).ok();
+    let lost_memory = name.and_then(|name| host.page_servers.find_failure(&name));
+    tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, "sandbox died");
     let at_ms = now_ms();
-    sandbox.note(LifeEvent::Died { reason, at_ms });
+    sandbox.note(match lost_memory {
+        Some(_) => LifeEvent::LostMemory { at_ms },
+        None => LifeEvent::Died { reason, at_ms },
+    });
     let dead = LocalRecord {
         has_died: true,
         ..local.clone()

@@ -23,6 +23,7 @@ use crate::sandbox::hooks::Hook;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
+use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::PIN_AGAIN;
@@ -82,12 +83,16 @@ pub(crate) async fn fork_sandbox(
     let processes = manifest.processes.as_ref().filter(|_| !request.stopped);
     let processes_restored = processes.map_or(0, |p| p.count);
     let started = async {
-        commit_fork(host, &parent, checkpoint, &manifest).await?;
+        let committed = commit_fork(host, &parent, checkpoint, &manifest);
         if request.stopped {
+            committed.await?;
             shelve_fork(host, &fork, &mut state, manifest).await?;
             return Ok(0);
         }
-        start_fork(host, &fork, &mut state, manifest, &report).await
+        let (committed, staged) =
+            tokio::join!(committed, host.stage(fork.id, &manifest, None, &report));
+        committed?;
+        start_fork(host, &fork, &mut state, (manifest, staged?), &report).await
     };
     let fetched_bytes = match started.await {
         Ok(fetched) => fetched,
@@ -206,11 +211,10 @@ async fn start_fork(
     host: &Host,
     fork: &Arc<Sandbox>,
     state: &mut TurnState,
-    manifest: Manifest,
+    (manifest, staged): (Manifest, StagedCheckpoint),
     report: &Reporter,
 ) -> Result<u64> {
     state.turn = FIRST_TURN;
-    let staged = host.stage(fork.id, &manifest, None, report).await?;
     let fetched = staged.fetched;
     let running = host
         .launcher

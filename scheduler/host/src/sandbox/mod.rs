@@ -18,6 +18,7 @@ pub(crate) mod origin;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
+pub(crate) mod staged_images;
 pub(crate) mod staging;
 
 use std::sync::Arc;

@@ -2,14 +2,12 @@
 //! Restores, forks and moves call [`HostContext::stage`].
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tidepool_fs::TreeIndex;
-use tidepool_fs::dump::restore_dump;
 use tidepool_fs::restore::{Renumbered, restore_numbered, verify_numbered};
-use tidepool_proto::manifest::{Manifest, ProcessImage};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{SandboxId, TreeId};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -18,16 +16,11 @@ use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
 use crate::sandbox::record::{SandboxDir, create_disk};
 use crate::sandbox::restore_plan::offer_files_only;
-use crate::state::dumps::DumpDir;
 use crate::state::free_space::Promise;
 use crate::state::staged_disks::{DiskSource, StagedDisk, VerifiedFiles};
 use crate::state::state_dir::StagingDir;
 use crate::store::history::restore_error;
-use crate::store::old_inits::fetch_old_init;
-
-/// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
-const FIXED_IMAGES: u64 = 1 << 20;
-const IMAGE_ROUNDING: u64 = 128 << 10;
+use crate::store::shared_images::StagedImages;
 
 /// Smaller trees are fetched onto a spare disk sooner than a clone is mounted.
 const LEAST_CLONED_BYTES: u64 = 1 << 20;
@@ -35,7 +28,7 @@ const LEAST_CLONED_BYTES: u64 = 1 << 20;
 /// A checkpoint that was fetched and verified.
 pub(crate) struct StagedCheckpoint {
     pub(crate) files: StagedFiles,
-    pub(crate) images: Option<StagedImages>,
+    pub(crate) images: Option<Arc<StagedImages>>,
     /// Bytes that came from the store.
     pub(crate) fetched: u64,
 }
@@ -56,12 +49,6 @@ pub(crate) struct StagedFiles {
     pub(crate) lost_numbers: Option<String>,
     /// Kept until the files are in use.
     _space: Promise,
-}
-
-/// Fetched process images: in memory, or on disk if they are too large.
-pub(crate) struct StagedImages {
-    pub(crate) dir: DumpDir,
-    tree: TreeId,
 }
 
 impl StagedFiles {
@@ -110,22 +97,24 @@ impl HostContext {
         // Drop outdated parts first: old and new may not fit at once.
         let files = files.filter(|files| files.tree == manifest.upper);
         let tree = manifest.processes.as_ref().map(|processes| processes.tree);
-        let images = images.flatten().filter(|images| Some(images.tree) == tree);
-        let (files, from_files) = match files {
-            Some(files) => (files, 0),
-            None => self.stage_files(id, manifest, report).await?,
-        };
-        let (images, from_images) = match (images, &manifest.processes) {
-            (None, Some(processes)) => {
-                let staged = async {
-                    let (images, fetched) = self.stage_images(processes, report).await?;
-                    self.install_init(manifest, &images).await?;
-                    Ok((Some(images), fetched))
-                };
-                staged.await.map_err(offer_files_only)?
+        let _reused = images.flatten().filter(|images| Some(images.tree) == tree);
+        let files = async {
+            match files {
+                Some(files) => Ok((files, 0)),
+                None => self.stage_files(id, manifest, report).await,
             }
-            (images, _) => (images, 0),
         };
+        let images = async {
+            let Some(processes) = &manifest.processes else {
+                return Ok((None, 0));
+            };
+            let staged = self.stage_images(manifest, processes, report).await;
+            let (images, fetched) = staged.map_err(offer_files_only)?;
+            Ok::<_, HostError>((Some(images), fetched))
+        };
+        // Neither is cancelled: its blocking work would outlive its directory.
+        let (files, images) = tokio::join!(Box::pin(files), Box::pin(images));
+        let ((files, from_files), (images, from_images)) = (files?, images?);
         self.images.local.open(manifest.image, report).await?;
         Ok(StagedCheckpoint {
             files,
@@ -135,6 +124,7 @@ impl HostContext {
     }
 
     /// Returns the files of a checkpoint, and how many bytes came from the store.
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn stage_files(
         &self,
         id: SandboxId,
@@ -214,52 +204,5 @@ impl HostContext {
             })
         });
         Ok((restored.await??, fetched.load(Ordering::Relaxed)))
-    }
-
-    /// Returns the process images of a checkpoint, and how many bytes came from the store.
-    async fn stage_images(
-        &self,
-        processes: &ProcessImage,
-        report: &Reporter,
-    ) -> Result<(StagedImages, u64)> {
-        report.progress("fetching processes", 0, Some(processes.bytes));
-        // Each file takes whole pages.
-        let bytes = processes.bytes + u64::from(processes.count) * IMAGE_ROUNDING;
-        let (dir, tree) = (
-            self.dumps.make_dir(bytes + FIXED_IMAGES).await?,
-            processes.tree,
-        );
-        let fetched = self
-            .fetch_dump(tree, dir.path())
-            .await
-            .context("restoring process images")?;
-        Ok((StagedImages { dir, tree }, fetched))
-    }
-
-    /// Makes sure that this host has the init program that the images were dumped with.
-    async fn install_init(&self, manifest: &Manifest, images: &StagedImages) -> Result<()> {
-        let Some(digest) = self.store.open_spec(manifest)?.init else {
-            return Ok(());
-        };
-        let inits = self.runtime.inits();
-        if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
-            && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
-        {
-            return Err(HostError::from(missing).about_processes());
-        }
-        Ok(())
-    }
-
-    /// Fetches process images, and indexes their pages: the next dump then sends only changed ones.
-    async fn fetch_dump(&self, tree: TreeId, dest: PathBuf) -> Result<u64> {
-        let key = self.store.key.clone();
-        let mut source = self.store.fetcher();
-        let fetched = source.fetched();
-        let restored = tokio::task::spawn_blocking(move || {
-            restore_dump(tree, &dest, &key, &mut source, Default::default())
-        });
-        let packs = restored.await?.map_err(|e| restore_error(&e))?;
-        self.restored_packs.offer(tree, packs);
-        Ok(fetched.load(Ordering::Relaxed))
     }
 }

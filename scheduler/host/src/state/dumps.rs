@@ -3,13 +3,16 @@
 //!
 //! Images lie in memory, outside the limits of their sandbox. So each directory has a size, and
 //! together they stay within a budget. Small dumps have their own part of it, so large ones do not
-//! delay them. Images that exceed the part for large dumps go to the disk.
+//! delay them. Images that exceed the part for large dumps go to the disk. Fetched images stay for
+//! a while after their use, unless others need their memory.
 
+use std::any::Any;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::mount::{MountFlags, UnmountFlags};
 use tidepool_proto::ErrorKind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,6 +30,14 @@ const SMALL_DUMPS: u64 = 8;
 const WAIT_TIME: Duration = Duration::from_secs(120);
 /// The same while the sandbox is frozen.
 const FROZEN_WAIT_TIME: Duration = Duration::from_secs(5);
+/// How long images stay after their last use began, and how many stay at most.
+const KEEP_TIME: Duration = Duration::from_secs(30);
+const MAX_KEPT: usize = 16;
+/// The time between two evictions while something waits for memory.
+const EVICT_AGAIN: Duration = Duration::from_millis(50);
+
+/// Something that holds a [`DumpDir`].
+type Kept = Arc<dyn Any + Send + Sync>;
 
 /// Makes directories for process images, within a budget.
 #[derive(Debug)]
@@ -38,6 +49,8 @@ pub struct Dumps {
     space: Arc<DiskSpace>,
     small: Budget,
     large: Budget,
+    /// With the time of the last use, the oldest first.
+    kept: Mutex<Vec<(Instant, Kept)>>,
 }
 
 /// Limits dumps of one kind.
@@ -88,7 +101,32 @@ impl Dumps {
             space,
             small: Budget::new(budget / SMALL_SHARE),
             large: Budget::new(budget - budget / SMALL_SHARE),
+            kept: Mutex::default(),
         }
+    }
+
+    /// Keeps images alive for further restores.
+    pub(crate) fn keep_for_reuse(&self, images: Kept) {
+        let mut kept = self.kept.lock();
+        kept.retain(|(_, other)| !Arc::ptr_eq(other, &images));
+        kept.push((Instant::now(), images));
+        let surplus = kept.len().saturating_sub(MAX_KEPT);
+        kept.drain(..surplus);
+    }
+
+    /// Lets go of the images that were not used lately; of all if the disk is short of space.
+    pub(crate) fn evict_unused(&self) {
+        let is_short = self.space.is_short().unwrap_or(true);
+        let mut kept = self.kept.lock();
+        let old = kept.partition_point(|(used, _)| is_short || used.elapsed() > KEEP_TIME);
+        let evicted = Vec::from_iter(kept.drain(..old));
+        // Unmounting takes time.
+        drop(kept);
+        drop(evicted);
+    }
+
+    pub(crate) fn evict_all(&self) {
+        drop(std::mem::take(&mut *self.kept.lock()));
     }
 
     /// Makes the empty directory that holds all images.
@@ -114,6 +152,7 @@ impl Dumps {
 
     /// Removes the directory that holds all images, if it is empty.
     pub fn close(&self) {
+        self.evict_all();
         let _ = fs::remove_dir(&self.dir);
     }
 
@@ -174,6 +213,19 @@ impl Dumps {
     ) -> Result<OwnedSemaphorePermit> {
         let budget = self.choose_budget(is_small);
         let memory = budget.memory.clone().acquire_many_owned(size as u32);
+        let evict = async {
+            loop {
+                self.evict_all();
+                tokio::time::sleep(EVICT_AGAIN).await;
+            }
+        };
+        let memory = async {
+            tokio::select! {
+                biased;
+                reserved = memory => reserved,
+                () = evict => unreachable!("it never ends"),
+            }
+        };
         match tokio::time::timeout(wait_time, memory).await {
             Ok(reserved) => {
                 reserved.map_err(|_| HostError::failed("tidepool-host is shutting down"))
@@ -265,5 +317,18 @@ mod tests {
         let _small = reserve(20, true).await.expect("it has its own part");
         drop(first);
         let _second = reserve(700, false).await.expect("room again");
+    }
+
+    #[tokio::test]
+    async fn kept_images_stay_until_their_memory_is_needed() {
+        let dumps = plan(1000 << 20);
+        let reserve = |size| dumps.reserve(size, false, WAIT_TIME);
+        let images = Arc::new(reserve(700).await.expect("there is room"));
+        let watched = Arc::downgrade(&images);
+        dumps.keep_for_reuse(images);
+        drop(reserve(100).await.expect("both fit"));
+        assert_eq!(watched.strong_count(), 1);
+        drop(reserve(700).await.expect("the kept images make room"));
+        assert_eq!(watched.strong_count(), 0);
     }
 }

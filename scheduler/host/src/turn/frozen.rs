@@ -13,7 +13,7 @@ use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::manifest::ProcessImage;
 use tidepool_proto::{ChunkName, ErrorKind};
-use tidepool_runtime::{Dump, SandboxError};
+use tidepool_runtime::{Dump, Reuse, SandboxError};
 
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Result, chain};
@@ -131,10 +131,13 @@ impl CaptureContext<'_> {
                 return Err(HostError::new(ErrorKind::Unavailable, text));
             }
             let (runtime, name) = (&self.host.runtime, &self.running.name);
-            let bytes = runtime.estimate_images(name).await?;
+            let reuse = self.running.pages.lock().choose_reuse();
+            let mut bytes = runtime.estimate_images(name).await?;
+            if reuse == Reuse::Nothing {
+                bytes += self.host.page_servers.estimate_owed_bytes(name);
+            }
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;
             let alive = observation.processes.alive;
-            let reuse = self.running.pages.lock().choose_reuse();
             match runtime.dump(name, &dir.path(), reuse).await {
                 Ok(images) => process_dump = Some(ProcessDump { dir, images, alive }),
                 Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),

@@ -107,6 +107,9 @@ impl Sandbox {
         };
         let capture = context.capture(observation, previous).await;
         let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
+        let has_processes = capture.processes.is_some();
+        let allowed = host.page_servers.allow_commit(&running.name, has_processes);
+        allowed.await?;
         let oom_kills = note_oom_kills(host, self, running);
         capture.observation.happened.splice(..0, oom_kills);
 

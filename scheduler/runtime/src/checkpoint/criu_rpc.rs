@@ -198,7 +198,6 @@ pub(crate) struct Cover {
 pub(crate) enum WorkerKind<'a> {
     /// With these covers. The plugin is preloaded, so that it can leave work to the host.
     Dump(&'a [Cover]),
-    #[allow(dead_code, reason = "restores still go through the OCI runtime")]
     Restore,
 }
 

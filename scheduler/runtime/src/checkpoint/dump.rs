@@ -6,8 +6,9 @@ use super::criu_log::{CriuFailure, DumpObstacle, read_obstacle};
 use super::criu_rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, encode_path};
 use super::external_mounts::ContainerMounts;
 use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
+use super::lazy::ServedMemory;
 use super::mapped_images::give_images_to;
-use super::memory::{DumpedPages, ListedPages, Reuse};
+use super::memory::{DumpedPages, Reuse};
 use super::survey::Survey;
 use super::tmpfs_archives::TmpfsArchives;
 use super::unix_sockets::find_outside_connection;
@@ -129,7 +130,9 @@ async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
     let owned = target.clone();
     // The freezer serves CRIU the list of threads until it is dropped.
     let (survey, freezer) = blocking(move || prepare_dump(&owned)).await?;
-    let listed = ListedPages::new();
+    let owned = target.clone();
+    let served = blocking(move || ServedMemory::list(&owned)).await?;
+    let listed = &served.listed;
     let reads_pages = target.shortcuts.is_on(Shortcut::WriteTracking) || !listed.is_empty();
     if reads_pages {
         let flag = work.join(LEAVE_PAGES);
@@ -158,11 +161,13 @@ async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
         }
         // CRIU has only asked for the freeze.
         target.cgroups.set_frozen(&target.record.cgroup, true)?;
-        let pages = (target.memory).complete_images(&target, &pids, &listed, reuse);
-        pages.map_err(|e| SandboxError::Dump {
+        let pages = (target.memory).complete_images(&target, &pids, &served.listed, reuse);
+        let pages = pages.map_err(|e| SandboxError::Dump {
             reason: e.to_string(),
             log: String::new(),
-        })
+        })?;
+        served.release_complete(&target)?;
+        Ok(pages)
     })
     .await
 }

@@ -1,4 +1,4 @@
-//! The mounts of a container that CRIU must leave to the host, for `dump`.
+//! The mounts of a container that CRIU must leave to the host, for `dump` and `direct_restore`.
 //!
 //! Their names in the images are those that the OCI runtime gives them, so that it can restore.
 
@@ -37,6 +37,7 @@ struct Mount {
     destination: PathBuf,
     #[serde(rename = "type")]
     kind: String,
+    source: PathBuf,
 }
 
 #[derive(Deserialize)]
@@ -76,6 +77,33 @@ impl ContainerMounts {
             }
         }
         external
+    }
+
+    /// Lists the external mounts for a restore into `root`, unless that lacks a mount point.
+    pub(super) fn list_sources(&self, root: &OwnedFd) -> Option<Vec<ExternalMount>> {
+        let name = |name: &Path, source: &Path| ExternalMount {
+            key: encode_path(name),
+            value: encode_path(source),
+        };
+        let mut sources = Vec::from_iter(DEVICES.map(|d| name(d.as_ref(), d.as_ref())));
+        let outside = fs::read_link(own_link(root)).ok()?;
+        for Mount {
+            destination,
+            kind,
+            source,
+        } in &self.mounts
+        {
+            // These lie on other mounts, which bring their mount points along.
+            let is_below = |top| destination.parent().is_some_and(|p| p.starts_with(top));
+            let point = if ["/dev", "/sys"].into_iter().any(is_below) {
+                destination.clone()
+            } else {
+                let found = fs::read_link(own_link(open_in_root(root, destination)?)).ok()?;
+                Path::new("/").join(found.strip_prefix(&outside).ok()?)
+            };
+            sources.extend((kind == "bind").then(|| name(&point, source)));
+        }
+        Some(sources)
     }
 }
 

@@ -17,16 +17,20 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use tokio::sync::{Mutex, MutexGuard};
 
 /// The length of the two magic numbers before an image's only message.
 const MAGIC_LEN: usize = 8;
+
+/// Held while images have another owner, since other restores may share them.
+static LENDING: Mutex<()> = Mutex::const_new(());
 
 /// Images that are mounted on the stage of a sandbox. Dropping this unmounts them.
 pub(super) struct MappedImages {
     dir: PathBuf,
     images: PathBuf,
     /// The source of the mount, if its files belong to root inside until the restore ends.
-    lent: Option<PathBuf>,
+    lent: Option<(PathBuf, MutexGuard<'static, ()>)>,
 }
 
 impl MappedImages {
@@ -52,7 +56,7 @@ impl MappedImages {
         if let Err(e) = copy.map_ids(user_namespace::create(record.ids)?.as_fd()) {
             // A tmpfs maps ids only from Linux 6.3 on.
             tracing::debug!(error = %e, "changing the owner of process images");
-            this.lent = Some(images.to_owned());
+            this.lent = Some((images.to_owned(), LENDING.blocking_lock()));
             give_images_to(images, record.ids.root_id())?;
         }
         copy.attach(&this.images)?;
@@ -108,7 +112,11 @@ impl Drop for MappedImages {
         if let Err(e) = remove_tree(&self.dir) {
             tracing::warn!(error = %e, "cannot unmount process images after a restore");
         }
-        if let Some(Err(e)) = self.lent.as_ref().map(|images| give_images_to(images, 0)) {
+        if let Some(Err(e)) = self
+            .lent
+            .as_ref()
+            .map(|(images, _)| give_images_to(images, 0))
+        {
             tracing::warn!(error = %e, "cannot take process images back after a restore");
         }
     }

@@ -45,6 +45,8 @@ pub(super) struct OpenDescriptor {
 /// Not `Send`: only the thread that seized another one may control it.
 pub(super) struct StoppedThreads {
     threads: Vec<i32>,
+    /// The threads must not run as they are: they die with this value, or with the daemon.
+    is_incomplete: bool,
     not_send: PhantomData<*const ()>,
 }
 
@@ -72,8 +74,26 @@ fn check_errno(r: libc::c_long) -> io::Result<libc::c_long> {
 impl StoppedThreads {
     /// Traces all threads of frozen processes, calls `thaw`, and waits until they have stopped.
     pub(super) fn stop(pids: &[i32], thaw: impl FnOnce() -> Result<()>) -> Result<Self> {
+        Self::stop_all(pids, thaw, false)
+    }
+
+    /// As [`Self::stop`], for processes that may run only after [`Self::release`].
+    pub(super) fn stop_incomplete(pids: &[i32], thaw: impl FnOnce() -> Result<()>) -> Result<Self> {
+        Self::stop_all(pids, thaw, true)
+    }
+
+    pub(super) fn release(mut self) {
+        self.is_incomplete = false;
+    }
+
+    fn stop_all(
+        pids: &[i32],
+        thaw: impl FnOnce() -> Result<()>,
+        is_incomplete: bool,
+    ) -> Result<Self> {
         let mut this = Self {
             threads: Vec::new(),
+            is_incomplete,
             not_send: PhantomData,
         };
         // Seizing a frozen thread in a signal stop would hang. It does not run after the thaw.
@@ -90,7 +110,10 @@ impl StoppedThreads {
 
     fn seize(&mut self, tid: i32) -> Result<()> {
         let cannot_trace = || format!("cannot trace thread {tid} of the sandbox");
-        let options = (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP) as usize;
+        let mut options = (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP) as usize;
+        if self.is_incomplete {
+            options |= libc::PTRACE_O_EXITKILL as usize;
+        }
         // SAFETY: no pointers into this program's memory.
         check_errno(unsafe { libc::ptrace(libc::PTRACE_SEIZE, tid, 0usize, options) })
             .context(cannot_trace)?;
@@ -127,6 +150,14 @@ impl StoppedThreads {
         file: &OwnedFd,
         closes_on_exec: bool,
     ) -> io::Result<()> {
+        let new = self.pass_descriptor(pid, file)?;
+        let flags = if closes_on_exec { libc::O_CLOEXEC } else { 0 };
+        let moved = self.call(pid, libc::SYS_dup3, &[new, fd.into(), flags.into()]);
+        moved.and(self.call(pid, libc::SYS_close, &[new])).map(drop)
+    }
+
+    /// Gives a stopped process an open file of the host, and returns its descriptor there.
+    pub(super) fn pass_descriptor(&self, pid: i32, file: &OwnedFd) -> io::Result<i64> {
         let (mut pair, at) = ([0], self.find_scratch(pid)?);
         let arguments = [libc::AF_UNIX.into(), libc::SOCK_DGRAM.into(), 0, at];
         self.call_with(pid, libc::SYS_socketpair, &arguments, &mut pair)?;
@@ -140,10 +171,7 @@ impl StoppedThreads {
             sent.and_then(|()| self.call_with(pid, libc::SYS_recvmsg, &arguments, &mut message));
         self.call(pid, libc::SYS_close, &[inner])?;
         received?;
-        let new = i64::from(message[9] as i32);
-        let flags = if closes_on_exec { libc::O_CLOEXEC } else { 0 };
-        let moved = self.call(pid, libc::SYS_dup3, &[new, fd.into(), flags.into()]);
-        moved.and(self.call(pid, libc::SYS_close, &[new])).map(drop)
+        Ok(i64::from(message[9] as i32))
     }
 
     /// Makes a stopped thread send a descriptor to the calling thread, which must be in the same
@@ -208,6 +236,9 @@ fn send_file(socket: &OwnedFd, file: &OwnedFd) -> io::Result<()> {
 
 impl Drop for StoppedThreads {
     fn drop(&mut self) {
+        if self.is_incomplete {
+            self.kill_all();
+        }
         for tid in &self.threads {
             // SAFETY: no pointers into this program's memory. The call fails for a thread that has
             // ended, or not stopped yet. The kernel detaches the latter when this thread ends.
@@ -380,6 +411,20 @@ impl InjectedCall {
     const MAX_STOPS: usize = 16;
 
     fn peek(pid: i32, at: u64) -> io::Result<i64> {
+        Self::peek_present(pid, at).or_else(|_| {
+            let mut byte = 0u8;
+            let describe = |iov_base| libc::iovec {
+                iov_base,
+                iov_len: 1,
+            };
+            let [own, theirs] = [(&raw mut byte).cast(), at as *mut _].map(describe);
+            // SAFETY: it writes one byte of this function. Unlike ptrace, it waits for a page server.
+            unsafe { libc::process_vm_readv(pid, &own, 1, &theirs, 1, 0) };
+            Self::peek_present(pid, at)
+        })
+    }
+
+    fn peek_present(pid: i32, at: u64) -> io::Result<i64> {
         // SAFETY: reads a word of the stopped process. Only errno tells an error from the value -1.
         unsafe {
             *libc::__errno_location() = 0;

@@ -1,7 +1,10 @@
 //! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
 
 use super::criu::{CriuTarget, explain_command, write_criu_config};
+use super::direct_restore::DirectRestore;
+use super::lazy::{Handovers, LazyRestore};
 use super::mapped_images::MappedImages;
+use super::open_files::OpenFile;
 use super::ptrace::StoppedThreads;
 use super::record_locks::{self, MissingLock, RecordLock};
 use super::repair::{PendingRepairs, fail_restore};
@@ -11,107 +14,182 @@ use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
 use crate::files::write_script;
 use crate::mount_table::recreate_dir;
+use crate::shortcuts::Shortcut;
+use std::io;
+
+/// The file in the bundle by which CRIU's script tells that it has frozen the processes.
+const FROZEN_FILE: &str = "frozen-at-restore";
+
+/// The host's work on restored processes before they run.
+struct Completion {
+    repairs: PendingRepairs,
+    locks: Vec<RecordLock>,
+    databases: Vec<OpenFile>,
+    handovers: Option<Handovers>,
+}
 
 /// Creates the container of a sandbox from process images and returns the pid of its init.
-pub(crate) async fn restore_processes(target: &CriuTarget) -> Result<i32> {
+///
+/// With [`Shortcut::DirectRestore`], its cgroups must exist.
+#[tracing::instrument(name = "processes", level = "debug", skip_all)]
+pub(crate) async fn restore_processes(
+    target: &CriuTarget,
+    lazy: Option<LazyRestore>,
+) -> Result<i32> {
     let record = &target.record;
-    let work = target.bundle.join("restore");
-    recreate_dir(&work)?;
+    let own = target.clone();
+    let direct = tokio::spawn(blocking(move || {
+        if own.shortcuts.is_on(Shortcut::DirectRestore) {
+            return DirectRestore::prepare(&own);
+        }
+        Ok(None)
+    }));
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
-    let locks = record_locks::load(&target.images)?;
-    let new = target.clone();
-    let compare = move || open_files::compare(&new.images, &new.record.layers.merged, &new.bundle);
-    let open_databases = blocking(compare).await?;
-    let prepared = target.clone();
-    let (repairs, edited) = blocking(move || PendingRepairs::prepare(&prepared)).await?;
-    let freezes_first = !locks.is_empty()
-        || !conflicts.is_empty()
-        || !open_databases.is_empty()
-        || !repairs.is_empty();
+    let own = target.clone();
+    let (completion, edited) = blocking(move || {
+        let handovers = lazy.map(|lazy| Handovers::begin(&own, lazy)).transpose();
+        let databases = open_files::compare(&own.images, &own.record.layers.merged, &own.bundle)?;
+        let (repairs, edited) = PendingRepairs::prepare(&own)?;
+        let completion = Completion {
+            repairs,
+            locks: record_locks::load(&own.images)?,
+            databases,
+            handovers: handovers.map_err(fail_handover)?,
+        };
+        Ok((completion, edited))
+    })
+    .await?;
+    let freezes_first = !conflicts.is_empty() || !completion.is_empty();
     if !conflicts.is_empty() {
         names_aside::move_names_aside(&target.bundle, conflicts).await?;
     }
     link_remaps::restore(&record.layers.merged, &target.images)?;
-    if freezes_first {
-        freeze_before_resume(target)?;
-    }
-    let prepared = target.clone();
+    let own = target.clone();
     // Unmounted when it is dropped.
-    let mount = move || MappedImages::mount(&prepared.images, edited.edits(), &prepared.record);
+    let mount = move || MappedImages::mount(&own.images, edited.edits(), &own.record);
     let images = blocking(mount).await?;
-    let criu = CriuRun {
-        images: images.path(),
-        work: &work,
-        time_limit: record.criu_timeout,
-    };
-    let restored = target.runc.restore(record, &target.bundle, criu).await;
-    drop(images);
-    let init_pid = match restored {
-        Ok(pid) => pid,
-        Err(e) => {
-            let failure = explain_command(e, &work.join("restore.log"))?;
-            return Err(SandboxError::Restore {
-                reason: failure.reason,
-                log: failure.log,
-            });
-        }
-    };
+    let direct = direct.await.map_err(|e| fail_restore(e.into()))??;
+    let init_pid = run_criu(target, direct, &images, freezes_first).await?;
     if freezes_first {
         names_aside::move_names_back(&target.bundle).await?;
-        let (cgroups, cgroup) = (target.cgroups.clone(), record.cgroup.clone());
-        blocking(move || {
-            cgroups.set_frozen(&cgroup, true)?;
-            databases::renumber(&open_databases, &cgroups.list_processes(&cgroup)?)
-        })
-        .await?;
         let target = target.clone();
         // A thread of its own: only the end of their tracer releases threads that were killed.
-        let repair = move || Ok(repair_and_thaw(&target, &repairs, &locks));
-        blocking(move || run_on_own_thread(repair).map_err(fail_restore)?).await?;
+        let complete = move || Ok(completion.run_and_thaw(&target, init_pid));
+        blocking(move || run_on_own_thread(complete).map_err(fail_restore)?).await?;
     }
     Ok(init_pid)
 }
 
-/// Makes CRIU leave the processes frozen. Before they run, files that were moved aside get their
-/// names back, the repairs are made, and lost file locks are taken again.
+/// With `freezes`, the processes are frozen before they run.
+#[tracing::instrument(name = "criu", level = "debug", skip_all)]
+async fn run_criu(
+    target: &CriuTarget,
+    direct: Option<DirectRestore>,
+    images: &MappedImages,
+    freezes: bool,
+) -> Result<i32> {
+    let work = target.bundle.join("restore");
+    recreate_dir(&work)?;
+    let restored = match direct {
+        Some(direct) => {
+            let (target, images, work) = (target.clone(), images.path().to_owned(), work.clone());
+            blocking(move || direct.run(&target, &images, &work, freezes)).await
+        }
+        None => {
+            let criu = CriuRun {
+                images: images.path(),
+                work: &work,
+                time_limit: target.record.criu_timeout,
+            };
+            run_oci_runtime(target, criu, freezes).await
+        }
+    };
+    restored.or_else(|e| {
+        let failure = explain_command(e, &work.join("restore.log"))?;
+        Err(SandboxError::Restore {
+            reason: failure.reason,
+            log: failure.log,
+        })
+    })
+}
+
+async fn run_oci_runtime(target: &CriuTarget, criu: CriuRun<'_>, freezes: bool) -> Result<i32> {
+    if freezes {
+        freeze_before_resume(target)?;
+    }
+    let init_pid = target
+        .runc
+        .restore(&target.record, &target.bundle, criu)
+        .await?;
+    // CRIU ignores the failure of that script.
+    if freezes && !target.bundle.join(FROZEN_FILE).exists() {
+        return Err(fail_restore(io::Error::other(
+            "CRIU let them run too early",
+        )));
+    }
+    Ok(init_pid)
+}
+
+/// Makes CRIU leave the processes frozen.
 fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
     let script = target.bundle.join("at-restore.sh");
     let freeze = target.cgroups.build_freeze_script(&target.record.cgroup)?;
+    let only_then = "[ \"$CRTOOLS_SCRIPT_ACTION\" = pre-resume ] || exit 0";
+    let note = format!(": > \"${{0%/*}}/{FROZEN_FILE}\"");
     write_script(
         &script,
-        &format!("#!/bin/sh\n[ \"$CRTOOLS_SCRIPT_ACTION\" = pre-resume ] || exit 0\n{freeze}\n"),
+        &format!("#!/bin/sh\n{only_then}\n{freeze} && {note}\n"),
     )?;
     let config = format!("action-script {}\n", script.display());
     write_criu_config(&target.bundle, &config).map(drop)
 }
 
-/// Thaws the processes. None runs before all are repaired and hold their file locks again.
-fn repair_and_thaw(
-    target: &CriuTarget,
-    repairs: &PendingRepairs,
-    saved: &[RecordLock],
-) -> Result<()> {
-    let cgroup = &target.record.cgroup;
-    // The script of `freeze_before_resume` only requested the freeze. This waits for it.
-    target.cgroups.set_frozen(cgroup, true)?;
-    let pids = target.cgroups.list_processes(cgroup)?;
-    let missing = record_locks::find_missing(saved, &pids)?;
-    let thaw = || target.cgroups.set_frozen(cgroup, false);
-    if missing.is_empty() && !repairs.needs_calls() {
-        repairs.apply(target, &pids, None)?;
-        return thaw();
+fn fail_handover(error: io::Error) -> SandboxError {
+    let text = format!("cannot hand their memory to a page server: {error}");
+    fail_restore(io::Error::other(text))
+}
+
+impl Completion {
+    fn is_empty(&self) -> bool {
+        self.repairs.is_empty()
+            && self.locks.is_empty()
+            && self.databases.is_empty()
+            && self.handovers.is_none()
     }
-    // The threads run only when `stopped` is dropped, at the end of this function.
-    let mut stopped = StoppedThreads::stop(&pids, thaw)?;
-    let repaired = repairs
-        .apply(target, &pids, Some(&mut stopped))
-        .and_then(|()| take_locks(&stopped, &missing))
-        .and_then(|()| repairs.end_main_threads(&pids, &mut stopped))
-        .and_then(|()| require_locks(saved, &pids));
-    if repaired.is_err() {
-        stopped.kill_all();
+
+    /// Thaws the processes. None runs before all have a source for their memory, are repaired and
+    /// hold their file locks again.
+    #[tracing::instrument(name = "complete", level = "debug", skip_all)]
+    fn run_and_thaw(mut self, target: &CriuTarget, init_pid: i32) -> Result<()> {
+        let (cgroup, repairs) = (&target.record.cgroup, &self.repairs);
+        // The freeze was only requested so far. This waits for it.
+        target.cgroups.set_frozen(cgroup, true)?;
+        let pids = target.cgroups.list_processes(cgroup)?;
+        if let Some(handovers) = &mut self.handovers {
+            // The search for databases sees only the pages that a process has.
+            let is_searched = |pid| self.databases.iter().any(|file| file.pid == pid);
+            let completed = handovers.complete_processes(&pids, is_searched);
+            completed.map_err(fail_handover)?;
+        }
+        databases::renumber(&self.databases, &pids)?;
+        let missing = record_locks::find_missing(&self.locks, &pids)?;
+        let thaw = || target.cgroups.set_frozen(cgroup, false);
+        if missing.is_empty() && !repairs.needs_calls() && self.handovers.is_none() {
+            repairs.apply(target, &pids, None)?;
+            return thaw();
+        }
+        let mut stopped = StoppedThreads::stop_incomplete(&pids, thaw)?;
+        if let Some(handovers) = self.handovers {
+            let finished = handovers.finish(init_pid, &pids, &stopped);
+            finished.map_err(fail_handover)?;
+        }
+        repairs.apply(target, &pids, Some(&mut stopped))?;
+        take_locks(&stopped, &missing)?;
+        repairs.end_main_threads(&pids, &mut stopped)?;
+        require_locks(&self.locks, &pids)?;
+        stopped.release();
+        Ok(())
     }
-    repaired
 }
 
 fn take_locks(stopped: &StoppedThreads, missing: &[MissingLock]) -> Result<()> {

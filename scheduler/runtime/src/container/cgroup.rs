@@ -225,6 +225,34 @@ impl Cgroups {
         })
     }
 
+    /// Returns the directory of a cgroup in version 2, if that is mounted.
+    pub(crate) fn v2_dir(&self, cgroup: &str) -> Option<PathBuf> {
+        self.v2.as_ref().map(|mount| mount.join(cgroup))
+    }
+
+    /// Creates a cgroup and those above it in every hierarchy, with the controllers for limits.
+    pub(crate) fn create(&self, cgroup: &str) -> Result<()> {
+        for mount in &self.mounts {
+            let mut above = mount.clone();
+            for name in cgroup.split('/') {
+                let dir = above.join(name);
+                create_child(&above, &dir)
+                    .context(|| format!("cannot create {}", dir.display()))?;
+                above = dir;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a process into a cgroup, in every hierarchy.
+    pub(crate) fn add_process(&self, cgroup: &str, pid: i32) -> Result<()> {
+        self.mounts.iter().try_for_each(|mount| {
+            let file = mount.join(cgroup).join("cgroup.procs");
+            fs::write(&file, pid.to_string())
+                .context(|| format!("cannot write {pid} to {}", file.display()))
+        })
+    }
+
     /// Limits what a cgroup and all below it can use. Memory in swap counts too.
     pub(crate) fn set_limits(&self, cgroup: &str, limits: TotalLimits) -> Result<()> {
         let (memory, pids) = (limits.memory_bytes.to_string(), limits.pids.to_string());
@@ -381,6 +409,33 @@ impl Freezer {
             }
         }
     }
+}
+
+fn create_child(above: &Path, dir: &Path) -> io::Result<()> {
+    let read = |dir: &Path, file| fs::read_to_string(dir.join(file)).unwrap_or_default();
+    // Version 2 gives a child only the controllers that its parent hands down.
+    let handed_down = read(above, "cgroup.subtree_control");
+    for controller in read(above, "cgroup.controllers").split_whitespace() {
+        if ["cpu", "memory", "pids"].contains(&controller)
+            && !handed_down.split_whitespace().any(|c| c == controller)
+        {
+            fs::write(
+                above.join("cgroup.subtree_control"),
+                format!("+{controller}"),
+            )?;
+        }
+    }
+    match fs::create_dir(dir) {
+        Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
+        _ => {}
+    }
+    // Version 1 takes no process into a set without CPUs.
+    for file in ["cpuset.cpus", "cpuset.mems"] {
+        if read(dir, file) == "\n" && dir.join("tasks").exists() {
+            fs::write(dir.join(file), read(above, file))?;
+        }
+    }
+    Ok(())
 }
 
 fn list_children(dir: &Path) -> io::Result<Vec<PathBuf>> {

@@ -2,6 +2,7 @@
 
 pub(crate) mod cgroup;
 pub(crate) mod device_number;
+pub(crate) mod device_rules;
 pub(crate) mod identity;
 pub(crate) mod new_files;
 pub(crate) mod oci_config;

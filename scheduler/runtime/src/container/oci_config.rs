@@ -59,7 +59,7 @@ const READ_ONLY_PATHS: &[&str] = &[
     "/proc/sysrq-trigger",
 ];
 
-const DEFAULT_PIDS: u32 = 4096;
+pub(crate) const DEFAULT_PIDS: u32 = 4096;
 
 /// The creator of a container's user namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

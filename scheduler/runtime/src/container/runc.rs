@@ -30,6 +30,8 @@ const MAX_OPEN_FILES: u64 = 1 << 20;
 /// Restored processes inherit their cgroup from CRIU, which the OCI runtime puts there.
 const IGNORE_CGROUPS: [&str; 2] = ["--manage-cgroups-mode", "ignore"];
 
+const FOREIGN_INIT_FILE: &str = "restored-init.pid";
+
 /// Runs the OCI runtime. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Runc {
@@ -114,6 +116,17 @@ impl Runc {
 
     fn start_fifo(&self, name: &SandboxName) -> PathBuf {
         self.root.join(name.as_str()).join("exec.fifo")
+    }
+
+    /// Notes the init of a container that the OCI runtime has not created and does not know.
+    pub(crate) fn note_foreign_init(&self, bundle: &Path, pid: i32) -> Result<()> {
+        let file = bundle.join(FOREIGN_INIT_FILE);
+        fs::write(&file, pid.to_string()).context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Returns the pid that [`Self::note_foreign_init`] noted. Its process may have ended.
+    pub(crate) fn read_foreign_init(&self, bundle: &Path) -> Option<i32> {
+        read_pid(&bundle.join(FOREIGN_INIT_FILE)).ok()
     }
 
     /// Returns nothing for a container that is unknown or has no running init.

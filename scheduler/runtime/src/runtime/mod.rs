@@ -6,11 +6,13 @@ mod destroy;
 pub(crate) mod dumps;
 mod interrupted;
 pub(crate) mod processors;
+mod restores;
 
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::device_number::install_library;
+use crate::container::device_rules::DeviceRules;
 use crate::container::new_files::write_git_config;
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
@@ -33,7 +35,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
 use tidepool_init::message::Setup;
@@ -93,6 +95,8 @@ pub struct Runtime {
     criu: Criu,
     waiting_workers: WaitingWorkers,
     memory: TrackedMemory,
+    /// Loaded if restores do without the OCI runtime.
+    device_rules: Arc<OnceLock<DeviceRules>>,
     /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
@@ -123,6 +127,7 @@ impl Runtime {
             criu: Criu::new(&config),
             waiting_workers: WaitingWorkers::default(),
             memory: TrackedMemory::default(),
+            device_rules: Arc::default(),
             cgroups: Cgroups::find()?,
             runc: Runc::new(&config, records.runc_root())?,
             config,
@@ -133,6 +138,7 @@ impl Runtime {
         };
         blocking(move || {
             this.prove_dump_shortcuts();
+            this.prove_restore_shortcuts();
             Ok(this)
         })
         .await
@@ -219,53 +225,10 @@ impl Runtime {
         }
     }
 
-    /// Creates a sandbox from process images and the layers that belong to them. It runs at once.
-    ///
-    /// Its name may differ from the original's. Its init must be installed: see
-    /// [`Inits::install_from`]. On failure nothing is left behind.
-    pub async fn restore(
-        &self,
-        name: &SandboxName,
-        spec: &SandboxSpec,
-        layers: &Layers,
-        images: &Path,
-    ) -> Result<Created> {
-        self.require_criu()?;
-        if !images.is_dir() {
-            return Err(SandboxError::Invalid(format!(
-                "no process images at {}",
-                images.display()
-            )));
-        }
-        let restore = async {
-            let record = self
-                .create_resources(name, spec, layers, UserNamespace::Criu)
-                .await?;
-            let _creating = self.creating_cgroups.read().await;
-            let target = self.criu_target(record, images);
-            if let Err(e) = identity::renew_random_numbers() {
-                tracing::warn!(
-                    error = %e,
-                    "restored processes may draw the random numbers of another copy"
-                );
-            }
-            let init_pid = checkpoint::restore_processes(&target).await?;
-            self.limit_resources(&target.record, spec);
-            find_created(init_pid)
-        };
-        let restored = restore.await;
-        self.clean_up_failure(name, restored).await
-    }
-
-    /// Names the open files whose numbers the restore of this sandbox could not keep.
-    pub fn describe_lost_identities(&self, name: &SandboxName) -> Option<String> {
-        checkpoint::read_identity_warning(&self.records.dir(name))
-    }
-
     /// Gives a fork a host name and a machine id of its own.
     pub async fn renew_identity(&self, name: &SandboxName, hostname: &str) -> Result<()> {
         let record = self.records.get(name)?;
-        let container = self.runc.query_state(name).await?;
+        let container = self.find_container(&record).await?;
         let container = container.ok_or_else(|| SandboxError::NotFound(name.to_string()))?;
         let hostname = hostname.to_owned();
         blocking(move || {
@@ -300,7 +263,7 @@ impl Runtime {
             Err(SandboxError::NotFound(_)) => return Ok(State::Stopped),
             Err(e) => return Err(e),
         };
-        let Some(container) = self.runc.query_state(name).await? else {
+        let Some(container) = self.find_container(&record).await? else {
             return Ok(State::Stopped);
         };
         let Ok(created) = find_created(container.init_pid) else {

@@ -13,5 +13,5 @@ mod trackers;
 pub(crate) use kernel::try_write_tracking;
 pub use layout::{PagePart, PageSource};
 pub use sandbox::{DumpSerial, DumpedPages, Reuse};
-pub(crate) use sandbox::{ListedPages, TrackedMemory};
+pub(crate) use sandbox::{ListedPages, StoredRun, TrackedMemory};
 pub(crate) use trackers::CALL_NOTE;

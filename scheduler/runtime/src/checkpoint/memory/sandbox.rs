@@ -15,6 +15,7 @@ use crate::shortcuts::Shortcut;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -142,6 +143,23 @@ impl TrackedMemory {
         };
         self.0.lock().insert(target.record.name.clone(), last);
         Ok(dumped)
+    }
+
+    /// Tracks areas that a page server has let go, and that are unchanged since the last dump.
+    /// After a failure, the next dump reads them.
+    pub(crate) fn track_areas(&self, name: &SandboxName, host_pid: i32, areas: &[Range<u64>]) {
+        let Some(last) = self.0.lock().remove(name) else {
+            return;
+        };
+        let history = read_start_ticks(host_pid).and_then(|t| last.processes.get(&(host_pid, t)));
+        if let Some(tracker) = history.and_then(|history| history.tracker.as_ref())
+            && let Ok(space) = AddressSpace::open(host_pid)
+        {
+            for area in areas.iter().filter(|area| tracker.register(area).is_ok()) {
+                let _ = space.protect_pages(area);
+            }
+        }
+        self.0.lock().insert(name.clone(), last);
     }
 
     /// Closes the trackers of a sandbox that has ended.

@@ -1,0 +1,255 @@
+//! Restored processes that get their memory when they touch it. They need Linux 6.7.
+
+use std::fs;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use serde_json::Value;
+use tidepool_cluster_tests::output::{CommandOutput, id_of, stdout_of};
+use tidepool_cluster_tests::{TestHost, run_command, wait_until};
+
+const HEAP_KIB: u64 = 32 << 10;
+
+/// Starts `heap.py` in a sandbox named `parent`.
+fn start_heap() -> TestHost {
+    let host = TestHost::new();
+    host.create("parent");
+    let program = include_str!("heap.py");
+    let start = format!(
+        "cat > /heap.py <<'END'\n{program}END\n\
+         setsid python3 /heap.py < /dev/null > /dev/null 2>&1 &\n\
+         until [ -p /tmp/in ]; do kill -0 $! || exit; sleep 0.05; done"
+    );
+    host.exec("parent", &start);
+    run_checks(&host, "parent", "");
+    host
+}
+
+/// Runs checks of `heap.py` in one turn.
+#[track_caller]
+fn run_checks(host: &TestHost, sandbox: &str, checks: &str) -> Value {
+    let ask = format!("timeout 30 sh -c 'echo {checks} > /tmp/in; head -n 1 /tmp/out'");
+    let result = host.exec(sandbox, &ask);
+    assert_eq!(stdout_of(&result), "ok\n", "{checks}: {result}");
+    result
+}
+
+/// A fork of `parent`, and its processes as the host sees them.
+struct Fork {
+    id: String,
+    heap: u32,
+    server: u32,
+    guard: u32,
+}
+
+impl Fork {
+    fn make(host: &TestHost, name: &str) -> Self {
+        let id = id_of(&host.cli(["fork", "parent", name]).json()["sandbox"]);
+        let find = |name| host.find_page_server(&id, name).expect("it runs");
+        Self {
+            heap: find_heap(host, &id).expect("it was restored"),
+            server: find("tidepool-pages"),
+            guard: find("tidepool-pguard"),
+            id,
+        }
+    }
+
+    /// Starts checks without a turn, and waits until the process needs a page for them.
+    ///
+    /// Keep the returned pipe open while it waits: it may hold the lock that closing needs.
+    fn start_waiting(&self, checks: &str) -> fs::File {
+        let mut pipe = fs::File::create(self.locate("/tmp/in")).expect("opened");
+        let line = format!("{checks}\n");
+        pipe.write_all(line.as_bytes()).expect("written");
+        let waits = |thread: fs::DirEntry| {
+            let wait = fs::read_to_string(thread.path().join("wchan"));
+            wait.is_ok_and(|wait| wait.contains("userfault"))
+        };
+        wait_until("it waits for a page", || {
+            let threads = fs::read_dir(format!("/proc/{}/task", self.heap));
+            threads.expect("it lives").flatten().any(waits)
+        });
+        pipe
+    }
+
+    fn locate(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.heap).into()
+    }
+}
+
+fn find_heap(host: &TestHost, id: &str) -> Option<u32> {
+    let read_name = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm"));
+    let mut pids = host.processes(id).into_iter();
+    pids.find(|pid| read_name(pid).is_ok_and(|name| name == "python3\n"))
+}
+
+fn read_resident_kib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it lives");
+    let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    kib.expect("a number")
+}
+
+fn send_signal(signal: &str, pids: &[u32]) {
+    let pids = pids.iter().map(u32::to_string);
+    run_command(
+        "kill",
+        &Vec::from_iter([signal.into()].into_iter().chain(pids)),
+    );
+}
+
+fn list_packs(host: &TestHost) -> Vec<PathBuf> {
+    let entries = fs::read_dir(host.state().join("packs")).expect("it exists");
+    let files = entries.flatten().map(|entry| entry.path());
+    files
+        .filter(|path| path.file_name().is_some_and(|name| name.len() == 64))
+        .collect()
+}
+
+fn wait_for_restore(host: &TestHost, name: &str, old: &Fork) {
+    wait_until("the sandbox is restored", || {
+        find_heap(host, &old.id).is_some_and(|heap| heap != old.heap)
+            && host.cli(["sandbox", "show", name]).json()["state"] == "running"
+    });
+}
+
+#[test]
+fn fork_finds_its_memory_whatever_it_does_and_so_does_the_next_generation() {
+    let host = start_heap();
+    let fork = Fork::make(&host, "fork");
+    assert!(read_resident_kib(fork.heap) < HEAP_KIB / 2);
+    let newest = &host.cli(["turn", "list", "parent"]).json();
+    let newest = newest.as_array().and_then(|turns| turns.last());
+    let frozen = newest.map(|turn| turn["stats"]["frozen_us"].clone());
+    assert_eq!(frozen, Some(0.into()), "an idle parent is not frozen");
+
+    let checks = "system_calls changed_mappings forks racing_moves waiting_thread debugger \
+                  huge_pages start_child";
+    run_checks(&host, "fork", checks);
+    run_checks(&host, "fork", "write");
+    assert!(
+        read_resident_kib(fork.heap) < HEAP_KIB * 3 / 4,
+        "dumps fetch nothing"
+    );
+    run_checks(&host, "fork", "swap");
+    host.kill_and_restore("fork");
+    run_checks(&host, "fork", "end_child written swapped rest");
+    run_checks(&host, "parent", "rest huge_pages");
+
+    host.cli(["sandbox", "rm", "fork"]).json();
+    wait_until("its page server ends", || {
+        host.find_page_server(&fork.id, "tidepool-pguard").is_none()
+    });
+}
+
+#[test]
+fn sandbox_ends_and_is_restored_if_its_page_server_or_the_guard_is_killed() {
+    let mut host = start_heap();
+    let first = Fork::make(&host, "first");
+    let second = Fork::make(&host, "second");
+    let third = Fork::make(&host, "third");
+    send_signal("-KILL", &[first.server, second.guard]);
+    for (name, fork) in [("first", &first), ("second", &second)] {
+        wait_for_restore(&host, name, fork);
+        run_checks(&host, name, "rest");
+    }
+
+    // Nobody is left who could end the sandbox.
+    host.kill();
+    send_signal("-STOP", &[third.server, third.guard]);
+    let _pipe = third.start_waiting("rest");
+    send_signal("-KILL", &[third.server, third.guard]);
+    wait_until("the kernel kills the process", || {
+        find_heap(&host, &third.id).is_none()
+    });
+    host.start();
+    wait_for_restore(&host, "third", &third);
+    run_checks(&host, "third", "rest");
+}
+
+#[test]
+fn process_waits_for_pages_while_the_daemon_is_dead_and_while_it_is_frozen() {
+    let mut host = start_heap();
+    let fork = Fork::make(&host, "fork");
+    send_signal("-STOP", &[fork.server]);
+    let _pipe = fork.start_waiting("huge_pages forks");
+    // It waits inside a system call, so the freeze needs the server.
+    let mut pause = host.command(["sandbox", "pause", "fork"]);
+    let pause = pause.stdout(Stdio::piped()).spawn().expect("it starts");
+    let record = host.sandbox_dir(&fork.id).join("local.json");
+    wait_until("the freeze begins", || {
+        let record = serde_json::from_slice(&fs::read(&record).unwrap_or_default());
+        record.is_ok_and(|record: Value| record["paused"] == true)
+    });
+    send_signal("-CONT", &[fork.server]);
+    CommandOutput::wait_for(pause).json();
+    host.cli(["sandbox", "resume", "fork"]).json();
+    let read_result = || run_command("head", &["-n1".into(), fork.locate("/tmp/out")]);
+    assert_eq!(read_result().trim(), "ok");
+
+    host.cli(["sandbox", "rm", "--forget", "parent"]).json();
+    host.kill();
+    for pack in list_packs(&host) {
+        fs::remove_file(pack).expect("removed");
+    }
+    let _pipe = fork.start_waiting("rest");
+    host.start();
+    assert_eq!(read_result().trim(), "ok");
+    assert_eq!(find_heap(&host, &fork.id), Some(fork.heap));
+    run_checks(&host, "fork", "changed_mappings");
+
+    host.cli(["sandbox", "rm", "fork"]).json();
+    wait_until("the packs are deleted", || list_packs(&host).is_empty());
+}
+
+#[test]
+fn page_server_ends_when_all_pages_are_there_and_no_turn_sends_them_again() {
+    let host = start_heap();
+    let fork = Fork::make(&host, "fork");
+    for checks in ["touch_all", "rest"] {
+        let turn = run_checks(&host, "fork", checks);
+        let sent = turn["turn"]["stats"]["sent_bytes"]
+            .as_u64()
+            .expect("a number");
+        assert!(sent < 2 << 20, "{turn}");
+        wait_until("the page server ends", || {
+            host.find_page_server(&fork.id, "tidepool-pguard").is_none()
+        });
+    }
+    host.kill_and_restore("fork");
+    run_checks(&host, "fork", "rest noise");
+}
+
+#[test]
+fn process_gets_all_pages_before_its_memory_is_searched_for_databases() {
+    let host = start_heap();
+    run_checks(&host, "parent", "open_database");
+    let id = id_of(&host.cli(["fork", "parent", "fork"]).json()["sandbox"]);
+    let heap = find_heap(&host, &id).expect("it was restored");
+    assert!(read_resident_kib(heap) > HEAP_KIB);
+    run_checks(&host, "fork", "use_database rest");
+}
+
+#[test]
+fn forks_share_one_staging_and_need_no_shortcut() {
+    let mut host = start_heap();
+    let fork = |host: &TestHost, name| host.cli(["fork", "parent", name]).json();
+    let [first, second] = ["first", "second"].map(|name| fork(&host, name));
+    let fetched = |fork: &Value| fork["fetched_bytes"].as_u64().expect("a number");
+    assert!(fetched(&second) < fetched(&first) / 10, "{first} {second}");
+
+    host.stop();
+    host.add_option("--without-shortcut", "direct-restore");
+    host.start();
+    Fork::make(&host, "lazy");
+    run_checks(&host, "lazy", "waiting_thread rest");
+    run_checks(&host, "first", "rest");
+
+    host.stop();
+    host.add_option("--without-shortcut", "lazy-memory");
+    host.start();
+    let id = id_of(&fork(&host, "plain")["sandbox"]);
+    assert_eq!(host.find_page_server(&id, "tidepool-pages"), None);
+    run_checks(&host, "plain", "rest");
+}

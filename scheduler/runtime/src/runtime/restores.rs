@@ -1,0 +1,127 @@
+//! The methods of [`Runtime`] that create a sandbox from process images.
+
+use super::{Created, Runtime, find_created};
+use crate::checkpoint::{self, LazyRestore, PageServerState};
+use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
+use crate::container::device_rules::DeviceRules;
+use crate::container::identity;
+use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
+use crate::container::runc::ContainerState;
+use crate::error::{Context, Result, SandboxError, blocking};
+use crate::processes::has_ended;
+use crate::record::Record;
+use crate::shortcuts::Shortcut;
+use std::path::Path;
+
+/// Both versions of cgroups take this for no limit.
+const ALL_MEMORY: u64 = i64::MAX as u64;
+
+impl Runtime {
+    /// Creates a sandbox from process images and the layers that belong to them. It runs at once.
+    ///
+    /// Its name may differ from the original's. Its init must be installed: see
+    /// [`crate::Inits::install_from`]. On failure nothing is left behind.
+    pub async fn restore(
+        &self,
+        name: &SandboxName,
+        spec: &SandboxSpec,
+        layers: &Layers,
+        images: &Path,
+    ) -> Result<Created> {
+        self.restore_lazily(name, spec, layers, images, None).await
+    }
+
+    /// As [`Self::restore`], from images that lack the memory in `lazy`.
+    #[tracing::instrument(name = "restore", level = "debug", skip_all)]
+    pub async fn restore_lazily(
+        &self,
+        name: &SandboxName,
+        spec: &SandboxSpec,
+        layers: &Layers,
+        images: &Path,
+        lazy: Option<LazyRestore>,
+    ) -> Result<Created> {
+        self.require_criu()?;
+        if !images.is_dir() {
+            return Err(SandboxError::Invalid(format!(
+                "no process images at {}",
+                images.display()
+            )));
+        }
+        let restore = async {
+            let record = self
+                .create_resources(name, spec, layers, UserNamespace::Criu)
+                .await?;
+            let _creating = self.creating_cgroups.read().await;
+            let (this, own_record, own_spec) = (self.clone(), record.clone(), spec.clone());
+            blocking(move || this.create_cgroups(&own_record, &own_spec)).await?;
+            let target = self.criu_target(record, images);
+            if let Err(e) = identity::renew_random_numbers() {
+                tracing::warn!(
+                    error = %e,
+                    "restored processes may draw the random numbers of another copy"
+                );
+            }
+            let init_pid = checkpoint::restore_processes(&target, lazy).await?;
+            self.limit_resources(&target.record, spec);
+            find_created(init_pid)
+        };
+        let restored = restore.await;
+        self.clean_up_failure(name, restored).await
+    }
+
+    /// Names the open files whose numbers the restore of this sandbox could not keep.
+    pub fn describe_lost_identities(&self, name: &SandboxName) -> Option<String> {
+        checkpoint::read_identity_warning(&self.records.dir(name))
+    }
+
+    /// Returns whether a sandbox depends on a page server. One that is absent does not.
+    pub fn read_page_server_state(&self, name: &SandboxName) -> Result<PageServerState> {
+        checkpoint::read_page_server_state(&self.records.dir(name))
+    }
+
+    /// Creates the cgroups for a restore without the OCI runtime.
+    fn create_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
+        let v2_dir = self.cgroups.v2_dir(&record.cgroup);
+        let Some((rules, v2_dir)) = self.device_rules.get().zip(v2_dir) else {
+            return Ok(());
+        };
+        self.cgroups.create(&record.cgroup)?;
+        let attached = rules.attach(&v2_dir);
+        attached.context(|| "cannot restrict the devices of the sandbox".into())?;
+        let limits = TotalLimits {
+            memory_bytes: spec.memory_bytes.unwrap_or(ALL_MEMORY),
+            pids: spec.pids.unwrap_or(DEFAULT_PIDS),
+        };
+        self.cgroups.set_limits(&record.cgroup, limits)
+    }
+
+    /// Returns nothing for a container that has no running init, whoever has created it.
+    pub(super) async fn find_container(&self, record: &Record) -> Result<Option<ContainerState>> {
+        let Some(init_pid) = self.runc.read_foreign_init(&self.records.dir(&record.name)) else {
+            return self.runc.query_state(&record.name).await;
+        };
+        // Another process may have its pid by now, but not in this cgroup.
+        let pids = self.cgroups.list_processes(&record.cgroup);
+        let runs = pids.is_ok_and(|pids| pids.contains(&init_pid)) && !has_ended(init_pid);
+        let status = "running".into();
+        Ok(runs.then_some(ContainerState { status, init_pid }))
+    }
+
+    pub(super) fn prove_restore_shortcuts(&self) {
+        let try_direct = || {
+            let tried = self.require_criu();
+            let tried = tried.and_then(|()| self.criu.try_worker(&self.config.run_dir));
+            tried.map_err(|e| e.to_string())?;
+            let v2_dir = self.cgroups.v2_dir("");
+            v2_dir.ok_or("version 2 of cgroups is not mounted")?;
+            let rules = DeviceRules::load();
+            let rules = rules.map_err(|e| format!("cannot load the rules for devices: {e}"))?;
+            self.device_rules.get_or_init(|| rules);
+            Ok(())
+        };
+        let shortcuts = self.shortcuts();
+        shortcuts.prove(Shortcut::DirectRestore, try_direct);
+        shortcuts.prove(Shortcut::LazyMemory, checkpoint::try_lazy_memory);
+    }
+}

@@ -43,6 +43,7 @@ pub struct Counts {
     pub forks: u64,
     pub rollbacks: u64,
     pub daemon_kills: u64,
+    pub page_server_kills: u64,
     pub findings: u64,
 }
 
@@ -57,6 +58,8 @@ enum Disturbance {
     RollBack,
     /// The daemon is killed and started again, and then replaces the running sandbox.
     KillDaemon,
+    /// A restore, whose page server is killed. The daemon then restores the sandbox by itself.
+    KillPageServer,
 }
 
 impl Disturbance {
@@ -65,6 +68,7 @@ impl Disturbance {
             0 => Self::KillDaemon,
             1..=6 => Self::RollBack,
             7..=18 => Self::Fork,
+            19..=20 => Self::KillPageServer,
             _ => Self::Restore,
         }
     }
@@ -115,6 +119,8 @@ impl<'a> SeedRun<'a> {
     fn new(plan: &'a Plan, seed: u64, total: &'a Mutex<Counts>) -> Self {
         let host = match &plan.release {
             Some(commit) => TestHost::of_release(&Release::find(commit)),
+            // Odd seeds fetch even small areas of memory only when they are touched.
+            None if seed % 2 == 1 => TestHost::with_options(["--lazy-memory-from=0".into()]),
             None => TestHost::new(),
         };
         Self {
@@ -177,6 +183,13 @@ impl<'a> SeedRun<'a> {
                 self.host.kill();
                 self.host.start();
                 self.count(|counts| counts.daemon_kills += 1);
+            }
+            Disturbance::KillPageServer => {
+                sandbox.restore(&self.host)?;
+                let kills = u64::from(sandbox.kill_page_server(&self.host)?);
+                self.count(|counts| counts.restores += 1);
+                self.count(|counts| counts.page_server_kills += kills);
+                return Ok(());
             }
             Disturbance::Fork => {
                 let fork = sandbox.fork(&self.host, &format!("fork-{}", self.steps.len()))?;

@@ -1,9 +1,10 @@
 //! A sandbox that runs the program in `inside/`. It uses only commands that b337477 has too.
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tidepool_cluster_tests::TestHost;
-use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
+use tidepool_cluster_tests::{TestHost, wait_until};
 use tidepool_proto::turn::Evidence;
 
 const HOME: &str = "/opt/fuzz";
@@ -83,6 +84,29 @@ impl Sandbox {
 
     pub(super) fn restore(&self, host: &TestHost) -> Result<()> {
         ask(host, &["restore", "--force", &self.name]).map(drop)
+    }
+
+    /// Waits until the sandbox runs again. Returns false if it has no page server.
+    pub(super) fn kill_page_server(&self, host: &TestHost) -> Result<bool> {
+        let show = || host.cli(["sandbox", "show", &self.name]).json();
+        let before = show();
+        let Some(server) = host.find_page_server(&id_of(&before), "tidepool-pages") else {
+            return Ok(false);
+        };
+        kill_process(
+            Pid::from_raw(server as i32).context("no pid")?,
+            Signal::KILL,
+        )?;
+        let mut is_given_up = false;
+        wait_until("the daemon has dealt with the death", || {
+            let now = show();
+            is_given_up = now["state"] == "dead" && now["last_death"]["not_restored"].is_string();
+            is_given_up || now["state"] == "running" && now["epoch"] != before["epoch"]
+        });
+        if is_given_up {
+            self.restore(host)?;
+        }
+        Ok(true)
     }
 
     pub(super) fn roll_back(&self, host: &TestHost, checkpoint: &str) -> Result<()> {

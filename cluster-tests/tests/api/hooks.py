@@ -50,7 +50,7 @@ def prepare_sandboxes():
         ask("DELETE", f"/v1/sandboxes/{name}?forget=true")
     if not is_usable:
         follow("/v1/sandboxes", {"name": "web", "image": "small"})
-        ask("PUT", "/v1/sandboxes/web/files/content?path=/work/file", data=b"text")
+        ask("PUT", "/v1/sandboxes/web/files/content?path=/data/file", data=b"text")
         follow("/v1/sandboxes/web/fork", {"name": "twin"})
 
 
@@ -95,7 +95,7 @@ def confine(case, operation, body):
     if operation == "evacuate_host" and isinstance(body.get("deadline_ms"), int):
         body["deadline_ms"] = min(body["deadline_ms"], 100)
     # A watch of a directory that exists never ends.
-    below = "/absent/" if operation == "watch_dir" else "/work/"
+    below = "/absent/" if operation == "watch_dir" else "/data/"
     for container, key in [(case.query, "path"), (body, "path"), (body, "to")]:
         replace_text(container, key, lambda text: below + text.replace("..", ""))
     if operation == "watch_dir" and not isinstance((case.query or {}).get("path"), str):
@@ -137,10 +137,10 @@ def aim(case, operation, body):
     body.update(list_valid_fields(operation))
     query = {
         "compare_checkpoints": {"from": "@1"},
-        "read_file": {"path": "/work/file"},
-        "describe_path": {"path": "/work/file"},
-        "write_file": {"path": "/work/written"},
-        "list_dir": {"path": "/work"},
+        "read_file": {"path": "/data/file"},
+        "describe_path": {"path": "/data/file"},
+        "write_file": {"path": "/data/written"},
+        "list_dir": {"path": "/data"},
     }
     case.query = {**(case.query or {}), **query.get(operation, {})}
 

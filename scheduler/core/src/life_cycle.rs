@@ -29,7 +29,7 @@ pub enum Phase {
     Dying,
 }
 
-/// What the store last said about a sandbox that is not here.
+/// The store's last report on a sandbox that is not here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whereabouts {
     /// The store was not asked since the last instance ended here.

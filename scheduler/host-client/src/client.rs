@@ -111,7 +111,7 @@ impl HostClient {
         Ok(Events::new(stream_bytes(self.send_whole(call).await?)))
     }
 
-    /// Sends a call with `content` in place of its bytes. An error of the stream aborts the request.
+    /// Sends a call with `content` in place of its bytes. A stream error aborts the request.
     pub async fn upload<T>(
         &self,
         call: &Call<T>,

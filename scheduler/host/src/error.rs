@@ -1,4 +1,4 @@
-//! The daemon's error type: a kind and a reason for programs, a sentence for people, and its source.
+//! The daemon's error type: a kind and a reason for programs, a text for people, and a source.
 
 use std::error::Error;
 use std::fmt::{self, Display};

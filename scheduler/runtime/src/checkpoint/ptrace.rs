@@ -418,7 +418,7 @@ impl InjectedCall {
                 iov_len: 1,
             };
             let [own, theirs] = [(&raw mut byte).cast(), at as *mut _].map(describe);
-            // SAFETY: it writes one byte of this function. Unlike ptrace, it waits for a page server.
+            // SAFETY: it writes one byte of this function. Unlike ptrace, it waits for the page.
             unsafe { libc::process_vm_readv(pid, &own, 1, &theirs, 1, 0) };
             Self::peek_present(pid, at)
         })

@@ -1,4 +1,4 @@
-//! What the page server has to read in `/proc`, because the kernel does not report it.
+//! Reads from `/proc` the state of areas that the kernel does not report to the page server.
 
 use super::ranges::{Run, Runs};
 use crate::processes::{find_living_thread, read_lossy};

@@ -44,7 +44,7 @@ pub(super) struct Ledger {
     recent: RecentChanges,
 }
 
-/// What a report that is still on its way may concern.
+/// The possible subject of a report that is still on its way.
 #[derive(Debug, Clone, Default)]
 struct RecentChanges {
     /// The kernel reports the source of each move as unmapped too, maybe after it is used again.

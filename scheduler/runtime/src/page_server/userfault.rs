@@ -51,7 +51,7 @@ pub(super) enum Event {
     Change(Change),
 }
 
-/// What the kernel says about an address.
+/// The state of an address, as the kernel reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Probe {
     Registered,

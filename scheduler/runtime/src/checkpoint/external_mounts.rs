@@ -65,7 +65,7 @@ impl ContainerMounts {
         };
         let mut external = Vec::new();
         for path in self.list("bind").chain(DEVICES.map(Path::new)) {
-            let point = open_in_root(root, path).and_then(|f| fs::read_link(own_link(f)).ok());
+            let point = find_real_path(root, path);
             let point = point.as_deref().unwrap_or(path);
             let point = strip_deleted(point).unwrap_or(point);
             external.push(name(point, point));
@@ -98,13 +98,19 @@ impl ContainerMounts {
             let point = if ["/dev", "/sys"].into_iter().any(is_below) {
                 destination.clone()
             } else {
-                let found = fs::read_link(own_link(open_in_root(root, destination)?)).ok()?;
+                let found = find_real_path(root, destination)?;
                 Path::new("/").join(found.strip_prefix(&outside).ok()?)
             };
             sources.extend((kind == "bind").then(|| name(&point, source)));
         }
         Some(sources)
     }
+}
+
+/// Returns the path without links, as the kernel shows it to the host.
+fn find_real_path(root: &OwnedFd, path: &Path) -> Option<PathBuf> {
+    let file = open_in_root(root, path)?;
+    fs::read_link(own_link(&file)).ok()
 }
 
 /// Follows links as the sandbox would.
@@ -115,4 +121,23 @@ fn open_in_root(root: &OwnedFd, path: &Path) -> Option<OwnedFd> {
     let tries = (0..16).map(|_| openat2(root, path, flags, Mode::empty(), resolve));
     let mut tries = tries.skip_while(|result| matches!(result, Err(rustix::io::Errno::AGAIN)));
     tries.next()?.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::frozen_sandbox::open_path;
+    use super::*;
+
+    #[test]
+    fn mount_points_are_named_without_links() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("real")).unwrap();
+        std::os::unix::fs::symlink("/real", dir.path().join("link")).unwrap();
+        let config = r#"{"linux": {},
+            "mounts": [{"destination": "/link", "type": "bind", "source": "/host"}]}"#;
+        let mounts: ContainerMounts = serde_json::from_str(config).unwrap();
+        let sources = mounts.list_sources(&open_path(dir.path()).unwrap());
+        let last = sources.unwrap().pop().unwrap();
+        assert_eq!((last.key, last.value), (b"/real".into(), b"/host".into()));
+    }
 }

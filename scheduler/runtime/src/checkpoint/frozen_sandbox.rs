@@ -254,8 +254,9 @@ pub(super) fn is_same_file(one: &Stat, other: &Stat) -> bool {
     (one.st_dev, one.st_ino) == (other.st_dev, other.st_ino)
 }
 
-/// Returns the path by which this process reaches one of its open files.
-pub(super) fn own_link(file: impl AsFd) -> PathBuf {
+/// Returns the path by which this process reaches one of its open files. It holds only while the
+/// file is open.
+pub(super) fn own_link(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 

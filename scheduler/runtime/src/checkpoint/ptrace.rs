@@ -402,7 +402,6 @@ impl StoppedThreads {
 impl InjectedCall {
     /// The `syscall` instruction.
     const SYSCALL: i64 = 0x050f;
-    const SYSCALL_LEN: u64 = 2;
     /// The code segment of 64-bit programs.
     const CODE_64: u64 = 0x33;
     /// The signal of a stop at a system call, with the mark of `PTRACE_O_TRACESYSGOOD`.
@@ -564,32 +563,21 @@ impl InjectedCall {
         Err(io::Error::other("signals keep it from the system call"))
     }
 
+    /// Leaves the thread in signal delivery, where it was. There the kernel decides whether an
+    /// interrupted call restarts or fails, and the inspector sees a thread that waits.
     fn restore(&self) -> io::Result<()> {
         let pid = self.pid;
-        Self::set_blocked_signals(pid, self.blocked_signals)?;
         Self::poke(pid, self.code.0, self.code.1)?;
         for (n, word) in (0u64..).zip(&self.stack.1) {
             Self::poke(pid, self.stack.0 + 8 * n, *word)?;
         }
-        let mut registers = self.registers;
-        // The kernel restarts an interrupted system call when the thread leaves signal delivery.
-        // This thread has already left it, so restart the call here.
-        if registers.orig_rax as i64 >= 0 {
-            match -(registers.rax as i64) {
-                // ERESTARTSYS, ERESTARTNOINTR and ERESTARTNOHAND.
-                512..=514 => {
-                    registers.rax = registers.orig_rax;
-                    registers.rip -= Self::SYSCALL_LEN;
-                }
-                // ERESTART_RESTARTBLOCK.
-                516 => {
-                    registers.rax = libc::SYS_restart_syscall as u64;
-                    registers.rip -= Self::SYSCALL_LEN;
-                }
-                _ => {}
-            }
-            registers.orig_rax = u64::MAX;
+        Self::set_registers(pid, &self.registers)?;
+        Self::set_blocked_signals(pid, self.blocked_signals)?;
+        for request in [libc::PTRACE_INTERRUPT, libc::PTRACE_CONT] {
+            // SAFETY: no pointers into this program's memory.
+            check_errno(unsafe { libc::ptrace(request, pid, 0usize, 0usize) })?;
         }
-        Self::set_registers(pid, &registers)
+        // This stop comes before that of any signal.
+        wait_for_stop(pid).map(drop)
     }
 }

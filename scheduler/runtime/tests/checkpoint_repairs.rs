@@ -112,6 +112,19 @@ async fn unix_clients_wait_for_their_accept_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unix_socket_that_was_reset_has_its_bytes_and_then_ends() {
+    let program = "
+own, peer = socket.socketpair()
+own.send(b'never read')
+peer.send(b'last words')
+peer.close()
+checkpoint()
+expect([own.recv(99), own.recv(99)], [b'last words', b''])
+expect_error(32, own.send, b'more')";
+    check_over_forks(program).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn renamed_and_linked_unix_sockets_answer_under_their_names() {
     check_over_forks(include_str!("programs/socket_files.py")).await;
 }

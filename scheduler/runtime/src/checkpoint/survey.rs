@@ -13,7 +13,7 @@ use super::repairs::Repairs;
 use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
-use super::{inotify_paths, main_threads, proc_files, removed_files, tcp};
+use super::{inotify_paths, main_threads, proc_files, removed_files, tcp, unix_sockets};
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
 use std::io;
@@ -76,6 +76,7 @@ impl Survey {
             clients: Vec::new(),
         };
         clients.detach(&queues)?;
+        unix_sockets::clear_resets(&clients.sandbox)?;
         Ok(Self {
             config: dirs.build_config() + scan,
             processes,

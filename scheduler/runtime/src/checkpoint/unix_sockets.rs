@@ -25,6 +25,18 @@ pub(super) fn is_unix(socket: &OwnedFd) -> io::Result<bool> {
     Ok(get_option::<i32>(socket, libc::SOL_SOCKET, libc::SO_DOMAIN)? == libc::AF_UNIX)
 }
 
+/// Clears the error of each unix socket whose peer has closed with unread bytes. CRIU would take
+/// the error and fail, and nothing can set it again. The program sees the connection's end instead.
+pub(super) fn clear_resets(sandbox: &FrozenSandbox) -> io::Result<()> {
+    for holders in sandbox.sockets.values() {
+        let socket = sandbox.duplicate(holders[0])?;
+        if is_unix(&socket)? {
+            get_option::<i32>(&socket, libc::SOL_SOCKET, libc::SO_ERROR)?;
+        }
+    }
+    Ok(())
+}
+
 /// Finds a process with a unix socket whose peer is a living process outside the sandbox.
 pub(super) fn find_outside_connection(sandbox: &FrozenSandbox) -> Option<i32> {
     let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();

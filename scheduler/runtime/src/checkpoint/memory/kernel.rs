@@ -1,6 +1,9 @@
 //! The kernel's write tracking: a userfaultfd with asynchronous write protection marks the pages
 //! that are written, and `PAGEMAP_SCAN` reads and clears the marks. Linux 6.7 has both.
 
+use crate::checkpoint::criu_freezer::is_stopped;
+use crate::checkpoint::sockets::run_on_own_thread;
+use crate::processes::{find_field, read_lossy};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -177,11 +180,39 @@ impl AddressSpace {
         while !buffer.is_empty() {
             let len = match self.memory.read_at(buffer, address) {
                 Ok(len) if len > 0 => len,
-                _ => self.fetch(address, buffer)?,
+                _ => match self.fetch(address, buffer) {
+                    Ok(len) => len,
+                    Err(_) => self.read_as_tracer(address, buffer)?,
+                },
             };
             (address, buffer) = (address + len as u64, &mut buffer[len..]);
         }
         Ok(())
+    }
+
+    /// Some kernels, such as Debian's newer ones, let only a tracer read inaccessible pages.
+    fn read_as_tracer(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        // Seizing a frozen thread in a signal stop would hang.
+        if is_stopped(self.pid) {
+            let text = "it is stopped by a signal and has inaccessible pages; continue it";
+            return Err(io::Error::other(text));
+        }
+        // The tracing ends with this thread. The process is not interrupted.
+        run_on_own_thread(|| {
+            // SAFETY: no pointers.
+            if unsafe { libc::ptrace(libc::PTRACE_SEIZE, self.pid, 0usize, 0usize) } != 0 {
+                return Err(io::Error::last_os_error());
+            }
+            let read = self.memory.read_at(buffer, address);
+            Ok((read, rustix::thread::gettid()))
+        })
+        .and_then(|(read, tracer)| {
+            wait_for_release(self.pid, tracer.as_raw_nonzero().get());
+            match read? {
+                0 => Err(io::ErrorKind::UnexpectedEof.into()),
+                len => Ok(len),
+            }
+        })
     }
 
     fn fetch(&self, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
@@ -194,6 +225,16 @@ impl AddressSpace {
             len if len > 0 => Ok(len as usize),
             _ => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+/// Waits until a thread that has ended no longer traces `pid`. A join returns a moment before.
+fn wait_for_release(pid: i32, tracer: i32) {
+    let tracer = tracer.to_string();
+    while read_lossy(format!("/proc/{pid}/status"))
+        .is_some_and(|status| find_field(&status, "TracerPid:") == Some(&tracer))
+    {
+        std::thread::yield_now();
     }
 }
 
@@ -248,7 +289,50 @@ unsafe fn try_on_pages(pages: *mut u8) -> io::Result<bool> {
         is_clean,
         is_present: true,
     });
+    let is_tracked = space.protect_pages(&area)? == Some(expected.to_vec());
     let mut bytes = [0; 2];
-    space.read(at(0), &mut bytes)?;
-    Ok(space.protect_pages(&area)? == Some(expected.to_vec()) && bytes == [2, 1])
+    with_waiting_child(|child| child.read(at(0), &mut bytes))?;
+    Ok(is_tracked && bytes == [2, 1])
+}
+
+/// Gives `work` a copy of this process's memory. No process can be its own tracer.
+fn with_waiting_child<T>(work: impl FnOnce(&AddressSpace) -> io::Result<T>) -> io::Result<T> {
+    // SAFETY: the child only makes system calls, and its pid is not reused before it is reaped.
+    unsafe {
+        match libc::fork() {
+            -1 => Err(io::Error::last_os_error()),
+            0 => {
+                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+                libc::syscall(libc::SYS_close_range, 0, libc::c_uint::MAX, 0);
+                loop {
+                    libc::pause();
+                }
+            }
+            child => {
+                let done = AddressSpace::open(child).and_then(|space| work(&space));
+                libc::kill(child, libc::SIGKILL);
+                libc::waitpid(child, std::ptr::null_mut(), 0);
+                done
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tracer_reads_memory_again_and_again() {
+        static TEXT: [u8; 4] = *b"text";
+        let read_often = |child: &AddressSpace| {
+            (0..50).try_for_each(|_| {
+                let mut bytes = [0; 4];
+                child.read_as_tracer(TEXT.as_ptr() as u64, &mut bytes)?;
+                assert_eq!(bytes, TEXT);
+                Ok(())
+            })
+        };
+        with_waiting_child(read_often).unwrap();
+    }
 }

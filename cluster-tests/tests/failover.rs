@@ -1,6 +1,7 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
 use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -225,8 +226,9 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
     assert_eq!(host_of(fleet.host(1), "b"), 2);
 }
 
-/// Writes a runc that restores no process with `unrestorable` in its memory.
-fn write_picky_runc(path: &Path) {
+/// Writes a runc that restores no process with `unrestorable` in its memory. Returns the options
+/// with which a daemon restores through it.
+fn write_picky_runc(path: &Path) -> Vec<OsString> {
     let script = r#"#!/bin/sh
 PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/runc:$PATH"
 case " $* " in *' restore '*)
@@ -238,14 +240,22 @@ exec "${TIDEPOOL_RUNC:-runc}" "$@"
 "#;
     std::fs::write(path, script).expect("written");
     run_command("chmod", &["+x".as_ref(), path.as_os_str()]);
+    let no_shortcut = "--without-shortcut=direct-restore";
+    // A host that is short of space would take the failure for a passing one.
+    let space = "--keep-disk=1G";
+    vec![
+        no_shortcut.into(),
+        space.into(),
+        "--runc".into(),
+        path.into(),
+    ]
 }
 
 #[test]
 fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     let dir = tempfile::tempdir().expect("a directory");
-    let runc = dir.path().join("runc");
-    write_picky_runc(&runc);
-    let mut fleet = Fleet::with_options(3, |_| vec!["--runc".into(), runc.clone().into()]);
+    let options = write_picky_runc(&dir.path().join("runc"));
+    let mut fleet = Fleet::with_options(3, |_| options.clone());
     let create = ["sandbox", "create", "--image", "small"];
     let stays = &["stays", "--if-unrestorable=wait"][..];
     for arguments in [stays, &["goes-back", "--accept-older"], &["keeps-files"]] {
@@ -298,9 +308,7 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
 #[test]
 fn running_sandbox_goes_on_if_the_processes_of_its_restore_fail() {
     let dir = tempfile::tempdir().expect("a directory");
-    let runc = dir.path().join("runc");
-    write_picky_runc(&runc);
-    let mut host = TestHost::with_options(["--runc".into(), runc.into()]);
+    let mut host = TestHost::with_options(write_picky_runc(&dir.path().join("runc")));
     let id = id_of(&host.create("a"));
     start_counter(&host, "a");
     host.exec(

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tidepool_proto::api::{Arrival, RestoreInfo, RestoreRequest};
 use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{CheckpointId, ErrorKind, HostId, SandboxId, TurnNo};
+use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
@@ -56,18 +57,33 @@ pub(super) async fn start_assigned(
             return delete_sandbox(host, &sandbox, &mut state).await;
         }
     }
+    let restored = restore_assigned(host, me, &sandbox, &mut state, assignment).await;
+    if restored.is_err() {
+        // Requests that wait for the state must go on to the next host, and not find it dead.
+        sandbox.note(LifeEvent::Located(Whereabouts::Pending));
+    }
+    restored
+}
+
+async fn restore_assigned(
+    host: &Host,
+    me: HostId,
+    sandbox: &Arc<Sandbox>,
+    state: &mut TurnState,
+    assignment: &Assignment,
+) -> Result<()> {
     let began_ms = now_ms();
     let revived = if host.locator().has_untried_host(assignment).await? {
-        let restore = Restore::new(host, &sandbox, Reporter::silent());
-        restore.revive(&mut state, &RestoreRequest::default()).await
+        let restore = Restore::new(host, sandbox, Reporter::silent());
+        restore.revive(state, &RestoreRequest::default()).await
     } else {
-        revive_or_keep_files(host, &sandbox, &mut state).await
+        revive_or_keep_files(host, sandbox, state).await
     };
     let (restored, went_back) = match revived {
         Ok(restored) => (restored, None),
-        Err(e) if may_go_back(&sandbox, me, assignment, &e) => {
+        Err(e) if may_go_back(sandbox, me, assignment, &e) => {
             let why = shorten(&e.message, MAX_REASON);
-            let older = restore_older(host, &sandbox, &mut state).await?;
+            let older = restore_older(host, sandbox, state).await?;
             (older.ok_or(e)?, Some(why))
         }
         Err(e) => return Err(e),

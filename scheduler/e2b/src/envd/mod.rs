@@ -17,7 +17,7 @@ use axum::routing::get;
 
 use crate::envd::caller::Caller;
 use crate::envd::connect::{client_stream, server_stream, unary};
-use crate::error::Result;
+use crate::error::{Code, Result};
 use crate::gateway::Gateway;
 
 pub(crate) fn router() -> Router<Arc<Gateway>> {
@@ -51,6 +51,9 @@ pub(crate) fn router() -> Router<Arc<Gateway>> {
 }
 
 async fn check_health(caller: Caller) -> Result<StatusCode> {
-    caller.sandbox.wait_until_running().await?;
-    Ok(StatusCode::NO_CONTENT)
+    match caller.sandbox.wait_until_running().await {
+        // The sandbox was removed during this request.
+        Err(e) if e.code == Code::NotFound => Err(Code::NotRunning.because(e.message)),
+        ran => ran.map(|()| StatusCode::NO_CONTENT),
+    }
 }

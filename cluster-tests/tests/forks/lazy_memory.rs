@@ -13,7 +13,8 @@ const HEAP_KIB: u64 = 32 << 10;
 
 /// Starts `heap.py` in a sandbox named `parent`.
 fn start_heap() -> TestHost {
-    let host = TestHost::new();
+    // A host that is short of space keeps no staged images.
+    let host = TestHost::with_options(["--keep-disk=1G".into()]);
     host.create("parent");
     let program = include_str!("heap.py");
     let start = format!(

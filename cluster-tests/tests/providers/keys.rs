@@ -110,6 +110,8 @@ fn key_of_the_host_reaches_the_model_and_no_sandbox_fork_or_checkpoint() {
         );
         host.add_option("--model-key", format!("{service}={source}"));
     }
+    // The search must be able to read all memory of the fork.
+    host.add_option("--without-shortcut", "lazy-memory");
     host.env = vec![("MARKER".into(), VARIABLE_KEY.into())];
     host.start();
     host.import_small();

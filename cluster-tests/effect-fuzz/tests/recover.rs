@@ -73,7 +73,7 @@ fn faults_of_b337477_are_found() -> Result<()> {
         ("files", "'same identity': (False"),
         ("processes", "restore failed"),
         ("tcp", "undisturbed: tcp: "),
-        ("unix", "disturbed: unix: op_connect = ECONNREFUSED"),
+        ("unix", "; disturbed: unix: /root/sockets is "),
     ];
     for (area, phrase) in faults {
         let run = run_compare(&["--release", "b337477", "--seeds", "0..8", "--only", area])?;

@@ -28,8 +28,8 @@ STEPS = (("lease", "#c44536"), ("placement", "#e09f3e"), ("fetch", "#335c67"), (
 WIDTH, BAR = 960, 46
 
 
-def kill_machine(host, sandbox):
-    """SIGKILL to the daemon, its lease guard and the sandbox."""
+def kill_machine(host, *sandboxes):
+    """SIGKILL to the daemon, its lease guard and the sandboxes."""
     host.kill()
     for entry in Path("/proc").iterdir():
         try:
@@ -38,7 +38,8 @@ def kill_machine(host, sandbox):
                 os.kill(int(entry.name), signal.SIGKILL)
         except OSError:
             pass  # it has ended
-    kill_sandbox(sandbox)
+    for sandbox in sandboxes:
+        kill_sandbox(sandbox)
 
 
 def draw_time_line(steps, path):
@@ -96,6 +97,7 @@ class Failover:
         self.args = args
         self.out = sys.stderr if args.json else sys.stdout
         self.hosts, self.sandbox = [], None
+        self.client, self.console, self.sandboxes = None, None, []
         self.network = Network()
 
     def say(self, text=""):
@@ -133,7 +135,7 @@ class Failover:
         client.call_json("image", "import", "tasks", self.args.base, timeout=900)
         self.wait_for_replicas()
         # The agent's client knows all hosts; the first that answers is asked.
-        client = copy.copy(client)
+        self.client = client = copy.copy(client)
         client.env = {**client.env, "TIDEPOOL_HOSTS": ",".join(str(host.socket) for host in self.hosts)}
         directory = sorted(p for p in Path(self.args.tasks).iterdir() if (p / "task.json").exists())[0]
         task = json.loads((directory / "task.json").read_text())
@@ -168,20 +170,55 @@ class Failover:
         steps.append(max(0, total - sum(steps)))
         return [(name, ms) for (name, _), ms in zip(STEPS, steps)]
 
+    def stay(self) -> None:
+        """Keeps the cluster up with its console until Ctrl-C. Each line of input kills a host."""
+        self.revive_hosts()
+        self.client.call_json("fork", "agent", "--count", "3", "attempt")
+        command = self.client.argv("console", "--quiet", "--listen", self.args.console)
+        self.console = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, env=self.client.env)
+        link = json.loads(self.console.stdout.readline() or "{}")
+        if "url" not in link:
+            raise Failure(f"the console does not start: {link}")
+        self.say(f"\nthe console is at {link['url']}")
+        self.say(f"for the command line: export TIDEPOOL_HOSTS={self.client.env['TIDEPOOL_HOSTS']} PATH={self.args.bin}:$PATH")
+        while True:
+            self.wait_for_enter("Enter kills the host of `agent`; Ctrl-C ends the demo")
+            sandboxes = self.client.call_json("sandbox", "list")
+            name = next((s.get("host") for s in sandboxes if s["name"] == "agent"), None) or "host-1"
+            kill_machine(self.hosts[int(name.removeprefix("host-")) - 1], *(s["id"] for s in sandboxes if s.get("host") == name))
+            self.wait_for_enter(f"{name} is killed; Enter starts it again")
+            self.revive_hosts()
+
+    def wait_for_enter(self, prompt: str) -> None:
+        self.say(prompt)
+        if not sys.stdin.readline():
+            signal.pause()
+
+    def revive_hosts(self) -> None:
+        for host in self.hosts:
+            if host.daemon is None or host.daemon.poll() is not None:
+                host.start()
+        self.wait_for_replicas()
+
     def close(self):
         """Removes sandbox, hosts and network. Dead hosts start first: the store needs a quorum."""
+        if self.console:
+            self.console.kill()
+            self.console.wait()
         try:
             for host in self.hosts:
                 if host.daemon is None or host.daemon.poll() is not None:
                     host.start()
             if self.sandbox:
-                self.hosts[0].call("sandbox", "rm", "--forget", self.sandbox, timeout=120)
+                self.sandboxes = [sandbox["id"] for sandbox in self.hosts[0].call_json("sandbox", "list")]
+            for sandbox in self.sandboxes:
+                self.hosts[0].call("sandbox", "rm", "--forget", sandbox, timeout=120)
         except ERRORS as error:
             print(f"error: the sandbox could not be removed: {error}", file=sys.stderr)
         for host in self.hosts:
             host.stop()
-        if self.sandbox:
-            kill_sandbox(self.sandbox)
+        for sandbox in filter(None, {self.sandbox, *self.sandboxes}):
+            kill_sandbox(sandbox)
         for host in self.hosts:
             host.log.close()
             unmount_below(host.state)
@@ -196,6 +233,7 @@ def main():
     parser.add_argument("--base", required=True, help="the root filesystem of the tasks")
     parser.add_argument("--tasks", required=True, help="what ops/tasks/prepare printed")
     parser.add_argument("--picture", default="failover.svg", help="where the time line is drawn")
+    parser.add_argument("--console", metavar="HOST:PORT", help="stay up, with the web console at this address")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     for number in (signal.SIGTERM, signal.SIGHUP):
@@ -204,13 +242,18 @@ def main():
     failover, result = Failover(args), None
     try:
         result = failover.run()
+        if args.console:
+            failover.stay()
+    except KeyboardInterrupt:
+        print("cleaning up", file=sys.stderr)
     except ERRORS as error:
+        result = None
         logs = "\n".join(host.read_log_tail() for host in failover.hosts)
         print(f"error: {error}\nthe ends of the daemons' logs:\n{logs}", file=sys.stderr)
     finally:
         failover.close()
     # Lease guards end a few seconds after the last sandbox.
-    marks = [str(host.state) for host in failover.hosts] + [failover.sandbox or "-"]
+    marks = [str(host.state) for host in failover.hosts] + [failover.sandbox or "-"] + failover.sandboxes
     for _ in range(60):
         left = [line for line in leftovers() - before if any(mark in line for mark in marks)]
         if not left:

@@ -10,6 +10,8 @@ export TIDEPOOL_OPS TIDEPOOL_ROOT
 export TIDEPOOL_CACHE="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$TIDEPOOL_CACHE/target}"
 export DEBIAN_FRONTEND=noninteractive
+# The daemons of tests, benches and demos pull no images.
+export TIDEPOOL_REGISTRIES="${TIDEPOOL_REGISTRIES:-none}"
 
 # RocksDB as ops/lib/build-rocksdb compiles it, one directory for each version.
 rocksdb_version="$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p}' "$TIDEPOOL_ROOT/Cargo.lock")"

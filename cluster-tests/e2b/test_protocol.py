@@ -61,7 +61,7 @@ def test_input_through_several_gateways_arrives_once(sandbox):
 
 def test_upgraded_connection_reaches_a_server(sandbox):
     sandbox.files.write("echo.py", ECHO_SERVER)
-    sandbox.commands.run("python3 echo.py")
+    sandbox.commands.run("python3 echo.py >/dev/null 2>&1")
     with socket.create_connection((urlsplit(URL).hostname, urlsplit(URL).port), 120) as peer:
         upgrade = "Connection: upgrade\r\nUpgrade: websocket"
         peer.send(f"GET / HTTP/1.1\r\nHost: {sandbox.get_host(81)}\r\n{upgrade}\r\n\r\n".encode())
@@ -86,13 +86,15 @@ def test_refusals_name_their_reason(sandbox):
         "no template": lambda: Sandbox.create("absent"),
         "option network": lambda: Sandbox.create("small", network={"deny_out": ["1.1.1.1"]}),
         "option volumeMounts": lambda: Sandbox.create("small", volume_mounts={"/v": "v"}),
-        "option memory=false": lambda: sandbox.pause(mode="filesystem"),
+        "tidepool.durable_ports": lambda: Sandbox.create(
+            "small", metadata={"tidepool.durable_ports": "http"}
+        ),
         "not offer PUT .*/network": lambda: sandbox.update_network({}),
         "not offer POST /volumes": lambda: e2b.Volume.create("v"),
         "No such file": lambda: sandbox.files.read("absent"),
         "Is a directory": lambda: sandbox.files.read("/etc"),
         "not a directory": lambda: sandbox.files.make_dir("/etc/passwd"),
-        "Permission denied": lambda: sandbox.files.write("/etc/f", "", user="nobody"),
+        "Not a directory": lambda: sandbox.files.write("/etc/passwd/f", ""),
         "no user named": lambda: sandbox.commands.run("true", user="absent"),
     }
     for reason, call in calls.items():

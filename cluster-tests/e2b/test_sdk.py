@@ -174,7 +174,8 @@ def test_watcher_reports_each_change_once(box):
     box().files.write("d/e/f", "x")
     box().files.rename("d/e/f", "d/g")
     events = take_events()
-    assert events == [("e/f", "create"), ("e/f", "write"), ("e/f", "rename"), ("g", "create")]
+    of_write = [("e/f", "create"), ("e/f", "chmod"), ("e/f", "write")]
+    assert events == [*of_write, ("e/f", "rename"), ("g", "create")]
     box().commands.run("chmod 600 d/g; rm d/g")
     assert take_events() == [("g", "chmod"), ("g", "remove")]
     watcher.stop()

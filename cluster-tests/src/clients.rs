@@ -181,3 +181,11 @@ fn copy_in_background(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
     });
     Ok(())
 }
+
+/// Writes a self-signed certificate of a server at 127.0.0.1, and its key.
+pub fn issue_loopback_certificate(cert: &str, key: &str) {
+    let script = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+                  -subj /CN=loopback -addext basicConstraints=CA:FALSE \
+                  -addext subjectAltName=IP:127.0.0.1 -out $0 -keyout $1";
+    crate::run_command("sh", &["-c", script, cert, key]);
+}

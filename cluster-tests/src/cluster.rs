@@ -308,7 +308,7 @@ struct Replica {
 async fn list_unsettled(
     client: &Client,
     nodes: &[u64],
-    groups: u32,
+    mut groups: u32,
     replicas: usize,
 ) -> Vec<String> {
     let mut open: Vec<String> = Vec::new();
@@ -323,6 +323,8 @@ async fn list_unsettled(
                 continue;
             }
         };
+        // A split adds groups.
+        groups = t.groups.iter().map(|g| g.group).fold(groups, u32::max);
         for mut g in t.groups {
             if !g.here {
                 continue;

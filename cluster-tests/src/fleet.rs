@@ -41,18 +41,47 @@ impl Fleet {
 
     /// Like [`Self::new`], with further options for the daemon of each host.
     pub fn with_options(hosts: usize, options: impl Fn(usize) -> Vec<OsString>) -> Self {
-        Self::start(hosts, None, options)
+        Self::start(hosts, None, None, options)
+    }
+
+    /// Like [`Self::with_options`], with the state of each host on an ext4 of `mib` MiB.
+    pub fn with_disks(hosts: usize, mib: u64, options: impl Fn(usize) -> Vec<OsString>) -> Self {
+        Self::start(hosts, None, Some(mib), options)
     }
 
     /// Like [`Self::new`], with the daemons and the command line of a release.
     pub fn of_release(hosts: usize, release: &Release) -> Self {
-        Self::start(hosts, Some(release), |_| Vec::new())
+        Self::start(hosts, Some(release), None, |_| Vec::new())
     }
 
     fn start(
         hosts: usize,
         release: Option<&Release>,
+        disk_mib: Option<u64>,
         options: impl Fn(usize) -> Vec<OsString>,
+    ) -> Self {
+        let fleet = Self::start_hosts(hosts, release, disk_mib, options, |_| {});
+        fleet.hosts[0].import_small();
+        fleet.wait_for_replicas(hosts.min(3) as u64);
+        fleet
+    }
+
+    /// Starts a cluster without images. `prepare_first` sees host 0 before its daemon runs.
+    pub fn start_empty(
+        hosts: usize,
+        release: Option<&Release>,
+        options: impl Fn(usize) -> Vec<OsString>,
+        prepare_first: impl Fn(&TestHost),
+    ) -> Self {
+        Self::start_hosts(hosts, release, None, options, prepare_first)
+    }
+
+    fn start_hosts(
+        hosts: usize,
+        release: Option<&Release>,
+        disk_mib: Option<u64>,
+        options: impl Fn(usize) -> Vec<OsString>,
+        prepare_first: impl Fn(&TestHost),
     ) -> Self {
         let mut fleet = Self {
             hosts: Vec::new(),
@@ -67,12 +96,16 @@ impl Fleet {
             };
             let options = [join, options(i)].concat();
             let mut host = fleet.prepare(network_number(i), options);
+            if let Some(mib) = disk_mib {
+                host.use_own_disk(mib);
+            }
             host.use_release(release);
+            if i == 0 {
+                prepare_first(&host);
+            }
             host.start();
             fleet.hosts.push(host);
         }
-        fleet.hosts[0].import_small();
-        fleet.wait_for_replicas(hosts.min(3) as u64);
         fleet
     }
 
@@ -119,6 +152,12 @@ impl Fleet {
         let mut host = self.prepare(CLIENT_HOST, vec!["--join".into(), token.into()]);
         host.needs_cleaning = false;
         host.start_refused()
+    }
+
+    /// Opens the network namespace of a host.
+    pub fn open_host_network(&self, i: usize) -> std::fs::File {
+        let netns = self.network.open(network_number(i));
+        netns.expect("the host's namespace")
     }
 
     /// Opens the network namespace of a machine that is no host.
@@ -194,6 +233,32 @@ impl Fleet {
             std::thread::sleep(Duration::from_millis(50));
         }
         eprintln!("--- not all hosts started again");
+    }
+
+    /// Puts a new machine with the same name and address in the place of a killed one, and lets it
+    /// join. The old one must have no sandboxes.
+    pub fn replace_machine(&mut self, i: usize, token: &str, options: &[OsString]) {
+        let join = ["--join".into(), token.into()];
+        let new = self.prepare(network_number(i), [&join, options].concat());
+        std::mem::replace(&mut self.hosts[i], new).needs_cleaning = false;
+        self.hosts[i].start();
+    }
+
+    /// Replaces a killed machine by an empty one at its address, with a disk of `mib` MiB. Host 0
+    /// must run.
+    pub fn replace_with_disk(&mut self, i: usize, mib: u64, options: Vec<OsString>) {
+        let replaced = self.hosts[0].cli(["host", "replace", &format!("host-{i}")]);
+        let token = replaced.json()["token"].as_str().expect("a token").into();
+        let options = [vec!["--join".into(), token], options].concat();
+        let mut new = self.prepare(network_number(i), options);
+        new.use_own_disk(mib);
+        let mut old = std::mem::replace(&mut self.hosts[i], new);
+        // Without its store it starts alone, and removes the mounts and cgroups of its sandboxes.
+        std::fs::remove_dir_all(old.state().join("store")).expect("the store can be removed");
+        std::fs::remove_file(old.state().join("store.id")).expect("its id can be removed");
+        old.clear_options();
+        drop(old);
+        self.hosts[i].start();
     }
 
     /// Kills a host's daemon, its lease guard and its sandboxes, as the death of a machine would.

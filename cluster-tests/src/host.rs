@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::health::Condition;
 
 use crate::api::{Api, calls};
 use crate::network::spawn_in;
@@ -106,11 +107,23 @@ impl TestHost {
     /// Like [`TestHost::new`], with the state on a separate ext4 of `mib` MiB.
     pub fn with_disk(mib: u64) -> Self {
         let mut host = Self::prepare();
-        mount_disk(&host.dir.path().join("disk.img"), mib, &host.state());
-        host.has_disk = true;
+        host.use_own_disk(mib);
         host.start();
         host.import_small();
         host
+    }
+
+    /// Puts the state of a host that has not started yet on a separate ext4 of `mib` MiB.
+    pub(crate) fn use_own_disk(&mut self, mib: u64) {
+        mount_disk(&self.dir.path().join("disk.img"), mib, &self.state());
+        self.has_disk = true;
+    }
+
+    fn unmount_disk(&self) {
+        if self.has_disk {
+            // The loop devices of sandboxes and images let go of their files a little later.
+            let _ = Command::new("umount").arg("-l").arg(self.state()).status();
+        }
     }
 
     /// Starts another host with the options and the domain key of this one.
@@ -175,6 +188,29 @@ impl TestHost {
         Api::new(self.socket()).expect("a runtime for the client")
     }
 
+    /// Waits until the host lists a condition of this kind, and returns it.
+    pub fn wait_for_condition(&self, kind: &str) -> Condition {
+        let mut found = None;
+        wait_until(&format!("the condition {kind} is listed"), || {
+            found = self.find_condition(kind);
+            found.is_some()
+        });
+        found.expect("the wait ends only with one")
+    }
+
+    /// Waits until the host lists no condition of this kind.
+    pub fn wait_for_end_of_condition(&self, kind: &str) {
+        wait_until(&format!("the condition {kind} ends"), || {
+            self.find_condition(kind).is_none()
+        });
+    }
+
+    fn find_condition(&self, kind: &str) -> Option<Condition> {
+        let health = self.api().ask(calls::read_health());
+        let conditions = health.expect("a running daemon answers").conditions;
+        conditions.into_iter().find(|found| found.kind == kind)
+    }
+
     /// Reads the log of all daemons so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
@@ -235,6 +271,8 @@ impl TestHost {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);
+        // No test reaches a registry, unless it names its own.
+        command.env("TIDEPOOL_REGISTRIES", "none");
         command.args(&self.options).envs(self.env.clone());
         if let Some(criu) = &self.criu {
             command.arg("--criu").arg(criu);
@@ -261,6 +299,12 @@ impl TestHost {
     /// Ends the daemon with SIGTERM.
     pub fn stop(&mut self) {
         self.end_by_signal("-TERM");
+    }
+
+    /// Ends the daemon, and spares the cleanup. No sandbox may be running.
+    pub fn stop_for_good(&mut self) {
+        self.stop();
+        self.needs_cleaning = false;
     }
 
     /// Tells the daemon that the machine shuts down, and waits for its end.
@@ -490,6 +534,7 @@ impl Drop for TestHost {
             eprintln!("--- log of the daemon:\n{}", self.log());
         }
         if !self.needs_cleaning {
+            self.unmount_disk();
             return;
         }
         self.kill();
@@ -519,8 +564,6 @@ impl Drop for TestHost {
             );
         }
         self.stop();
-        if self.has_disk {
-            let _ = Command::new("umount").arg(self.state()).status();
-        }
+        self.unmount_disk();
     }
 }

@@ -27,6 +27,7 @@ pub mod load;
 pub mod network;
 pub mod output;
 pub mod random;
+pub mod records;
 pub mod release;
 pub mod signals;
 pub mod store;

@@ -79,6 +79,7 @@ fn claude_code_outlives_kills() {
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn codex_outlives_kills() {
     run_with_kills(&TestAgent::install("codex"), Task::Server);
 }

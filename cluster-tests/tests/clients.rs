@@ -1,14 +1,16 @@
 //! Clients in other languages, and the commands for files and ports.
 
+mod console;
+
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
-use tidepool_cluster_tests::clients::{ChildGuard, run_client};
+use tidepool_cluster_tests::clients::{ChildGuard, issue_loopback_certificate, run_client};
 use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, run_command, wait_until};
 
@@ -29,9 +31,49 @@ fn run_suite(script: &str, arguments: &[&str]) {
 }
 
 #[test]
-fn e2b_sdks_run_unchanged_while_sandboxes_and_hosts_die() {
+fn e2b_python_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
     run_suite("cluster-tests/e2b/test", &["python"]);
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn e2b_javascript_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
     run_suite("cluster-tests/e2b/test", &["javascript"]);
+}
+
+#[test]
+fn e2b_gateway_speaks_https_and_takes_a_renewed_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let issue = || issue_loopback_certificate(&file("cert"), &file("key"));
+    issue();
+    let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+    let (addr, key) = (free.unwrap().to_string(), "0123456789abcdef");
+    let mut host = TestHost::prepare();
+    host.add_option("--e2b", &addr);
+    host.add_option("--e2b-key", key);
+    host.add_option("--e2b-tls-cert", file("cert"));
+    host.add_option("--e2b-tls-key", file("key"));
+    host.start();
+    wait_until("the gateway listens", || TcpStream::connect(&addr).is_ok());
+    // A client that never begins its handshake holds up no other.
+    let _silent = TcpStream::connect(&addr).unwrap();
+    let list = || {
+        let script = "import http.client, ssl, sys; _, cert, key, addr = sys.argv; \
+                      tls = ssl.create_default_context(cafile=cert); \
+                      gateway = http.client.HTTPSConnection(addr, context=tls); \
+                      gateway.request('GET', '/sandboxes', headers={'X-API-Key': key}); \
+                      print(gateway.getresponse().read().decode(), end='')";
+        run_command("python3", &["-c", script, &file("cert"), key, &addr])
+    };
+    assert_eq!(list(), "[]");
+    issue();
+    assert_eq!(list(), "[]");
+
+    host.stop();
+    std::fs::write(file("key"), "no key").unwrap();
+    let refusal = host.start_refused();
+    assert!(refusal.contains(&file("key")), "{refusal}");
 }
 
 #[test]

@@ -287,7 +287,6 @@ fn node_with_a_full_disk_blocks_no_writer_and_catches_up() {
 
 #[test]
 fn requests_during_the_death_of_a_leader_complete() {
-    const KILLS: u64 = 10;
     const MEASURED: [&str; 4] = [
         "commit after a kill",
         "read after a kill",
@@ -298,7 +297,8 @@ fn requests_during_the_death_of_a_leader_complete() {
     let load = cluster.start_load(4);
     wait_for_turns(&load, 20);
     let mut stalls: [Vec<Duration>; 4] = Default::default();
-    for round in 0..KILLS {
+    let is_long = std::env::var_os("TIDEPOOL_LONG").is_some();
+    for round in 0..if is_long { 10 } else { 3 } {
         // In a settled cluster each node usually leads some groups.
         let n = round % 3 + 1;
         // Discard the times from before the kill.
@@ -327,6 +327,7 @@ fn requests_during_the_death_of_a_leader_complete() {
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn upload_over_a_slow_link_is_not_timed_out() {
     let cluster = Cluster::start(3, 3);
     // Each node gets its part of the 4 MiB in one request, which outlasts any answer timeout.

@@ -1,5 +1,8 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
+#[path = "failover/repair.rs"]
+mod repair;
+
 use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::path::Path;
@@ -252,6 +255,7 @@ exec "${TIDEPOOL_RUNC:-runc}" "$@"
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = write_picky_runc(&dir.path().join("runc"));
@@ -297,10 +301,22 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     // The hosts try again now and then, and meanwhile the sandbox counts as starting.
     let show = || fleet.host(2).cli(["sandbox", "show", "stays"]).json();
     wait_until("it is stranded", || show()["stranded"].is_string());
+    let is_listed = || {
+        let status = fleet.host(1).cli(["status"]).json();
+        status["conditions"]
+            .to_string()
+            .contains("sandbox_stranded")
+    };
+    wait_until("it is a condition", is_listed);
+    wait_until("its events tell", || {
+        let events = fleet.host(2).cli(["events", "--sandbox", "stays"]).stdout;
+        events.contains("failover.failed") && events.contains("sandbox.stranded")
+    });
     let rollback = ["rollback", "stays", "--to", "@2"];
     wait_until("it is rolled back", || {
         fleet.host(2).cli(rollback).code == 0
     });
+    wait_until("the condition ends", || !is_listed());
     let old = fleet.host(1).exec("stays", "cat /root/f");
     assert_eq!(stdout_of(&old), "1\n", "{old}");
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tidepool_cluster_tests::output::{
     EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
-use tidepool_cluster_tests::{TestHost, rootfs};
+use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
 
 /// A process that CRIU cannot dump, because its parent traces it (16 is `PTRACE_ATTACH`).
 const TRACED: &str = r#"setsid python3 -c '
@@ -45,6 +45,7 @@ fn process_that_cannot_be_dumped_leaves_files_and_results_committed() {
         shown["lacks_processes"].to_string().contains("traced"),
         "{shown}"
     );
+    assert_eq!(host.wait_for_condition("processes_unsaved").subject, "a");
     let lost = host.cli(["fork", "a", "b", "--checkpoint=@4"]).json();
     assert!(
         lost["processes_lost"].to_string().contains("traced"),
@@ -91,6 +92,7 @@ fn process_that_cannot_be_dumped_fails_the_turn_on_request_and_the_sandbox_keeps
         shown["checkpoint"], good["turn"]["checkpoint"],
         "the last checkpoint stands"
     );
+    assert_eq!(host.wait_for_condition("turns_unprotected").subject, "a");
     // Without the traced process, the same key commits the turn and runs nothing twice.
     for pid in host.processes(&id_of(&shown)) {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -109,6 +111,7 @@ fn process_that_cannot_be_dumped_fails_the_turn_on_request_and_the_sandbox_keeps
         host.cli(["sandbox", "show", "a"]).json()["capture_error"],
         Value::Null
     );
+    host.wait_for_end_of_condition("turns_unprotected");
     host.kill_and_restore("a");
     assert_eq!(
         exit_code_of(&host.exec("a", "test -e /root/kept -a -e /tmp/traced")),
@@ -169,14 +172,8 @@ fn list_segment_files(store: &Path) -> Vec<PathBuf> {
     paths.filter(|path| path.is_file()).collect()
 }
 
-#[test]
-fn restore_from_damaged_chunks_is_refused() {
-    let mut host = TestHost::new();
-    host.create("a");
-    host.create("b");
-    host.exec("a", "head -c 3000000 /dev/urandom > /root/noise");
-    let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
-    host.stop();
+/// Damages the chunks of a stopped host.
+fn flip_bits(host: &TestHost) {
     let files = list_segment_files(&host.state().join("store"));
     assert!(!files.is_empty(), "bodies lie in segment files");
     for path in &files {
@@ -193,6 +190,39 @@ fn restore_from_damaged_chunks_is_refused() {
             file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
         }
     }
+}
+
+#[test]
+fn sandbox_that_does_not_come_back_after_a_reboot_is_a_condition() {
+    let mut host = TestHost::new();
+    host.create("a");
+    host.exec("a", "head -c 3000000 /dev/urandom > /root/noise");
+    host.shut_down();
+    flip_bits(&host);
+    host.start();
+    assert_eq!(host.wait_for_condition("sandbox_stranded").subject, "a");
+    host.cli(["sandbox", "rm", "--forget", "a"]).json();
+    host.wait_for_end_of_condition("sandbox_stranded");
+
+    // Nothing reads the damaged chunks after this restart.
+    wait_until("the damage is noted on the disk", || {
+        let noted = fs::read_to_string(host.state().join("store/scrub.json"));
+        noted.is_ok_and(|json| !json.contains(r#""damage_ms":0"#))
+    });
+    host.stop();
+    host.start();
+    host.wait_for_condition("damage_found");
+}
+
+#[test]
+fn restore_from_damaged_chunks_is_refused() {
+    let mut host = TestHost::new();
+    host.create("a");
+    host.create("b");
+    host.exec("a", "head -c 3000000 /dev/urandom > /root/noise");
+    let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
+    host.stop();
+    flip_bits(&host);
     host.start();
     // The running sandbox has the only good copy of its files, so a failed restore must not end it.
     for command in [
@@ -215,6 +245,10 @@ fn restore_from_damaged_chunks_is_refused() {
     assert_eq!(left, Vec::<String>::new());
     // A sandbox without damaged chunks keeps working.
     assert_eq!(exit_code_of(&host.exec("b", "true")), Some(0));
+
+    host.cli(["scrub", "start"]).json();
+    let damage = host.wait_for_condition("data_damaged");
+    assert_eq!(damage.subject, "store node 1");
 }
 
 #[test]
@@ -232,6 +266,7 @@ fn turn_on_a_full_disk_fails_and_succeeds_after_space_is_freed() {
     assert_eq!(filled.code, EXIT_UNAVAILABLE, "{filled:?}");
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["state"], "running", "{shown}");
+    assert_eq!(host.wait_for_condition("disk_full").subject, "store node 1");
     // With free space, turns are committed again, and earlier ones are complete.
     let freed = host.cli([
         "exec",
@@ -299,7 +334,6 @@ fn archive_with_paths_outside_the_image_is_refused() {
     let hostile = [
         tar("dots.tar", &["--transform=s,^f$,../../escaped,", "f"]),
         tar("absolute.tar", &["--transform=s,^f$,/escaped,", "f"]),
-        tar("device.tar", &["--transform=s,^/,,", "/dev/null"]),
     ];
     for path in &hostile {
         let output = host.cli([
@@ -328,4 +362,11 @@ fn archive_with_paths_outside_the_image_is_refused() {
         0
     );
     assert!(!Path::new("/escaped").exists());
+
+    // Real images have devices. They are left out, so that no sandbox gets at one of the host.
+    let device = tar("device.tar", &["--transform=s,^/,,", "/dev/null"]);
+    let imported = host.cli(["image", "import", "x", device.to_str().unwrap()]);
+    let imported = imported.json();
+    assert_eq!(imported["files"], 0, "{imported}");
+    assert_eq!(imported["notes"][0], "dev/null: a device, left out");
 }

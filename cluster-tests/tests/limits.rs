@@ -2,6 +2,11 @@
 //!
 //! Each gets errors of its own, and the turns of a neighbour are committed meanwhile.
 
+#[path = "limits/computing.rs"]
+mod computing;
+#[path = "limits/retention.rs"]
+mod retention;
+
 use std::process::Stdio;
 
 use serde_json::Value;

@@ -344,7 +344,7 @@ fn invalid_request_has_the_exit_code_of_its_error() {
         code(&["image", "import", "y", "/does/not/exist"]),
         EXIT_NOT_FOUND
     );
-    assert_eq!(code(&["image", "import", "bad/name", "/tmp"]), EXIT_INVALID);
+    assert_eq!(code(&["image", "import", "bad name", "/tmp"]), EXIT_INVALID);
     // Refused requests did not change the sandbox.
     assert_eq!(stdout_of(&host.exec("a", "echo fine")), "fine\n");
     let missing = host.cli(["exec", "a", "--", "/no/such/program"]);

@@ -278,7 +278,7 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
     let written: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
     assert_eq!(written, plan);
 
-    // A plan made before the last change of a rule or sandbox is refused.
+    // A plan is refused after a change of a rule, and if nothing of it still holds.
     let apply = format!("retention apply {}", file.display());
     // Without `--label`, this sets another rule, and `--clear` below removes only that one.
     store.run("retention set --keep-last 9").json();
@@ -286,12 +286,16 @@ async fn collection_after_an_applied_plan_frees_exactly_the_planned_space() {
     assert_eq!(stale.code, EXIT_CONFLICT, "{stale:?}");
     store.run("retention set --clear").json();
     store.run(&make).json();
-    store
-        .run(&format!("retention keep a {second} --release"))
-        .json();
+    for turn in [1, 4] {
+        store.run(&format!("retention keep a @{turn}")).json();
+    }
     let stale = store.run(&apply);
     assert_eq!(stale.code, EXIT_CONFLICT, "{stale:?}");
-    store.run(&format!("retention keep a {second}")).json();
+    for turn in [1, 4] {
+        store
+            .run(&format!("retention keep a @{turn} --release"))
+            .json();
+    }
     assert_eq!(client.manifests(a).await.unwrap().len(), 6);
     let again = store.run(&make).json();
     assert_eq!(decisions_of(&again, "a"), expected);

@@ -3,15 +3,23 @@
 //! `docs/reference/api.md` lists the requests. It is generated from these types and from the
 //! handlers in `scheduler/host/src/api`, so the comments here are read by users.
 
+pub mod backup;
+mod builds;
+pub mod certificates;
+pub mod changes;
+pub mod events;
 mod exec;
 pub mod files;
+pub mod health;
 mod history;
 mod hosts;
 mod images;
+pub mod overview;
 pub mod retention;
 mod sandboxes;
 pub mod store;
 
+pub use builds::*;
 pub use exec::*;
 pub use history::*;
 pub use hosts::*;

@@ -295,6 +295,11 @@ pub fn is_linked(body: &[u8]) -> bool {
     body.get(1).is_some_and(|flags| flags & LINKED != 0)
 }
 
+/// Tells from the flags byte whether a body's payload is sealed. Does not check the body.
+pub fn is_sealed(body: &[u8]) -> bool {
+    body.get(1).is_some_and(|flags| flags & SEALED != 0)
+}
+
 /// Checks a body's checksum, version and bounds, without a key. Returns the bytes before the
 /// checksum.
 pub fn check(body: &[u8]) -> Result<&[u8], FormatError> {

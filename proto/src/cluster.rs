@@ -5,8 +5,8 @@
 //! [`crate::wire`].
 
 pub use crate::messages::{
-    ChangeNode, GroupInfo, IssueToken, Join, Joined, NodeInfo, NotLeader, Propose, Topology,
-    TopologyRequest,
+    ChangeNode, Features, FeaturesRequest, GroupInfo, IssueToken, Join, Joined, NodeInfo,
+    NotLeader, Propose, Topology, TopologyRequest,
 };
 
 /// The longest name of a failure domain, in bytes.

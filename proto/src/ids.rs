@@ -131,6 +131,11 @@ macro_rules! number_id {
 }
 
 hex_id!(
+    /// The serial number of a certificate. It follows from the key, so a renewal keeps it.
+    Serial,
+    20
+);
+hex_id!(
     /// The name of a chunk: the BLAKE3 hash of its plaintext and links, keyed by its dedup domain.
     ChunkName,
     32

@@ -3,12 +3,13 @@
 //!
 //! Nothing here does IO or reads a clock. The modules from bottom to top:
 //!
-//! - [`ids`], [`error`] and [`size`];
+//! - [`ids`], [`error`], [`features`] and [`size`];
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
 //!   `proto/tests/golden`; `docs/formats.md` describes them;
-//! - [`cluster`], [`hosts`] and [`wire`], the messages of the store, defined in `proto/wire`;
+//! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
+//!   defined in `proto/wire`;
 //! - [`api`], the host daemon's HTTP API.
 //!
 //! A chunk is stored compressed, under a name that only its domain can compute:
@@ -29,10 +30,14 @@
 
 pub mod api;
 pub mod body;
+pub mod certificates;
 pub mod cluster;
 pub mod codec;
 mod cpu;
 pub mod error;
+pub mod events;
+pub mod features;
+pub mod history;
 pub mod hosts;
 pub mod ids;
 pub mod manifest;

@@ -11,7 +11,7 @@ pub use frames::{
 };
 
 use crate::error::ErrorKind;
-pub use crate::messages::{Request, Response};
+pub use crate::messages::{AppendEvents, ClaimCursor, IssuedCertificate, Request, Response};
 
 /// The operations of a [`Request`].
 pub mod request {

@@ -2,6 +2,7 @@
 
 mod requests;
 mod rollouts;
+mod scale;
 mod timing;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,8 @@ struct Arguments {
 enum Other {
     /// Forks one running sandbox over two hosts; each fork takes another path.
     Rollouts(rollouts::Options),
+    /// Compares a lookup, a page of the list and an idle host in a small and a large fleet.
+    Scale(scale::Options),
 }
 
 fn main() -> Result<()> {
@@ -38,6 +41,7 @@ fn main() -> Result<()> {
     let figures = match arguments.other {
         None => requests::measure(&arguments.requests, &STOP)?,
         Some(Other::Rollouts(options)) => rollouts::measure(&options)?,
+        Some(Other::Scale(options)) => scale::measure(&options)?,
     };
     anyhow::ensure!(!STOP.load(Ordering::Relaxed), "interrupted");
     if arguments.json {

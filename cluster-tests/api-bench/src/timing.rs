@@ -1,4 +1,4 @@
-//! Helpers of both modes of the bench: times in milliseconds, and running a command as a turn.
+//! Helpers of all modes of the bench: times in milliseconds, and running a command as a turn.
 
 use std::time::Instant;
 

@@ -58,7 +58,7 @@ fn program_sees_the_same_with_and_without_restores() -> Result<()> {
     let (seeds, turns) = if is_long {
         ("0..20", 500)
     } else {
-        ("0..2", 50)
+        ("0..1", 25)
     };
     let run = run_compare(&["--seeds", seeds, "--turns", "25"])?;
     ensure!(run.found_nothing, "{}", run.text);

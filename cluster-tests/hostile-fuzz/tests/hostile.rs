@@ -64,11 +64,13 @@ fn hostile_sandboxes_harm_nobody_for_an_hour() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn changed_file_of_the_host_is_found() -> Result<()> {
     expect_found("host", "a file of the host changed")
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn changed_file_of_the_neighbour_is_found() -> Result<()> {
     expect_found("neighbour", "the neighbour's file")
 }

@@ -71,6 +71,7 @@ fn bad_requests_are_refused_as_invalid_and_keep_their_connection() {
         name: "empty".into(),
         source: scratch.path().display().to_string(),
         kind: Some(ImageKind::Tar),
+        ..ImportImage::default()
     };
     let no_tar = api.expect_failure(calls::import_image(&import));
     import.kind = None;

@@ -68,6 +68,12 @@ def start_command():
     return key
 
 
+def tag_spare_image():
+    """Returns the name of an image that a request may replace or remove."""
+    ask("POST", "/v1/images/small/tag", json={"name": "spare"})
+    return "spare"
+
+
 def replace_text(container, key, choose):
     """Replaces a value only if it is a text, so that a wrong type still reaches the daemon."""
     if isinstance(container, dict) and isinstance(container.get(key), str):
@@ -81,6 +87,10 @@ def confine_source(text):
 def confine(case, operation, body):
     """Keeps a request away from the machine, and from work without an end."""
     replace_text(body, "source", confine_source)
+    # No location of backups may name a bucket, or another directory.
+    for container in [case.query, body]:
+        if isinstance(container, dict) and container.get("location") is not None:
+            container["location"] = f"{SCRATCH}/backups"
     for mount in body["mounts"] if isinstance(body.get("mounts"), list) else []:
         replace_text(mount, "source", confine_source)
         if isinstance(mount, list):
@@ -91,9 +101,16 @@ def confine(case, operation, body):
         body["count"] = 2
     if isinstance(body.get("disk_bytes"), int) and 1 << 30 < body["disk_bytes"] <= MAX_DISK:
         body["disk_bytes"] = 1 << 30
+    # A build neither runs a command nor pulls an image.
+    if operation == "build_image":
+        replace_text(body, "dockerfile", lambda text: text and f"FROM scratch\n{text}")
+        replace_text(body.get("base"), "name", "scratch")
     # The only host has nowhere to send its sandboxes, and would wait until the deadline.
     if operation == "evacuate_host" and isinstance(body.get("deadline_ms"), int):
         body["deadline_ms"] = min(body["deadline_ms"], 100)
+    # A stream of events never ends. One that begins beyond the log is refused.
+    if operation == "follow_events":
+        case.query = {**(case.query or {}), "after": 1 << 62}
     # A watch of a directory that exists never ends.
     below = "/absent/" if operation == "watch_dir" else "/data/"
     for container, key in [(case.query, "path"), (body, "path"), (body, "to")]:
@@ -111,9 +128,12 @@ def list_valid_fields(operation):
     name = f"new-{next(NUMBERS)}"
     return {
         "import_image": {"name": name, "source": f"{SCRATCH}/tree"},
+        "pull_image": {"if_missing": True, "platform": None},
+        "tag_image": {"name": name},
         "create_sandbox": {"name": name, "image": "small"},
         "fork_sandbox": {"name": name, "checkpoint": None},
         "fork_many": {"name": name, "names": [], "count": 1, "checkpoint": None},
+        "build_image": {"name": name, "dockerfile": "FROM small", "base": None, "steps": []},
         "merge_sandbox": {"from": "twin"},
         "restore_sandbox": {"checkpoint": None, "force": True},
         "roll_back": {"checkpoint": "@2"},
@@ -122,7 +142,9 @@ def list_valid_fields(operation):
         "invite_hosts": {"minutes": 1},
         "set_labels": {"sandbox": "web"},
         "keep_checkpoint": {"sandbox": "web"},
+        "create_backup": {"location": f"{SCRATCH}/backups"},
         "set_rule": {"keep": {"last": 3}, "sandbox": None},
+        "preview_rule": {"keep": {"last": 1}, "sandbox": None},
     }.get(operation, {})
 
 
@@ -131,12 +153,15 @@ def aim(case, operation, body):
     parameters = case.path_parameters or {}
     replace_text(parameters, "sandbox", "web")
     replace_text(parameters, "checkpoint", "@1")
+    replace_text(parameters, "image", lambda _: tag_spare_image())
     replace_text(parameters, "key", lambda _: start_command())
     if isinstance(parameters.get("node"), int):
         parameters["node"] = 1
     body.update(list_valid_fields(operation))
     query = {
         "compare_checkpoints": {"from": "@1"},
+        "list_changed_paths": {"from": "@1", "to": "@2"},
+        "list_changed_lines": {"from": "@1", "to": "@2", "path": "data/file"},
         "read_file": {"path": "/data/file"},
         "describe_path": {"path": "/data/file"},
         "write_file": {"path": "/data/written"},

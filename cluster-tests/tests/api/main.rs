@@ -1,8 +1,13 @@
 //! The host's API as a whole: its document, the rights of its callers, and random requests.
 
+mod certificates;
 mod conformance;
 mod document;
+mod events;
+mod monitoring;
 mod operators;
+mod prometheus;
+mod webhooks;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

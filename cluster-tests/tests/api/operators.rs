@@ -5,6 +5,7 @@ use std::path::Path;
 use tidepool_cluster_tests::api::{Api, calls};
 use tidepool_cluster_tests::{CommandOutput, TestHost, program, run_command};
 use tidepool_host_client::{Certificate, HostClient};
+use tidepool_proto::api::backup::RemoveBackup;
 use tidepool_proto::api::retention::{KeepCheckpoint, SetLabels, SetRule};
 use tidepool_proto::api::store::{InviteNodes, RunGc, SetNodeState, StartScrub, WantedNodeState};
 use tidepool_proto::api::{CreateSandbox, ExecRequest, InviteHosts};
@@ -14,7 +15,7 @@ use crate::document::read_committed;
 use crate::{ADDR, issue, with_listening_host};
 
 /// Runs `tidepool LINE` through the socket, without a certificate.
-fn run(host: &TestHost, line: &str) -> CommandOutput {
+pub(crate) fn run(host: &TestHost, line: &str) -> CommandOutput {
     let mut command = host.command(line.split(' '));
     command.env_remove("TIDEPOOL_STORE");
     command.env_remove("TIDEPOOL_IDENTITY");
@@ -22,7 +23,7 @@ fn run(host: &TestHost, line: &str) -> CommandOutput {
 }
 
 /// Runs `tidepool LINE` over TLS. With two hosts in its list, it may repeat requests.
-fn run_as(host: &TestHost, certificate: &Path, line: &str) -> CommandOutput {
+pub(crate) fn run_as(host: &TestHost, certificate: &Path, line: &str) -> CommandOutput {
     let mut command = host.command(line.split(' '));
     command.env_remove("TIDEPOOL_STORE");
     command.env("TIDEPOOL_HOSTS", format!("{ADDR},{ADDR}"));
@@ -130,6 +131,8 @@ fn check_tenant(tenant: &Api, root: &Api) {
     let refusals = [
         tenant.expect_failure(calls::show_store()),
         tenant.expect_failure(calls::list_nodes()),
+        tenant.expect_failure(calls::list_certificates()),
+        tenant.expect_failure(calls::revoke_certificate(&Default::default())),
         tenant.expect_failure(calls::invite_nodes(&InviteNodes { minutes, uses })),
         tenant.expect_failure(calls::change_node(node, &drain)),
         tenant.expect_failure(calls::show_scrub(node)),
@@ -140,6 +143,17 @@ fn check_tenant(tenant: &Api, root: &Api) {
         tenant.expect_failure(calls::set_rule(&rule)),
         tenant.expect_failure(calls::set_labels(&labels)),
         tenant.expect_failure(calls::keep_checkpoint(&keep)),
+        tenant.expect_failure(calls::list_backups(&Default::default())),
+        tenant.expect_failure(calls::create_backup(&Default::default())),
+        tenant.expect_failure(calls::show_backup(&Default::default())),
+        tenant.expect_failure(calls::verify_backup(&Default::default())),
+        tenant.expect_failure(calls::restore_backup(&Default::default())),
+        tenant.expect_failure(calls::prune_backups(&Default::default())),
+        tenant.expect_failure(calls::remove_backup(&RemoveBackup {
+            location: None,
+            backup: 1,
+        })),
+        tenant.expect_failure(calls::preview_rule(&rule)),
         tenant.expect_failure(calls::plan_retention()),
         tenant.expect_failure(calls::apply_plan(&plan)),
     ];
@@ -147,7 +161,12 @@ fn check_tenant(tenant: &Api, root: &Api) {
     let paths = document["paths"].as_object().unwrap().values();
     let for_operators = paths
         .flat_map(|path| path.as_object().unwrap().values())
-        .filter(|operation| matches!(operation["tags"][0].as_str(), Some("store" | "retention")));
+        .filter(|operation| {
+            matches!(
+                operation["tags"][0].as_str(),
+                Some("store" | "retention" | "backups")
+            )
+        });
     assert_eq!(
         refusals.len(),
         for_operators.count(),

@@ -1,5 +1,10 @@
 //! Images on a host: their forms, contents that arrive late, and eviction.
 
+mod names;
+mod pulls;
+mod real_registry;
+mod registry;
+
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};

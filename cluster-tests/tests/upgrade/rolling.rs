@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 
+use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
@@ -108,4 +109,32 @@ fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
         let log = fleet.host(0).exec(&format!("s{i}"), "cat /root/log");
         assert_eq!(stdout_of(&log), numbers.collect::<String>(), "s{i}");
     }
+}
+
+#[test]
+#[ignore = "restarts three hosts: ops/test --long"]
+fn mixed_releases_are_a_condition_and_events_wait_for_the_last_old_node() {
+    let mut fleet = Fleet::of_release(HOSTS, &Release::find(LAST));
+    let is_mixed = |fleet: &Fleet| {
+        let health = fleet.host(0).api().ask(calls::read_health()).unwrap();
+        health.conditions.iter().any(|c| c.kind == "mixed_versions")
+    };
+    upgrade_daemon(fleet.host_mut(0));
+    fleet.wait_for_replicas(HOSTS as u64);
+    wait_until("the old nodes are a condition", || is_mixed(&fleet));
+    fleet.host(0).create("early");
+    let is_logged = |fleet: &Fleet| {
+        let events = fleet
+            .host(0)
+            .api()
+            .ask(calls::list_events(&Default::default()));
+        events.is_ok_and(|page| page.events.iter().any(|e| e.kind == "sandbox.created"))
+    };
+    for i in 1..HOSTS {
+        assert!(!is_logged(&fleet));
+        upgrade_daemon(fleet.host_mut(i));
+        fleet.wait_for_replicas(HOSTS as u64);
+    }
+    wait_until("the event is in the log", || is_logged(&fleet));
+    wait_until("the condition ends", || !is_mixed(&fleet));
 }

@@ -5,8 +5,12 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use tidepool_host_client::Endpoint;
 
+use crate::commands::backup::BackupCommand;
+use crate::commands::certificate::CertificateCommand;
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
+use crate::commands::console::{self, ConsoleArgs};
+use crate::commands::events::EventsArgs;
 use crate::commands::files::{CopyArgs, ListArgs};
 use crate::commands::gc::GcCommand;
 use crate::commands::host::HostCommand;
@@ -18,6 +22,7 @@ use crate::commands::retention::RetentionCommand;
 use crate::commands::run::RunArgs;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
+use crate::commands::status::StatusArgs;
 use crate::commands::top::TopArgs;
 use crate::commands::turn::TurnCommand;
 use crate::exec::ExecArgs;
@@ -91,7 +96,7 @@ impl Global {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Import and list images, the file systems that sandboxes start from
+    /// Pull, import and name images, the file systems that sandboxes start from
     #[command(subcommand, arg_required_else_help = true)]
     Image(ImageCommand),
     /// Create, list, show, pause, resume and remove sandboxes
@@ -114,6 +119,9 @@ pub(crate) enum Command {
     Port(PortArgs),
     /// Show the running sandboxes with their turns and delays, live
     Top(TopArgs),
+    /// Open the web console: hosts, sandboxes, turns, diffs and retention
+    #[command(after_help = console::AFTER_HELP)]
+    Console(ConsoleArgs),
     /// List and end the commands that run in sandboxes
     #[command(subcommand, name = "command", arg_required_else_help = true)]
     Running(CommandCommand),
@@ -135,9 +143,15 @@ pub(crate) enum Command {
     /// List, add, drain and remove the nodes of the store cluster
     #[command(arg_required_else_help = true, after_help = help::NODE_AFTER)]
     Node(NodeArgs),
-    /// Show the state of the host daemon and its store, with warnings
+    /// List and revoke issued certificates
+    #[command(subcommand, arg_required_else_help = true)]
+    Certificate(CertificateCommand),
+    /// Show the state of the host daemon and its store, and the conditions of the cluster
     #[command(after_help = help::STATUS_AFTER)]
-    Status,
+    Status(StatusArgs),
+    /// List who did what, failovers and expiries, or follow them
+    #[command(after_help = help::EVENTS_AFTER)]
+    Events(EventsArgs),
     /// List, add, drain and remove the hosts of the cluster, or show this one
     #[command(subcommand, arg_required_else_help = true)]
     Host(HostCommand),
@@ -150,6 +164,9 @@ pub(crate) enum Command {
     /// Verify all stored data and repair damage
     #[command(subcommand, arg_required_else_help = true, after_help = help::SCRUB_AFTER)]
     Scrub(ScrubCommand),
+    /// Back up all sandboxes to a directory or an S3 bucket, and restore them
+    #[command(subcommand, arg_required_else_help = true)]
+    Backup(BackupCommand),
     /// Print a shell completion script
     #[command(after_help = help::COMPLETIONS_AFTER)]
     Completions {

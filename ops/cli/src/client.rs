@@ -10,6 +10,7 @@ use std::time::Duration;
 use tidepool_host_client::{Call, Certificate, ClientError, Endpoint, HostClient};
 use tidepool_proto::ErrorKind;
 
+use crate::expiry::warn_of_expiry;
 use crate::failure::Failure;
 use crate::human;
 use crate::progress::ProgressLine;
@@ -36,6 +37,9 @@ impl Client {
             hosts => hosts.to_vec(),
         };
         let dir = std::env::var_os("TIDEPOOL_IDENTITY").unwrap_or_else(|| DEFAULT_IDENTITY.into());
+        if hosts.iter().any(|host| matches!(host, Endpoint::Host(_))) {
+            warn_of_expiry(dir.as_ref(), ui);
+        }
         let host = HostClient::new(endpoints, Certificate::InDirectory(dir.into()));
         let host = host.with_observer(move |request, status, delay| {
             let delay = human::micros(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX));
@@ -55,6 +59,11 @@ impl Client {
             host: self.host.clone().with_certificate(certificate),
             ..*self
         }
+    }
+
+    /// Warns if the certificate in `dir` is about to expire.
+    pub(crate) fn warn_of_expiry(&self, dir: &Path) {
+        warn_of_expiry(dir, self.ui);
     }
 
     pub(crate) fn has_named_hosts(&self) -> bool {

@@ -67,15 +67,27 @@ Exit codes:
   130  cancelled
   `exec` returns the exit code of its command; see `tidepool exec --help`.";
 
+pub(crate) const IMAGE_PULL: &str = "\
+Pull an image from a registry. The host fetches only the layers that the cluster lacks. If the \
+name has another image, it moves, and sandboxes keep the image that they have. The account that \
+`docker login` has stored for the registry goes to the host, for this pull alone.";
+
+pub(crate) const IMAGE_PULL_AFTER: &str = "\
+Examples:
+  tidepool image pull python:3.12-slim
+  tidepool image pull images.example.com/team/app:1 --username ci --password-stdin <token.txt";
+
 pub(crate) const IMAGE_IMPORT: &str = "\
-Import an image from this host. The source is a directory, a tar file (plain, gzip or zstd) or an \
-OCI layout (a directory or a tar file). Only data that the store lacks is sent. The source is not \
+Import an image. The source is a root file system, an OCI layout or an archive of `docker save`, \
+each as a directory or a tar file (plain, gzip, zstd, xz or bzip2). The host reads the path; a \
+file that it lacks is uploaded. Only data that the store lacks is sent there. The source is not \
 needed after the import. An archive with paths that lead out of the image is refused.";
 
 pub(crate) const IMAGE_IMPORT_AFTER: &str = "\
 Examples:
   tidepool image import debian ./rootfs.tar.gz
-  tidepool image import tools /srv/tools --kind directory";
+  tidepool image import tools /srv/tools --kind directory
+  docker save app:1 | tidepool image import app:1 - --replace";
 
 pub(crate) const IMAGE_LIST_AFTER: &str = "\
 Examples:
@@ -91,8 +103,11 @@ Examples:
 pub(crate) const SANDBOX_LIST_AFTER: &str = "\
 A `dead` sandbox does not run. Restore it with `tidepool restore SANDBOX`.
 
+The whole list begins with the oldest sandbox. Pages have another order, which never changes.
+
 Examples:
   tidepool sandbox list
+  tidepool sandbox list --limit 100
   tidepool sandbox list --json | jq -r '.[] | select(.state == \"dead\") | .name'";
 
 pub(crate) const SANDBOX_SHOW_AFTER: &str = "\
@@ -128,7 +143,7 @@ Each turn has an idempotency key: a random one, or that of --key. After a broken
 retry the same command with the same key: you get the output and exit code of the first run, and \
 nothing runs twice. Only if a restore has undone an uncommitted turn, the command runs again. A \
 used key with another command is refused with exit code 11; the command, -e, -w, -u and -i must \
-be the same.
+be the same. A key is honoured until a retention rule lets its turn expire.
 
 The first 512 MiB of stdout and of stderr are recorded. If the record is incomplete, \
 `tidepool exec` warns on stderr.
@@ -292,11 +307,22 @@ Examples:
   tidepool fork web before --checkpoint @2";
 
 pub(crate) const STATUS_AFTER: &str = "\
-The exit code is 12 if the daemon does not respond or its store is not ready.
+The exit code is 12 if the daemon does not respond or its store is not ready. With --fail-on, it
+is 1 if the cluster has such a condition.
 
 Examples:
   tidepool status
-  tidepool status --json | jq -r '.warnings[]'";
+  tidepool status --fail-on critical
+  tidepool status --json | jq -r '.conditions[]?.kind'";
+
+pub(crate) const EVENTS_AFTER: &str = "\
+With --follow and --json, each event is one line of JSON. If its host is lost, the command goes on
+at the next one of --hosts, and misses nothing.
+
+Examples:
+  tidepool events
+  tidepool events --sandbox web --limit 1000
+  tidepool events --follow --kind failover";
 
 pub(crate) const HOST_INVITE_AFTER: &str = "\
 Whoever has the token can read everything in the cluster until it ends.
@@ -320,9 +346,8 @@ Examples:
   tidepool completions fish > ~/.config/fish/completions/tidepool.fish";
 
 pub(crate) const NODE_AFTER: &str = "\
-Example: replace a lost node by a new one:
-  tidepool node join
-  tidepool node remove 2 --dead
+Example: remove a lost node, and get a token for its successor:
+  tidepool node replace 2
 
 Without a host, name a node and an operator's certificate:
   tidepool node --store 10.0.0.1:7480 --identity ./operator list";

@@ -6,7 +6,7 @@
 //! - [`cli`]: the top level of the command line
 //! - [`commands`] and [`exec`]: arguments and execution of each command; [`help`]: long help texts
 //! - [`client`] and [`store`]: connections to the daemon and to the store
-//! - [`ui`], [`progress`], [`terminal`], [`signals`], [`human`]: input and output
+//! - [`ui`], [`progress`], [`terminal`], [`signals`], [`human`], [`expiry`]: input and output
 //! - [`failure`]: errors and exit codes
 
 mod args;
@@ -14,6 +14,7 @@ mod cli;
 mod client;
 mod commands;
 mod exec;
+mod expiry;
 mod failure;
 mod help;
 mod human;
@@ -73,9 +74,13 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
         _ => {}
     }
     let mut signals = signals::Signals::new()?;
+    let runs_until_signal = matches!(cli.command, Command::Console(_));
     tokio::select! {
         result = dispatch(cli.command, &client, ui) => result.map(|()| 0),
         _ = signals.next() => {
+            if runs_until_signal {
+                return Ok(0);
+            }
             Err(Failure::cancelled("cancelled; the daemon may still finish the request"))
         }
     }
@@ -94,13 +99,17 @@ async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failu
         Command::Cp(args) => commands::files::copy(args, client, ui).await,
         Command::Ls(args) => commands::files::list(args, client, ui).await,
         Command::Port(args) => commands::port::run(args, client, ui).await,
+        Command::Console(args) => commands::console::run(args, client, ui).await,
         Command::Top(args) => commands::top::run(args, client, ui).await,
-        Command::Status => commands::status::run(client, ui).await,
+        Command::Status(args) => commands::status::run(args, client, ui).await,
+        Command::Events(args) => commands::events::run(args, client, ui).await,
         Command::Host(command) => commands::host::run(command, client, ui).await,
+        Command::Certificate(command) => commands::certificate::run(command, client, ui).await,
         Command::Node(args) => commands::node::run(args, client, ui).await,
         Command::Gc(command) => commands::gc::run(command, client, ui).await,
         Command::Retention(command) => commands::retention::run(command, client, ui).await,
         Command::Scrub(command) => commands::scrub::run(command, client, ui).await,
+        Command::Backup(command) => commands::backup::run(command, client, ui).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);

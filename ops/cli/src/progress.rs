@@ -43,6 +43,7 @@ impl ProgressLine {
             }
         }
         let Some(bar) = &self.bar else { return };
+        bar.set_message(human::escape(&p.stage));
         let bounded = p.total.is_some_and(|t| t > 0);
         if self.bounded != Some(bounded) {
             self.bounded = Some(bounded);
@@ -58,7 +59,6 @@ impl ProgressLine {
             bar.set_style(style);
             bar.reset();
         }
-        bar.set_message(human::escape(&p.stage));
         match p.total {
             Some(total) if total > 0 => bar.set_length(total),
             _ => bar.unset_length(),

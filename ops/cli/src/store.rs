@@ -46,6 +46,9 @@ impl StoreArgs {
     /// Chooses the way to the store.
     pub(crate) async fn open(&self, client: &Client) -> Result<Store> {
         let identity = self.find_identity();
+        if let Some(dir) = identity {
+            client.warn_of_expiry(dir);
+        }
         if !self.store.is_empty() {
             return connect(&self.store, identity.unwrap_or(DEFAULT_IDENTITY.as_ref())).await;
         }

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tidepool_proto::api::Resize;
 
 use crate::failure::Failure;
@@ -42,6 +42,25 @@ impl Drop for RawMode {
     fn drop(&mut self) {
         restore();
     }
+}
+
+/// Asks for a line on the terminal, which does not show what is typed.
+pub(crate) async fn ask_secret(prompt: &str) -> Result<String, Failure> {
+    let failed = |e: std::io::Error| Failure::failed(format!("cannot read from the terminal: {e}"));
+    let stdin = rustix::stdio::stdin();
+    let before = tcgetattr(stdin)
+        .map_err(|_| Failure::usage("stdin is no terminal; set --passphrase-file FILE"))?;
+    let mut hidden = before.clone();
+    hidden.local_modes -= LocalModes::ECHO;
+    hidden.local_modes |= LocalModes::ECHONL;
+    *SAVED.lock().unwrap_or_else(PoisonError::into_inner) = Some(before);
+    let _restores = RawMode(());
+    tcsetattr(stdin, OptionalActions::Now, &hidden).map_err(|e| failed(e.into()))?;
+    eprint!("{prompt}");
+    // In a thread, so that Ctrl-C ends the command and restores the terminal.
+    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose());
+    let line = line.await.map_err(|e| failed(e.into()))?;
+    Ok(line.map_err(failed)?.unwrap_or_default())
 }
 
 /// Makes a panic restore the terminal before it prints its message.

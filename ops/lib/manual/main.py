@@ -2,7 +2,7 @@
 
 generate     writes docs/reference from the binaries; needs root
 references   fails if docs/reference is stale, or an example has an unknown command or option
-sessions     runs the commands of the README, the first steps and the chapter on retention
+sessions     runs the commands of the README, the first steps, retention and backups
 figures      puts the result of `ops/bench NAME --json`, from stdin, into docs/benchmarks.md
 links        fails if a link or the name of a page leads nowhere; needs no root and no build
 """

@@ -38,17 +38,19 @@ def run_sessions(binaries: Path, rootfs: Path) -> None:
             machine.run("tidepool sandbox create web debian")
             run_script(machine, read_script("docs/first-steps.md", "Start a server"))
             run_script(machine, read_script("docs/retention.md"))
+            run_script(machine, read_script("docs/backup.md"))
         finally:
             machine.remove_sandboxes()
-        recover_backup(binaries, machine.home / "backup.tar")
+        recover_backup(binaries, machine.home)
         found_cluster(binaries, machine)
 
 
-def recover_backup(binaries: Path, backup: Path) -> None:
+def recover_backup(binaries: Path, old_home: Path) -> None:
     with start_machine(binaries) as machine:
         try:
-            (machine.home / backup.name).symlink_to(backup)
-            run_script(machine, read_script("docs/retention.md", "Recover from a backup"))
+            for name in ["backups", "tidepool-key.json", "passphrase"]:
+                (machine.home / name).symlink_to(old_home / name)
+            run_script(machine, read_script("docs/backup.md", "Restore a cluster"))
             machine.run(ASK_SERVER)
         finally:
             machine.remove_sandboxes()

@@ -1,5 +1,6 @@
 import json
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -20,3 +21,23 @@ def test_example_task_is_rewarded_only_if_solved(client, tmp_path, agent, reward
     assert trial["exception_info"] is None
     assert trial["verifier_result"]["rewards"] == {"reward": reward}
     assert not any(info.name.startswith("harbor-") for info in client.list_sandboxes())
+
+
+@long
+def test_task_with_only_a_dockerfile_is_solved_by_its_oracle(tmp_path):
+    task = shutil.copytree(TASK, tmp_path / "built_task")
+    (task / "task.toml").write_text('[environment]\nnetwork_mode = "no-network"\n')
+    (task / "environment/Dockerfile").write_text(
+        f"FROM {IMAGE}\nRUN useradd -m solver\nUSER solver\nWORKDIR /app\nCOPY question .\n"
+        'ENTRYPOINT ["sh", "-c", "mv question asked; exec \\"$@\\"", "sh"]\n'
+    )
+    (task / "solution/solve.sh").write_text(
+        "#!/bin/bash\nuntil [ -e asked ]; do sleep 0.1; done\necho $(($(cat asked))) >answer\n"
+    )
+    harbor, jobs = Path(os.environ["TIDEPOOL_TEST_HARBOR"], "bin/harbor"), tmp_path / "jobs"
+    command = [harbor, "run", "--path", task, "--agent", "oracle", "--jobs-dir", jobs]
+    command += ["--env", "tidepool.adapters.harbor:TidepoolEnvironment"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    [trial] = [json.loads(path.read_text()) for path in jobs.glob("*/*/result.json")]
+    assert trial["exception_info"] is None
+    assert trial["verifier_result"]["rewards"] == {"reward": 1.0}

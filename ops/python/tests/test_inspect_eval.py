@@ -3,7 +3,7 @@ import os
 
 import inspect_ai
 import pytest
-from cluster import IMAGE
+from cluster import IMAGE, long
 from inspect_ai.dataset import Sample
 from inspect_ai.model import ModelOutput, ModelUsage, get_model
 from inspect_ai.util._restic import resolver
@@ -32,6 +32,7 @@ def list_samples(client):
     return [info for info in client.list_sandboxes() if info.name.startswith("inspect-")]
 
 
+@long
 def test_resumed_evaluation_gets_its_processes_back(client, restic, tmp_path):
     steps = []
 

@@ -1,7 +1,7 @@
 """inspect_ai's conformance suite: as it is, and with a kill and a restore before each check."""
 
 import pytest
-from cluster import IMAGE, kill_sandbox
+from cluster import IMAGE, kill_sandbox, long
 from inspect_ai.util._sandbox.self_check import *  # noqa: F403
 
 from tidepool.adapters.inspect_ai import TidepoolEnvironment
@@ -26,7 +26,7 @@ def nobody_sandbox(client):
         yield sandbox
 
 
-@pytest.fixture(params=["plain", "killed"])
+@pytest.fixture(params=["plain", pytest.param("killed", marks=long)])
 async def sandbox_env(request, async_client, root_sandbox, nobody_sandbox):
     sandbox = nobody_sandbox if request.node.originalname in UNPRIVILEGED else root_sandbox
     if request.param == "killed":

@@ -62,6 +62,22 @@ def test_imported_image_is_listed(client, tmp_path):
     assert "tiny" in [image.name for image in client.list_images()]
 
 
+def test_uploaded_image_is_tagged_moved_and_removed(client, tmp_path):
+    def upload(text, **options):
+        (tmp_path / "root").mkdir(exist_ok=True)
+        (tmp_path / "root/file").write_text(text)
+        archive = shutil.make_archive(str(tmp_path / "image"), "xztar", tmp_path / "root")
+        return client.upload_image("team/app:1.0", archive, **options)
+
+    assert upload("1").bytes == 1
+    assert client.tag_image("team/app:1.0", "first").name == "first"
+    assert upload("22", replace=True).bytes == 2
+    assert client.pull_image("first", if_missing=True).bytes == 1
+    client.remove_image("team/app:1.0")
+    with pytest.raises(NotFoundError):
+        client.get_image("team/app:1.0")
+
+
 def test_fork_and_rollback_start_at_their_checkpoint(sandbox):
     first = sandbox.exec("printf 1 >n").checkpoint
     sandbox.exec("printf 2 >n")

@@ -3,13 +3,14 @@
     with tidepool.Client() as client, client.create("debian") as sandbox:
         print(sandbox.exec("uname -a").text)
 
-Layers, from the top: `adapters`, `sync`, `client`, `sandbox`, then `commands`, `files` and `ports`,
-then `api`, `endpoints`. The logic is async, and `sync` runs it on a thread.
+Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, then `commands`, `files`,
+`ports` and `monitoring`, then `api`, `endpoints`. `sync` runs the async logic on a thread.
 """
 
 from .client import AsyncClient
 from .commands import AsyncCommand
 from .errors import (
+    BuildError,
     CommandError,
     ConflictError,
     DeadSandboxError,
@@ -19,6 +20,7 @@ from .errors import (
     UnavailableError,
 )
 from .files import AsyncFiles
+from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .records import ExecResult, Exit, FileEvent, FileInfo, ImageInfo, Output, SandboxInfo, Started
 from .sandbox import AsyncSandbox
 from .sync import Client, Command, Files, Sandbox
@@ -28,18 +30,24 @@ __all__ = [
     "AsyncCommand",
     "AsyncFiles",
     "AsyncSandbox",
+    "BuildError",
     "Client",
     "Command",
     "CommandError",
+    "Condition",
     "ConflictError",
     "DeadSandboxError",
+    "Event",
+    "EventPage",
     "ExecResult",
     "Exit",
     "FileEvent",
     "FileInfo",
     "Files",
+    "Health",
     "ImageInfo",
     "InvalidError",
+    "MissedEventsError",
     "NotFoundError",
     "Output",
     "Sandbox",

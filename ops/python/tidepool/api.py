@@ -8,7 +8,7 @@ import json
 import ssl
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
@@ -158,7 +158,7 @@ async def read_result(response: httpx.Response) -> Any:
             return value
 
 
-async def read_lines(response: httpx.Response) -> AsyncIterator[Any]:
+async def read_lines(response: httpx.Response) -> AsyncGenerator[Any, None]:
     """Yields lines of JSON. `aiter_lines` would also split at U+2028 within a string."""
     rest = b""
     async for chunk in response.aiter_raw():

@@ -3,18 +3,39 @@
 Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
 """
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
 from .api import Api, make_key
+from .builds import build_image
 from .commands import format_env
 from .endpoints import find_endpoints
+from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
 from .records import ImageInfo, SandboxInfo, parse_record
 from .sandbox import AsyncSandbox, make_name
 
 RETRY_TIME_S = 120
+UPLOAD_PIECE_BYTES = 1 << 20
+
+
+class FileContent:
+    """The bytes of a file, read anew for each try of a request."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with self._path.open("rb") as file:
+            while piece := await asyncio.to_thread(file.read, UPLOAD_PIECE_BYTES):
+                yield piece
+
+
+def locate_image(name: str) -> str:
+    # A name of dots alone would be taken for a relative path.
+    return "images/" + quote(name, safe="").replace(".", "%2E")
 
 
 class AsyncClient:
@@ -57,10 +78,15 @@ class AsyncClient:
         memory_bytes: int | None = None,
         disk_bytes: int | None = None,
         pids: int | None = None,
+        cpus: float | None = None,
         ignore: Sequence[str] = (),
         durability: Literal["committed", "journaled"] = "committed",
+        run_entrypoint: bool = False,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
+
+        An unknown image is pulled if its name has a tag, a digest or a slash. `run_entrypoint`
+        starts the image's entrypoint and command in the background.
 
         Makes `cwd` if the image lacks it. `network` allows connections to public addresses.
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
@@ -82,12 +108,49 @@ class AsyncClient:
             "ignore": list(ignore),
             "key": make_key(),
         }
+        if cpus is not None:
+            request["cpu_millis"] = round(cpus * 1000)
         if durability != "committed":
             request["durability"] = durability
+        if run_entrypoint:
+            request["run_entrypoint"] = True
         sandbox = AsyncSandbox(self._api, await self._api.call("POST", "sandboxes", json=request))
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
         return sandbox
+
+    async def build_image(
+        self,
+        name: str,
+        context: str | Path,
+        *,
+        dockerfile: str | Path | None = None,
+        args: Mapping[str, str] | None = None,
+        target: str | None = None,
+        cache: bool = True,
+        pull: bool = False,
+        network: bool = False,
+        memory_bytes: int | None = None,
+        disk_bytes: int | None = None,
+        on_log: Callable[[str], object] | None = None,
+    ) -> ImageInfo:
+        """Builds a Dockerfile, by default that of the local directory `context`.
+
+        Replaces an image with this name. `network` allows commands to connect to public addresses.
+        `on_log` gets the steps and their output. A command that fails raises `BuildError`.
+        """
+        request = {
+            "name": name,
+            "args": dict(args or {}),
+            "target": target,
+            "fresh_from": None if cache else 0,
+            "pull": pull,
+            "network": network,
+            "memory_bytes": memory_bytes,
+            "disk_bytes": disk_bytes,
+        }
+        dockerfile = Path(dockerfile or Path(context, "Dockerfile"))
+        return await build_image(self._api, request, Path(context), dockerfile, on_log)
 
     async def get(self, name: str) -> AsyncSandbox:
         """Finds a sandbox by its name or id."""
@@ -99,11 +162,103 @@ class AsyncClient:
         sandboxes = await self._api.call("GET", "sandboxes")
         return [parse_record(SandboxInfo, info) for info in sandboxes]
 
-    async def import_image(self, name: str, source: str | Path) -> ImageInfo:
-        """Imports a directory, a tar or an OCI layout. `source` is a path on the host."""
-        request = {"name": name, "source": str(Path(source).absolute())}
+    async def pull_image(
+        self,
+        name: str,
+        *,
+        platform: str | None = None,
+        if_missing: bool = False,
+        login: tuple[str, str] | None = None,
+    ) -> ImageInfo:
+        """Pulls an image from its registry; with `if_missing`, only if the cluster lacks the name.
+
+        `login` is a user name with a password or an access token. Default: the host's account.
+        """
+        credentials = {"username": login[0], "password": login[1]} if login else None
+        request = {"platform": platform, "if_missing": if_missing, "credentials": credentials}
+        info = await self._api.call("POST", f"{locate_image(name)}/pull", json=request)
+        return parse_record(ImageInfo, info)
+
+    async def import_image(
+        self,
+        name: str,
+        source: str | Path,
+        *,
+        replace: bool = False,
+        select: str | None = None,
+        platform: str | None = None,
+    ) -> ImageInfo:
+        """Imports a root, an OCI layout or the output of `docker save` from a path on the host.
+
+        `replace` moves a name that is taken. `select` is a tag in a source with several images.
+        """
+        request = {
+            "name": name,
+            "source": str(Path(source).absolute()),
+            "replace": replace,
+            "select": select,
+            "platform": platform,
+        }
         return parse_record(ImageInfo, await self._api.call("POST", "images", json=request))
 
+    async def upload_image(
+        self,
+        name: str,
+        archive: str | Path,
+        *,
+        replace: bool = False,
+        select: str | None = None,
+        platform: str | None = None,
+    ) -> ImageInfo:
+        """Like `import_image`, for a tar on this machine."""
+        options = {"replace": replace, "select": select, "platform": platform}
+        query = {key: value for key, value in options.items() if value}
+        content = FileContent(Path(archive).resolve(strict=True))
+        info = await self._api.call("PUT", locate_image(name), params=query, content=content)
+        return parse_record(ImageInfo, info)
+
+    async def get_image(self, name: str) -> ImageInfo:
+        """Finds an image. It never pulls one."""
+        return parse_record(ImageInfo, await self._api.call("GET", locate_image(name)))
+
+    async def tag_image(self, image: str, name: str) -> ImageInfo:
+        """Gives an image a further name. If another image has that name, it moves."""
+        info = await self._api.call("POST", f"{locate_image(image)}/tag", json={"name": name})
+        return parse_record(ImageInfo, info)
+
+    async def remove_image(self, name: str) -> None:
+        """Removes the name of an image. Sandboxes keep the image that they have."""
+        await self._api.call("DELETE", locate_image(name))
+
     async def list_images(self) -> list[ImageInfo]:
-        """Lists the imported images."""
+        """Lists the images."""
         return [parse_record(ImageInfo, info) for info in await self._api.call("GET", "images")]
+
+    async def read_health(self) -> Health:
+        """Lists the conditions of the cluster, the critical ones first."""
+        return parse_health(await self._api.call("GET", "health"))
+
+    async def list_events(
+        self,
+        *,
+        after: int | None = None,
+        before: int | None = None,
+        limit: int = 100,
+        sandbox: str | None = None,
+        kind: str | None = None,
+    ) -> EventPage:
+        """Lists the newest events, or those that follow the number `after`.
+
+        `sandbox` is a name or an id. `kind` is a kind of events, or the group before its dot.
+        """
+        query = build_query(after=after, before=before, limit=limit, sandbox=sandbox, kind=kind)
+        return parse_page(await self._api.call("GET", "events", params=query))
+
+    def follow_events(
+        self, *, after: int | None = None, sandbox: str | None = None, kind: str | None = None
+    ) -> AsyncGenerator[Event, None]:
+        """Yields the events that follow the number `after`, or those from the first read on.
+
+        It never ends, and goes on through the loss of a host without a gap.
+        """
+        return follow_log(self._api, after, sandbox, kind)

@@ -38,6 +38,10 @@ class DeadSandboxError(UnavailableError):
     """The sandbox was stopped or killed, or ran out of memory. `restore()` brings it back."""
 
 
+class BuildError(TidepoolError):
+    """A command of a Dockerfile failed. The message ends with its last output."""
+
+
 class CommandError(TidepoolError):
     """A command that ran with `check=True` failed."""
 

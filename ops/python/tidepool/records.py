@@ -26,6 +26,16 @@ class ImageInfo:
     name: str
     bytes: int
     files: int
+    digest: str | None = None
+    """That of its manifest, if it was pulled."""
+    platform: str | None = None
+    user: str | None = None
+    cwd: str | None = None
+    env: list[str] | None = field(default=None, hash=False)
+    entrypoint: list[str] | None = field(default=None, hash=False)
+    cmd: list[str] | None = field(default=None, hash=False)
+    notes: list[str] | None = field(default=None, hash=False)
+    """Warnings about parts of its source that were left out or changed."""
 
 
 @dataclass(frozen=True)

@@ -3,10 +3,12 @@
 //! The modules do not import each other:
 //! - [`address`]: `HOST:PORT` in options
 //! - [`config_file`]: options from a TOML file
+//! - [`lifetime`]: the lifetime of certificates in options
 //! - [`manuals`]: man pages and shell completions, for the packages
 //! - [`service_manager`]: messages to systemd
 
 pub mod address;
 pub mod config_file;
+pub mod lifetime;
 pub mod manuals;
 pub mod service_manager;

@@ -9,6 +9,10 @@ use super::{ApiError, TurnInfo};
 use crate::ids::TurnNo;
 use crate::turn::ExitStatus;
 
+/// With this in its `env`, a command lasts until all processes have closed its output, and its time
+/// limit kills only its first process. The command does not get the variable.
+pub const END_WITH_STREAMS: &str = "TIDEPOOL_JOB_END=streams";
+
 /// Runs a command in a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]

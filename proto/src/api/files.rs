@@ -1,6 +1,8 @@
 //! Requests for the files of a running sandbox. The host daemon serves them to the CLI and the
 //! gateway.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -28,6 +30,20 @@ pub struct FileQuery {
     pub recursive: bool,
     /// The idempotency key of a write. A repeated request writes nothing.
     pub key: String,
+    /// Acts with the permissions of root. `user` still gives the meaning of `~`, and becomes the
+    /// owner of a written file and of new directories. Not for writing an archive.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub as_root: bool,
+    /// The first byte of a file to read. Default: 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
+    /// A JSON object of texts, which replaces the `metadata` of a written file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<String>,
+    /// A write ends no turn and leaves its key unused. The next turn commits it, and a restore
+    /// before that undoes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub defer: bool,
 }
 
 /// Changes the names in a sandbox's tree.
@@ -39,6 +55,10 @@ pub struct ChangeFiles {
     /// The idempotency key. A repeated request gets the first answer.
     #[serde(default)]
     pub key: String,
+    /// Acts with the permissions of root. `user` still gives the meaning of `~`, and becomes the
+    /// owner of new directories.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub as_root: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -68,6 +88,22 @@ pub struct FileInfo {
     pub modified_ms: i64,
     /// The target of a symbolic link.
     pub link: Option<String>,
+    /// The file to which a symbolic link leads, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<LinkTarget>,
+    /// Its extended attributes `user.e2b.NAME`, by `NAME`. Absent if an older release runs or has
+    /// started the sandbox: it lacks `target` too, and does not serve `as_root` or `offset`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<BTreeMap<String, String>>,
+}
+
+/// The end of a chain of symbolic links.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LinkTarget {
+    /// Absolute, and without links.
+    pub path: String,
+    /// The permission bits.
+    pub mode: u32,
 }
 
 impl FileInfo {

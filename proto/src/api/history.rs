@@ -154,6 +154,9 @@ pub struct ForkRequest {
     pub files_only: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
+    /// The fork's limit of CPU time in thousandths of a CPU. Default: that of its parent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u32>,
     /// As in [`CreateSandbox`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,

@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::health::Condition;
 use super::is_zero;
+use crate::ids::NodeId;
 
 /// The state of the daemon and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -23,8 +25,11 @@ pub struct HostStatus {
     pub runc: Option<String>,
     pub criu: Option<String>,
     pub kernel: String,
-    /// Features that do not work on this host, one sentence each.
+    /// Features that do not work on this host, and dangers to its cluster, one sentence each.
     pub warnings: Vec<String>,
+    /// The same with their kind and severity, the critical ones first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
     pub store: StoreStatus,
     pub sandboxes_running: u64,
     pub sandboxes_total: u64,
@@ -80,6 +85,18 @@ pub struct ChangeHost {
     pub state: String,
 }
 
+/// The effects of a host's new state on its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct HostChange {
+    /// The store node of a lost host, which was removed with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removed_node: Option<NodeId>,
+    /// Work that is left to the operator, one sentence each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
 /// Moves all sandboxes of a host to others, because its machine will be taken away.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EvacuateHost {
@@ -113,4 +130,7 @@ pub struct StoreStatus {
     /// or if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u64>,
+    /// Absent if the store's nodes are too old to report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upkeep: Option<super::store::UpkeepStatus>,
 }

@@ -1,19 +1,71 @@
-//! Images, and the request that imports one.
+//! Images, and the requests that import, pull and name them.
+
+use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
+use super::is_zero;
 use crate::ids::{DomainId, TreeId};
 
+/// Begins the names of the hidden images that hold pulled layers.
+pub const LAYER_PREFIX: &str = ".layer-";
+
+/// Tells whether a new sandbox pulls an unknown image of this name. A single word is more likely a
+/// mistyped import than the name of a stranger's image.
+pub fn is_registry_name(name: &str) -> bool {
+    name.contains([':', '/', '@']) && !name.starts_with('.')
+}
+
+/// Names the store's row for an image whose plain name another domain has taken.
+pub fn qualify_image_name(domain: &DomainId, name: &str) -> String {
+    format!("@{domain}/{name}")
+}
+
+/// Returns the name of the image in a row of the store.
+pub fn unqualify_image_name(row: &str) -> &str {
+    let qualified = row.strip_prefix('@').and_then(|rest| rest.split_once('/'));
+    qualified.map_or(row, |(_, name)| name)
+}
+
 /// Imports an image from this host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImportImage {
     pub name: String,
-    /// An absolute path: a directory, a tar (plain, gzip or zstd) or an OCI layout (directory or
-    /// tar).
+    /// An absolute path: a root file system, an OCI layout or an archive of `docker save`. Each is
+    /// a directory or a tar (plain, gzip, zstd, xz or bzip2).
     pub source: String,
     /// Detected if absent.
     pub kind: Option<ImageKind>,
+    /// Moves the name if another image has it. Without this, that is a conflict.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    /// The tag of the image to take, if the source has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub select: Option<String>,
+    /// Such as `linux/arm64`. Default: that of the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub platform: Option<String>,
+    /// Replaces the configuration that the source has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config: Option<ImageConfig>,
+}
+
+/// The choices for the import of an uploaded tar.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub struct UploadImage {
+    /// Detected if absent.
+    #[param(inline)]
+    pub kind: Option<ImageKind>,
+    /// Moves the name if another image has it. Without this, that is a conflict.
+    pub replace: bool,
+    /// The tag of the image to take, if the archive has several.
+    pub select: Option<String>,
+    /// Such as `linux/arm64`. Default: that of the host.
+    pub platform: Option<String>,
 }
 
 /// The kind of an image's source.
@@ -23,9 +75,63 @@ pub enum ImageKind {
     Directory,
     Tar,
     OciLayout,
+    DockerArchive,
 }
 
-/// An imported image.
+/// Pulls an image from its registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct PullImage {
+    /// If the cluster has an image of this name, the registry is not asked.
+    pub if_missing: bool,
+    /// Such as `linux/arm64`. Default: that of the host.
+    pub platform: Option<String>,
+    /// For this pull alone, and never sent to a mirror. Default: those of the host.
+    pub credentials: Option<RegistryCredentials>,
+}
+
+/// An account at a registry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RegistryCredentials {
+    pub username: String,
+    /// A password or an access token.
+    pub password: String,
+}
+
+impl fmt::Debug for RegistryCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RegistryCredentials({:?})", self.username)
+    }
+}
+
+/// Gives an image a further name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TagImage {
+    /// If another image has this name, it moves.
+    pub name: String,
+    /// The configuration under the new name. Default: that of the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config: Option<ImageConfig>,
+}
+
+/// How an image is run. An empty value is not set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ImageConfig {
+    /// `KEY=VALUE`.
+    pub env: Vec<String>,
+    pub cwd: String,
+    pub user: String,
+    pub entrypoint: Vec<String>,
+    pub cmd: Vec<String>,
+    /// The shell of a Dockerfile's `RUN`.
+    pub shell: Vec<String>,
+    /// A Dockerfile's `ONBUILD` instructions.
+    pub on_build: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageInfo {
     pub name: String,
@@ -36,10 +142,104 @@ pub struct ImageInfo {
     pub files: u64,
     /// Bytes sent to the store: 0 if it had everything.
     pub sent_bytes: u64,
+    /// Bytes of layers that its pull fetched from a registry.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub fetched_bytes: u64,
     pub created_ms: u64,
     /// Defaults from an OCI configuration.
     #[serde(default)]
     pub env: Vec<String>,
     #[serde(default)]
     pub cwd: String,
+    /// The default user of commands. Absent for root.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub user: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub entrypoint: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cmd: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shell: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub on_build: Vec<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Such as `linux/amd64`, if the image tells.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub platform: String,
+    /// The digest that its name had in the registry, if it was pulled.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub digest: String,
+    /// The digests of its uncompressed layers, if it was pulled. The list of images omits them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<String>,
+    /// Warnings about parts of its source that were left out or changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl ImageInfo {
+    /// Returns an image whose other fields are empty.
+    pub fn new(name: String, tree: TreeId, domain: DomainId) -> Self {
+        Self {
+            name,
+            tree,
+            domain,
+            bytes: 0,
+            files: 0,
+            sent_bytes: 0,
+            fetched_bytes: 0,
+            created_ms: 0,
+            env: Vec::new(),
+            cwd: String::new(),
+            user: String::new(),
+            entrypoint: Vec::new(),
+            cmd: Vec::new(),
+            shell: Vec::new(),
+            on_build: Vec::new(),
+            labels: BTreeMap::new(),
+            platform: String::new(),
+            digest: String::new(),
+            layers: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    pub fn config(&self) -> ImageConfig {
+        ImageConfig {
+            env: self.env.clone(),
+            cwd: self.cwd.clone(),
+            user: self.user.clone(),
+            entrypoint: self.entrypoint.clone(),
+            cmd: self.cmd.clone(),
+            shell: self.shell.clone(),
+            on_build: self.on_build.clone(),
+            labels: self.labels.clone(),
+        }
+    }
+
+    pub fn with_config(self, config: ImageConfig) -> Self {
+        Self {
+            env: config.env,
+            cwd: config.cwd,
+            user: config.user,
+            entrypoint: config.entrypoint,
+            cmd: config.cmd,
+            shell: config.shell,
+            on_build: config.on_build,
+            labels: config.labels,
+            ..self
+        }
+    }
+
+    /// Returns the command that a container engine runs: the entrypoint with `arguments`, or
+    /// without them with the image's own. It is empty if the image has neither.
+    pub fn build_command(&self, arguments: &[String]) -> Vec<String> {
+        let arguments = if arguments.is_empty() {
+            &self.cmd
+        } else {
+            arguments
+        };
+        [self.entrypoint.as_slice(), arguments].concat()
+    }
 }

@@ -40,12 +40,41 @@ pub struct Keep {
     pub weekly: u32,
 }
 
+impl Keep {
+    /// The value of `last` that keeps every checkpoint.
+    pub const ALL: u32 = u32::MAX;
+}
+
+/// The ages at which an automatic rule deletes other things than checkpoints. 0 stands for never.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schema(as = RetentionExpiry)]
+pub struct Expiry {
+    /// Turns, with their output, journaled responses and idempotency keys.
+    pub turns_ms: u64,
+    /// Sandboxes that were stopped or removed, with all their checkpoints.
+    pub stopped_ms: u64,
+    /// Images that no sandbox uses. Only in a rule for all sandboxes or for a domain.
+    pub images_ms: u64,
+}
+
+impl Expiry {
+    pub fn is_never(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// A retention rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = RetentionRule)]
 pub struct Rule {
     pub scope: Scope,
     pub keep: Keep,
+    /// The store applies the rule by itself. Otherwise only an applied plan removes anything.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto: bool,
+    #[serde(default, skip_serializing_if = "Expiry::is_never")]
+    pub expire: Expiry,
 }
 
 /// The retention rules of a cluster, sorted by scope.
@@ -69,6 +98,12 @@ pub struct SetRule {
     /// Removes the rule of this scope.
     #[serde(default)]
     pub clear: bool,
+    /// Lets the store apply the rule by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto: bool,
+    /// Needs `auto`.
+    #[serde(default, skip_serializing_if = "Expiry::is_never")]
+    pub expire: Expiry,
 }
 
 /// A label of a sandbox. Key and value have at most 128 bytes each.
@@ -100,7 +135,7 @@ pub struct SandboxLabels {
 pub struct KeepCheckpoint {
     /// A name or an id.
     pub sandbox: String,
-    /// An id or a unique prefix.
+    /// An id, a unique prefix, or `@N` for turn N.
     pub checkpoint: String,
     pub kept: bool,
 }
@@ -169,7 +204,7 @@ impl SandboxPlan {
     }
 }
 
-/// The checkpoints that the rules remove. Any later change of a rule or a sandbox voids it.
+/// The checkpoints that the rules remove. Any later change of a rule voids it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RetentionPlan {
@@ -191,6 +226,20 @@ pub struct AppliedPlan {
     /// The number of removed checkpoints, and of their sandboxes.
     pub removed: u64,
     pub sandboxes: u64,
-    /// Sandboxes that changed meanwhile. They keep the rest of their checkpoints.
+    /// Sandboxes that have changed, so that they keep checkpoints which the plan removes.
     pub changed: Vec<String>,
+    /// Those checkpoints.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub spared: Vec<SparedCheckpoint>,
+}
+
+/// A checkpoint that stays although a plan removes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SparedCheckpoint {
+    /// The sandbox's name.
+    pub sandbox: String,
+    pub checkpoint: CheckpointId,
+    /// Why the rules keep it now. Absent if the sandbox changed during the removal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<Reason>,
 }

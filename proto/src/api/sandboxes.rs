@@ -14,17 +14,24 @@ use crate::turn::Verdict;
 #[serde(default)]
 pub struct CreateSandbox {
     pub name: String,
+    /// An unknown image is pulled if its name has a tag, a digest or a `/`.
     pub image: String,
+    /// Starts the image's entrypoint and command, as the background command `entrypoint`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub run_entrypoint: bool,
     /// `KEY=VALUE`, for every exec.
     pub env: Vec<String>,
     /// The working directory of execs. Default: the image's, or `/`.
     pub cwd: Option<String>,
-    /// `uid[:gid]` or a name in the image.
+    /// `uid[:gid]` or a name in the image. Default: the image's, or root.
     pub user: Option<String>,
     /// Limits. Default: those of the daemon.
     pub memory_bytes: Option<u64>,
     pub pids: Option<u32>,
     pub disk_bytes: Option<u64>,
+    /// The limit of CPU time in thousandths of a CPU, at least 100. Default: none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u32>,
     /// Gives the sandbox access to public addresses through NAT.
     pub network: bool,
     /// With `network`: also to the private networks that the host reaches.
@@ -259,6 +266,9 @@ pub struct SandboxLimits {
     pub pids: Option<u32>,
     /// The space for the sandbox's own files, without its image.
     pub disk_bytes: Option<u64>,
+    /// CPU time in thousandths of a CPU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u32>,
 }
 
 /// A text that a client keeps with a sandbox. Rollbacks leave it, and forks do not inherit it.
@@ -290,6 +300,18 @@ pub struct MoveSandbox {
     pub host: String,
 }
 
+/// Selects a page of sandboxes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct SandboxRange {
+    /// The id of the last sandbox of the previous page. It need not exist any more.
+    pub after: Option<SandboxId>,
+    /// The id at which the page ends at the latest.
+    pub until: Option<SandboxId>,
+    /// The most sandboxes in the page, from 1 to 1000. Default: 1000; others count as the nearest.
+    pub limit: Option<u32>,
+}
+
 /// The parameters of a removal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -297,6 +319,15 @@ pub struct RemoveQuery {
     /// Also deletes the sandbox's checkpoints from the store.
     #[serde(default)]
     pub forget: bool,
+}
+
+/// The parameters of a stop.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct StopQuery {
+    /// Leaves processes and memory out of the last checkpoint of a sandbox that runs.
+    #[serde(default)]
+    pub files_only: bool,
 }
 
 /// Fetches the newest checkpoint of a sandbox that is about to move to this host.

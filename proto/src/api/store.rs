@@ -1,8 +1,11 @@
 //! Requests of operators about the store: its nodes, collections and scrubs.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::health::Condition;
 use crate::ids::{GcRound, NodeId};
 
 /// The way from a host to its store.
@@ -126,6 +129,13 @@ pub struct GcReport {
     pub round: GcRound,
     /// A dry run begins no round and deletes nothing.
     pub dry: bool,
+    /// The store started it by itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
+    /// Completed passes of marking and sweeping. A store with more chunks than the memory for
+    /// marks allows needs several.
+    #[serde(default)]
+    pub passes: u64,
     pub started_ms: u64,
     /// 0 while the collection runs.
     pub ended_ms: u64,
@@ -144,8 +154,72 @@ pub struct GcReport {
     /// Uploads in this node's shards that were still open after the grace period. They have to pin
     /// their chunks again.
     pub interrupted: u64,
+    /// The time for which it waited for uploads.
+    #[serde(default)]
+    pub waited_ms: u64,
     /// The reason for a failure.
     pub error: Option<String>,
+}
+
+/// The disks of the store, and the work that it does by itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct UpkeepStatus {
+    /// The free space of the fullest node.
+    pub free_bytes: u64,
+    /// The time until the first disk is full. Absent unless the store grows steadily.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub full_in_s: Option<u64>,
+    /// Retention rules that the store applies by itself.
+    pub automatic_rules: u64,
+    /// Retention rules that remove nothing until a plan is applied.
+    pub manual_rules: u64,
+    /// The end of the last collection; 0 if there was none.
+    pub collected_ms: u64,
+    /// The end of the oldest among the nodes' last scrubs; 0 if a node had none.
+    pub scrubbed_ms: u64,
+}
+
+/// The response of one store node to a request for its upkeep.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpkeepReport {
+    pub status: UpkeepStatus,
+    /// A rule removes whole sandboxes.
+    pub expires_sandboxes: bool,
+    /// Problems that need a person, one sentence each.
+    pub warnings: Vec<String>,
+    /// The same with their kinds.
+    pub conditions: Vec<Condition>,
+    /// The release of each node in the report, by its id.
+    pub releases: BTreeMap<u64, String>,
+}
+
+impl UpkeepReport {
+    /// Combines the reports of two nodes into the worse figures and all warnings.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        let (own, theirs) = (&mut self.status, other.status);
+        own.free_bytes = own.free_bytes.min(theirs.free_bytes);
+        own.full_in_s = own.full_in_s.into_iter().chain(theirs.full_in_s).min();
+        own.automatic_rules = own.automatic_rules.max(theirs.automatic_rules);
+        own.manual_rules = own.manual_rules.max(theirs.manual_rules);
+        own.collected_ms = own.collected_ms.max(theirs.collected_ms);
+        own.scrubbed_ms = own.scrubbed_ms.min(theirs.scrubbed_ms);
+        self.expires_sandboxes |= other.expires_sandboxes;
+        for warning in other.warnings {
+            if !self.warnings.contains(&warning) {
+                self.warnings.push(warning);
+            }
+        }
+        for condition in other.conditions {
+            if !self.conditions.contains(&condition) {
+                self.conditions.push(condition);
+            }
+        }
+        self.releases.extend(other.releases);
+        self
+    }
 }
 
 /// Starts a scrub, or changes the settings of a running one.

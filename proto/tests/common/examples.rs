@@ -26,7 +26,7 @@ pub(crate) fn check_examples<M: Message + Default + Debug>(examples: &str) {
         );
         tags.insert(decode_key(&mut &*bytes).unwrap().0);
     }
-    for tag in 1..=200 {
+    for tag in 1..=300 {
         let mut field = Vec::new();
         encode_key(tag, WireType::LengthDelimited, &mut field);
         field.push(0);

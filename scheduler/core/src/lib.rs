@@ -7,8 +7,8 @@
 //!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host).
-//! - Algorithms: [`diff`] (two trees), [`merge`] (three), [`pages`] (memory images) over
-//!   [`chunking`] (files).
+//! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
+//!   (three), [`pages`] (memory images) over [`chunking`] (files).
 //!
 //! ```
 //! use tidepool_scheduler_core::capture_policy::{
@@ -34,6 +34,7 @@
 
 pub mod agents;
 pub mod capture_policy;
+pub mod changes;
 pub mod chunking;
 pub mod diff;
 pub mod engine;

@@ -70,6 +70,14 @@ impl Error {
         Code::NotOffered.because(format!("Tidepool does not offer {feature}"))
     }
 
+    /// Puts envd's words in front of an error, if it has this code.
+    pub(crate) fn lead(self, code: Code, words: impl Display) -> Self {
+        if self.code != code {
+            return self;
+        }
+        code.because(format!("{words}: {}", self.message))
+    }
+
     pub(crate) fn status(&self) -> StatusCode {
         self.code.names().0
     }

@@ -3,15 +3,22 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use axum::http::HeaderMap;
 use tidepool_host_client::{HostClient, calls};
+use tidepool_proto::Epoch;
 use tidepool_proto::api::Annotation;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Result};
 use crate::host::Host;
 use crate::record::Record;
+use crate::signers::Signers;
+
+/// The version of E2B's services that the gateway matches. The SDKs refuse newer features.
+pub(crate) const ENVD_VERSION: &str = "0.6.4";
 
 pub struct GatewayConfig {
     /// The socket of the host's API.
@@ -20,14 +27,34 @@ pub struct GatewayConfig {
     pub api_key: String,
     /// A server in a sandbox has the name `PORT-ID.DOMAIN`.
     pub domain: String,
+    /// For sandboxes whose metadata does not choose.
+    pub durable_ports: DurablePorts,
 }
 
 pub(crate) struct Gateway {
     pub(crate) host: Host,
     pub(crate) domain: String,
+    pub(crate) durable_ports: DurablePorts,
+    pub(crate) signers: Signers,
+    /// The last turns of [`crate::commit::CommitGroup`]s.
+    pub(crate) turns: NamedLocks<Option<(Instant, Epoch)>>,
     api_key: String,
     /// The locks of [`Self::lock_input`], by process.
-    inputs: parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>,
+    inputs: NamedLocks<()>,
+}
+
+/// Locks that exist while anybody uses them.
+#[derive(Default)]
+pub(crate) struct NamedLocks<T>(parking_lot::Mutex<HashMap<String, Weak<Mutex<T>>>>);
+
+impl<T: Default> NamedLocks<T> {
+    pub(crate) fn share(&self, name: String) -> Arc<Mutex<T>> {
+        let mut locks = self.0.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(&name).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(name, Arc::downgrade(&lock));
+        lock
+    }
 }
 
 impl Gateway {
@@ -36,11 +63,15 @@ impl Gateway {
             socket,
             api_key,
             domain,
+            durable_ports,
         }: GatewayConfig,
     ) -> Self {
         Self {
             host: Host(HostClient::on_socket(socket)),
             domain,
+            durable_ports,
+            signers: Signers::default(),
+            turns: NamedLocks::default(),
             api_key,
             inputs: Default::default(),
         }
@@ -68,7 +99,7 @@ impl Gateway {
         )
     }
 
-    fn derive_secret(&self, purpose: &str, text: &str) -> String {
+    pub(crate) fn derive_secret(&self, purpose: &str, text: &str) -> String {
         let key = blake3::derive_key(purpose, self.api_key.as_bytes());
         blake3::keyed_hash(&key, text.as_bytes()).to_string()
     }
@@ -85,17 +116,7 @@ impl Gateway {
     /// Locks the input of a process, since two senders would choose the same offset. Between
     /// gateways init finds such a collision, unless both send the same bytes.
     pub(crate) async fn lock_input(&self, process: String) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut inputs = self.inputs.lock();
-            inputs.retain(|_, lock| lock.strong_count() > 0);
-            let lock = inputs
-                .get(&process)
-                .and_then(Weak::upgrade)
-                .unwrap_or_default();
-            inputs.insert(process, Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
+        self.inputs.share(process).lock_owned().await
     }
 }
 

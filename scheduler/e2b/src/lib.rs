@@ -8,32 +8,47 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `control` | E2B's control API: the lives of sandboxes and snapshots |
+//! | `templates` | builds and tags of templates |
 //! | `envd` | the services that E2B runs inside a sandbox: processes and files |
-//! | `ports` | HTTP requests for servers inside a sandbox |
+//! | `ports`, `inside` | HTTP requests for servers inside a sandbox; requests from there to envd |
+//! | `tls`, `cors` | HTTPS; requests of web pages |
+//! | `commit` | one turn for several requests |
 //! | `command` | one command, followed through restores |
 //! | `sandbox` | one sandbox: requests that outlast its host; pause, resume, kill, time-out |
 //! | `gateway`, `host` | secrets, and the repetition of requests to the host |
+//! | `signers`, `durable_ports` | the sandboxes that may have signed a URL; a choice of ports |
 //! | `record`, `error` | the E2B state of a sandbox; errors |
 
 mod command;
+mod commit;
 mod control;
+mod cors;
+mod durable_ports;
 mod envd;
 mod error;
 mod gateway;
 mod host;
+mod inside;
 mod ports;
 mod record;
 mod sandbox;
+mod signers;
+mod templates;
+mod tls;
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::http::{Method, Uri};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 
+pub use crate::durable_ports::DurablePorts;
 use crate::error::Error;
 use crate::gateway::Gateway;
 pub use crate::gateway::GatewayConfig;
+pub use crate::inside::{is_gateway_record, serve_inside};
+pub use crate::ports::ENVD_PORT;
+pub use crate::tls::{TlsFiles, serve_https};
 
 /// Begins to enforce the time-outs of sandboxes, and returns the routes of the API.
 pub fn start_gateway(config: GatewayConfig) -> Router {
@@ -41,8 +56,10 @@ pub fn start_gateway(config: GatewayConfig) -> Router {
     tokio::spawn(sandbox::enforce_timeouts(gateway.clone()));
     control::router(&gateway)
         .merge(envd::router())
+        .merge(templates::list_signed_routes())
         .fallback(refuse_request)
         .method_not_allowed_fallback(refuse_request)
+        .layer(from_fn(cors::allow_all_origins))
         .layer(from_fn_with_state(gateway.clone(), ports::route_to_port))
         .with_state(gateway)
 }

@@ -1,21 +1,29 @@
 //! HTTP requests for servers inside sandboxes. As at E2B, a sandbox's id is all that they need.
 //! [`route_to_port`] sees every request before the other routes.
 
+use std::io;
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
+use axum::http::Version;
 use axum::middleware::Next;
 use axum::response::Response;
+use futures::StreamExt;
 use tidepool_host_client::{Connection, calls};
+use tidepool_proto::Epoch;
 
+use crate::commit::{CommitGroup, commit_by_command};
+use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Result, allow};
 use crate::gateway::{Gateway, find_header};
 use crate::sandbox::Sandbox;
 
 /// The port of E2B's services for processes and files, which the gateway answers itself.
-const ENVD_PORT: u16 = 49983;
+pub const ENVD_PORT: u16 = 49983;
+/// No sandbox has a shorter id. The host would take one for a prefix, and search the store.
+const MIN_ID: usize = 16;
 
 /// Finds the sandbox and port of a request: in the SDKs' headers, or in the name `PORT-ID.DOMAIN`.
 pub(crate) fn find_target(headers: &HeaderMap) -> Option<(&str, u16)> {
@@ -39,7 +47,10 @@ pub(crate) async fn route_to_port(
         return Ok(next.run(request).await);
     };
     let sandbox = Sandbox::new(&gateway, id)?;
-    sandbox.wake().await?;
+    if id.len() < MIN_ID {
+        return Err(sandbox.describe_absence(Code::NotRunning));
+    }
+    let record = sandbox.wake().await?;
     let call = calls::open_port(&sandbox.id, port);
     let opened = allow(Code::NotFound, sandbox.ask(call).await)?;
     let closed = || {
@@ -53,5 +64,67 @@ pub(crate) async fn route_to_port(
     if gateway.check_api_key(request.headers()).is_ok() {
         request.headers_mut().remove("X-API-Key");
     }
-    Ok(server.relay(request).await?.map(Body::new))
+    // Older releases took any metadata.
+    let chosen = DurablePorts::from_metadata(&record.metadata).unwrap_or_default();
+    if !(chosen.as_ref().unwrap_or(&gateway.durable_ports)).contains(port) {
+        return Ok(server.relay(request).await?.map(Body::new));
+    }
+    // Read after the connection is open, which a later restore would break.
+    let epoch = sandbox.read_info().await?.epoch;
+    let response = server.relay(request).await?.map(Body::new);
+    hold_end(response, sandbox, epoch).await
+}
+
+/// Lets a response stream, but keeps its end from the client until a checkpoint is committed.
+async fn hold_end(mut response: Response, sandbox: Sandbox, epoch: Epoch) -> Result<Response> {
+    if response.status().is_informational() {
+        return Ok(response);
+    }
+    // In HTTP/1.0, a response that breaks off may look whole.
+    *response.version_mut() = Version::HTTP_11;
+    let length = response.body().size_hint().exact();
+    if length == Some(0) {
+        commit_response(&sandbox, epoch).await?;
+        return Ok(response);
+    }
+    Ok(response.map(|body| {
+        let start = Some((body.into_data_stream(), length, sandbox));
+        Body::from_stream(futures::stream::try_unfold(
+            start,
+            move |state| async move {
+                let Some((mut pieces, left, sandbox)) = state else {
+                    return Ok::<_, io::Error>(None);
+                };
+                let piece = pieces.next().await.transpose().map_err(io::Error::other)?;
+                let len = piece.as_ref().map_or(0, |piece| piece.len() as u64);
+                let left = left.map(|left| left.saturating_sub(len));
+                match piece {
+                    Some(piece) if left != Some(0) => {
+                        Ok(Some((piece, Some((pieces, left, sandbox)))))
+                    }
+                    last => {
+                        drop(pieces);
+                        let committed = commit_response(&sandbox, epoch).await;
+                        committed.map_err(|e| io::Error::other(e.message))?;
+                        Ok(last.map(|piece| (piece, None)))
+                    }
+                }
+            },
+        ))
+    }))
+}
+
+async fn commit_response(sandbox: &Sandbox, epoch: Epoch) -> Result<()> {
+    let checkpoint = async {
+        match sandbox.take_checkpoint().await {
+            // A sandbox that cannot be dumped still serves requests, and keeps their files.
+            Err(e) if e.code == Code::Failed => commit_by_command(sandbox, "/").await,
+            taken => taken,
+        }
+    };
+    let group = CommitGroup::join(sandbox, "ports");
+    if group.commit(epoch, checkpoint).await? {
+        return Ok(());
+    }
+    Err(Code::Unavailable.because("the sandbox was restored, and may lack this request's effects"))
 }

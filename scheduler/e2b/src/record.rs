@@ -8,10 +8,13 @@ use serde::{Deserialize, Serialize};
 
 /// The time after which any gateway finishes a pause or a kill that another one began.
 const CHANGE_MS: u64 = 30_000;
+/// E2B's default time-out, and the shortest one after an automatic resume.
+const DEFAULT_TIMEOUT_S: u32 = 300;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Phase {
+    #[default]
     Running,
     Pausing,
     Paused,
@@ -21,7 +24,7 @@ pub(crate) enum Phase {
     Snapshot,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     #[serde(rename = "e2b_phase")]
     pub(crate) phase: Phase,
@@ -41,6 +44,40 @@ pub(crate) struct Record {
     pub(crate) auto_pause: bool,
     /// A request for the paused sandbox resumes it.
     pub(crate) auto_resume: bool,
+    /// The time-out of its creation, which an automatic resume sets again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) timeout_s: Option<u32>,
+    /// The pause at its time-out keeps only the files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) auto_pause_drops_memory: bool,
+    /// For `Pausing` and `Paused`: this pause keeps only the files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) drops_memory: bool,
+    /// The default user of commands and files, instead of `user`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) user: Option<String>,
+    /// The default directory of commands, instead of the user's home.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) workdir: Option<String>,
+    /// Lets a host without the API key check the access token. Without it, any token passes there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) token_digest: Option<String>,
+    /// For a snapshot that has replaced one of its name: the id of that one, which clients go on
+    /// using.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) inherited_id: Option<String>,
+    /// The keys typed into terminals since their last checkpoint, by the key of the command.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) typed: BTreeMap<String, TypedKeys>,
+}
+
+/// A part of a terminal's input.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TypedKeys {
+    /// The position of the first byte in the whole input.
+    pub(crate) offset: u64,
+    #[serde(with = "hex::serde")]
+    pub(crate) bytes: Vec<u8>,
 }
 
 impl Record {
@@ -62,11 +99,29 @@ impl Record {
         }
     }
 
+    /// Lists the variables that each command of the sandbox `id` gets.
+    pub(crate) fn list_variables(&self, id: &str) -> BTreeMap<String, String> {
+        let of_e2b = [
+            ("E2B_SANDBOX", "true"),
+            ("E2B_SANDBOX_ID", id),
+            ("E2B_TEMPLATE_ID", &self.template),
+        ];
+        let of_e2b = of_e2b.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        of_e2b.into_iter().chain(self.env.clone()).collect()
+    }
+
+    /// Returns the time-out that an automatic resume sets, or `None` if only a client may resume.
+    pub(crate) fn find_auto_resume_timeout(&self) -> Option<u32> {
+        let timeout_s = self.timeout_s.unwrap_or(0).max(DEFAULT_TIMEOUT_S);
+        (self.auto_resume && !self.drops_memory).then_some(timeout_s)
+    }
+
     /// Sets the phase to `Running` until `end_ms`. A running sandbox keeps a later time-out.
     pub(crate) fn run_until(&mut self, end_ms: u64) {
         if self.phase != Phase::Running || self.end_ms < end_ms {
             (self.phase, self.end_ms) = (Phase::Running, end_ms);
         }
+        self.drops_memory = false;
     }
 
     pub(crate) fn begin_change(&mut self, phase: Phase, now_ms: u64) {
@@ -85,6 +140,10 @@ impl Record {
     }
 }
 
+pub(crate) fn digest_token(token: &str) -> String {
+    blake3::hash(token.as_bytes()).to_string()
+}
+
 pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_millis() as u64
@@ -92,7 +151,7 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Returns the end of a time-out that begins now. E2B's default is five minutes.
 pub(crate) fn compute_end_ms(timeout_s: Option<u32>) -> u64 {
-    now_ms() + u64::from(timeout_s.unwrap_or(300)) * 1000
+    now_ms() + u64::from(timeout_s.unwrap_or(DEFAULT_TIMEOUT_S)) * 1000
 }
 
 pub(crate) fn format_time(ms: u64) -> String {

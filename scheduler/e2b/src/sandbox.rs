@@ -8,16 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_host_client::{Call, calls};
+use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{JobInfo, RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::ids::valid_label;
 
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
-use crate::host::Retry;
-use crate::record::{Phase, Record, compute_end_ms, now_ms};
+use crate::host::{Retry, generate_id};
+use crate::record::{Phase, Record, compute_end_ms, digest_token, now_ms};
 
 const MAX_ID: usize = 63;
 const TIMEOUT_POLL: Duration = Duration::from_secs(1);
+/// The file that a sandbox sees as its `/proc/sys/kernel/random/boot_id`.
+const BOOT_ID: &str = "/.tidepool/boot_id";
 
 /// A sandbox or a snapshot that may exist. Its E2B id is its name in Tidepool.
 #[derive(Clone)]
@@ -39,8 +42,12 @@ impl Sandbox {
     }
 
     pub(crate) fn describe_absence(&self, code: Code) -> Error {
-        // The SDKs look for the words "was not found".
-        code.because(format!("a running sandbox {} was not found", self.id))
+        // The SDKs look for "was not found". The rest is their own text for a broken connection.
+        code.because(format!(
+            "a running sandbox {} was not found: the sandbox was killed or reached its end of \
+             life, or it is paused",
+            self.id
+        ))
     }
 
     pub(crate) async fn read_info(&self) -> Result<SandboxInfo> {
@@ -55,11 +62,30 @@ impl Sandbox {
 
     /// Returns the record of a running sandbox. First resumes a paused one that has `auto_resume`.
     pub(crate) async fn wake(&self) -> Result<Record> {
-        match allow(Code::NotFound, self.read_record().await)? {
-            Some(record) if record.phase == Phase::Running => Ok(record),
-            Some(record) if record.auto_resume => self.resume(None).await,
-            _ => Err(self.describe_absence(Code::NotRunning)),
+        let mut record = allow(Code::NotFound, self.read_record().await)?;
+        let has_timed_out = |r: &Record| r.phase == Phase::Running && r.end_ms <= now_ms();
+        if record.as_ref().is_some_and(has_timed_out) {
+            // `enforce_timeouts` would come only some time later.
+            let _ = tokio::spawn(self.clone().enforce_timeout()).await;
+            record = allow(Code::NotFound, self.read_record().await)?;
         }
+        let record = record.ok_or_else(|| self.describe_absence(Code::NotRunning))?;
+        match record.find_auto_resume_timeout() {
+            _ if record.phase == Phase::Running => Ok(record),
+            Some(timeout_s) => self.resume(Some(timeout_s)).await,
+            None => Err(self.describe_absence(Code::NotRunning)),
+        }
+    }
+
+    /// Returns whether the sandbox is paused or gone. If the store does not tell, it is not.
+    pub(crate) async fn has_stopped(&self) -> bool {
+        let record = allow(Code::NotFound, self.read_record().await);
+        record.is_ok_and(|record| record.is_none_or(|r| r.phase != Phase::Running))
+    }
+
+    /// Notes the access token in a record, for the hosts that answer inside the sandbox.
+    pub(crate) fn note_token(&self, record: &mut Record) {
+        record.token_digest = Some(digest_token(&self.gateway.derive_access_token(&self.id)));
     }
 
     fn require_visible(&self, record: &Record) -> Result<()> {
@@ -155,6 +181,7 @@ impl Sandbox {
         let record = self.update_record(|record| {
             self.require_visible(record)?;
             record.run_until(compute_end_ms(timeout_s));
+            self.note_token(record);
             Ok(())
         });
         let record = record.await?;
@@ -162,15 +189,53 @@ impl Sandbox {
         Ok(record)
     }
 
+    /// As [`Self::resume`], but a paused sandbox starts from its files alone.
+    pub(crate) async fn resume_without_memory(&self, timeout_s: Option<u32>) -> Result<Record> {
+        if self.read_record().await?.phase == Phase::Running {
+            return self.resume(timeout_s).await;
+        }
+        let restore = RestoreRequest {
+            checkpoint: None,
+            force: true,
+            files_only: true,
+            key: generate_id(),
+        };
+        // Before the record changes: from then on, any request would restore the memory.
+        let call = calls::restore_sandbox(&self.id, &restore);
+        self.gateway.host.ask(call).await?;
+        let record = self.resume(timeout_s).await?;
+        self.renew_boot_id().await?;
+        self.take_checkpoint().await?;
+        Ok(record)
+    }
+
+    /// Gives the sandbox the boot id of a machine that has booted again. The next turn commits it.
+    async fn renew_boot_id(&self) -> Result<()> {
+        let id = hex::encode(rand::random::<[u8; 16]>());
+        let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-") + "\n";
+        let query = FileQuery {
+            path: BOOT_ID.into(),
+            user: Some("0".into()),
+            defer: true,
+            ..FileQuery::default()
+        };
+        let call = calls::write_file(&self.id, &query, id.into());
+        self.gateway.host.ask_once(&call).await.map(drop)
+    }
+
     /// Checkpoints and ends the sandbox. If that fails, it runs on.
-    pub(crate) async fn pause(&self) -> Result<()> {
+    pub(crate) async fn pause(&self, keeps_memory: bool) -> Result<()> {
         let before = self.read_record().await?;
         if before.phase == Phase::Paused {
             return Err(Code::Conflict.because(format!("{} is paused already", self.id)));
         }
-        let paused = self
-            .change_phase(|record| record.state().and(Some(Phase::Pausing)))
-            .await;
+        let paused = self.change_record_and_phase(|record| {
+            if record.phase == Phase::Running {
+                record.drops_memory = !keeps_memory;
+            }
+            record.state().and(Some(Phase::Pausing))
+        });
+        let paused = paused.await;
         // Only a running record's `end_ms` is a time-out. A pause that another request began stays
         // due.
         if paused.is_err() && before.phase == Phase::Running {
@@ -191,6 +256,14 @@ impl Sandbox {
         &self,
         choose: impl Fn(&Record) -> Option<Phase>,
     ) -> Result<()> {
+        self.change_record_and_phase(|record| choose(record)).await
+    }
+
+    /// As [`Self::change_phase`], and `choose` may change the record too.
+    async fn change_record_and_phase(
+        &self,
+        choose: impl Fn(&mut Record) -> Option<Phase>,
+    ) -> Result<()> {
         let begun = self.update_record(|record| {
             let phase = choose(record).ok_or_else(|| self.describe_absence(Code::NotFound))?;
             record.begin_change(phase, now_ms());
@@ -201,7 +274,11 @@ impl Sandbox {
             let remove = calls::remove_sandbox(&self.id, true);
             return allow(Code::NotFound, host.ask(remove).await).map(drop);
         }
-        host.ask(calls::stop_sandbox(&self.id)).await?;
+        if begun.drops_memory {
+            self.stop_without_memory().await?;
+        } else {
+            host.ask(calls::stop_sandbox(&self.id)).await?;
+        }
         let ended = self.update_record(|record| {
             if *record == begun {
                 (record.phase, record.end_ms) = (Phase::Paused, now_ms());
@@ -214,27 +291,63 @@ impl Sandbox {
             _ => Ok(()),
         }
     }
+
+    async fn stop_without_memory(&self) -> Result<()> {
+        let host = &self.gateway.host;
+        if self.read_info().await?.state == SandboxState::Dead {
+            // Its newest checkpoint may have processes, and only a running sandbox gets a new one.
+            let restore = RestoreRequest {
+                files_only: true,
+                ..RestoreRequest::default()
+            };
+            let call = calls::restore_sandbox(&self.id, &restore);
+            allow(Code::Conflict, host.ask(call).await)?;
+        }
+        // A full disk must not prevent the pause.
+        if let Err(e) = self.renew_boot_id().await {
+            tracing::info!(
+                sandbox = self.id,
+                error = e.message,
+                "cannot renew a boot id"
+            );
+        }
+        host.ask(calls::stop_sandbox_without_memory(&self.id)).await
+    }
+
+    /// Pauses or kills the sandbox if that is due.
+    async fn enforce_timeout(self) {
+        let changed = self.change_record_and_phase(|record| {
+            let due = record.find_due_change(now_ms())?;
+            if record.phase == Phase::Running {
+                record.drops_memory = record.auto_pause_drops_memory;
+            }
+            Some(due)
+        });
+        if let Err(e) = allow(Code::NotFound, changed.await) {
+            tracing::warn!(
+                sandbox = self.id,
+                error = e.message,
+                "cannot enforce a time-out"
+            );
+        }
+    }
 }
 
 /// Pauses or kills sandboxes whose time is over. All gateways do so; one wins each record.
 pub(crate) async fn enforce_timeouts(gateway: Arc<Gateway>) {
-    let find_due = |record: &Record| record.find_due_change(now_ms());
     loop {
         let since = Instant::now();
-        let records = gateway.list_records().await.unwrap_or_else(|e| {
-            tracing::warn!(error = e.message, "cannot check the time-outs of sandboxes");
-            Vec::new()
-        });
-        for (id, _) in records.into_iter().filter(|(_, r)| find_due(r).is_some()) {
-            let sandbox = Sandbox {
-                gateway: gateway.clone(),
-                id,
-            };
-            tokio::spawn(async move {
-                if let Err(e) = allow(Code::NotFound, sandbox.change_phase(find_due).await) {
-                    tracing::warn!(sandbox.id, error = e.message, "cannot enforce a time-out");
+        match gateway.list_records().await {
+            Ok(records) => {
+                let due = (records.iter()).filter(|(_, r)| r.find_due_change(now_ms()).is_some());
+                for (id, _) in due {
+                    let (gateway, id) = (gateway.clone(), id.clone());
+                    tokio::spawn(Sandbox { gateway, id }.enforce_timeout());
                 }
-            });
+                let visible = records.into_iter().filter(|(_, r)| r.state().is_some());
+                (gateway.signers).replace(since, visible.map(|(id, _)| id).collect());
+            }
+            Err(e) => tracing::warn!(error = e.message, "cannot check the time-outs of sandboxes"),
         }
         // A large cluster is listed less often.
         let pause = (since.elapsed() * 20).clamp(TIMEOUT_POLL, TIMEOUT_POLL * 10);

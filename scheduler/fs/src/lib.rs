@@ -2,7 +2,7 @@
 //!
 //! The modules from top to bottom:
 //!
-//! - [`images`] imports directories, tars and OCI layouts as images;
+//! - [`images`] imports directories and archives as images, and stacks pulled layers;
 //! - [`erofs`] writes the tree of an image as a file system that the kernel mounts;
 //! - [`restore`] makes a directory from a tree and verifies it, or changes some of its entries;
 //! - [`dump`] captures a directory of CRIU image files;
@@ -65,6 +65,7 @@
 pub mod capture;
 mod chunk_spool;
 mod chunks;
+mod content;
 mod dir_stack;
 pub mod dump;
 pub mod dump_tree;
@@ -83,5 +84,6 @@ pub use chunks::{
     ChunkSink, ChunkSource, NullSink, SinkError, SourceError, load_blob, load_node, load_root,
     walk_chunks,
 };
+pub use content::load_content;
 pub use ignorable_changes::{IgnorableChanges, find_ignorable_changes};
 pub use index::{IndexNodes, TreeIndex};

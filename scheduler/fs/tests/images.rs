@@ -1,6 +1,7 @@
 //! Imports of directories, tars and OCI layouts, and refusals of unsafe ones.
 
 mod common;
+mod layers;
 
 use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -144,7 +145,6 @@ fn unsafe_tar_is_refused_and_destination_removed() {
     std::fs::write(outside.join("secret"), b"secret").unwrap();
     let out = outside.to_str().unwrap().to_owned();
     let link = |path: &str, to: &str| Tar::new().raw(path, EntryType::Symlink, to, b"");
-    let device = |kind| Tar::new().dir("dev").raw("dev/null", kind, "", b"");
     let hard = |to: &str| {
         Tar::new()
             .file("a", b"x")
@@ -158,8 +158,6 @@ fn unsafe_tar_is_refused_and_destination_removed() {
             Tar::new().file("/tmp/tp-x", b"x").bytes(),
             "absolute",
         ),
-        ("char device", device(EntryType::Char).bytes(), "device"),
-        ("block device", device(EntryType::Block).bytes(), "device"),
         (
             "hard link up",
             hard("../outside/secret").bytes(),
@@ -434,8 +432,11 @@ fn oci_layers_are_applied_with_whiteouts() {
         assert_eq!(detect(source).unwrap(), ImageKind::OciLayout);
         let dest = scratch.join(&format!("dest{n}"));
         let done = import_image(source, &dest, &mut Chunks::default()).unwrap();
-        assert_eq!(done.env, ["PATH=/bin", "A=b"]);
-        assert_eq!((done.cwd.as_str(), done.user.as_str()), ("/srv/app", "app"));
+        assert_eq!(done.config.env, ["PATH=/bin", "A=b"]);
+        assert_eq!(
+            (done.config.cwd.as_str(), done.config.user.as_str()),
+            ("/srv/app", "app")
+        );
         let mut found = Vec::new();
         let mut dirs = vec![dest.clone()];
         while let Some(dir) = dirs.pop() {

@@ -6,7 +6,13 @@
 use bytes::Bytes;
 use hyper::Method;
 use tidepool_proto::NodeId;
+use tidepool_proto::api::backup::*;
+use tidepool_proto::api::certificates::*;
+use tidepool_proto::api::changes::*;
+use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
+use tidepool_proto::api::health::Health;
+use tidepool_proto::api::overview::*;
 use tidepool_proto::api::retention::*;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::*;
@@ -33,6 +39,18 @@ pub fn read_status() -> Call<HostStatus> {
     get(&["status"]).document()
 }
 
+pub fn read_health() -> Call<Health> {
+    get(&["health"]).document()
+}
+
+pub fn list_events(range: &EventRange) -> Call<EventPage> {
+    get(&["events"]).query(range).document()
+}
+
+pub fn follow_events(follow: &FollowEvents) -> Call<Events<EventLine>> {
+    get(&["events", "stream"]).query(follow).events()
+}
+
 pub fn list_hosts() -> Call<Vec<HostInfo>> {
     get(&["hosts"]).document()
 }
@@ -46,8 +64,8 @@ pub fn give_key(secret: String) -> Call<String> {
     post(&["hosts", "key"]).bytes(secret.into()).text()
 }
 
-pub fn change_host(host: &str, request: &ChangeHost) -> Call<()> {
-    post(&["hosts", host, "state"]).json(request).done()
+pub fn change_host(host: &str, request: &ChangeHost) -> Call<HostChange> {
+    post(&["hosts", host, "state"]).json(request).document()
 }
 
 pub fn evacuate_host(host: &str, request: &EvacuateHost) -> Call<Evacuation> {
@@ -64,8 +82,35 @@ pub fn import_image(request: &ImportImage) -> Call<ImageInfo> {
     post(&["images"]).json(request).work()
 }
 
+pub fn show_image(image: &str) -> Call<ImageInfo> {
+    get(&["images", image]).document()
+}
+
+/// For [`crate::HostClient::upload`], with a tar.
+pub fn upload_image(image: &str, options: &UploadImage) -> Call<ImageInfo> {
+    let route = Route::new(Method::PUT, &["images", image]);
+    route.query(options).bytes(Bytes::new()).work()
+}
+
+pub fn remove_image(image: &str) -> Call<ImageInfo> {
+    Route::new(Method::DELETE, &["images", image]).document()
+}
+
+pub fn pull_image(image: &str, request: &PullImage) -> Call<ImageInfo> {
+    post(&["images", image, "pull"]).json(request).work()
+}
+
+pub fn tag_image(image: &str, request: &TagImage) -> Call<ImageInfo> {
+    post(&["images", image, "tag"]).json(request).document()
+}
+
 pub fn list_sandboxes() -> Call<Vec<SandboxInfo>> {
     get(&["sandboxes"]).document()
+}
+
+/// Lists a page of the sandboxes.
+pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
+    get(&["sandboxes"]).query(range).document()
 }
 
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
@@ -93,6 +138,13 @@ pub fn resume_sandbox(sandbox: &str) -> Call<SandboxInfo> {
 
 pub fn stop_sandbox(sandbox: &str) -> Call<()> {
     post(&["sandboxes", sandbox, "stop"]).done()
+}
+
+/// As [`stop_sandbox`], but the last checkpoint has no processes.
+pub fn stop_sandbox_without_memory(sandbox: &str) -> Call<()> {
+    post(&["sandboxes", sandbox, "stop"])
+        .query(&StopQuery { files_only: true })
+        .done()
 }
 
 pub fn move_sandbox(sandbox: &str, request: &MoveSandbox) -> Call<SandboxInfo> {
@@ -123,6 +175,29 @@ pub fn replace_annotation(sandbox: &str, request: &Annotation) -> Call<()> {
     post(&["sandboxes", sandbox, "annotation"])
         .json(request)
         .done()
+}
+
+// Builds
+
+pub fn build_image(request: &BuildImage) -> Call<Events<BuildEvent>> {
+    post(&["builds"]).json(request).events()
+}
+
+pub fn show_context(key: &str) -> Call<ImageInfo> {
+    let query = ContextKey { key: key.into() };
+    get(&["builds", "context"]).query(&query).document()
+}
+
+/// For [`crate::HostClient::upload`], with a tar.
+pub fn upload_context(key: &str) -> Call<ImageInfo> {
+    Route::new(Method::PUT, &["builds", "context"])
+        .query(&ContextKey { key: key.into() })
+        .bytes(Bytes::new())
+        .document()
+}
+
+pub fn prune_builds(request: &PruneBuilds) -> Call<PrunedBuilds> {
+    post(&["builds", "prune"]).json(request).document()
 }
 
 // Commands
@@ -232,6 +307,39 @@ pub fn show_checkpoint(sandbox: &str, checkpoint: &str) -> Call<CheckpointInfo> 
     get(&["sandboxes", sandbox, "checkpoints", checkpoint]).document()
 }
 
+pub fn remove_checkpoint(sandbox: &str, checkpoint: &str) -> Call<CheckpointInfo> {
+    let path = ["sandboxes", sandbox, "checkpoints", checkpoint];
+    Route::new(Method::DELETE, &path).document()
+}
+
+pub fn read_overview(range: &OverviewRange) -> Call<Overview> {
+    get(&["overview"]).query(range).document()
+}
+
+pub fn list_relatives(sandbox: &str, range: &ForkRange) -> Call<Relatives> {
+    get(&["sandboxes", sandbox, "relatives"])
+        .query(range)
+        .document()
+}
+
+pub fn list_changed_paths(sandbox: &str, range: &ChangeRange) -> Call<ChangePage> {
+    get(&["sandboxes", sandbox, "changes"])
+        .query(range)
+        .document()
+}
+
+pub fn list_changed_lines(sandbox: &str, range: &LineRange) -> Call<LinePage> {
+    get(&["sandboxes", sandbox, "changes", "lines"])
+        .query(range)
+        .document()
+}
+
+pub fn read_turn_output(sandbox: &str, turn: u64, range: &OutputRange) -> Call<OutputPage> {
+    get(&["sandboxes", sandbox, "turns", &turn.to_string(), "output"])
+        .query(range)
+        .document()
+}
+
 pub fn compare_checkpoints(sandbox: &str, from: &str, to: Option<&str>) -> Call<CheckpointDiff> {
     let query = DiffQuery {
         from: from.to_owned(),
@@ -266,6 +374,36 @@ pub fn merge_sandbox(sandbox: &str, request: &MergeRequest) -> Call<MergeInfo> {
     post(&["sandboxes", sandbox, "merge"]).json(request).work()
 }
 
+// Backups, for operators
+
+pub fn list_backups(query: &BackupLocation) -> Call<BackupList> {
+    get(&["backups"]).query(query).document()
+}
+
+pub fn create_backup(request: &BackupLocation) -> Call<CreatedBackup> {
+    post(&["backups"]).json(request).work()
+}
+
+pub fn show_backup(query: &BackupChoice) -> Call<BackupContents> {
+    get(&["backups", "contents"]).query(query).document()
+}
+
+pub fn verify_backup(request: &BackupChoice) -> Call<VerifiedBackup> {
+    post(&["backups", "verify"]).json(request).work()
+}
+
+pub fn restore_backup(request: &RestoreBackup) -> Call<RestoredBackup> {
+    post(&["backups", "restore"]).json(request).work()
+}
+
+pub fn prune_backups(request: &PruneBackups) -> Call<PrunedBackups> {
+    post(&["backups", "prune"]).json(request).work()
+}
+
+pub fn remove_backup(request: &RemoveBackup) -> Call<PrunedBackups> {
+    post(&["backups", "remove"]).json(request).work()
+}
+
 // The store, for operators
 
 pub fn show_store() -> Call<StoreAccess> {
@@ -284,6 +422,16 @@ pub fn change_node(node: NodeId, request: &SetNodeState) -> Call<()> {
     post(&["store", "nodes", &node.to_string(), "state"])
         .json(request)
         .done()
+}
+
+pub fn list_certificates() -> Call<Vec<CertificateInfo>> {
+    get(&["store", "certificates"]).document()
+}
+
+pub fn revoke_certificate(request: &RevokeCertificate) -> Call<CertificateInfo> {
+    post(&["store", "certificates", "revoke"])
+        .json(request)
+        .document()
 }
 
 pub fn show_scrub(node: NodeId) -> Call<NodeScrub> {
@@ -318,6 +466,10 @@ pub fn set_labels(request: &SetLabels) -> Call<SandboxLabels> {
 
 pub fn keep_checkpoint(request: &KeepCheckpoint) -> Call<KeptCheckpoint> {
     post(&["retention", "keep"]).json(request).document()
+}
+
+pub fn preview_rule(request: &SetRule) -> Call<RulePreview> {
+    post(&["retention", "preview"]).json(request).document()
 }
 
 pub fn plan_retention() -> Call<RetentionPlan> {

@@ -6,10 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
+use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
 use tidepool_proto::size::parse_size;
 use tidepool_scheduler_core::turn::Durability;
 use tidepool_startup::address::{Address, parse_listen_address};
+use tidepool_startup::lifetime::parse_lifetime;
+use tidepool_store_backup::{CredentialSource, Location};
+use tidepool_store_node::UpkeepOptions;
 
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -66,6 +70,49 @@ pub struct LimitOptions {
     pub chunk_cache: Option<u64>,
 }
 
+/// Where the host pulls images.
+#[derive(Debug, Clone, Args)]
+pub struct RegistryOptions {
+    /// The only registries that this host may contact, or `none`. Mirrors are always allowed
+    /// [default: all]
+    #[arg(
+        long,
+        env = "TIDEPOOL_REGISTRIES",
+        value_name = "HOST[:PORT]",
+        value_delimiter = ','
+    )]
+    pub registries: Vec<String>,
+
+    /// Server to ask before a registry; without REGISTRY=, before the default one. May be repeated
+    #[arg(long, value_name = "[REGISTRY=]URL")]
+    pub registry_mirror: Vec<Mirror>,
+
+    /// Registry that may speak plain HTTP, as those on loopback may. May be repeated
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub registry_insecure: Vec<String>,
+
+    /// PEM file with a further root certificate for registries. May be repeated
+    #[arg(long, value_name = "FILE")]
+    pub registry_ca: Vec<PathBuf>,
+
+    /// Directory with Docker's config.json. All users of this host pull with its accounts
+    /// [default: none]
+    #[arg(long, env = "DOCKER_CONFIG", value_name = "DIR")]
+    pub docker_config: Option<PathBuf>,
+}
+
+impl RegistryOptions {
+    pub(crate) fn to_settings(&self) -> RegistrySettings {
+        RegistrySettings {
+            allowed: self.registries.clone(),
+            mirrors: self.registry_mirror.clone(),
+            insecure: self.registry_insecure.clone(),
+            root_certificates: self.registry_ca.clone(),
+            logins: self.docker_config.as_ref().map(|d| d.join("config.json")),
+        }
+    }
+}
+
 /// When agents inside sandboxes get the answers of their models.
 #[derive(Debug, Clone, Args)]
 pub struct AnswerOptions {
@@ -80,6 +127,83 @@ pub struct AnswerOptions {
     /// How long a response waits for its checkpoint before that counts as slow
     #[arg(long, value_name = "TIME", default_value = "30s")]
     pub checkpoint_limit: humantime::Duration,
+}
+
+/// Where and when the host makes backups.
+#[derive(Debug, Clone, Args)]
+pub struct BackupOptions {
+    /// Directory or s3://BUCKET/PREFIX for the backups of this host's domain
+    #[arg(long, value_name = "LOCATION")]
+    pub backup_to: Option<Location>,
+
+    /// Time between two backups. Hosts with the same location make one between them [default: only
+    /// on request]
+    #[arg(long, value_name = "TIME", requires = "backup_to", value_parser = parse_backup_interval)]
+    pub backup_every: Option<Duration>,
+
+    /// Number of newest backups to keep
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub backup_keep_last: u32,
+
+    /// Number of days whose last backup is kept
+    #[arg(long, value_name = "N", default_value_t = 7)]
+    pub backup_keep_daily: u32,
+
+    /// Number of weeks whose last backup is kept
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    pub backup_keep_weekly: u32,
+
+    /// Most bytes that a backup sends in a second [default: no limit]
+    #[arg(long, value_name = "SIZE", value_parser = parse_backup_pace)]
+    pub backup_pace: Option<u64>,
+
+    /// Credentials for S3: file:/PATH, env, or instance-role for the metadata service of EC2
+    /// [default: none, and S3 is refused]
+    #[arg(long, value_name = "SOURCE")]
+    pub backup_credentials: Option<CredentialSource>,
+
+    /// URL of the S3 server [default: Amazon's]
+    #[arg(long, value_name = "URL")]
+    pub backup_endpoint: Option<String>,
+
+    /// Region of the bucket [default: us-east-1]
+    #[arg(long, value_name = "NAME")]
+    pub backup_region: Option<String>,
+}
+
+fn parse_backup_interval(text: &str) -> Result<Duration, String> {
+    let interval = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    if !(1..=366 * 24 * 3600).contains(&interval.as_secs()) {
+        return Err("choose a time from 1s to 366d".into());
+    }
+    Ok(interval)
+}
+
+fn parse_backup_pace(text: &str) -> Result<u64, String> {
+    let pace = parse_size(text)?;
+    if pace < 64 << 10 {
+        return Err("choose at least 64KiB".into());
+    }
+    Ok(pace)
+}
+
+/// Where the host sends events.
+#[derive(Debug, Clone, Args)]
+pub struct WebhookOptions {
+    /// URL that gets each event of this host's domain in a signed POST. Hosts with the same URL
+    /// send it once between them. May be repeated
+    #[arg(long, value_name = "URL", requires = "webhook_secret")]
+    pub webhook: Vec<String>,
+
+    /// File with the secret that signs webhooks: whsec_, then 24 to 64 bytes in base64
+    #[arg(long, value_name = "FILE")]
+    pub webhook_secret: Option<PathBuf>,
+
+    /// Kind or group of the events that webhooks get, such as host.lost or failover. May be
+    /// repeated [default: all]
+    #[arg(long, value_name = "KIND")]
+    pub webhook_kind: Vec<String>,
 }
 
 /// How the model proxy reaches model services.
@@ -203,6 +327,11 @@ pub struct Config {
     #[arg(long, value_name = "DIR")]
     pub store_identity: Option<PathBuf>,
 
+    /// Lifetime of the certificates of the embedded store and this host, which renew themselves
+    /// [default: 3 years and 1 year].
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+    pub certificate_lifetime: Option<Duration>,
+
     /// Address at which the other hosts of a cluster reach this one: its API by TCP, its store node
     /// by UDP. Without it, this host is alone.
     #[arg(long, env = "TIDEPOOL_LISTEN", value_name = "HOST:PORT")]
@@ -219,7 +348,7 @@ pub struct Config {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub model_listen: Option<SocketAddr>,
 
-    /// Address of the E2B API, in plain HTTP.
+    /// Address of the E2B API, in plain HTTP unless --e2b-tls-cert is set.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     #[arg(requires = "e2b_key")]
     pub e2b: Option<SocketAddr>,
@@ -234,7 +363,21 @@ pub struct Config {
     #[arg(long, value_name = "DOMAIN", requires = "e2b")]
     pub e2b_domain: Option<String>,
 
-    /// Address at which Prometheus reads /metrics.
+    /// PEM file with the certificate chain of the E2B API, which then speaks only HTTPS. It is read
+    /// again when it changes.
+    #[arg(long, value_name = "FILE", requires = "e2b", requires = "e2b_tls_key")]
+    pub e2b_tls_cert: Option<PathBuf>,
+
+    /// PEM file with the private key of that certificate.
+    #[arg(long, value_name = "FILE", requires = "e2b_tls_cert")]
+    pub e2b_tls_key: Option<PathBuf>,
+
+    /// Ports of E2B sandboxes whose HTTP responses end only after a checkpoint: numbers with commas
+    /// between them, `all` or `none`.
+    #[arg(long, value_name = "PORTS", default_value = "49999")]
+    pub e2b_durable_ports: tidepool_e2b::DurablePorts,
+
+    /// Address of /metrics for Prometheus, and of /healthz and /readyz, in plain HTTP.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub metrics_listen: Option<SocketAddr>,
 
@@ -263,10 +406,31 @@ pub struct Config {
     pub keep_images: humantime::Duration,
 
     #[command(flatten)]
+    pub registries: RegistryOptions,
+
+    /// Checkpoints and stops a sandbox that has been paused for this long [default: never].
+    #[arg(long, value_name = "TIME")]
+    pub stop_paused_after: Option<humantime::Duration>,
+
+    /// Checkpoints a sandbox whose processes ran although it had no command and no turn for this
+    /// long; 0s for never.
+    #[arg(long, value_name = "TIME", default_value = "30s")]
+    pub checkpoint_idle_after: humantime::Duration,
+
+    #[command(flatten)]
+    pub upkeep: UpkeepOptions,
+
+    #[command(flatten)]
     pub answers: AnswerOptions,
 
     #[command(flatten)]
     pub models: ModelOptions,
+
+    #[command(flatten)]
+    pub backups: BackupOptions,
+
+    #[command(flatten)]
+    pub webhooks: WebhookOptions,
 
     /// Probe set that watches sandboxes. `auto` takes the best one that this kernel allows.
     #[arg(long, env = "TIDEPOOL_PROBES", value_enum, default_value_t = Probes::Auto)]

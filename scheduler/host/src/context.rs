@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_inspector::Inspector;
 use tidepool_proto::ErrorReason;
@@ -13,6 +13,7 @@ use tidepool_runtime::Runtime;
 use crate::config::Config;
 use crate::engine::Engine;
 use crate::error::{HostError, Result};
+use crate::events::EventLog;
 use crate::models::ModelAccess;
 use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
@@ -38,6 +39,7 @@ pub struct HostContext {
     pub(crate) models: ModelAccess,
     pub(crate) state: StateDir,
     pub(crate) store: Store,
+    pub(crate) events: Arc<EventLog>,
     pub(crate) runtime: Runtime,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) restored_packs: RestoredPacks,
@@ -51,6 +53,8 @@ pub struct HostContext {
     pub(crate) page_servers: PageServers,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
+    /// The end of the last wait for a collection that freed nothing.
+    pub(crate) futile_wait: parking_lot::Mutex<Option<Instant>>,
     pub(crate) spare_disks: Arc<SpareDisks>,
     pub(crate) staged_disks: Arc<StagedDisks>,
     pub(crate) trash: Trash,

@@ -17,7 +17,18 @@ pub struct HostError {
     pub(crate) reason: Option<ErrorReason>,
     /// Only the processes of a checkpoint cannot be restored, and waiting is unlikely to help.
     pub(crate) concerns_processes: bool,
+    /// Set if a turn that failed so may succeed at a second attempt.
+    pub(crate) obstacle: Option<Obstacle>,
     pub(crate) source: Option<Arc<dyn Error + Send + Sync>>,
+}
+
+/// A cause of a failed commit that can pass by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// The store lacks the space. A collection may free it.
+    DiskFull,
+    /// A collection has deleted uploaded chunks before their commit.
+    Collected,
 }
 
 impl Display for HostError {
@@ -43,6 +54,7 @@ impl HostError {
             message: message.into(),
             reason: Some(ErrorReason::Other),
             concerns_processes: false,
+            obstacle: None,
             source: None,
         }
     }
@@ -99,6 +111,12 @@ impl HostError {
             concerns_processes: true,
             ..self
         }
+    }
+
+    /// Names a cause that can pass by itself.
+    pub(crate) fn hindered_by(self, obstacle: Obstacle) -> Self {
+        let obstacle = Some(obstacle);
+        Self { obstacle, ..self }
     }
 
     /// Converts it to the API's error.
@@ -200,6 +218,12 @@ impl From<tidepool_runtime::SandboxError> for HostError {
             _ => ErrorReason::Other,
         };
         Self::new(kind, chain(&e)).because(reason).with_source(e)
+    }
+}
+
+impl From<tidepool_store_backup::BackupError> for HostError {
+    fn from(e: tidepool_store_backup::BackupError) -> Self {
+        Self::new(e.kind, chain(&e)).with_source(e)
     }
 }
 

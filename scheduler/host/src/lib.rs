@@ -6,7 +6,9 @@
 //! | module | responsibility |
 //! |---|---|
 //! | [`api`] | HTTP requests and answers |
-//! | [`daemon`] | start, status and shutdown |
+//! | [`daemon`] | start, status, conditions and shutdown |
+//! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
+//! | `builds` | image builds and their cache |
 //! | `cluster` | work that spans hosts: the lease, arrivals, departures, forwarding |
 //! | `operations` | create, exec, restore, fork, merge and remove; adoption after a restart |
 //! | [`host`] | knows the sandboxes, finds their hosts, starts and ends their copies |
@@ -15,6 +17,7 @@
 //! | [`turn`] | the end of a turn: observe, decide, capture, commit, remember |
 //! | [`sandbox`] | the state of one sandbox |
 //! | [`context`] | the parts of the host that all sandboxes share |
+//! | `events` | the event log of this host's domain, and its webhooks |
 //! | [`store`] | chunks, images, turns and checkpoints in the store |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
@@ -31,6 +34,8 @@
 
 mod agent;
 pub mod api;
+mod backup;
+mod builds;
 mod clock;
 mod cluster;
 pub mod config;
@@ -38,6 +43,7 @@ pub mod context;
 pub mod daemon;
 mod engine;
 pub mod error;
+mod events;
 pub mod host;
 mod key;
 pub mod membership;

@@ -9,7 +9,7 @@ use tidepool_host::config::Config;
 use tidepool_host::daemon::check::check_machine;
 use tidepool_host::daemon::startup::start_daemon;
 use tidepool_host::daemon::stop::{Stop, StopSignals};
-use tidepool_host::error::Result;
+use tidepool_host::error::{HostError, Result};
 use tidepool_host::membership::lease_guard;
 use tidepool_host::state::image_hook;
 use tidepool_runtime::{PAGE_SERVER_ARGUMENT, run_page_server};
@@ -85,7 +85,8 @@ async fn run(config: Config) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let host = &daemon.host;
     api::serve_tcp(host.config.model_listen, api::model::router(host.clone())).await?;
-    api::serve_tcp(host.config.metrics_listen, api::metrics_router()).await?;
+    let for_monitors = api::metrics_router(daemon.clone());
+    api::serve_tcp(host.config.metrics_listen, for_monitors).await?;
     // Listen last, so that clients connect only after running sandboxes are adopted.
     let listener = api::listen(&socket).await?;
     serve_e2b(&host.config).await?;
@@ -121,6 +122,11 @@ async fn serve_e2b(config: &Config) -> Result<()> {
         socket: config.socket.clone(),
         api_key,
         domain: domain.unwrap_or_else(|| format!("localhost:{}", addr.port())),
+        durable_ports: config.e2b_durable_ports.clone(),
     });
-    api::serve_tcp(Some(addr), routes).await
+    let Some((chain, key)) = config.e2b_tls_cert.clone().zip(config.e2b_tls_key.clone()) else {
+        return api::serve_tcp(Some(addr), routes).await;
+    };
+    let served = tidepool_e2b::serve_https(addr, routes, tidepool_e2b::TlsFiles { chain, key });
+    served.await.map_err(HostError::invalid)
 }

@@ -5,11 +5,14 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 use tidepool_proto::api::Activity;
+use tidepool_proto::api::store::UpkeepReport;
 use tidepool_proto::turn::{TurnStats, Verdict};
 
 /// The number of delays that each sandbox keeps: see [`SandboxMetrics::count_delay`].
@@ -28,6 +31,8 @@ pub(crate) struct Metrics {
     pub(crate) reruns: Counter,
     pub(crate) diverged_reruns: Counter,
     unrecognized: Counter,
+    pub(crate) backup_failures: Counter,
+    pub(crate) backup_time: Gauge,
     sent_bytes: Counter,
     /// The logical bytes that a full checkpoint at every turn would have had.
     full_bytes: Counter,
@@ -35,6 +40,12 @@ pub(crate) struct Metrics {
     exposed: Histogram,
     frozen: Histogram,
     stages: Family<Labels<2>, Histogram>,
+    store_free_bytes: Gauge,
+    store_full_in: Gauge,
+    store_warnings: Gauge,
+    failovers: Family<Labels<1>, Counter>,
+    failover_time: Histogram,
+    deliveries: Family<Labels<1>, Counter>,
     registry: Registry,
 }
 
@@ -106,6 +117,18 @@ impl Metrics {
                 "Requests that the model proxy does not know. They end no turn",
                 Counter::default(),
             ),
+            backup_failures: add_metric(
+                r,
+                "backup_failures",
+                "Scheduled backups that failed, are incomplete, or could not delete older ones",
+                Counter::default(),
+            ),
+            backup_time: add_metric(
+                r,
+                "backup_timestamp_seconds",
+                "Unix time of the newest complete backup that this host has seen; 0 for none",
+                Gauge::default(),
+            ),
             sent_bytes: add_metric(
                 r,
                 "sent_bytes",
@@ -136,8 +159,67 @@ impl Metrics {
                 "Time that checkpoints waited for each of their stages, and spent in it",
                 Family::new_with_constructor(build_histogram as fn() -> Histogram),
             ),
+            store_free_bytes: add_metric(
+                r,
+                "store_free_bytes",
+                "Free disk space of the store node that this host asks first",
+                Gauge::default(),
+            ),
+            store_full_in: add_metric(
+                r,
+                "store_full_in_seconds",
+                "Time until that node's disk is full; -1 unless the store grows steadily",
+                Gauge::default(),
+            ),
+            store_warnings: add_metric(
+                r,
+                "store_warnings",
+                "Warnings of that node about its disk, retention, collections and scrubs",
+                Gauge::default(),
+            ),
+            failovers: add_metric(
+                r,
+                "failovers",
+                "Attempts of this host to restore the sandbox of a lost one",
+                build_counters("outcome", &["finished", "failed"]),
+            ),
+            failover_time: add_metric(
+                r,
+                "failover_seconds",
+                "Time from the assignment of a lost host's sandbox until it ran here",
+                build_histogram(),
+            ),
+            deliveries: add_metric(
+                r,
+                "webhook_deliveries",
+                "Attempts of this host to send an event to a webhook",
+                build_counters("outcome", &["delivered", "failed"]),
+            ),
             registry,
         }
+    }
+
+    /// Counts a failover. One that failed has no time.
+    pub(crate) fn count_failover(&self, time: Option<Duration>) {
+        let outcome = if time.is_some() { "finished" } else { "failed" };
+        self.failovers.get_or_create(&[("outcome", outcome)]).inc();
+        if let Some(time) = time {
+            self.failover_time.observe(time.as_secs_f64());
+        }
+    }
+
+    pub(crate) fn count_delivery(&self, has_arrived: bool) {
+        let outcome = if has_arrived { "delivered" } else { "failed" };
+        self.deliveries.get_or_create(&[("outcome", outcome)]).inc();
+    }
+
+    pub(crate) fn set_upkeep(&self, report: &UpkeepReport) {
+        let convert = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
+        self.store_free_bytes.set(convert(report.status.free_bytes));
+        self.store_full_in
+            .set(report.status.full_in_s.map_or(-1, convert));
+        self.store_warnings
+            .set(convert(report.warnings.len() as u64));
     }
 
     /// Makes the histograms of a stage exist before its first use.
@@ -155,10 +237,11 @@ impl Metrics {
             .observe(time.as_secs_f64());
     }
 
-    /// Encodes all metrics as OpenMetrics text.
-    pub(crate) fn encode(&self) -> String {
+    /// Encodes all metrics as OpenMetrics text, with those that were read for this scrape.
+    pub(crate) fn encode(&self, scraped: &Registry) -> String {
         let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry)
+        encode_registry(&mut text, &self.registry)
+            .and_then(|()| encode(&mut text, scraped))
             .expect("a string takes any text");
         text
     }

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SpawnRequest};
-use tidepool_init::{KEPT_OUTPUT_BYTES, MAX_DATA};
+use tidepool_init::{END_WITH_STREAMS, KEPT_OUTPUT_BYTES, MAX_DATA};
 
 /// Limit of input that waits for a job. Beyond it, the client has to wait.
 pub(crate) const MAX_INPUT_BACKLOG: usize = 256 * 1024;
@@ -26,6 +26,8 @@ pub(crate) enum Phase {
     /// Its process has not started the program yet.
     Starting,
     Running,
+    /// Its process has ended, and the job lasts while other processes hold its output streams.
+    Lingering(ExitStatus),
     /// Its process has ended; some of its output is still in the pipes.
     Draining(ExitStatus),
     Finished(ExitStatus),
@@ -173,6 +175,10 @@ pub(crate) struct Job {
     /// Reports whether the program started; see [`Spawned::start_report`].
     pub(crate) start_report: Option<OwnedFd>,
     pub(crate) tty: bool,
+    /// See [`END_WITH_STREAMS`].
+    pub(crate) ends_with_streams: bool,
+    /// The host has told it to end, so it does not linger.
+    is_dismissed: bool,
     pub(crate) stdin: Input,
     pub(crate) stdout: Output,
     pub(crate) stderr: Output,
@@ -192,6 +198,8 @@ impl Job {
             phase: Phase::Starting,
             start_report: Some(spawned.start_report),
             tty: request.tty.is_some(),
+            ends_with_streams: (request.env.iter()).any(|var| var == END_WITH_STREAMS.as_bytes()),
+            is_dismissed: false,
             stdin: Input {
                 fd: spawned.stdin,
                 pending: VecDeque::new(),
@@ -209,13 +217,18 @@ impl Job {
         matches!(self.phase, Phase::Starting | Phase::Running)
     }
 
+    /// Returns whether it has no exit status for its clients yet.
+    pub(crate) fn is_running(&self) -> bool {
+        self.is_alive() || matches!(self.phase, Phase::Lingering(_))
+    }
+
     pub(crate) fn info(&self) -> JobInfo {
         JobInfo {
             job: self.id.clone(),
             pid: self.pid.unsigned_abs(),
             tty: self.tty,
             status: match self.phase {
-                Phase::Starting | Phase::Running => None,
+                Phase::Starting | Phase::Running | Phase::Lingering(_) => None,
                 Phase::Draining(s) | Phase::Finished(s) => Some(s),
             },
         }
@@ -247,11 +260,11 @@ impl Job {
         }
         self.stdout.read(needed.stdout, scratch);
         self.stderr.read(needed.stderr, scratch);
-        if let Phase::Draining(status) = self.phase
+        if let Phase::Draining(status) | Phase::Lingering(status) = self.phase
             && self.stdout.is_complete()
             && self.stderr.is_complete()
         {
-            self.phase = Phase::Finished(status);
+            (self.phase, self.signal_at) = (Phase::Finished(status), None);
             self.stdin.fd = None;
             self.stdin.pending = VecDeque::new();
             self.stdin.history.forget_pieces();
@@ -264,8 +277,11 @@ impl Job {
     ///
     /// All of its output is in the pipes by now. Later output comes from background processes.
     pub(crate) fn handle_exit(&mut self, status: ExitStatus) {
+        if self.ends_with_streams && !self.tty && !self.is_dismissed {
+            self.phase = Phase::Lingering(status);
+            return;
+        }
         self.phase = Phase::Draining(status);
-        self.signal_at = None;
         for output in [&mut self.stdout, &mut self.stderr] {
             output.unread = output.fd.as_ref().map(|fd| {
                 if self.tty {
@@ -277,8 +293,23 @@ impl Job {
         }
     }
 
+    /// Stops waiting for the output of other processes than the job's first.
+    pub(crate) fn dismiss(&mut self) {
+        self.is_dismissed = true;
+        if let Phase::Lingering(status) = self.phase {
+            self.handle_exit(status);
+        }
+    }
+
     /// Signals a job that is out of time: first SIGTERM, then SIGKILL.
     pub(crate) fn signal_timeout(&mut self) {
+        if self.ends_with_streams {
+            if self.is_alive() {
+                let _ = sys::kill(self.pid, libc::SIGKILL);
+            }
+            (self.timed_out, self.signal_at) = (true, None);
+            return self.dismiss();
+        }
         let signal = if self.timed_out {
             libc::SIGKILL
         } else {

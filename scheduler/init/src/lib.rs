@@ -24,6 +24,9 @@ pub const PORT: u16 = 7421;
 pub const SHIELD_CAPABILITY: u32 = 35;
 /// The name of [`SHIELD_CAPABILITY`].
 pub const SHIELD_CAPABILITY_NAME: &str = "CAP_WAKE_ALARM";
+/// In the variables of a request, this makes the job last until its output streams close, and its
+/// time limit kill only its first process. It is a variable because older inits ignore those.
+pub const END_WITH_STREAMS: &str = "TIDEPOOL_JOB_END=streams";
 /// Limit of a frame's payload in bytes.
 pub const MAX_FRAME: usize = 4 * 1024 * 1024;
 /// Limit of job output or input in one frame, in bytes.

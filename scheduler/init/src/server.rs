@@ -84,6 +84,7 @@ impl Server {
             let index = self.jobs.iter().position(|j| j.pid == pid && j.is_alive());
             if let Some(i) = index
                 && self.jobs[i].timed_out
+                && !self.jobs[i].ends_with_streams
             {
                 // Kill the rest of the session before the reap, while the pid cannot be reused.
                 sys::kill_session(pid, libc::SIGKILL);
@@ -189,7 +190,7 @@ impl Server {
             }
             let needed = self.find_needed_offsets(&self.jobs[i].id);
             let job = &mut self.jobs[i];
-            if job.is_alive() && job.signal_at.is_some_and(|t| t <= now) {
+            if job.is_running() && job.signal_at.is_some_and(|t| t <= now) {
                 job.signal_timeout();
             }
             job.move_data(needed, &mut self.scratch);
@@ -346,18 +347,25 @@ impl Server {
         Reply::None
     }
 
-    fn signal_job(&self, id: &str, signal: i32, scope: SignalScope) -> Reply {
+    fn signal_job(&mut self, id: &str, signal: i32, scope: SignalScope) -> Reply {
         let Some(index) = self.find_job(id) else {
             return refuse(ErrorKind::NotFound, format!("no job {id:?}"));
         };
-        if !self.jobs[index].is_alive() {
+        if !self.jobs[index].is_running() {
             return refuse(ErrorKind::NotRunning, format!("job {id:?} has ended"));
         }
         if !(1..=sys::MAX_SIGNAL).contains(&signal) {
             return refuse(ErrorKind::Invalid, format!("{signal} is not a signal"));
         }
-        let pid = self.jobs[index].pid;
+        let job = &mut self.jobs[index];
+        let pid = job.pid;
+        // The pid of a lingering job is free once its session is empty.
+        let is_reused = !job.is_alive() && sys::kill(pid, 0).is_ok();
+        if matches!(signal, libc::SIGKILL | libc::SIGTERM) {
+            job.dismiss();
+        }
         let sent = match scope {
+            _ if is_reused => Ok(()),
             SignalScope::Process => sys::kill(pid, signal),
             SignalScope::Group => sys::kill(-pid, signal),
             SignalScope::Session => {
@@ -502,7 +510,7 @@ impl Server {
                     if let Some(fd) = output.fd.as_ref().filter(|_| may_read) {
                         work.watch(fd.as_raw_fd(), libc::POLLIN);
                         // An ended job may need a read that finds nothing, which no event prompts.
-                        work.is_pending |= !job.is_alive();
+                        work.is_pending |= !job.is_running();
                     }
                 }
             }
@@ -518,8 +526,8 @@ impl Server {
 
     /// Returns when the next job runs out of time or the next connection must be authenticated.
     fn next_deadline(&self) -> Option<Instant> {
-        let alive = self.jobs.iter().filter(|j| j.is_alive());
-        let signals = alive.filter_map(|j| j.signal_at);
+        let running = self.jobs.iter().filter(|j| j.is_running());
+        let signals = running.filter_map(|j| j.signal_at);
         let handshakes = self
             .connections
             .iter()

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use tidepool_init::END_WITH_STREAMS;
 use tidepool_init::message::{ErrorKind, SpawnRequest};
 
 const DEFAULT_PATH: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -126,7 +127,8 @@ fn build_environment(
     identity: &Identity,
 ) -> Vec<Vec<u8>> {
     let mut env = Vec::new();
-    for var in defaults.env.iter().chain(&request.env) {
+    let given = defaults.env.iter().chain(&request.env);
+    for var in given.filter(|var| *var != END_WITH_STREAMS.as_bytes()) {
         set_variable(&mut env, var.clone(), true);
     }
     set_variable(&mut env, [b"PATH=", DEFAULT_PATH].concat(), false);

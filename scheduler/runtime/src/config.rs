@@ -173,6 +173,9 @@ pub struct SandboxSpec {
     /// The limit of its own files in bytes. This crate does not enforce it: the caller puts the
     /// upper on a disk of that size.
     pub disk_bytes: Option<u64>,
+    /// The limit of its CPU time in thousandths of a CPU; if absent, it may use all CPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u32>,
     /// Its network access.
     pub network: Network,
     /// The host's files and directories inside.
@@ -249,6 +252,10 @@ impl SandboxSpec {
         }
         if self.pids.is_some_and(|p| p > 1 << 22) {
             return invalid("Linux allows a limit of at most 4194304 processes");
+        }
+        // With less, a freeze and a dump would mostly wait for the sandbox's next share of time.
+        if self.cpu_millis.is_some_and(|millis| millis < 100) {
+            return invalid("a sandbox needs at least 0.1 CPUs");
         }
         let disk_sizes = 16 * 1024 * 1024..=8 << 40;
         if self.disk_bytes.is_some_and(|d| !disk_sizes.contains(&d)) {

@@ -14,6 +14,7 @@ pub struct ClientError {
     was_resent: bool,
     /// A garbage collection may have deleted chunks that the request needs.
     upload_again: bool,
+    is_disk_full: bool,
 }
 
 impl ClientError {
@@ -24,6 +25,7 @@ impl ClientError {
             text: text.into(),
             was_resent: false,
             upload_again: false,
+            is_disk_full: false,
         }
     }
 
@@ -35,6 +37,16 @@ impl ClientError {
 
     pub(crate) fn with_upload_again(mut self, upload_again: bool) -> Self {
         self.upload_again = upload_again;
+        self
+    }
+
+    /// Returns whether the request may succeed once a collection has freed space.
+    pub fn is_disk_full(&self) -> bool {
+        self.is_disk_full
+    }
+
+    pub(crate) fn with_disk_full(mut self, is_disk_full: bool) -> Self {
+        self.is_disk_full = is_disk_full;
         self
     }
 

@@ -82,6 +82,21 @@ impl ClientIdentity {
         Ok(())
     }
 
+    /// Replaces only the certificate in a directory, atomically. A renewal keeps the key.
+    pub fn save_renewed(&self, dir: &Path) -> Result<(), IdentityError> {
+        // Several daemons may share the directory.
+        let temporary = dir.join(format!("{CERT}.{}.tmp", std::process::id()));
+        let path = dir.join(CERT);
+        let replace = || {
+            let mut file = fs::File::create(&temporary)?;
+            file.write_all(self.cert.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            fs::File::open(dir)?.sync_all()
+        };
+        replace().map_err(|source| IdentityError::Io { path, source })
+    }
+
     pub(crate) fn parse(&self) -> Result<Parsed, IdentityError> {
         let certs = |what, text: &str| {
             let list: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();

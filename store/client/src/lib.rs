@@ -14,11 +14,13 @@
 //!
 //! Layers, from top to bottom; imports go down:
 //! - `host_tls`: TLS of the hosts' API, for the same certificates
+//! - [`event_queue`]: events on their way into the log
 //! - [`operator`]: an operator's tasks, each of several requests
 //! - `client`: the methods of [`Client`], one file for each subject
 //! - `routing`: chooses a node for each request, repeats it, and splits it by shard
 //! - `connection`: QUIC connections, frames, and the detection of silent nodes
-//! - `config`, `identity`, `records`, `error`, `futures`: types and helpers for all of the above
+//! - `config`, `identity`, `certificate`, `records`, `error`, `futures`: types and helpers for all
+//!   of the above
 //!
 //! ```no_run
 //! use std::path::Path;
@@ -35,10 +37,12 @@
 //! # }
 //! ```
 
+pub mod certificate;
 mod client;
 mod config;
 mod connection;
 mod error;
+pub mod event_queue;
 mod futures;
 pub mod host_tls;
 mod identity;
@@ -47,6 +51,7 @@ mod records;
 mod routing;
 
 pub use client::Client;
+pub use client::backups::{HistoryPage, HistoryTable, Inventory};
 pub use client::cluster::NodeStatus;
 pub use config::ClientConfig;
 // Store nodes use these too.

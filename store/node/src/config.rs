@@ -2,8 +2,11 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use tidepool_proto::DomainId;
+
+use crate::upkeep_options::UpkeepOptions;
 
 /// Shards of a cluster that a first start creates, embedded or by `tidepool-store run`. `init` has
 /// its own default.
@@ -25,8 +28,16 @@ pub struct NodeConfig {
     /// Failure domain of this node, stored when it creates or joins a cluster. At a start, empty
     /// means the stored one.
     pub zone: String,
-    /// Number of shards of a cluster that this node creates. It cannot be changed later.
+    /// Number of shards of a cluster that this node creates. Splits add more as it grows.
     pub shards: u32,
+    /// Lifetime of the certificates of this node and of a host that embeds it. Default: three years
+    /// for the node, one for the host.
+    pub certificate_lifetime: Option<Duration>,
+    pub upkeep: UpkeepOptions,
+    /// The node applies rules, collects and scrubs by itself. Off for a mere look at a directory.
+    pub runs_upkeep: bool,
+    /// Free space below which the host that embeds this node refuses large turns, in bytes.
+    pub kept_bytes: Option<u64>,
 }
 
 impl NodeConfig {
@@ -40,6 +51,10 @@ impl NodeConfig {
             domain: DomainId::default(),
             zone: String::new(),
             shards: DEFAULT_SHARDS,
+            certificate_lifetime: None,
+            upkeep: UpkeepOptions::default(),
+            runs_upkeep: true,
+            kept_bytes: None,
         }
     }
 }

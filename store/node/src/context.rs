@@ -1,18 +1,18 @@
 //! The parts of a running node that requests and background tasks work with.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prost::Message as _;
 use tidepool_proto::cluster::NodeInfo;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{ErrorKind, GcRound, GroupId, NodeId};
+use tidepool_proto::{DomainId, ErrorKind, GcRound, GroupId, NodeId};
 use tidepool_store_client::Client;
+use tidepool_store_client::event_queue::{EventQueue, NewEvent};
 use tidepool_store_raft::Members as _;
 use tidepool_store_state_machine::supervisor::Leases;
-use tidepool_store_state_machine::{
-    Command, GcState, KvRead, ReadError, Reply, ShardMap, ShardStats, keys,
-};
+use tidepool_store_state_machine::{Command, GcState, KvRead, ReadError, Reply, ShardStats, keys};
 
 use crate::clock::Clock;
 use crate::maintenance::free_space::FreeSpace;
@@ -22,17 +22,22 @@ use crate::replication::driver::{DriverError, DriverHandle, await_reply};
 use crate::replication::peers::Peers;
 use crate::request_error::RequestError;
 use crate::stats::{Counters, NodeStats};
+use crate::storage::agreed_features::AgreedFeatures;
 use crate::storage::bodies::LocalBodies;
 use crate::storage::body_guard::Holds;
 use crate::storage::db::Db;
+use crate::storage::revocations::Revocations;
+use crate::storage::shard_map::SharedShardMap;
 
 pub(crate) struct NodeContext {
     pub(crate) cluster_id: String,
     pub(crate) node_id: NodeId,
-    pub(crate) shard_map: ShardMap,
+    pub(crate) shard_map: SharedShardMap,
     /// The members at the time when this node joined.
     pub(crate) seeds: Vec<NodeInfo>,
     pub(crate) pki: Pki,
+    pub(crate) features: AgreedFeatures,
+    pub(crate) revocations: Revocations,
     pub(crate) db: Db,
     pub(crate) bodies: LocalBodies,
     /// Chunk names whose bodies must not be deleted now.
@@ -46,6 +51,10 @@ pub(crate) struct NodeContext {
     /// The leases of hosts, while this node leads the meta group.
     pub(crate) leases: Mutex<Leases>,
     pub(crate) host_news: HostNews,
+    /// Images that hosts have read here since automatic retention last looked.
+    pub(crate) read_images: Mutex<HashSet<String>>,
+    /// The events of this node, until they are in the log.
+    pub(crate) events: EventQueue,
     pub(crate) clock: Clock,
 }
 
@@ -62,6 +71,11 @@ impl KvRead for MetaState<'_> {
 impl NodeContext {
     pub(crate) fn meta(&self) -> MetaState<'_> {
         MetaState(&self.db)
+    }
+
+    /// Adds an event to the log of a domain, without waiting for that.
+    pub(crate) fn log_event(&self, domain: &DomainId, event: NewEvent) {
+        self.events.push(domain, event.into_plain());
     }
 
     pub(crate) fn stats(&self) -> NodeStats {

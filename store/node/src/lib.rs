@@ -13,8 +13,10 @@
 //! | module | content |
 //! |---|---|
 //! | `node`, `server` | start and stop; QUIC connections and their limits |
+//! | [`monitor`] | a node's metrics, and its routes for Prometheus and load balancers |
+//! | `refounding` | a new cluster from the directory of a stopped node |
 //! | `api` | requests of clients and the permissions of roles |
-//! | `maintenance` | garbage collection, scrubbing, cleaning up |
+//! | `maintenance` | garbage collection, scrubbing, automatic retention, cleaning up |
 //! | `membership` | joining, the list of nodes, certificates; records and supervisor of hosts |
 //! | `context` | the parts of a running node that all of the above work with |
 //! | `replication` | the raft groups of this node, and its connections to other nodes |
@@ -65,22 +67,29 @@ mod context;
 mod error;
 mod maintenance;
 mod membership;
+pub mod monitor;
 mod node;
+mod refounding;
 mod replication;
 mod request_error;
 mod request_memory;
 mod server;
 mod stats;
 mod storage;
+mod upkeep_options;
 
 pub use config::NodeConfig;
 pub use error::StoreError;
 pub use maintenance::gc;
 pub use maintenance::scrub::ScrubReport;
-pub use membership::pki::{Role, role_of, role_of_identity};
+pub use membership::issued::CertificateOrder;
+pub use membership::pki::{Role, holder_of, role_of, role_of_identity};
+pub use membership::renewal::HostIssuer;
 pub use node::Node;
+pub use refounding::{RefoundOrder, RefoundOutcome, refound};
 pub use stats::NodeStats;
 pub use storage::bodies::{NoPeers, PeerBodies};
 pub use storage::body_guard::{Held, Holds};
 pub use storage::{bodies, db, segments};
 pub use tidepool_store_client::ClientIdentity;
+pub use upkeep_options::UpkeepOptions;

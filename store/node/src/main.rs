@@ -10,9 +10,12 @@ use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
 use tidepool_proto::DomainId;
 use tidepool_startup::address::{Address, parse_listen_address};
+use tidepool_startup::lifetime::parse_lifetime;
 use tidepool_startup::{config_file, manuals, service_manager};
 use tidepool_store_client::{Client, ClientConfig};
-use tidepool_store_node::{Node, NodeConfig, Role};
+use tidepool_store_node::{
+    CertificateOrder, Node, NodeConfig, RefoundOrder, Role, UpkeepOptions, refound,
+};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -47,13 +50,21 @@ enum Command {
         /// Refuse writes if the disk has less free space than this, in MiB
         #[arg(long, default_value_t = 64)]
         reserve_mib: u64,
+        /// Lifetime of this node's certificate, which renews itself [default: 3 years]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        certificate_lifetime: Option<Duration>,
+        /// Address of /metrics for Prometheus, and of /healthz and /readyz, in plain HTTP
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
+        metrics_listen: Option<SocketAddr>,
+        #[command(flatten)]
+        upkeep: UpkeepOptions,
     },
     /// Create a new cluster without running the node. Keeps an existing one
     Init {
         /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
-        /// Number of shards of the cluster. It cannot be changed later
+        /// Number of shards to begin with. They split when the cluster has more nodes than that
         #[arg(long, default_value_t = 16)]
         shards: u32,
         /// Failure domain of the node, such as a rack or zone. Replicas go to different ones
@@ -95,9 +106,35 @@ enum Command {
         /// Refuse writes if the disk has less free space than this, in MiB
         #[arg(long, default_value_t = 64)]
         reserve_mib: u64,
+        /// Lifetime of this node's certificate, which renews itself [default: 3 years]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        certificate_lifetime: Option<Duration>,
+        /// Address of /metrics for Prometheus, and of /healthz and /readyz, in plain HTTP
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
+        metrics_listen: Option<SocketAddr>,
+        #[command(flatten)]
+        upkeep: UpkeepOptions,
         /// Join without running the node. Start it later with `run`
         #[arg(long)]
         no_run: bool,
+    },
+    /// Found a cluster anew from a stopped node, after the majority of its nodes is lost for good
+    ///
+    /// Without --confirm, this only reports what would be lost. The node becomes a cluster of its
+    /// own with a new authority: no other member can come back, and all certificates are void.
+    Refound {
+        /// Data directory of the founder; on a host, STATE/store
+        #[arg(long)]
+        data: PathBuf,
+        /// Data directory of another stopped survivor, or a copy of it. May be repeated
+        #[arg(long, value_name = "DIR")]
+        also: Vec<PathBuf>,
+        /// Accept the losses of the report with this code, and found the cluster
+        #[arg(long, value_name = "CODE")]
+        confirm: Option<String>,
+        /// Print the report as one line of JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Sign a client certificate and write ca.pem, client.pem and client.key
     IssueClient {
@@ -113,9 +150,16 @@ enum Command {
         /// Dedup domain of a host or user, which sees no other [default: default]
         #[arg(long)]
         domain: Option<DomainId>,
-        /// Lifetime of the certificate, in days
-        #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
-        days: u32,
+        /// Name of its holder, for `tidepool certificate list` and for warnings
+        #[arg(long, default_value = "client")]
+        name: String,
+        /// Lifetime of the certificate. A daemon renews its certificate for the same time
+        #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_lifetime)]
+        lifetime: Duration,
+        /// Lifetime in days of a certificate that is never renewed
+        #[arg(long, conflicts_with = "lifetime")]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=3650))]
+        days: Option<u32>,
     },
 }
 
@@ -157,12 +201,20 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             listen,
             advertise,
             reserve_mib,
-        } => runtime()?.block_on(run(NodeConfig {
-            listen,
-            advertise,
-            reserve_bytes: reserve_mib << 20,
-            ..NodeConfig::embedded(data)
-        })),
+            certificate_lifetime,
+            metrics_listen,
+            upkeep,
+        } => runtime()?.block_on(run(
+            metrics_listen,
+            NodeConfig {
+                certificate_lifetime,
+                upkeep,
+                listen,
+                advertise,
+                reserve_bytes: reserve_mib << 20,
+                ..NodeConfig::embedded(data)
+            },
+        )),
         Command::Init { data, shards, zone } => Ok(Node::init(&NodeConfig {
             shards,
             zone,
@@ -188,6 +240,9 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             advertise,
             zone,
             reserve_mib,
+            certificate_lifetime,
+            metrics_listen,
+            upkeep,
             no_run,
         } => {
             anyhow::ensure!(
@@ -200,6 +255,8 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
                 None => token,
             };
             let cfg = NodeConfig {
+                certificate_lifetime,
+                upkeep,
                 listen,
                 advertise,
                 zone,
@@ -212,14 +269,33 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
                 if no_run {
                     return Ok(());
                 }
-                run(cfg).await
+                run(metrics_listen, cfg).await
             })
+        }
+        Command::Refound {
+            data,
+            also,
+            confirm,
+            json,
+        } => {
+            let outcome = refound(&RefoundOrder {
+                data,
+                also,
+                confirm,
+            })?;
+            match json {
+                true => println!("{}", serde_json::to_string(&outcome)?),
+                false => println!("{outcome}"),
+            }
+            Ok(())
         }
         Command::IssueClient {
             data,
             out,
             role,
             domain,
+            name,
+            lifetime,
             days,
         } => {
             let role = match (role, domain) {
@@ -230,7 +306,13 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
                     anyhow::bail!("an operator manages all domains; leave out --domain")
                 }
             };
-            Node::issue_client(&data, role, 24 * HOUR * days)?.save(&out)?;
+            let order = CertificateOrder {
+                renews: matches!(role, Role::Host(_)) && days.is_none(),
+                lifetime: days.map_or(lifetime, |days| 24 * HOUR * days),
+                role,
+                name,
+            };
+            Node::issue_listed(&data, order)?.save(&out)?;
             println!("{}", out.display());
             Ok(())
         }
@@ -244,10 +326,18 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("cannot start the runtime")
 }
 
-async fn run(cfg: NodeConfig) -> anyhow::Result<()> {
+async fn run(metrics_listen: Option<SocketAddr>, cfg: NodeConfig) -> anyhow::Result<()> {
     let mut term = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
     let mut int = signal(SignalKind::interrupt()).context("cannot handle SIGINT")?;
+    let mut listener = None;
+    if let Some(addr) = metrics_listen {
+        let bound = tokio::net::TcpListener::bind(addr).await;
+        listener = Some(bound.with_context(|| format!("cannot listen on {addr} for metrics"))?);
+    }
     let node = Node::start(cfg).await?;
+    if let Some(listener) = listener {
+        tokio::spawn(axum::serve(listener, node.monitor().router()).into_future());
+    }
     // Scripts that use port 0 read the address from here.
     println!("listening on {}", node.local_addr());
     service_manager::report_ready();

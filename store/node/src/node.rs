@@ -12,14 +12,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::{Endpoint, TokioRuntime};
 use tidepool_proto::cluster::NodeInfo;
-use tidepool_proto::wire::PEER_ALPN;
 use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity, transport};
 use tidepool_store_raft::{MultiRaft, MultiRaftConfig, bootstrap};
 use tidepool_store_state_machine::ShardMap;
 use tokio::task::JoinSet;
 
-use crate::api::Api;
+use crate::api::{Api, events};
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
@@ -27,17 +26,22 @@ use crate::error::StoreError;
 use crate::maintenance::free_space::FreeSpace;
 use crate::maintenance::gc::Collector;
 use crate::maintenance::scrub::Scrubber;
-use crate::maintenance::{departed_groups, expired_sessions};
+use crate::maintenance::upkeep::Upkeep;
+use crate::maintenance::{departed_groups, expired_sessions, splits};
 use crate::membership::identity::Identity;
+use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
-use crate::membership::pki::{self, Pki, Role};
-use crate::membership::{cluster, join, supervisor};
+use crate::membership::pki::{Pki, Role};
+use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
+use crate::membership::{cluster, features, join, supervisor};
+use crate::monitor::NodeMonitor;
 use crate::replication::driver::{Driver, DriverFailure, DriverHandle};
 use crate::replication::peers::{ClusterBodies, IncomingPushes, PeerInbox, PeerTransport, Peers};
 use crate::replication::raft_log;
 use crate::replication::raft_storage::{self, NodeDisk};
 use crate::server::Server;
 use crate::stats::{Counters, NodeStats};
+use crate::storage::agreed_features::AgreedFeatures;
 use crate::storage::bodies::{
     BodyStore, BodyWriter, DamagedBodies, LocalBodies, MAX_DAMAGED, PeerBodies,
 };
@@ -45,6 +49,7 @@ use crate::storage::body_guard::Holds;
 use crate::storage::db::{Db, DbError};
 use crate::storage::files;
 use crate::storage::segments::{SegmentOptions, Segments};
+use crate::storage::shard_map::SharedShardMap;
 
 /// Time that a node which is a whole cluster waits at start for the leader of each group.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +65,9 @@ pub struct Node {
     endpoint: Endpoint,
     local_addr: SocketAddr,
     identity: ClientIdentity,
+    issuer: HostIssuer,
     failure: DriverFailure,
+    monitor: NodeMonitor,
 }
 
 impl std::fmt::Debug for Node {
@@ -102,9 +109,8 @@ impl Node {
         let opening = cfg.clone();
         let data = run_blocking(move || DataDir::open(&opening)).await?;
         let (db, bodies_dir) = (data.db.clone(), cfg.data_dir.join("bodies"));
-        let segments =
-            run_blocking(move || Segments::open(db, &bodies_dir, SegmentOptions::default()))
-                .await?;
+        let options = SegmentOptions::for_disk(files::read_disk_size(&cfg.data_dir));
+        let segments = run_blocking(move || Segments::open(db, &bodies_dir, options)).await?;
         let storage = BodyStorage {
             store: Arc::new(segments),
             damaged: Arc::default(),
@@ -114,22 +120,26 @@ impl Node {
         let is_whole_cluster = core.is_alone();
         let (endpoint, local_addr) = listen(&cfg, &data.pki)?;
         let replication = Replication::start(&cfg, &data, &storage, core, &endpoint)?;
+        let renewal = Renewal::new(&cfg, &data.pki, &endpoint);
+        let issuer = HostIssuer::new(&cfg, &data.pki);
         let profile = NodeProfile {
             addr: cfg.advertise.unwrap_or(local_addr),
             zone: if cfg.zone.is_empty() {
                 data.identity.zone.clone()
             } else {
-                cfg.zone
+                cfg.zone.clone()
             },
             is_first: data.identity.is_first(),
         };
         let context = Arc::new(NodeContext {
             cluster_id: data.identity.cluster,
             node_id: data.identity.node,
-            shard_map: data.shard_map,
+            shard_map: data.shard_map.clone(),
             client: connect_own_client(local_addr, &data.seeds, &data.pki)?,
             seeds: data.seeds,
             pki: data.pki,
+            features: data.features,
+            revocations: Default::default(),
             db: data.db,
             bodies: replication.bodies,
             holds: storage.holds,
@@ -139,14 +149,21 @@ impl Node {
             counters: replication.counters,
             leases: Mutex::default(),
             host_news: Default::default(),
+            read_images: Mutex::default(),
+            events: Default::default(),
             clock: Clock,
         });
         load_quarantined(&context)?;
+        let revoked = context.revocations.reload(&context.db);
+        revoked.map_err(|e| StoreError::Damaged(e.to_string()))?;
+        let (mut tasks, monitor) = spawn_tasks(&context, &cfg, copies, &endpoint, profile);
+        tasks.spawn(renewal.run(context.clone()));
+        tasks.spawn(issued::run(context.clone(), cfg.data_dir));
         let node = Node {
-            tasks: spawn_tasks(&context, copies, &endpoint, profile),
-            identity: context
-                .pki
-                .issue(Role::Host(cfg.domain), pki::CLIENT_LIFETIME)?,
+            tasks,
+            monitor,
+            identity: issuer.issue(Role::Host(cfg.domain))?,
+            issuer,
             context,
             threads: replication.threads,
             endpoint,
@@ -207,13 +224,16 @@ impl Node {
         role: Role,
         valid: Duration,
     ) -> Result<ClientIdentity, StoreError> {
-        let Some(identity) = Identity::read(data_dir)? else {
-            return Err(StoreError::Config(format!(
-                "{} is not the data directory of a store node",
-                data_dir.display()
-            )));
-        };
-        Pki::open(data_dir, identity.node)?.issue(role, valid)
+        Pki::read(data_dir, Identity::require(data_dir)?.node)?.issue(role, valid)
+    }
+
+    /// Like [`Node::issue_client`], for a certificate that the cluster lists.
+    pub fn issue_listed(
+        data_dir: &Path,
+        order: CertificateOrder,
+    ) -> Result<ClientIdentity, StoreError> {
+        let pki = Pki::read(data_dir, Identity::require(data_dir)?.node)?;
+        issued::issue(data_dir, &pki, order)
     }
 
     /// Returns the address that the node serves on.
@@ -226,9 +246,19 @@ impl Node {
         self.identity.clone()
     }
 
+    /// Returns the source of further certificates for the host that embeds this node.
+    pub fn host_issuer(&self) -> HostIssuer {
+        self.issuer.clone()
+    }
+
     /// Signs a new client certificate.
     pub fn issue(&self, role: Role, valid: Duration) -> Result<ClientIdentity, StoreError> {
         self.context.pki.issue(role, valid)
+    }
+
+    /// Returns a handle for metrics. It does not keep the node alive.
+    pub fn monitor(&self) -> NodeMonitor {
+        self.monitor.clone()
     }
 
     pub fn stats(&self) -> NodeStats {
@@ -292,8 +322,9 @@ const DATABASE_MARKER: &str = "has-database";
 /// An open data directory, without the bodies.
 struct DataDir {
     identity: Identity,
-    shard_map: ShardMap,
+    shard_map: SharedShardMap,
     pki: Pki,
+    features: AgreedFeatures,
     db: Db,
     seeds: Vec<NodeInfo>,
 }
@@ -313,10 +344,12 @@ impl DataDir {
         if !has_had_database {
             files::write_atomic(&marker, b"", 0o600)?;
         }
+        let shard_map = SharedShardMap::load(&db, shard_map);
         Ok(Self {
             identity,
-            shard_map,
+            shard_map: shard_map.map_err(|e| StoreError::Damaged(e.to_string()))?,
             pki,
+            features: AgreedFeatures::load(dir)?,
             db,
             seeds: cluster::load_seeds(dir)?,
         })
@@ -396,7 +429,7 @@ fn open_raft_core(
     };
     let disk = NodeDisk {
         db: data.db.clone(),
-        shard_map: data.shard_map,
+        shard_map: data.shard_map.clone(),
         bodies: storage.store.clone(),
         damaged: storage.damaged.clone(),
         holds: storage.holds.clone(),
@@ -441,7 +474,7 @@ impl Replication {
         let pushes = Arc::new(IncomingPushes::default());
         let inbox = Arc::new(PeerInbox {
             db: data.db.clone(),
-            shard_map: data.shard_map,
+            shard_map: data.shard_map.clone(),
             bodies: bodies.clone(),
             driver: driver.clone(),
             pushes: pushes.clone(),
@@ -485,39 +518,45 @@ fn load_quarantined(context: &NodeContext) -> Result<(), StoreError> {
 /// Starts the server and the background tasks.
 fn spawn_tasks(
     context: &Arc<NodeContext>,
+    cfg: &NodeConfig,
     copies: Option<Arc<dyn PeerBodies>>,
     endpoint: &Endpoint,
     profile: NodeProfile,
-) -> JoinSet<()> {
+) -> (JoinSet<()>, NodeMonitor) {
     let copies = copies.unwrap_or_else(|| {
         Arc::new(ClusterBodies {
             peers: context.peers.clone(),
-            shard_map: context.shard_map,
+            shard_map: context.shard_map.clone(),
             driver: context.driver.clone(),
         })
     });
-    let (collector, gc_orders) = Collector::new(context.clone());
+    let (collector, gc_orders) = Collector::new(context.clone(), cfg.upkeep.collection_memory);
     let collector = Arc::new(collector);
     let scrubber = Arc::new(Scrubber::new(context.clone(), copies));
-    let api = Api::new(context.clone(), collector.clone(), scrubber.clone());
+    let upkeep = Upkeep::new(context.clone(), collector.clone(), scrubber.clone(), cfg);
+    let api = Api::new(
+        context.clone(),
+        collector.clone(),
+        scrubber.clone(),
+        upkeep.clone(),
+    );
     let server = Arc::new(Server::new(api, context.clone()));
     let mut tasks = JoinSet::new();
     tasks.spawn(server.run(endpoint.clone()));
     tasks.spawn(collector.run(gc_orders));
     tasks.spawn(scrubber.run());
+    if cfg.runs_upkeep {
+        upkeep.spawn_tasks(&mut tasks);
+    }
     tasks.spawn(member::run(context.clone(), profile));
+    tasks.spawn(issued::follow_revocations(context.clone()));
+    tasks.spawn(features::run(context.clone()));
     tasks.spawn(supervisor::run(context.clone()));
     tasks.spawn(expired_sessions::run(context.clone()));
     tasks.spawn(departed_groups::run(context.clone()));
-    tasks
-}
-
-/// Configures connections from this node to other nodes.
-fn peer_tls_config(pki: &Pki) -> Result<quinn::ClientConfig, StoreError> {
-    let mut tls = tidepool_store_client::tls_config(&pki.node_identity(), PEER_ALPN)
-        .map_err(StoreError::Pki)?;
-    tls.transport_config(transport::peer());
-    Ok(tls)
+    tasks.spawn(splits::run(context.clone()));
+    tasks.spawn(events::keep_writing_own_events(context.clone()));
+    (tasks, NodeMonitor::new(context, &upkeep))
 }
 
 /// Creates a client that asks this node first, and learns the other nodes from it.

@@ -20,6 +20,8 @@ pub(crate) struct RequestError {
     again: bool,
     /// Garbage collection may have removed uploaded chunks. The client has to pin them again.
     upload_again: bool,
+    /// A collection may free the space that the request needs.
+    disk_full: bool,
     /// This node does not lead the group. Names the leader to ask, if this node knows it.
     not_leader: Option<response::NotLeader>,
 }
@@ -32,6 +34,7 @@ impl RequestError {
             is_remote: false,
             again: false,
             upload_again: false,
+            disk_full: false,
             not_leader: None,
         }
     }
@@ -53,10 +56,11 @@ impl RequestError {
     }
 
     pub(crate) fn disk_full() -> Self {
-        Self::new(
-            ErrorKind::Unavailable,
-            "the store's disk is full; delete checkpoints or add space, then retry",
-        )
+        let text = "the store's disk is full; delete checkpoints or add space, then retry";
+        Self {
+            disk_full: true,
+            ..Self::new(ErrorKind::Unavailable, text)
+        }
     }
 
     pub(crate) fn unexpected_answer(of: impl Display) -> Self {
@@ -74,6 +78,10 @@ impl RequestError {
     /// Whether data of this node is damaged. Another node counts its own damage.
     pub(crate) fn is_local_corruption(&self) -> bool {
         self.kind == ErrorKind::Corruption && !self.is_remote
+    }
+
+    pub(crate) fn kind(&self) -> ErrorKind {
+        self.kind
     }
 
     pub(crate) fn text(&self) -> &str {
@@ -99,6 +107,7 @@ impl RequestError {
             text: self.text,
             again: self.again,
             upload_again: self.upload_again,
+            disk_full: self.disk_full,
         })
         .into()
     }
@@ -148,6 +157,7 @@ impl From<ClientError> for RequestError {
             is_remote: true,
             again: e.kind() == ErrorKind::Unavailable,
             upload_again: e.upload_again(),
+            disk_full: e.is_disk_full(),
             ..Self::new(e.kind(), e.to_string())
         }
     }

@@ -76,6 +76,7 @@ mod tests {
             role: Role::Host(DomainId::default()),
             name: "client".into(),
             certificate: [certificate; 32],
+            serial: tidepool_proto::certificates::Serial([certificate; 20]),
         }
     }
 

@@ -112,6 +112,12 @@ impl Server {
         let mut requests = JoinSet::new();
         loop {
             match connection.accept_bi().await {
+                Ok(_) if self.context.revocations.contains(&caller.serial) => {
+                    return refuse(&format!(
+                        "certificate {} was revoked",
+                        caller.serial.short()
+                    ));
+                }
                 Ok((send, recv)) => {
                     while requests.try_join_next().is_some() {}
                     let (server, caller) = (self.clone(), caller.clone());

@@ -1,6 +1,7 @@
 //! Counters and statistics of a node, read by `Node::stats` and by status requests.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// A node's statistics.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
@@ -36,6 +37,7 @@ pub(crate) struct Counters {
     stalled: AtomicBool,
     low_space: AtomicBool,
     corruptions: AtomicU64,
+    last_corruption_ms: AtomicU64,
     refused: AtomicU64,
     requests: AtomicU64,
     pushed_bodies: AtomicU64,
@@ -71,6 +73,14 @@ impl Counters {
 
     pub(crate) fn add_corruption(&self) {
         self.corruptions.fetch_add(1, Relaxed);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let now_ms = now.map_or(0, |now| now.as_millis() as u64);
+        self.last_corruption_ms.store(now_ms, Relaxed);
+    }
+
+    /// Returns 0 if this process has found no damage.
+    pub(crate) fn last_corruption_ms(&self) -> u64 {
+        self.last_corruption_ms.load(Relaxed)
     }
 
     pub(crate) fn corruptions(&self) -> u64 {

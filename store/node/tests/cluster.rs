@@ -1,7 +1,13 @@
 //! A store in this process, with real QUIC and disks, grows from one node, loses a node, replaces
 //! it and shrinks. `cluster-tests` covers killed processes, network partitions and full disks.
 
+#[path = "cluster/certificates.rs"]
+mod certificates;
 mod common;
+#[path = "cluster/growth.rs"]
+mod growth;
+#[path = "cluster/refounding.rs"]
+mod refounding;
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};

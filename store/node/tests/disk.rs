@@ -80,6 +80,8 @@ async fn full_disk_refuses_writes_and_recovers_after_space_is_freed() {
     let data = disk.0.join("data");
     let node = Node::start(NodeConfig {
         reserve_bytes: 32 << 20,
+        // A collection would refuse the commits below, which rest on the first round.
+        runs_upkeep: false,
         ..NodeConfig::embedded(&data)
     })
     .await
@@ -133,6 +135,7 @@ async fn full_disk_refuses_writes_and_recovers_after_space_is_freed() {
     // The node restarts, and refuses writes while the free space is below its reserve.
     let node = Node::start(NodeConfig {
         reserve_bytes: 1 << 30,
+        runs_upkeep: false,
         ..NodeConfig::embedded(&data)
     })
     .await
@@ -147,6 +150,7 @@ async fn full_disk_refuses_writes_and_recovers_after_space_is_freed() {
     fs::remove_file(&filler).unwrap();
     let node = Node::start(NodeConfig {
         reserve_bytes: 8 << 20,
+        runs_upkeep: false,
         ..NodeConfig::embedded(&data)
     })
     .await
@@ -166,6 +170,7 @@ async fn write_without_space_stalls_until_space_is_freed() {
     // Without a reserve, the node runs into the end of the disk.
     let node = Node::start(NodeConfig {
         reserve_bytes: 0,
+        runs_upkeep: false,
         ..NodeConfig::embedded(disk.0.join("data"))
     })
     .await

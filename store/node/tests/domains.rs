@@ -1,6 +1,8 @@
 //! Domains: a host neither sees nor changes the sandboxes, images and hosts of others.
 
 mod common;
+#[path = "domains/events.rs"]
+mod events;
 
 use std::slice;
 

@@ -2,6 +2,8 @@
 //! commits that rest on a round before the GC fence.
 
 mod common;
+#[path = "gc/upkeep.rs"]
+mod upkeep;
 
 use std::path::Path;
 use std::time::Duration;

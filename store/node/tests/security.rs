@@ -188,6 +188,7 @@ async fn invalid_request_is_refused_alone() {
             names: names.clone(),
             lens: lens.clone(),
             bodies,
+            follows_splits: true,
         })
     };
     let mut flipped = body.to_vec();
@@ -197,16 +198,19 @@ async fn invalid_request_is_refused_alone() {
             session: short.clone(),
             ttl_ms: 1,
             names: name.clone(),
+            follows_splits: true,
         }),
         Op::Pin(request::Pin {
             session: id.clone(),
             ttl_ms: 1,
             names: name.slice(1..),
+            follows_splits: true,
         }),
         Op::Pin(request::Pin {
             session: id.clone(),
             ttl_ms: 1,
             names: vec![0; 32 * 8193].into(),
+            follows_splits: true,
         }),
         put(&name, &len, body.slice(1..)),
         put(&name, &len.slice(1..), body.clone()),
@@ -218,6 +222,7 @@ async fn invalid_request_is_refused_alone() {
         }),
         Op::EndSession(request::EndSession {
             session: short.clone(),
+            names: Bytes::new(),
         }),
         Op::AcquireSandbox(request::AcquireSandbox {
             id: short.clone(),

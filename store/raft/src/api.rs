@@ -50,6 +50,9 @@ pub enum Order {
     /// the group, at each change and periodically; it is idempotent. The leader changes members
     /// step by step.
     Target(Target),
+    /// Starts the group of a new shard, if this node is one of its first voters and has never had a
+    /// replica of it. All of them must get the same list. It is idempotent.
+    Found { group: GroupId, voters: Vec<NodeId> },
     /// Hands leadership to this voter, if this node leads.
     Transfer { group: GroupId, to: NodeId },
 }

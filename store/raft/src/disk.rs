@@ -111,7 +111,7 @@ pub trait Disk {
     /// Returns whether a body is stored, as defined in the module documentation.
     fn has_body(&self, name: &ChunkName) -> Result<bool, DiskError>;
 
-    /// Deletes the bodies of swept chunks, except those that have a chunk row again or belong to an
-    /// upload under way.
+    /// Deletes the bodies of swept chunks, except those that have a chunk row in any group or
+    /// belong to an upload under way.
     fn delete_bodies(&mut self, group: GroupId, names: &[ChunkName]) -> Result<(), DiskError>;
 }

@@ -112,6 +112,12 @@ impl SimDisk {
         self.current.iter().map(|(n, r)| (*n, r))
     }
 
+    /// Whether any replica has a row of the chunk.
+    pub(crate) fn has_chunk_row(&self, name: &ChunkName) -> bool {
+        let key = keys::chunk(name);
+        self.current.values().any(|r| r.rows.contains_key(&key))
+    }
+
     /// Reads a body as the node does: this notices damage.
     pub(crate) fn read_body(&mut self, name: &ChunkName) -> Option<Body> {
         let body = self.bodies.get(name).copied();
@@ -338,17 +344,17 @@ impl Disk for SimDisk {
         Ok(self.bodies.contains_key(name) && !self.known_damaged.contains(name))
     }
 
-    fn delete_bodies(&mut self, group: GroupId, names: &[ChunkName]) -> Result<(), DiskError> {
+    fn delete_bodies(&mut self, _: GroupId, names: &[ChunkName]) -> Result<(), DiskError> {
         let mut deleted = Vec::new();
         for name in names {
-            if self.get(group, &keys::chunk(name))?.is_none()
+            if !self.has_chunk_row(name)
                 && !self.held_bodies.contains_key(name)
                 && self.bodies.remove(name).is_some()
             {
                 deleted.push(*name);
                 self.unsynced_bodies.remove(name);
                 self.known_damaged.remove(name);
-                self.changed_groups.insert(group);
+                self.changed_groups.extend(self.current.keys());
             }
         }
         if !deleted.is_empty() {

@@ -5,6 +5,7 @@ use tidepool_proto::{
     CheckpointId, ChunkName, GcRound, GroupId, HostId, HostRun, NodeId, SandboxId, TurnNo,
 };
 use tidepool_store_raft::{FetchId, LogIndex, Page, PageRequest, Rejection};
+use tidepool_store_state_machine::expiry::Ages;
 use tidepool_store_state_machine::{Refusal, Reply, SandboxState, SessionState, op};
 
 /// A call of a client. Each number is used once in a world.
@@ -105,6 +106,8 @@ pub(crate) enum Query {
         after: Vec<u8>,
     },
     Sessions,
+    /// All chunks of the group.
+    Chunks,
     /// Renews the lease of a host.
     Lease {
         host: HostId,
@@ -126,7 +129,7 @@ pub(crate) enum Answer {
         round: GcRound,
         manifest: Option<Vec<u8>>,
     },
-    History(Option<History>),
+    History(Option<Box<History>>),
     Roots {
         names: Vec<ChunkName>,
         purge: Option<Box<op::Op>>,
@@ -139,6 +142,7 @@ pub(crate) enum Answer {
         next: Vec<u8>,
     },
     Sessions(Vec<([u8; 16], SessionState)>),
+    Chunks(Vec<ChunkName>),
     Body(Vec<u8>),
     Lease {
         length_us: u64,
@@ -153,6 +157,11 @@ pub(crate) enum Answer {
 pub(crate) struct History {
     pub(crate) sandbox: SandboxState,
     pub(crate) checkpoints: Vec<(TurnNo, CheckpointId)>,
+    /// Checkpoints that are kept on request.
+    pub(crate) kept: Vec<CheckpointId>,
+    /// Encoded; empty for none.
+    pub(crate) labels: Vec<u8>,
+    pub(crate) ages: Ages,
 }
 
 /// The reason why a request failed.

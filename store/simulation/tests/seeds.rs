@@ -39,12 +39,17 @@ fn quick_seeds_have_no_violations() {
         "reads",
         "swept",
         "removed",
+        "retained",
+        "expired_turns",
         "rounds",
         "snapshots",
+        "refoundings",
         "copies",
     ] {
         assert!(summary.checked[event] > 20, "{event}: {summary:?}");
     }
+    assert!(summary.checked["splits"] > 10, "{summary:?}");
+    assert!(summary.checked["moved"] > 100, "{summary:?}");
     assert_eq!(summary.seeds, 100);
 }
 
@@ -79,12 +84,16 @@ fn deliberate_bugs_are_found_within_a_number_of_seeds() {
         (Bug::ApplyReadsClock, 10),
         (Bug::ForgetTruncation, 100),
         (Bug::StaleRead, 80),
+        (Bug::RefoundWithoutLog, 300),
+        (Bug::RefoundWithHoles, 100),
         (Bug::InstallBeforeBodies, 60),
         (Bug::SweepNamed, 100),
         (Bug::NoLeaseGrace, 100),
         (Bug::ShortLeaseGrace, 100),
         (Bug::MoveWithoutLeaving, 30),
         (Bug::NoFailover, 30),
+        (Bug::AcceptMovedChunks, 60),
+        (Bug::StaleRetention, 100),
     ] {
         let (summary, violations) = run_plan(&new_plan(0..seeds, Some(bug)));
         assert!(!violations.is_empty(), "{bug:?} was not found: {summary:?}");

@@ -5,9 +5,10 @@
 use tidepool_proto::{ErrorKind, GroupId};
 
 use crate::command::{Command, op::Op};
+use crate::handlers::certificates::{forget_certificate, put_certificate};
 use crate::handlers::{
-    HandlerResult, assignments, checkpoints, chunks, gc, hosts, images, names, nodes,
-    retention_rules, sandboxes,
+    HandlerResult, assignments, checkpoints, chunks, events, expiry, gc, hosts, images, imports,
+    names, nodes, retention_rules, sandboxes, splits,
 };
 use crate::kv::{KvRead, Write};
 use crate::refusal::Refusal;
@@ -73,10 +74,27 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Shard, Op::UpdateSandboxMeta(c)) => sandboxes::update_sandbox_meta(state, c, scope),
         (Shard, Op::RemoveSandbox(c)) => sandboxes::remove_sandbox(state, c, scope),
         (Shard, Op::Commit(c)) => sandboxes::commit_turn(state, c, scope),
+        (Shard, Op::ImportSandbox(c)) => imports::import_sandbox(state, c, scope),
+        (Shard, Op::ImportHistory(c)) => imports::import_history(state, c, scope),
 
         (Shard, Op::KeepCheckpoint(c)) => checkpoints::keep_checkpoint(state, c),
         (Shard, Op::RemoveCheckpoints(c)) => checkpoints::remove_checkpoints(state, c),
         (Shard, Op::LabelSandbox(c)) => checkpoints::label_sandbox(state, c),
+
+        (Meta, Op::AddShards(c)) => splits::add_shards(state, c),
+        (Meta, Op::BeginMove(c)) => splits::begin_move(state, c),
+        (Shard, Op::NarrowShard(c)) => splits::narrow_shard(state, c),
+        (Shard, Op::FindChunks(c)) => splits::find_chunks(state, c),
+        (Shard, Op::ReleaseChunks(c)) => splits::release_chunks(state, c),
+        (Meta, Op::FinishMove(c)) => splits::finish_move(state, c),
+        (Shard, Op::MarkTurn(c)) => expiry::mark_turn(state, c, now_ms),
+        (Shard, Op::ExpireTurns(c)) => expiry::expire_turns(state, c),
+        (Shard, Op::MarkStopped(c)) => expiry::mark_stopped(state, c, scope, now_ms),
+        (Shard, Op::ExpireSandbox(c)) => expiry::expire_sandbox(state, c),
+        (Shard, Op::MarkRound(_)) => expiry::mark_round(state, now_ms),
+        (Shard, Op::ExpireTombstones(c)) => expiry::expire_tombstones(state, c),
+        (Meta, Op::MarkImage(c)) => expiry::mark_image(state, c, now_ms),
+        (Meta, Op::ExpireImage(c)) => expiry::expire_image(state, c),
 
         (Meta, Op::StartRound(c)) => gc::start_round(state, c),
         (Meta, Op::ReportGc(c)) => gc::save_report(state, c),
@@ -89,6 +107,8 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Meta, Op::AddToken(c)) => nodes::add_token(state, c, now_ms),
         (Meta, Op::AddNode(c)) => nodes::add_node(state, c, now_ms),
         (Meta, Op::SetNode(c)) => nodes::update_node(state, c),
+        (Meta, Op::PutCertificate(c)) => put_certificate(state, c),
+        (Meta, Op::ForgetCertificate(c)) => forget_certificate(state, c, now_ms),
         (Meta, Op::RegisterHost(c)) => hosts::register_host(state, c, scope),
         (Meta, Op::SetHostState(c)) => hosts::set_host_state(state, c),
         (Meta, Op::AssignSandbox(c)) => assignments::assign_sandbox(state, c, scope, now_ms),
@@ -98,6 +118,8 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Meta, Op::PutImage(c)) => images::put_image(state, c, scope),
         (Meta, Op::RemoveImage(c)) => images::remove_image(state, c, scope),
         (Meta, Op::SetRetentionRules(c)) => retention_rules::set_retention_rules(state, c),
+        (Meta, Op::AppendEvents(c)) => events::append_events(state, c, scope),
+        (Meta, Op::ClaimCursor(c)) => events::claim_cursor(state, c, scope, now_ms),
         _ => Err(Refusal::new(
             ErrorKind::Invalid,
             format!("a {kind:?} group does not accept this command"),

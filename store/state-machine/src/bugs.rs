@@ -31,10 +31,18 @@ pub enum Bug {
     MoveWithoutLeaving,
     /// The supervisor does not look for a new host.
     NoFailover,
+    /// A refounding ignores the entries that a survivor has stored but not applied.
+    RefoundWithoutLog,
+    /// A refounding keeps checkpoints of which chunks are missing.
+    RefoundWithHoles,
+    /// After its split, a shard still takes the chunks that belong to other shards.
+    AcceptMovedChunks,
+    /// Automatic retention acts although labels or checkpoints have changed since it decided.
+    StaleRetention,
 }
 
 impl Bug {
-    pub const ALL: [Bug; 12] = [
+    pub const ALL: [Bug; 16] = [
         Bug::AckBeforeFsync,
         Bug::AppendBeforeBodies,
         Bug::NoFence,
@@ -47,6 +55,10 @@ impl Bug {
         Bug::ShortLeaseGrace,
         Bug::MoveWithoutLeaving,
         Bug::NoFailover,
+        Bug::RefoundWithoutLog,
+        Bug::RefoundWithHoles,
+        Bug::AcceptMovedChunks,
+        Bug::StaleRetention,
     ];
 }
 

@@ -8,8 +8,12 @@ use tidepool_proto::codec::{Reader, Writer};
 
 use crate::keys;
 use crate::kv::{KvRead, ReadError};
+use crate::layout::Layout;
+use crate::shard::ShardMap;
 
 const VERSION: u8 = 1;
+/// The version of a record that ends with a layout.
+const VERSION_WITH_LAYOUT: u8 = 2;
 /// The most join tokens that are valid at one time.
 pub(crate) const MAX_TOKENS: usize = 256;
 
@@ -40,18 +44,36 @@ pub struct TokenRecord {
 /// The nodes and join tokens of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterState {
+    /// The number of shards that the cluster began with.
     pub shards: u32,
     /// The id of the next node.
     pub next_node: NodeId,
     /// In the order they joined, including removed nodes.
     pub nodes: Vec<NodeRecord>,
     pub tokens: Vec<TokenRecord>,
+    /// None until the cluster first has more nodes than a shard has replicas.
+    pub layout: Option<Layout>,
 }
 
 impl ClusterState {
     /// Finds a node by its id.
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.iter().find(|n| n.id == id)
+    }
+
+    /// Lists the nodes that keep shards.
+    pub fn active_nodes(&self) -> Vec<&NodeRecord> {
+        let active = self.nodes.iter().filter(|n| n.state == NodeState::Active);
+        active.collect()
+    }
+
+    /// Returns the map of the shards. A decoded record always has one.
+    pub fn shard_map(&self) -> Option<ShardMap> {
+        let first = ShardMap::new(self.shards)?;
+        match &self.layout {
+            Some(layout) => layout.extend_map(first),
+            None => Some(first),
+        }
     }
 
     /// Loads the record from the meta group's state. It is absent until the first node writes it.
@@ -63,7 +85,10 @@ impl ClusterState {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::versioned(VERSION);
+        let mut w = Writer::versioned(match self.layout {
+            Some(_) => VERSION_WITH_LAYOUT,
+            None => VERSION,
+        });
         w.varint(u64::from(self.shards));
         w.varint(self.next_node.0);
         w.varint(self.nodes.len() as u64);
@@ -80,11 +105,18 @@ impl ClusterState {
             w.varint(u64::from(token.uses));
             w.varint(token.expires_ms);
         }
+        if let Some(layout) = &self.layout {
+            layout.write(&mut w);
+        }
         w.into_bytes()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, ReadError> {
-        let mut r = Reader::versioned("cluster", bytes, VERSION)?;
+        let version = match bytes.first() {
+            Some(&VERSION_WITH_LAYOUT) => VERSION_WITH_LAYOUT,
+            _ => VERSION,
+        };
+        let mut r = Reader::versioned("cluster", bytes, version)?;
         let damaged = |what: &str| ReadError(format!("the cluster record is damaged: {what}"));
         let number = |n: u64| u32::try_from(n).map_err(|_| damaged("a number is out of range"));
         let mut state = Self {
@@ -115,6 +147,12 @@ impl ClusterState {
                 uses: number(r.varint()?)?,
                 expires_ms: r.varint()?,
             });
+        }
+        if version == VERSION_WITH_LAYOUT {
+            state.layout = Some(Layout::read(&mut r)?);
+        }
+        if state.shard_map().is_none() {
+            return Err(damaged("its numbers of shards are invalid"));
         }
         r.finish()?;
         Ok(state)

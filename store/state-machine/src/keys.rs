@@ -4,23 +4,36 @@
 //!
 //! Turns and rounds in keys are big-endian, so that their rows sort by number.
 
+use tidepool_proto::certificates::Serial;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{CheckpointId, ChunkName, GcRound, HostId, SandboxId, SessionId, TurnNo};
+use tidepool_proto::{
+    CheckpointId, ChunkName, DomainId, GcRound, HostId, SandboxId, SessionId, TurnNo,
+};
 
 /// The tables of a group. Each comment gives the key, then the value. A table without a key has a
 /// single row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Table {
+    /// → [`crate::ChunkShare`].
+    ChunkShare = b'S',
+    /// A sandbox, an image or the group's rounds → [`crate::expiry::Ages`].
+    Ages = b'A',
     /// Sandbox → the record of its [`Assignment`](tidepool_proto::hosts::Assignment).
     Assignment = b'a',
     /// Host and sandbox → empty. Wanted sandboxes without a holder stand under
     /// [`crate::hosts::NO_HOST`].
     HostSandbox = b'b',
+    /// Serial number → its [record](tidepool_proto::certificates::IssuedCertificate).
+    Certificate = b'C',
+    /// → the serial numbers of revoked certificates, concatenated in the order of revocation.
+    Revocations = b'R',
     /// Chunk name → [`crate::ChunkState`].
     Chunk = b'c',
     /// Id of a removed or blocked sandbox → [`crate::Tombstone`].
     Tombstone = b'd',
+    /// Domain, then a part of its [event log](crate::events).
+    Events = b'E',
     /// Session id → [`crate::SessionState`].
     Session = b'e',
     /// Host → its [record](tidepool_proto::hosts::Host).
@@ -79,6 +92,10 @@ pub fn table(table: Table) -> Vec<u8> {
 
 pub fn chunk(name: &ChunkName) -> Vec<u8> {
     key(Table::Chunk, &[&name.0])
+}
+
+pub fn chunk_share() -> Vec<u8> {
+    key(Table::ChunkShare, &[])
 }
 
 pub fn session(id: &SessionId) -> Vec<u8> {
@@ -172,8 +189,72 @@ pub fn keep(id: &SandboxId, checkpoint: &CheckpointId) -> Vec<u8> {
     key(Table::Keep, &[&id.0, &checkpoint.0])
 }
 
+pub fn sandbox_ages(id: &SandboxId) -> Vec<u8> {
+    key(Table::Ages, &[b"s", &id.0])
+}
+
+pub fn image_ages(name: &str) -> Vec<u8> {
+    key(Table::Ages, &[b"i", name.as_bytes()])
+}
+
+pub fn round_ages() -> Vec<u8> {
+    key(Table::Ages, &[b"r"])
+}
+
 pub fn retention_rules() -> Vec<u8> {
     key(Table::RetentionRules, &[])
+}
+
+fn of_event_log(domain: &DomainId, part: u8, tail: &[u8]) -> Vec<u8> {
+    let domain = domain.as_str().as_bytes();
+    key(
+        Table::Events,
+        &[&[domain.len() as u8], domain, &[part], tail],
+    )
+}
+
+/// → the number of the newest event.
+pub fn last_event(domain: &DomainId) -> Vec<u8> {
+    of_event_log(domain, b'l', &[])
+}
+
+/// → a [`StoredEvent`](tidepool_proto::events::StoredEvent).
+pub fn event(domain: &DomainId, seq: u64) -> Vec<u8> {
+    of_event_log(domain, b'e', &seq.to_be_bytes())
+}
+
+/// → empty, while the log has an event with this id.
+pub fn event_id(domain: &DomainId, id: &[u8]) -> Vec<u8> {
+    of_event_log(domain, b'i', id)
+}
+
+/// Returns the prefix of the index rows of a subject or a group, of at most 255 bytes.
+pub fn of_event_term(domain: &DomainId, term: &str) -> Vec<u8> {
+    let tail = [&[term.len() as u8][..], term.as_bytes()].concat();
+    of_event_log(domain, b't', &tail)
+}
+
+/// → empty. The number is inverted, so that a scan finds the newest events first.
+pub fn event_term(domain: &DomainId, term: &str, seq: u64) -> Vec<u8> {
+    [of_event_term(domain, term), (!seq).to_be_bytes().to_vec()].concat()
+}
+
+/// Reads the event's number from the output of [`event_term`].
+pub fn seq_of_event_term(key: &[u8]) -> Option<u64> {
+    Some(!u64::from_be_bytes(*key.last_chunk::<8>()?))
+}
+
+/// → an [`EventCursor`](tidepool_proto::events::EventCursor).
+pub fn event_cursor(domain: &DomainId, name: &[u8]) -> Vec<u8> {
+    of_event_log(domain, b'c', name)
+}
+
+pub fn certificate(serial: &Serial) -> Vec<u8> {
+    key(Table::Certificate, &[&serial.0])
+}
+
+pub fn revocations() -> Vec<u8> {
+    key(Table::Revocations, &[])
 }
 
 pub fn cluster() -> Vec<u8> {

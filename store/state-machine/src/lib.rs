@@ -9,9 +9,9 @@
 //! - [`apply`]: the entry point. It reads the state through [`KvRead`] and returns [`Write`]s,
 //!   which the caller makes durable in one batch with the applied index;
 //! - `handlers`: one function for each command;
-//! - [`placement`], [`retention`], [`supervisor`], [`ShardMap`]: pure decisions;
+//! - [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure decisions;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
-//! - [`ClusterState`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
+//! - [`ClusterState`], [`Layout`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
 //!
 //! Invariants:
 //! - Equal states and equal commands give equal replies and writes.
@@ -20,7 +20,7 @@
 //!   undoes newer turns or metadata of a sandbox. It can bring back older labels, a checkpoint's
 //!   keep mark, an assignment or a removed image. A late `AcquireSandbox` takes another epoch.
 //! - The epoch of a sandbox only grows. A commit with any other than the current epoch is refused.
-//! - Turns of a sandbox have no gaps, and a recorded turn never changes.
+//! - Turns of a sandbox are committed without gaps. A recorded turn may expire, but never changes.
 //! - A command of a host changes no sandbox, image or host of another domain.
 //!
 //! Chunk bodies are stored by the node; leadership and replication belong to `store/raft`.
@@ -58,14 +58,17 @@
 //! ```
 
 mod apply;
+mod balance;
 pub mod bugs;
 mod cluster;
 mod command;
 mod domain_scope;
+pub mod expiry;
 mod handlers;
 pub mod hosts;
 pub mod keys;
 mod kv;
+mod layout;
 pub mod placement;
 mod records;
 mod refusal;
@@ -78,11 +81,12 @@ pub use apply::{GroupKind, Outcome, apply};
 pub use cluster::{ClusterState, NodeRecord, TokenRecord};
 pub use command::{Command, op};
 pub use domain_scope::{DomainScope, read_domain, write_domain};
-pub use handlers::gc;
+pub use handlers::{certificates, events, gc};
 pub use kv::{KvRead, ReadError, Write, prefix_end};
+pub use layout::{ChunkShare, Layout, SplitPhase};
 pub use records::{
     ChunkState, GcState, ImageState, ManifestRow, SandboxState, SessionState, ShardStats,
-    Tombstone, decode_number,
+    Tombstone, decode_number, decode_sandbox_id,
 };
 pub use refusal::Refusal;
 pub use reply::Reply;

@@ -7,6 +7,9 @@
 //! are its voters. A node that joins or leaves moves only its own shard replicas. Replicas spread
 //! over zones first.
 //!
+//! Scores leave some of many nodes with twice the replicas of others. So a cluster with a layout
+//! stores the nodes of each shard, and [`rebalance`] changes them together with the node list.
+//!
 //! Leaders are balanced group by group: the preferred leader is the voter that leads the fewest
 //! groups so far. Scores alone would leave one of three nodes with half of sixteen groups.
 //!
@@ -18,6 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{GroupId, NodeId};
 
+use crate::balance::balance_replicas;
 use crate::cluster::{ClusterState, NodeRecord};
 
 /// Replicas of a shard, if the cluster has enough nodes.
@@ -43,8 +47,12 @@ pub fn target(state: &ClusterState, group: GroupId) -> Target {
 /// Returns the targets of all groups in order, the meta group first.
 pub fn targets(state: &ClusterState) -> impl Iterator<Item = Target> {
     let mut leads: BTreeMap<NodeId, usize> = BTreeMap::new();
-    (0..=state.shards).map(move |group| {
-        let mut target = choose_members(state, GroupId(group));
+    let shards = list_holders(state).into_iter().map(|voters| Target {
+        voters,
+        learners: Vec::new(),
+    });
+    let groups = std::iter::once(choose_members(state, GroupId::META)).chain(shards);
+    groups.map(move |mut target| {
         let led = |n: &NodeId| leads.get(n).copied().unwrap_or(0);
         let first = target.voters.iter().enumerate().min_by_key(|(_, n)| led(n));
         if let Some((at, leader)) = first {
@@ -56,12 +64,48 @@ pub fn targets(state: &ClusterState) -> impl Iterator<Item = Target> {
     })
 }
 
+/// Lists the nodes of each shard.
+pub(crate) fn list_holders(state: &ClusterState) -> Vec<Vec<NodeId>> {
+    let Some(layout) = &state.layout else {
+        let groups = (1..=state.shards).map(GroupId);
+        return groups.map(|g| choose_members(state, g).voters).collect();
+    };
+    let active = state.active_nodes();
+    let ids: BTreeSet<NodeId> = active.iter().map(|node| node.id).collect();
+    let fits = |nodes: &Vec<NodeId>| {
+        nodes.len() == REPLICAS.min(ids.len()) && nodes.iter().all(|node| ids.contains(node))
+    };
+    if layout.holders.iter().all(fits) {
+        return layout.holders.clone();
+    }
+    // No command has made this list of nodes, so the layout does not know it.
+    balance_replicas(&layout.holders, &active, REPLICAS)
+}
+
+/// Adapts the stored nodes of the shards to the list of nodes.
+pub(crate) fn rebalance(state: &mut ClusterState) {
+    if let Some(mut layout) = state.layout.take() {
+        layout.holders = balance_replicas(&layout.holders, &state.active_nodes(), REPLICAS);
+        state.layout = Some(layout);
+    }
+}
+
+/// Returns the number of shards that a cluster should ask for with `AddShards`, if it should ask:
+/// at least one for each active node, so that each node has three replicas or more.
+pub fn plan_shards(state: &ClusterState) -> Option<u32> {
+    let (nodes, map) = (state.active_nodes().len(), state.shard_map()?);
+    if nodes <= REPLICAS || map.is_splitting() {
+        return None;
+    }
+    let mut shards = map.chunk_shards();
+    while (shards as usize) < nodes {
+        shards *= 2;
+    }
+    (state.layout.is_none() || shards > map.chunk_shards()).then_some(shards)
+}
+
 fn choose_members(state: &ClusterState, group: GroupId) -> Target {
-    let active: Vec<&NodeRecord> = state
-        .nodes
-        .iter()
-        .filter(|n| n.state == NodeState::Active)
-        .collect();
+    let active = state.active_nodes();
     if group != GroupId::META {
         return Target {
             voters: choose_nodes(&active, group, REPLICAS),
@@ -135,7 +179,7 @@ mod tests {
             shards: 64,
             next_node: NodeId(zones.len() as u64 + 1),
             nodes: nodes.collect(),
-            tokens: Vec::new(),
+            ..ClusterState::default()
         }
     }
 

@@ -69,11 +69,17 @@ pub struct SandboxState {
     /// Grows with each change of the metadata.
     pub meta_version: u64,
     /// Grows with each change of the history: a turn committed, a checkpoint removed, kept or
-    /// released, or the labels changed. A retention plan is valid for one value only.
+    /// released, or the labels changed.
     pub changes: u64,
 }
 
 impl SandboxState {
+    /// Counts the changes of the history that are no turns. A decision of retention holds as long
+    /// as this count stays, since new turns only make old checkpoints older.
+    pub fn count_edits(&self) -> u64 {
+        self.changes.wrapping_sub(self.turns)
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let mut w = start_row_with_domain(&self.domain);
         w.bytes(self.name.as_bytes());
@@ -323,7 +329,8 @@ pub(crate) fn encode_sandbox_id(id: &SandboxId) -> Vec<u8> {
     w.into_bytes()
 }
 
-pub(crate) fn decode_sandbox_id(bytes: &[u8]) -> Result<SandboxId, ReadError> {
+/// Decodes the row of a name.
+pub fn decode_sandbox_id(bytes: &[u8]) -> Result<SandboxId, ReadError> {
     let mut r = Reader::versioned("sandbox id", bytes, VERSION)?;
     let id = SandboxId(r.array()?);
     r.finish()?;

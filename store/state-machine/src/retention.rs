@@ -6,20 +6,25 @@
 //! the sandbox, checkpoints kept on request, and the origin of a fork while the fork's first
 //! checkpoint exists.
 //!
-//! `tidepool retention plan` calls [`plan_retention`], which removes nothing. `tidepool retention
-//! apply` sends the removals as `RemoveCheckpoints` commands. A shard refuses them if the sandbox's
-//! history has changed. The next chunk collection frees the space.
+//! [`plan_retention`] removes nothing. `tidepool retention apply` sends its removals as
+//! `RemoveCheckpoints` commands, and the leader of the meta group those of automatic rules. A shard
+//! refuses them if the sandbox's history was edited since. The next collection frees the space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-pub use tidepool_proto::api::retention::{Decision, Keep, Reason, Rule, SandboxPlan, Scope};
+pub use tidepool_proto::api::retention::{
+    Decision, Expiry, Keep, Reason, Rule, SandboxPlan, Scope,
+};
 use tidepool_proto::codec::{Reader, Writer};
-use tidepool_proto::{CheckpointId, DomainId, SandboxId, TurnNo};
+use tidepool_proto::{CheckpointId, DomainId, FormatError, SandboxId, TurnNo};
 
 use crate::kv::ReadError;
 
 const VERSION: u8 = 1;
+/// Adds `auto` and `expire` to each rule. Only written if a rule is automatic, since older releases
+/// cannot read it.
+const AUTO_VERSION: u8 = 2;
 /// The most rules in a cluster.
 pub const MAX_RULES: usize = 4096;
 /// The most labels of a sandbox.
@@ -44,7 +49,8 @@ pub struct RetentionRules {
 
 impl RetentionRules {
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::versioned(VERSION);
+        let has_auto = self.has_automatic();
+        let mut w = Writer::versioned(if has_auto { AUTO_VERSION } else { VERSION });
         w.varint(self.version);
         w.varint(self.rules.len() as u64);
         for rule in &self.rules {
@@ -69,12 +75,21 @@ impl RetentionRules {
                 w.varint(u64::from(n));
             }
             w.varint(k.within_ms);
+            if has_auto {
+                w.option(rule.auto.then_some(rule.expire), |w, expire| {
+                    for ms in [expire.turns_ms, expire.stopped_ms, expire.images_ms] {
+                        w.varint(ms);
+                    }
+                });
+            }
         }
         w.into_bytes()
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, ReadError> {
-        let mut r = Reader::versioned("retention rules", bytes, VERSION)?;
+        let has_auto = bytes.first() == Some(&AUTO_VERSION);
+        let format = if has_auto { AUTO_VERSION } else { VERSION };
+        let mut r = Reader::versioned("retention rules", bytes, format)?;
         let version = r.varint()?;
         let mut rules: Vec<Rule> = Vec::new();
         for _ in 0..r.count(MAX_RULES, MIN_RULE_BYTES)? {
@@ -101,24 +116,56 @@ impl RetentionRules {
                 weekly: r.varint_u32()?,
                 within_ms: r.varint()?,
             };
+            let expire = if has_auto {
+                r.option(read_expiry)?
+            } else {
+                None
+            };
             if rules.last().is_some_and(|last| last.scope >= scope) {
                 return Err(r
                     .invalid("rules are not sorted by scope, or a scope repeats")
                     .into());
             }
-            rules.push(Rule { scope, keep });
+            rules.push(Rule {
+                scope,
+                keep,
+                auto: expire.is_some(),
+                expire: expire.unwrap_or_default(),
+            });
         }
         r.finish()?;
         Ok(Self { version, rules })
     }
 
-    /// Sets the rule of a scope, or removes it if `keep` is `None`.
+    pub fn has_automatic(&self) -> bool {
+        self.rules.iter().any(|rule| rule.auto)
+    }
+
+    /// Sets a rule that is not automatic, or removes the rule of a scope if `keep` is `None`.
     pub fn set_rule(&mut self, scope: Scope, keep: Option<Keep>) {
         self.rules.retain(|r| r.scope != scope);
         if let Some(keep) = keep {
-            let at = self.rules.partition_point(|r| r.scope < scope);
-            self.rules.insert(at, Rule { scope, keep });
+            self.insert_rule(Rule {
+                scope,
+                keep,
+                auto: false,
+                expire: Expiry::default(),
+            });
         }
+    }
+
+    /// Adds a rule, in place of the one with its scope.
+    pub fn insert_rule(&mut self, rule: Rule) {
+        self.rules.retain(|r| r.scope != rule.scope);
+        let at = self.rules.partition_point(|r| r.scope < rule.scope);
+        self.rules.insert(at, rule);
+    }
+
+    /// Returns the time after which unused images of a domain expire; 0 for never.
+    pub fn find_image_expiry(&self, domain: &DomainId) -> u64 {
+        let find = |scope: Scope| self.rules.iter().find(|rule| rule.scope == scope);
+        let rule = find(Scope::Domain(domain.clone())).or_else(|| find(Scope::All));
+        rule.map_or(0, |rule| rule.expire.images_ms)
     }
 
     /// Returns the rule with the narrowest scope that matches a sandbox. If several labels match,
@@ -139,6 +186,14 @@ impl RetentionRules {
         let matching = self.rules.iter().filter(|r| matches(&r.scope));
         matching.min_by_key(|r| width(&r.scope))
     }
+}
+
+fn read_expiry(r: &mut Reader<'_>) -> Result<Expiry, FormatError> {
+    Ok(Expiry {
+        turns_ms: r.varint()?,
+        stopped_ms: r.varint()?,
+        images_ms: r.varint()?,
+    })
 }
 
 /// Encodes the labels of a sandbox for storage.
@@ -222,6 +277,33 @@ pub fn plan_retention(
         decisions: decide_history(rules.find_rule(h), h, &forks_by_origin, now_ms),
     });
     plans.collect()
+}
+
+/// Selects the checkpoints that automatic rules remove, for each of `histories`.
+///
+/// A checkpoint stays until its successor is `min_age_ms` old: a fork may have chosen it while it
+/// was the newest.
+pub fn select_automatic_removals(
+    rules: &RetentionRules,
+    histories: &[SandboxHistory],
+    now_ms: u64,
+    min_age_ms: u64,
+) -> Vec<Vec<CheckpointId>> {
+    let forks_by_origin = find_fork_origins(histories);
+    let select = |history: &SandboxHistory| {
+        let Some(rule) = rules.find_rule(history).filter(|rule| rule.auto) else {
+            return Vec::new();
+        };
+        let decisions = decide_history(Some(rule), history, &forks_by_origin, now_ms);
+        let has_young_successor = |at: usize| {
+            let successor = decisions.get(at + 1);
+            successor.is_some_and(|next| next.created_ms.abs_diff(now_ms) < min_age_ms)
+        };
+        let due = (0..decisions.len()).filter(|at| !has_young_successor(*at));
+        let removed = due.map(|at| &decisions[at]).filter(|d| d.remove);
+        removed.map(|d| d.checkpoint).collect()
+    };
+    histories.iter().map(select).collect()
 }
 
 /// Maps each checkpoint that has forks to the fork that comes first in `histories`.

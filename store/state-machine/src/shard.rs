@@ -4,36 +4,94 @@
 
 use tidepool_proto::{ChunkName, GroupId, SandboxId};
 
-/// The number of shards. It never changes, because all placement depends on it.
+/// The most shards of a cluster.
+pub(crate) const MAX_SHARDS: u32 = 4096;
+
+/// The shards of a cluster. Sandboxes stay in the first ones for ever; a split multiplies the
+/// number of shards for chunks. See `docs/design/16-splitting-shards.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardMap {
+    /// The number that the cluster began with.
     shards: u32,
+    /// The number before a split whose chunks are moving. Otherwise equal to `chunk_shards`.
+    previous: u32,
+    /// The number over which new chunks are spread.
+    chunk_shards: u32,
+    /// The number that have a raft group. Higher than `chunk_shards` at the start of a split.
+    founded: u32,
 }
 
 impl ShardMap {
     /// Creates a map of 1 to 4096 shards.
     pub fn new(shards: u32) -> Option<Self> {
-        (1..=4096).contains(&shards).then_some(Self { shards })
+        (1..=MAX_SHARDS).contains(&shards).then_some(Self {
+            shards,
+            previous: shards,
+            chunk_shards: shards,
+            founded: shards,
+        })
     }
 
-    /// Returns the number of shards.
+    /// Returns the map with groups for `shards` shards, if doubling leads to that number.
+    pub fn with_founded(self, shards: u32) -> Option<Self> {
+        let is_doubled = shards.is_multiple_of(self.founded)
+            && (shards / self.founded).is_power_of_two()
+            && shards <= MAX_SHARDS;
+        is_doubled.then_some(Self {
+            founded: shards,
+            ..self
+        })
+    }
+
+    /// Returns the map in which chunks are moving to all founded shards.
+    pub fn moving(self) -> Self {
+        Self {
+            chunk_shards: self.founded,
+            ..self
+        }
+    }
+
+    /// Returns the map in which chunks have moved to all founded shards.
+    pub fn settled(self) -> Self {
+        Self {
+            previous: self.founded,
+            ..self.moving()
+        }
+    }
+
+    /// Returns the number of shards that the cluster began with.
     pub fn shards(&self) -> u32 {
         self.shards
     }
 
+    /// Returns the number of shards over which new chunks are spread.
+    pub fn chunk_shards(&self) -> u32 {
+        self.chunk_shards
+    }
+
+    /// Returns whether chunks are spread over more shards than sandboxes.
+    pub fn is_split(&self) -> bool {
+        self.chunk_shards > self.shards
+    }
+
+    /// Returns whether a split has begun and not ended.
+    pub fn is_splitting(&self) -> bool {
+        self.previous < self.founded
+    }
+
     /// Returns all groups, the meta group first.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = GroupId> + use<> {
-        (0..self.shards + 1).map(GroupId)
+        (0..self.founded + 1).map(GroupId)
     }
 
     /// Returns the groups of the shards.
     pub fn shard_groups(&self) -> impl ExactSizeIterator<Item = GroupId> + use<> {
-        (1..self.shards + 1).map(GroupId)
+        (1..self.founded + 1).map(GroupId)
     }
 
     /// Returns whether the cluster has this group.
     pub fn has_group(&self, group: GroupId) -> bool {
-        group.0 <= self.shards
+        group.0 <= self.founded
     }
 
     /// Returns whether this is the group of a shard.
@@ -41,11 +99,30 @@ impl ShardMap {
         group != GroupId::META && self.has_group(group)
     }
 
-    /// Returns the group of a chunk. Names are hashes, so their first bytes are evenly distributed.
+    /// Returns whether this is the group of a shard with sandboxes.
+    pub fn has_sandbox_group(&self, group: GroupId) -> bool {
+        (1..=self.shards).contains(&group.0)
+    }
+
+    /// Returns the group of a chunk.
     pub fn of_chunk(&self, name: &ChunkName) -> GroupId {
-        let mut head = [0; 8];
-        head.copy_from_slice(&name.0[..8]);
-        self.group_of_hash(u64::from_le_bytes(head))
+        choose_group(hash_chunk(name), self.chunk_shards)
+    }
+
+    /// Returns the group that a chunk is leaving, if a split is moving it.
+    pub fn left_by_chunk(&self, name: &ChunkName) -> Option<GroupId> {
+        let previous = choose_group(hash_chunk(name), self.previous);
+        (previous != self.of_chunk(name)).then_some(previous)
+    }
+
+    /// Lists all groups that have had a chunk or will have it. A replica of any of them may need
+    /// its body: replicas of different groups apply a split at different times.
+    pub fn homes_of_chunk(&self, name: &ChunkName) -> Vec<GroupId> {
+        let counts = std::iter::successors(Some(self.shards), |count| Some(count * 2));
+        let counts = counts.take_while(|count| *count <= self.founded);
+        let mut homes: Vec<_> = counts.map(|n| choose_group(hash_chunk(name), n)).collect();
+        homes.dedup();
+        homes
     }
 
     /// Returns the group of a sandbox. Clients choose the ids, so they are hashed first.
@@ -54,12 +131,19 @@ impl ShardMap {
         let hash = id.0.iter().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
             (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3)
         });
-        self.group_of_hash(hash >> 32)
+        choose_group(hash >> 32, self.shards)
     }
+}
 
-    fn group_of_hash(&self, hash: u64) -> GroupId {
-        GroupId((hash % u64::from(self.shards)) as u32 + 1)
-    }
+/// Names are hashes, so their first bytes are evenly distributed.
+fn hash_chunk(name: &ChunkName) -> u64 {
+    let mut head = [0; 8];
+    head.copy_from_slice(&name.0[..8]);
+    u64::from_le_bytes(head)
+}
+
+fn choose_group(hash: u64, shards: u32) -> GroupId {
+    GroupId((hash % u64::from(shards)) as u32 + 1)
 }
 
 #[cfg(test)]

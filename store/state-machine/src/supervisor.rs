@@ -280,7 +280,7 @@ fn reassign_sandbox(
     let holder = find_host(fleet, &assignment.holder);
     let reason = match holder.map(|host| (host_state(Some(host)), &host.name)) {
         Some((HostState::Active, _)) => return None,
-        Some((state, name)) => format!("host {name} is {}", state.name()),
+        Some((state, name)) => Assignment::describe_displacement(name, state),
         None => assignment.reason.clone(),
     };
     if !assignment.wanted || bugs::is_armed(Bug::NoFailover) {

@@ -93,6 +93,7 @@ fn commit(turn: u64, round: u64, base: Option<u64>) -> Op {
 
 fn remove(changes: u64, turns: &[u64]) -> Op {
     Op::RemoveCheckpoints(request::RemoveCheckpoints {
+        turns: None,
         sandbox: id(),
         changes,
         checkpoints: join_checkpoints(turns),
@@ -272,6 +273,7 @@ fn removed_image_keeps_its_record_until_the_next_fence() {
             record: Bytes::from_static(b"r"),
             roots: join_names(&[ChunkName([1; 32])]),
             round,
+            replaces: Bytes::new(),
         })
     };
     m.run_meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
@@ -313,6 +315,7 @@ fn both_images_of_one_name_that_were_removed_in_a_round_stay_roots() {
             record: Bytes::from_static(b"r"),
             roots: join_names(&[ChunkName([root; 32])]),
             round: 2,
+            replaces: Bytes::new(),
         };
         m.run_meta(Op::PutImage(put)).unwrap();
         let image = m.0[&keys::image("i")].clone();
@@ -364,4 +367,37 @@ fn repeated_retention_rules_and_labels_change_nothing() {
     m.run(label()).unwrap();
     m.run(label()).unwrap();
     assert_eq!(m.changes(), before + 1);
+}
+
+#[test]
+fn replaced_image_leaves_a_grave_and_a_stale_replacement_is_refused() {
+    let mut m = Memory::default();
+    let put = |record: &'static [u8], old: Option<&[u8]>| {
+        let hash = old.map(|old| Manifest::id_of(old).0.to_vec());
+        Op::PutImage(request::PutImage {
+            name: "i".into(),
+            record: Bytes::from_static(record),
+            roots: join_names(&[ChunkName([record[0]; 32])]),
+            round: 2,
+            replaces: hash.unwrap_or_default().into(),
+        })
+    };
+    m.run_meta(Op::BeginRound(op::Round { round: 2 })).unwrap();
+    assert_eq!(
+        m.run_meta(put(b"b", Some(b"a"))).unwrap_err().kind,
+        ErrorKind::Conflict
+    );
+    m.run_meta(put(b"a", None)).unwrap();
+    let first = m.0[&keys::image("i")].clone();
+    // The second one is a retry.
+    for _ in 0..2 {
+        m.run_meta(put(b"b", Some(b"a"))).unwrap();
+    }
+    assert_eq!(
+        m.run_meta(put(b"c", Some(b"a"))).unwrap_err().kind,
+        ErrorKind::Conflict
+    );
+    let grave = keys::image_grave(&keys::image_grave_tail(GcRound(2), &first));
+    assert_eq!(m.0[&grave], first);
+    assert_ne!(m.0[&keys::image("i")], first);
 }

@@ -1,4 +1,5 @@
-//! `tidepool checkpoint`: creates, lists, shows and compares checkpoints. `merge.rs` merges them.
+//! `tidepool checkpoint`: creates, lists, shows, compares and removes checkpoints. `merge.rs`
+//! merges them.
 
 use clap::Subcommand;
 use tidepool_host_client::calls;
@@ -49,6 +50,17 @@ pub(crate) enum CheckpointCommand {
         #[arg(value_parser = parse_not_empty)]
         to: Option<String>,
     },
+    /// Remove checkpoints; the newest one of a sandbox stays
+    Rm {
+        #[command(flatten)]
+        sandbox: SandboxArg,
+        /// Checkpoint ids, unique prefixes of them, or @N for turn N
+        #[arg(required = true, value_name = "CHECKPOINT", value_parser = parse_not_empty)]
+        checkpoints: Vec<String>,
+        /// Show the checkpoints without removing them
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Bring the file changes of a fork back into a sandbox
     #[command(long_about = help::CHECKPOINT_MERGE, after_help = help::CHECKPOINT_MERGE_AFTER)]
     Merge(MergeArgs),
@@ -96,8 +108,64 @@ pub(crate) async fn run(
             }
             Ok(())
         }
+        CheckpointCommand::Rm {
+            sandbox,
+            checkpoints,
+            dry_run,
+        } => remove_checkpoints(&sandbox.name, &checkpoints, dry_run, client, ui).await,
         CheckpointCommand::Merge(args) => merge(args, client, ui).await,
     }
+}
+
+/// Removes nothing unless all checkpoints exist and none is the sandbox's newest.
+async fn remove_checkpoints(
+    sandbox: &str,
+    names: &[String],
+    is_dry_run: bool,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
+    let head = client.ask(&calls::show_sandbox(sandbox)).await?.checkpoint;
+    let mut chosen: Vec<CheckpointInfo> = Vec::new();
+    for name in names {
+        let info = client.ask(&calls::show_checkpoint(sandbox, name)).await?;
+        if Some(info.id) == head {
+            let (name, sandbox) = (human::escape(name), human::escape(sandbox));
+            let text =
+                format!("{name} is the present checkpoint of {sandbox}; nothing was removed");
+            return Err(Failure::usage(text).hint(format!(
+                "to delete all of them: tidepool sandbox rm --forget {sandbox}"
+            )));
+        }
+        if chosen.iter().all(|known| known.id != info.id) {
+            chosen.push(info);
+        }
+    }
+    let (mut removed, mut failure) = (Vec::new(), None);
+    for info in chosen {
+        let call = calls::remove_checkpoint(sandbox, &info.id.to_string());
+        if !is_dry_run && let Err(e) = client.ask(&call).await {
+            failure = Some(e);
+            break;
+        }
+        removed.push(info);
+    }
+    if let Some(e) = failure.take_if(|_| removed.is_empty()) {
+        return Err(e);
+    }
+    let verb = if is_dry_run {
+        "would remove"
+    } else {
+        "removed"
+    };
+    let describe =
+        |c: &CheckpointInfo| format!("{verb} checkpoint {} of turn {}", c.id.short(), c.turn);
+    ui.print_result(&removed, || {
+        removed.iter().map(describe).collect::<Vec<_>>().join("\n")
+    })?;
+    failure.map_or(Ok(()), |e| {
+        Err(Failure::partial(e.message).already_reported())
+    })
 }
 
 /// Asks the daemon for the differences between two checkpoints; `to` defaults to the newest.

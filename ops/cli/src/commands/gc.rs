@@ -26,7 +26,7 @@ pub(crate) enum GcCommand {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     store: StoreArgs,
-    /// How long to wait for running uploads; slower ones must pin their chunks again
+    /// How long to wait for uploads that make progress; slower ones must pin their chunks again
     #[arg(long, default_value = "5m", value_parser = humantime::parse_duration)]
     grace: Duration,
     /// Count the unused chunks without deleting them

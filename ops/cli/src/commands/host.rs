@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use serde::Serialize;
 use tidepool_host_client::calls;
-use tidepool_proto::api::{ChangeHost, EvacuateHost, HostInfo, InviteHosts};
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::{ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts};
 
 use crate::client::Client;
 use crate::commands::status;
@@ -12,6 +14,19 @@ use crate::failure::Failure;
 use crate::help;
 use crate::human;
 use crate::ui::{Ui, flexible, left, right, table};
+
+/// A host that has just died still has its lease. `replace` waits this long for its end.
+const LOSS_WAIT: Duration = Duration::from_secs(15);
+const LOSS_POLL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Serialize)]
+struct ChangedHost {
+    state: &'static str,
+    #[serde(flatten)]
+    change: HostChange,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<String>,
+}
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
@@ -37,6 +52,9 @@ pub(crate) enum HostCommand {
         /// Let the host take sandboxes again
         #[arg(long)]
         undo: bool,
+        /// Only print the warnings about lowered redundancy
+        #[arg(long, conflicts_with = "undo")]
+        dry_run: bool,
     },
     /// Move all sandboxes of a host to others before its machine is taken away
     #[command(long_about = help::HOST_EVACUATE)]
@@ -47,7 +65,15 @@ pub(crate) enum HostCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         deadline: Duration,
     },
-    /// Remove a drained or lost host for good
+    /// Remove a lost host with its store node, and print a token for its successor
+    Replace {
+        /// Name of the host, or the start of its id
+        host: String,
+        /// Lifetime of the token in minutes
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
+        minutes: u64,
+    },
+    /// Remove a drained or lost host for good; a lost one with its store node
     Remove {
         /// Name of the host, or the start of its id
         host: String,
@@ -56,13 +82,14 @@ pub(crate) enum HostCommand {
 
 pub(crate) async fn run(command: HostCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
     match command {
-        HostCommand::Show => status::run(client, ui).await,
+        HostCommand::Show => status::run(Default::default(), client, ui).await,
         HostCommand::List => list_hosts(client, ui).await,
         HostCommand::Invite { minutes, uses } => invite_hosts(client, ui, minutes, uses).await,
-        HostCommand::Drain { host, undo } => {
-            let state = if undo { "active" } else { "draining" };
-            change_host(client, ui, &host, state).await
-        }
+        HostCommand::Drain {
+            host, undo: true, ..
+        } => change_host(client, ui, &host, "active").await,
+        HostCommand::Drain { host, dry_run, .. } => drain_host(client, ui, &host, dry_run).await,
+        HostCommand::Replace { host, minutes } => replace_host(client, ui, &host, minutes).await,
         HostCommand::Evacuate { host, deadline } => {
             evacuate_host(client, ui, &host, deadline).await
         }
@@ -101,17 +128,110 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
 async fn invite_hosts(client: &Client, ui: Ui, minutes: u64, uses: u32) -> Result<(), Failure> {
     let request = InviteHosts { minutes, uses };
     let invitation = client.ask(&calls::invite_hosts(&request)).await?;
-    ui.note("on the new host, set `listen` and `join` in /etc/tidepool/host.toml and restart it");
-    ui.note("without the service, run: tidepool-host --listen HOST:PORT --join TOKEN");
+    explain_joining(ui);
     ui.print_result(&invitation, || invitation.token.clone())
 }
 
-async fn change_host(client: &Client, ui: Ui, host: &str, state: &str) -> Result<(), Failure> {
+fn explain_joining(ui: Ui) {
+    ui.note("on the new host, set `listen` and `join` in /etc/tidepool/host.toml and restart it");
+    ui.note("without the service, run: tidepool-host --listen HOST:PORT --join TOKEN");
+}
+
+/// Sets the state of a host, and reports the effects on stderr.
+async fn set_state(
+    client: &Client,
+    ui: Ui,
+    host: &str,
+    state: &'static str,
+) -> Result<ChangedHost, Failure> {
     let request = ChangeHost {
         state: state.to_owned(),
     };
-    client.ask(&calls::change_host(host, &request)).await?;
-    ui.print_result(&request, || format!("{} is {state}", human::escape(host)))
+    let change = client.ask(&calls::change_host(host, &request)).await?;
+    if let Some(node) = change.removed_node {
+        ui.note(&format!("removed its store node {node} too"));
+    }
+    for warning in &change.warnings {
+        ui.warn(&human::escape(warning));
+    }
+    let token = None;
+    Ok(ChangedHost {
+        state,
+        change,
+        token,
+    })
+}
+
+async fn change_host(
+    client: &Client,
+    ui: Ui,
+    host: &str,
+    state: &'static str,
+) -> Result<(), Failure> {
+    let changed = set_state(client, ui, host, state).await?;
+    ui.print_result(&changed, || format!("{} is {state}", human::escape(host)))
+}
+
+/// Lists the hosts that a name or the start of an id means, without removed ones.
+fn select_hosts<'a>(hosts: &'a [HostInfo], which: &str) -> Vec<&'a HostInfo> {
+    let is_meant = |h: &&HostInfo| h.name == which || (which.len() >= 4 && h.id.starts_with(which));
+    let meant = hosts.iter().filter(is_meant);
+    meant.filter(|host| host.state != "removed").collect()
+}
+
+async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Result<(), Failure> {
+    let hosts = client.ask(&calls::list_hosts()).await?;
+    let name = human::escape(host);
+    let meant = select_hosts(&hosts, host);
+    let is_other = |h: &&HostInfo| h.state == "active" && !meant.contains(h);
+    let warning = match hosts.iter().filter(is_other).count() {
+        _ if meant.is_empty() => None,
+        0 => Some(format!(
+            "{name} is the last active host: no host can take its sandboxes"
+        )),
+        1 => Some(format!(
+            "without {name}, one active host is left: its sandboxes cannot fail over"
+        )),
+        _ => None,
+    };
+    warning.iter().for_each(|warning| ui.warn(warning));
+    if dry_run && meant.is_empty() {
+        let text = format!("there is no host {name}; `tidepool host list` shows those there are");
+        return Err(Failure::new(ErrorKind::NotFound, text));
+    }
+    if dry_run {
+        let change = HostChange {
+            warnings: Vec::from_iter(warning),
+            ..HostChange::default()
+        };
+        return ui.print_result(&change, || format!("{name} is unchanged"));
+    }
+    change_host(client, ui, host, "draining").await
+}
+
+async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Result<(), Failure> {
+    let end = tokio::time::Instant::now() + LOSS_WAIT;
+    loop {
+        let hosts = client.ask(&calls::list_hosts()).await?;
+        let meant = select_hosts(&hosts, host);
+        // The daemon refuses a name that is unknown or ambiguous.
+        let [living] = meant.as_slice() else { break };
+        if living.state == "lost" {
+            break;
+        }
+        if living.is_this || tokio::time::Instant::now() >= end {
+            let text = format!("{} is not lost", human::escape(host));
+            return Err(Failure::new(ErrorKind::Conflict, text)
+                .hint("to replace a living machine, let the new one join, then drain this one"));
+        }
+        tokio::time::sleep(LOSS_POLL).await;
+    }
+    let mut changed = set_state(client, ui, host, "removed").await?;
+    let request = InviteHosts { minutes, uses: 1 };
+    let token = client.ask(&calls::invite_hosts(&request)).await?.token;
+    explain_joining(ui);
+    changed.token = Some(token.clone());
+    ui.print_result(&changed, || token)
 }
 
 async fn evacuate_host(

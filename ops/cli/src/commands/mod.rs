@@ -1,12 +1,19 @@
 //! One module for each command group: its arguments and its execution. `main` calls them.
 
+pub(crate) mod backup;
+pub(crate) mod build;
+pub(crate) mod certificate;
 mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
+pub(crate) mod console;
+pub(crate) mod events;
 pub(crate) mod files;
 pub(crate) mod gc;
 pub(crate) mod host;
 pub(crate) mod image;
+mod image_import;
+mod image_pull;
 pub(crate) mod merge;
 pub(crate) mod node;
 pub(crate) mod port;

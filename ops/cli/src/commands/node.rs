@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use tidepool_proto::NodeId;
 use tidepool_proto::api::store::{InviteNodes, SetNodeState, StoreNode, WantedNodeState};
+use tidepool_proto::{ErrorKind, NodeId};
 use tidepool_startup::address::Address;
+use tidepool_store_client::operator::redundancy::foresee_departure;
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -58,6 +59,17 @@ enum NodeCommand {
         /// Let the node hold shards again
         #[arg(long)]
         undo: bool,
+        /// Only print the warnings about lowered redundancy
+        #[arg(long, conflicts_with = "undo")]
+        dry_run: bool,
+    },
+    /// Remove a node that is lost for good, and print a token for its successor
+    Replace {
+        /// Node number, as in `node list`
+        node: NodeId,
+        /// Lifetime of the token in minutes
+        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
+        minutes: u64,
     },
     /// Remove a drained or lost node for good
     Remove {
@@ -73,6 +85,8 @@ enum NodeCommand {
 struct ChangedNode {
     id: NodeId,
     state: WantedNodeState,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 pub(crate) async fn run(args: NodeArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -88,14 +102,22 @@ pub(crate) async fn run(args: NodeArgs, client: &Client, ui: Ui) -> Result<(), F
     match args.command {
         NodeCommand::List => list_nodes(&store, ui).await,
         NodeCommand::Join { minutes, uses } => print_join_token(&store, ui, minutes, uses).await,
-        NodeCommand::Drain { node, undo } => {
-            let state = if undo {
-                WantedNodeState::Active
-            } else {
-                WantedNodeState::Draining
-            };
+        NodeCommand::Drain {
+            node, undo: true, ..
+        } => {
+            let state = WantedNodeState::Active;
             change_node(&store, ui, node, SetNodeState { state, dead: false }).await
         }
+        NodeCommand::Drain {
+            node,
+            dry_run: true,
+            ..
+        } => preview_drain(&store, ui, node).await,
+        NodeCommand::Drain { node, .. } => {
+            let state = WantedNodeState::Draining;
+            change_node(&store, ui, node, SetNodeState { state, dead: false }).await
+        }
+        NodeCommand::Replace { node, minutes } => replace_node(&store, ui, node, minutes).await,
         NodeCommand::Remove { node, dead } => {
             let state = WantedNodeState::Removed;
             change_node(&store, ui, node, SetNodeState { state, dead }).await
@@ -169,9 +191,47 @@ async fn change_node(
     id: NodeId,
     request: SetNodeState,
 ) -> Result<(), Failure> {
+    let mut warnings = Vec::new();
+    if request.state == WantedNodeState::Draining {
+        warnings = foresee_departure(&store.list_nodes().await?, id);
+        warnings.iter().for_each(|warning| ui.warn(warning));
+    }
     store.change_node(id, &request).await?;
     let state = request.state;
-    ui.print_result(&ChangedNode { id, state }, || {
-        format!("node {id} is {state:?}").to_lowercase()
-    })
+    ui.print_result(
+        &ChangedNode {
+            id,
+            state,
+            warnings,
+        },
+        || format!("node {id} is {state:?}").to_lowercase(),
+    )
+}
+
+async fn preview_drain(store: &Store, ui: Ui, id: NodeId) -> Result<(), Failure> {
+    let nodes = store.list_nodes().await?;
+    if !nodes.iter().any(|node| node.id == id) {
+        let text = format!("there is no node {id}; see `tidepool node list`");
+        return Err(Failure::new(ErrorKind::NotFound, text));
+    }
+    let warnings = foresee_departure(&nodes, id);
+    warnings.iter().for_each(|warning| ui.warn(warning));
+    let preview = serde_json::json!({"id": id, "warnings": warnings});
+    ui.print_result(&preview, || format!("node {id} is unchanged"))
+}
+
+async fn replace_node(store: &Store, ui: Ui, id: NodeId, minutes: u64) -> Result<(), Failure> {
+    let nodes = store.list_nodes().await?;
+    if nodes.iter().any(|node| node.id == id && node.reachable) {
+        return Err(
+            Failure::new(ErrorKind::Conflict, format!("node {id} is not lost"))
+                .hint("to replace a living node, let the new one join, then drain this one"),
+        );
+    }
+    let state = WantedNodeState::Removed;
+    store
+        .change_node(id, &SetNodeState { state, dead: true })
+        .await?;
+    ui.note(&format!("node {id} is removed"));
+    print_join_token(store, ui, minutes, 1).await
 }

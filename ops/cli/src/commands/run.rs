@@ -6,6 +6,7 @@ use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::args::SandboxArg;
 use crate::client::Client;
+use crate::commands::image_pull::create_with_login;
 use crate::commands::sandbox::SandboxOptions;
 use crate::commands::warn_about_gaps;
 use crate::exec::{self, ExecArgs, ExecOptions};
@@ -14,13 +15,17 @@ use crate::key::{generate_key, shell_quote};
 use crate::ui::Ui;
 
 #[derive(Debug, Args)]
+#[command(mut_arg("command", |a| a.required(false).required_unless_present("run_entrypoint")))]
 pub(crate) struct RunArgs {
-    /// Image to start from
+    /// Image to start from; an unknown one is pulled if its name has a tag, a digest or a /
     #[arg(long)]
     image: String,
     /// Name of the new sandbox [default: that of the agent, with random digits]
     #[arg(long)]
     name: Option<String>,
+    /// Run the entrypoint of the image, with COMMAND or else the image's command as its arguments
+    #[arg(long)]
+    run_entrypoint: bool,
     #[command(flatten)]
     sandbox: SandboxOptions,
     // Variables of `--env` go to the command alone, so the sandbox's record holds no API key.
@@ -41,8 +46,17 @@ pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Fa
     request.name = args.name.unwrap_or_else(|| format!("{agent}-{digits}"));
     request.key = options.key.get_or_insert(random).clone();
 
-    let info = client.ask_keyed(&calls::create_sandbox(&request)).await?;
+    let info = create_with_login(&request, client, ui).await?;
     warn_about_gaps(&info, ui);
+    if args.run_entrypoint {
+        let image = client.ask(&calls::show_image(&info.image)).await?;
+        options.command = image.build_command(&options.command);
+        if options.command.is_empty() {
+            let text = format!("the image {} has no entrypoint and no command", image.name);
+            let hint = format!("run one with `tidepool exec {}`", request.name);
+            return Err(Failure::usage(text).hint(hint));
+        }
+    }
     let (name, key) = (request.name, shell_quote(&request.key));
     ui.note(&format!("running with --name {name} --key {key}"));
     let sandbox = SandboxArg { name };

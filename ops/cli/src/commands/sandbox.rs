@@ -3,13 +3,15 @@
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_host_client::{Call, calls};
+use tidepool_proto::SandboxId;
 use tidepool_proto::api::{
     Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, ResultDurability,
-    SandboxInfo, SandboxLimits, SandboxState,
+    SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
+use crate::commands::image_pull::create_with_login;
 use crate::commands::{state_name, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
@@ -22,9 +24,16 @@ pub(crate) enum SandboxCommand {
     /// Create a sandbox from an image and start it
     #[command(after_help = help::SANDBOX_CREATE_AFTER)]
     Create(Box<CreateArgs>),
-    /// List the sandboxes of this host, running or not
+    /// List the sandboxes, running or not
     #[command(after_help = help::SANDBOX_LIST_AFTER)]
-    List,
+    List {
+        /// List one page of at most N sandboxes, up to 1000
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: Option<u32>,
+        /// Begin the page after the sandbox with this whole id
+        #[arg(long, value_name = "ID", requires = "limit")]
+        after: Option<SandboxId>,
+    },
     /// Show one sandbox
     #[command(after_help = help::SANDBOX_SHOW_AFTER)]
     Show {
@@ -62,7 +71,7 @@ pub(crate) struct CreateArgs {
     /// Image to start from (the same as --image IMAGE)
     #[arg(value_name = "IMAGE", required_unless_present = "image")]
     image_name: Option<String>,
-    /// Image to start from
+    /// Image to start from; an unknown one is pulled if its name has a tag, a digest or a /
     #[arg(long, value_name = "IMAGE", conflicts_with = "image_name")]
     image: Option<String>,
     /// Environment variable for every command in the sandbox; repeatable
@@ -74,6 +83,9 @@ pub(crate) struct CreateArgs {
     /// User that runs commands, as uid, uid:gid or name [default: that of the image]
     #[arg(short, long)]
     user: Option<String>,
+    /// Start the entrypoint and command of the image in the background
+    #[arg(long)]
+    run_entrypoint: bool,
     #[command(flatten)]
     options: SandboxOptions,
     #[command(flatten)]
@@ -86,6 +98,9 @@ pub(crate) struct SandboxOptions {
     /// Memory limit, such as 512M or 2GiB [default: the daemon's]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     memory: Option<u64>,
+    /// Limit of CPU time, such as 2 or 0.5 [default: all CPUs]
+    #[arg(long, value_name = "N", value_parser = parse_cpus)]
+    cpus: Option<u32>,
     /// Maximum number of processes and threads [default: the daemon's]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pids: Option<u32>,
@@ -164,6 +179,7 @@ impl SandboxOptions {
             memory_bytes: self.memory,
             pids: self.pids,
             disk_bytes: self.disk,
+            cpu_millis: self.cpus,
             network: self.network,
             private_networks: self.private_networks,
             mounts: self.mount,
@@ -180,6 +196,14 @@ impl SandboxOptions {
             nested_namespaces: self.nested_namespaces,
             ..CreateSandbox::default()
         }
+    }
+}
+
+/// Parses a number of CPUs into thousandths.
+fn parse_cpus(text: &str) -> Result<u32, String> {
+    match text.parse::<f64>() {
+        Ok(cpus) if (0.1..=4096.0).contains(&cpus) => Ok((cpus * 1000.0).round() as u32),
+        _ => Err("choose a number from 0.1 to 4096".into()),
     }
 }
 
@@ -232,7 +256,19 @@ fn parse_mount(text: &str) -> Result<MountSpec, String> {
 pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
     match command {
         SandboxCommand::Create(args) => create_sandbox(*args, client, ui).await,
-        SandboxCommand::List => list_sandboxes(client, ui).await,
+        SandboxCommand::List { limit, after } => {
+            let until = None;
+            list_sandboxes(
+                SandboxRange {
+                    after,
+                    until,
+                    limit,
+                },
+                client,
+                ui,
+            )
+            .await
+        }
         SandboxCommand::Show { sandbox } => {
             let info = client.ask(&calls::show_sandbox(&sandbox.name)).await?;
             warn_about_unrecognized_requests(&info, ui);
@@ -257,10 +293,11 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
         env: args.env,
         cwd: args.workdir,
         user: args.user,
+        run_entrypoint: args.run_entrypoint,
         key: args.key.choose(client)?,
         ..args.options.into_request(args.name, image)
     };
-    let info = client.ask_keyed(&calls::create_sandbox(&request)).await?;
+    let info = create_with_login(&request, client, ui).await?;
     warn_about_gaps(&info, ui);
     ui.print_result(&info, || {
         format!(
@@ -273,8 +310,17 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
     })
 }
 
-async fn list_sandboxes(client: &Client, ui: Ui) -> Result<(), Failure> {
-    let sandboxes = client.ask(&calls::list_sandboxes()).await?;
+async fn list_sandboxes(range: SandboxRange, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let call = match range.limit {
+        Some(_) => calls::list_sandbox_range(&range),
+        None => calls::list_sandboxes(),
+    };
+    let sandboxes = client.ask(&call).await?;
+    if let Some(last) = sandboxes.last()
+        && range.limit == Some(sandboxes.len() as u32)
+    {
+        ui.note(&format!("more may follow: add --after {}", last.id));
+    }
     ui.print_result(&sandboxes, || {
         let columns = [
             flexible("NAME"),
@@ -433,10 +479,12 @@ fn describe_limits(limits: SandboxLimits) -> String {
     let pids = limits
         .pids
         .map_or("unlimited".to_owned(), |n| n.to_string());
+    let cpus = (limits.cpu_millis).map(|millis| format!(", {} CPUs", f64::from(millis) / 1000.0));
     format!(
-        "{} memory, {pids} processes, {} disk",
+        "{} memory, {pids} processes, {} disk{}",
         size(limits.memory_bytes),
-        size(limits.disk_bytes)
+        size(limits.disk_bytes),
+        cpus.unwrap_or_default()
     )
 }
 

@@ -1,14 +1,30 @@
 //! `tidepool status` and `tidepool host show`: the state of one host daemon and its store.
 
+use clap::{Args, ValueEnum};
 use tidepool_host_client::calls;
 use tidepool_proto::api::HostStatus;
+use tidepool_proto::api::health::{Condition, HealthState, Severity};
+use tidepool_proto::api::store::UpkeepStatus;
 
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
 use crate::ui::{Ui, fields};
 
-pub(crate) async fn run(client: &Client, ui: Ui) -> Result<(), Failure> {
+#[derive(Debug, Default, Args)]
+pub(crate) struct StatusArgs {
+    /// Exit with code 1 if there is a condition of this severity, or a worse one
+    #[arg(long, value_name = "SEVERITY")]
+    fail_on: Option<Threshold>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Threshold {
+    Warning,
+    Critical,
+}
+
+pub(crate) async fn run(args: StatusArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     let status = client.ask(&calls::read_status()).await?;
     ui.print_result(&status, || describe(&status))?;
     if !status.store.ready {
@@ -17,7 +33,66 @@ pub(crate) async fn run(client: &Client, ui: Ui) -> Result<(), Failure> {
         )
         .already_reported());
     }
+    let limit = args.fail_on.map(|threshold| match threshold {
+        Threshold::Warning => HealthState::Warning,
+        Threshold::Critical => HealthState::Critical,
+    });
+    let state = judge_health(&status);
+    if limit.is_some_and(|limit| state >= limit) {
+        let text = format!(
+            "the cluster's health is {}; see its conditions",
+            state.name()
+        );
+        return Err(Failure::failed(text).already_reported());
+    }
     Ok(())
+}
+
+fn judge_health(status: &HostStatus) -> HealthState {
+    match HealthState::of(&status.conditions) {
+        // A daemon of an older release has only warnings.
+        HealthState::Ok if !status.warnings.is_empty() => HealthState::Warning,
+        state => state,
+    }
+}
+
+/// Describes each condition of a severity, with its remedy on a line of its own.
+fn describe_conditions(status: &HostStatus, severity: Severity) -> String {
+    let describe = |c: &Condition| {
+        let (message, remedy) = (human::escape(&c.message), human::escape(&c.remedy));
+        format!("{message}\n  to do: {remedy}")
+    };
+    let lines: Vec<String> = if status.conditions.is_empty() && severity == Severity::Warning {
+        status.warnings.iter().map(|w| human::escape(w)).collect()
+    } else {
+        let chosen = status.conditions.iter().filter(|c| c.severity == severity);
+        chosen.map(describe).collect()
+    };
+    lines.join("\n")
+}
+
+fn describe_space(upkeep: &UpkeepStatus) -> String {
+    let forecast = match upkeep.full_in_s {
+        Some(seconds) => format!("full in about {}", human::duration(seconds)),
+        None => "no steady growth".to_owned(),
+    };
+    format!("{} free; {forecast}", human::size(upkeep.free_bytes))
+}
+
+fn describe_upkeep(upkeep: &UpkeepStatus) -> String {
+    let time = |ms| {
+        if ms == 0 {
+            "never".to_owned()
+        } else {
+            human::time(ms)
+        }
+    };
+    format!(
+        "{}; collected: {}; scrubbed: {}",
+        human::count(upkeep.automatic_rules, "automatic rule", "automatic rules"),
+        time(upkeep.collected_ms),
+        time(upkeep.scrubbed_ms),
+    )
 }
 
 fn describe(s: &HostStatus) -> String {
@@ -27,7 +102,6 @@ fn describe(s: &HostStatus) -> String {
             .map_or("missing".to_owned(), human::escape)
     };
     let store = &s.store;
-    let warnings: Vec<String> = s.warnings.iter().map(|w| human::escape(w)).collect();
     let mut probes = vec![human::escape(&s.probe_set)];
     probes.extend(s.probe_fallbacks.iter().map(|w| human::escape(w)));
     let shortcuts = s.shortcuts.iter().map(|shortcut| {
@@ -73,6 +147,22 @@ fn describe(s: &HostStatus) -> String {
             ),
         ),
         (
+            "space",
+            store
+                .upkeep
+                .as_ref()
+                .map(describe_space)
+                .unwrap_or_default(),
+        ),
+        (
+            "upkeep",
+            store
+                .upkeep
+                .as_ref()
+                .map(describe_upkeep)
+                .unwrap_or_default(),
+        ),
+        (
             "sandboxes",
             format!(
                 "{} running of {}{}",
@@ -84,6 +174,8 @@ fn describe(s: &HostStatus) -> String {
                 }
             ),
         ),
-        ("warnings", warnings.join("\n")),
+        ("health", judge_health(s).name().to_owned()),
+        ("critical", describe_conditions(s, Severity::Critical)),
+        ("warnings", describe_conditions(s, Severity::Warning)),
     ])
 }

@@ -1,18 +1,25 @@
 """An environment for Harbor: `harbor run --env tidepool.adapters.harbor:TidepoolEnvironment`."""
 
+import asyncio
+import re
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from harbor.environments.base import BaseEnvironment, ExecResult
 from harbor.environments.capabilities import (
     EnvironmentCapabilities,
     EnvironmentResourceCapabilities,
 )
+from harbor.environments.definition import environment_content_hash
 from harbor.environments.options import EnvironmentOptions
 from pydantic import Field
 
-from .. import AsyncClient, AsyncSandbox
+from .. import AsyncClient, AsyncFiles, AsyncSandbox, ImageInfo, InvalidError, NotFoundError
 from ..sandbox import make_name
 from . import MAX_OUTPUT_BYTES
+
+# The trials of a task build one after the other, so that only the first one runs its steps.
+_build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
 
 class TidepoolOptions(EnvironmentOptions):
@@ -20,7 +27,7 @@ class TidepoolOptions(EnvironmentOptions):
 
 
 class TidepoolEnvironment(BaseEnvironment):
-    """Runs a task in an imported image. It neither pulls nor builds one."""
+    """Runs a task in a sandbox. Pulls the task's image, or builds its Dockerfile."""
 
     options_model = TidepoolOptions
     options: TidepoolOptions
@@ -44,16 +51,48 @@ class TidepoolEnvironment(BaseEnvironment):
             raise RuntimeError("the environment does not run; call start() first")
         return self._sandbox
 
+    @property
+    def _files(self) -> AsyncFiles:
+        """Transfers act as root, as `docker cp` does."""
+        return self.sandbox.files.as_user("0")
+
     def _validate_definition(self) -> None:
         if (self.environment_dir / "docker-compose.yaml").exists():
             raise ValueError(f"{self.environment_name} needs Docker Compose, which Tidepool lacks")
 
+    async def _provide_image(self, force_build: bool) -> ImageInfo:
+        prebuilt = self.options.image or self.task_env_config.docker_image
+        can_build = not self.options.image and (self.environment_dir / "Dockerfile").exists()
+        if not (force_build and can_build):
+            imported = (prebuilt or self.environment_name).replace("/", "-")
+            try:
+                return await self._client.get_image(imported)
+            except (NotFoundError, InvalidError):
+                if prebuilt:
+                    return await self._client.pull_image(prebuilt, if_missing=True)
+                if not can_build:
+                    raise
+        return await self._build_image()
+
+    async def _build_image(self) -> ImageInfo:
+        task = re.sub("[^a-z0-9]+", "-", self.environment_name.lower())[:80].strip("-") or "task"
+        digest = await asyncio.to_thread(environment_content_hash, self.environment_dir)
+        name = f"harbor-{task}:{digest[:16]}"
+        async with _build_locks.setdefault(name, asyncio.Lock()):
+            # As with Docker, a task's network rules do not apply to its build.
+            return await self._client.build_image(
+                name,
+                self.environment_dir,
+                network=True,
+                on_log=lambda text: self.logger.debug("%s", text.rstrip()),
+            )
+
     async def start(self, force_build: bool) -> None:
-        image = self.options.image or self.task_env_config.docker_image or self.environment_name
         memory_mb, disk_mb = self._effective_memory_mb, self._effective_storage_mb
         self._client = AsyncClient()
+        image = await self._provide_image(force_build)
         self._sandbox = await self._client.create(
-            image.replace("/", "-"),
+            image.name,
             name=make_name("harbor"),
             cwd=self.task_env_config.workdir,
             env=self._startup_env(),
@@ -61,6 +100,9 @@ class TidepoolEnvironment(BaseEnvironment):
             memory_bytes=memory_mb << 20 if memory_mb else None,
             disk_bytes=disk_mb << 20 if disk_mb else None,
         )
+        if image.entrypoint:
+            # The same command as in Harbor's Docker environment.
+            await self._sandbox.start([*image.entrypoint, "sh", "-c", "sleep infinity"])
         await self.ensure_dirs(self._mount_targets(writable_only=True))
         await self._upload_environment_dir_after_start()
 
@@ -93,14 +135,14 @@ class TidepoolEnvironment(BaseEnvironment):
         return ExecResult(stdout=result.text, stderr=result.error_text, return_code=result.code)
 
     async def upload_file(self, source_path: Path | str, target_path: str) -> None:
-        await self.sandbox.files.upload(source_path, target_path)
+        await self._files.upload(source_path, target_path)
 
     async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
-        await self.sandbox.files.upload_dir(source_dir, target_dir)
+        await self._files.upload_dir(source_dir, target_dir)
 
     async def download_file(self, source_path: str, target_path: Path | str) -> None:
-        await self.sandbox.files.download(source_path, target_path)
+        await self._files.download(source_path, target_path)
 
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
-        if skipped := await self.sandbox.files.download_dir(source_dir, target_dir):
+        if skipped := await self._files.download_dir(source_dir, target_dir):
             self.logger.warning("skipped unsafe entries of %s: %r", source_dir, skipped)

@@ -5,24 +5,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::api::{
     CreateSandbox, ExecRequest, ForkMany, ForkRequest, Forks, ImageInfo, MAX_FORKS,
+    is_registry_name,
 };
 use tidepool_proto::turn::ExitStatus;
 
 use crate::command::Command;
 use crate::control::documents::{Options, describe_sandbox};
 use crate::control::snapshots::find_snapshot;
+use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::{Gateway, find_header};
 use crate::host::generate_id;
 use crate::record::{Phase, Record, compute_end_ms, now_ms};
 use crate::sandbox::Sandbox;
+use crate::templates::{find_snapshot_of_build, find_template_id};
 
 /// Programs expect an account `user` with sudo. No program gains privileges in a sandbox, so an
 /// image without that account gets it as a second name of root.
@@ -41,7 +44,9 @@ pub(super) struct NewSandbox {
     memory_mb: Option<u32>,
     #[serde(rename = "allow_internet_access")]
     has_internet: Option<bool>,
+    cpu_count: Option<u32>,
     auto_pause: Option<bool>,
+    auto_pause_memory: Option<bool>,
     auto_resume: Option<AutoResume>,
 }
 
@@ -51,6 +56,20 @@ struct AutoResume {
 }
 
 impl NewSandbox {
+    fn cpu_millis(&self) -> Option<u32> {
+        self.cpu_count.map(|count| count.saturating_mul(1000))
+    }
+
+    fn check(&self) -> Result<()> {
+        let record = self.build_record();
+        DurablePorts::from_metadata(&record.metadata).map_err(Error::invalid)?;
+        if record.auto_pause_drops_memory && (!record.auto_pause || record.auto_resume) {
+            let text = "autoPauseMemory=false needs autoPause, and excludes autoResume";
+            return Err(Error::invalid(text));
+        }
+        Ok(())
+    }
+
     fn build_record(&self) -> Record {
         Record {
             phase: Phase::Running,
@@ -64,6 +83,8 @@ impl NewSandbox {
             end_ms: compute_end_ms(self.timeout).max(compute_end_ms(None)),
             auto_pause: self.auto_pause.unwrap_or(false),
             auto_resume: self.auto_resume.as_ref().is_some_and(|a| a.enabled),
+            auto_pause_drops_memory: self.auto_pause_memory == Some(false),
+            ..Record::default()
         }
     }
 }
@@ -73,14 +94,11 @@ pub(super) async fn create_sandbox(
     headers: HeaderMap,
     Options(new): Options<NewSandbox>,
 ) -> Result<(StatusCode, Json<Value>)> {
+    new.check()?;
     let key = find_header(&headers, "Idempotency-Key");
     let id = key.map_or_else(generate_id, |key| gateway.derive_id(key));
     let sandbox = Sandbox::new(&gateway, &id)?;
-    let images: Vec<ImageInfo> = gateway.host.ask(calls::list_images()).await?;
-    match images.iter().find(|image| image.name == new.template) {
-        Some(image) => start_image(&sandbox, image, &new).await?,
-        None => start_snapshot(&sandbox, &new).await?,
-    }
+    start_image_or_snapshot(&sandbox, &new).await?;
     let record = begin_timeout(&sandbox, new.timeout).await?;
     let limits = sandbox.read_info().await?.limits;
     Ok((
@@ -89,20 +107,70 @@ pub(super) async fn create_sandbox(
     ))
 }
 
+/// Answers whether a sandbox can be created from a name without a pull.
+pub(super) async fn show_alias(
+    State(gateway): State<Arc<Gateway>>,
+    Path(name): Path<String>,
+) -> Result<Json<Value>> {
+    let id = if let Some(id) = find_template_id(&gateway, &name).await? {
+        id
+    } else if let Some(image) = find_image(&gateway, &name).await? {
+        image.name
+    } else {
+        find_snapshot(&gateway, &name).await?.0.id
+    };
+    Ok(Json(json!({"templateID": id, "public": false})))
+}
+
+async fn start_image_or_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<()> {
+    let (gateway, name) = (&sandbox.gateway, new.template.as_str());
+    if let Some(built) = find_snapshot_of_build(gateway, name).await? {
+        let (record, limits) = (new.build_record(), (new.cpu_count, new.memory_mb));
+        return built.start_sandbox(sandbox, record, limits).await;
+    }
+    if let Some(image) = find_image(gateway, name).await? {
+        return start_image(sandbox, &image.name, new).await;
+    }
+    // Only a name with a tag or a registry is pulled, so that a mistyped template is not.
+    let may_pull = is_registry_name(name) && !name.ends_with(":default");
+    match find_snapshot(gateway, name).await {
+        Ok(snapshot) => start_snapshot(sandbox, snapshot, new).await,
+        Err(e) if e.code == Code::NotFound && may_pull => start_image(sandbox, name, new).await,
+        Err(e) => Err(e),
+    }
+}
+
+/// Finds the stored image that a template's name means. E2B's tag `default` means no tag.
+async fn find_image(gateway: &Gateway, template: &str) -> Result<Option<ImageInfo>> {
+    // Such names are those of Tidepool's own hidden images.
+    if template.starts_with('.') {
+        return Ok(None);
+    }
+    let name = template.strip_suffix(":default").unwrap_or(template);
+    match gateway.host.ask(calls::show_image(name)).await {
+        // A snapshot may have a name that no image can have.
+        Err(e) if matches!(e.code, Code::NotFound | Code::Invalid) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 /// Starts the time-out once the sandbox is ready, so that a short one cannot end a slow creation.
 async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Record> {
+    sandbox.gateway.signers.add(&sandbox.id);
     let begun = sandbox.update_record(|record| {
-        record.end_ms = compute_end_ms(timeout_s);
+        (record.end_ms, record.timeout_s) = (compute_end_ms(timeout_s), timeout_s);
+        sandbox.note_token(record);
         Ok(())
     });
     begun.await
 }
 
-async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> Result<()> {
+async fn start_image(sandbox: &Sandbox, image: &str, new: &NewSandbox) -> Result<()> {
     let record = new.build_record();
     let create = CreateSandbox {
         name: sandbox.id.clone(),
-        image: image.name.clone(),
+        image: image.to_owned(),
+        cpu_millis: new.cpu_millis(),
         memory_bytes: new.memory_mb.map(|mb| u64::from(mb) << 20),
         network: record.has_internet,
         annotation: record.encode(),
@@ -112,6 +180,8 @@ async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> 
     make_once(sandbox, calls::create_sandbox(&create)).await?;
     let add_user = ExecRequest {
         argv: ["/bin/sh", "-c", ADD_USER].map(String::from).into(),
+        user: Some("0".into()),
+        cwd: Some("/".into()),
         key: "e2b-add-user".into(),
         ..ExecRequest::default()
     };
@@ -120,13 +190,15 @@ async fn start_image(sandbox: &Sandbox, image: &ImageInfo, new: &NewSandbox) -> 
     }
     sandbox.change_phase(|_| Some(Phase::Killed)).await?;
     Err(Error::invalid(format!(
-        "cannot add a user to {}: it needs sh and mkdir",
-        image.name
+        "cannot add a user to {image}: it needs sh and mkdir"
     )))
 }
 
-async fn start_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<()> {
-    let (snapshot, taken) = find_snapshot(&sandbox.gateway, &new.template).await?;
+async fn start_snapshot(
+    sandbox: &Sandbox,
+    (snapshot, taken): (Sandbox, Record),
+    new: &NewSandbox,
+) -> Result<()> {
     if new.memory_mb.is_some() || new.has_internet == Some(false) && taken.has_internet {
         return Err(Error::not_offered(
             "other memory or internet access than a snapshot has",
@@ -135,7 +207,9 @@ async fn start_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<()> {
     let mut record = new.build_record();
     record.env = taken.env.into_iter().chain(record.env).collect();
     record.has_internet = taken.has_internet;
+    (record.user, record.workdir) = (taken.user, taken.workdir);
     let fork = ForkRequest {
+        cpu_millis: new.cpu_millis(),
         name: sandbox.id.clone(),
         annotation: record.encode(),
         key: sandbox.id.clone(),

@@ -14,12 +14,10 @@ use serde_json::{Value, json};
 use tidepool_proto::api::SandboxLimits;
 
 use crate::error::{Error, Result};
-use crate::gateway::Gateway;
+use crate::gateway::{ENVD_VERSION, Gateway};
 use crate::record::{Record, format_time};
 use crate::sandbox::Sandbox;
 
-/// The version of E2B's services that the gateway matches. The SDKs refuse newer features.
-const ENVD_VERSION: &str = "0.5.7";
 const PAGE_SIZE: usize = 100;
 
 impl FromRequestParts<Arc<Gateway>> for Sandbox {
@@ -69,8 +67,8 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Options<T> {
 /// Returns whether an unsupported option asks only for behaviour that Tidepool has anyway.
 fn is_met_anyway(option: &str, value: &Value) -> bool {
     match (option, value) {
-        // Sandboxes always need their token, may use all processors, and pause only if healthy.
-        ("secure" | "cpuCount" | "requireHealthyGuest", _) => true,
+        // Sandboxes always need their token, and pause only if healthy.
+        ("secure" | "requireHealthyGuest", _) => true,
         ("memory" | "autoPauseMemory" | "allowPublicTraffic", Value::Bool(is_set)) => *is_set,
         ("autoPause", Value::Bool(false)) | (_, Value::Null) => true,
         ("network", Value::Object(inner)) => inner.iter().all(|(n, v)| is_met_anyway(n, v)),
@@ -96,7 +94,7 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
         "expiresAt": null,
         "pausedRetentionSeconds": null,
         "allowInternetAccess": record.has_internet,
-        "cpuCount": count_processors(),
+        "cpuCount": count_cpus(limits),
         "memoryMB": limits.memory_bytes.unwrap_or(0) >> 20,
         "diskSizeMB": limits.disk_bytes.unwrap_or(0) >> 20,
         "lifecycle": {
@@ -106,8 +104,9 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
     })
 }
 
-pub(super) fn count_processors() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+pub(super) fn count_cpus(limits: SandboxLimits) -> usize {
+    let of_host = || std::thread::available_parallelism().map_or(1, usize::from);
+    (limits.cpu_millis).map_or_else(of_host, |millis| millis.div_ceil(1000) as usize)
 }
 
 /// The request for a page of a list.

@@ -5,8 +5,8 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::control::documents::{Options, describe_sandbox};
-use crate::error::{Code, Result};
+use crate::control::documents::{Options, count_cpus, describe_sandbox};
+use crate::error::{Code, Error, Result};
 use crate::record::{Phase, compute_end_ms};
 use crate::sandbox::Sandbox;
 
@@ -17,24 +17,47 @@ pub(super) struct Timeout {
 }
 
 #[derive(Deserialize)]
-pub(super) struct NoOptions {}
+#[serde(rename_all = "camelCase")]
+pub(super) struct Connect {
+    timeout: Option<u32>,
+    /// With `false`, a paused sandbox starts from its files.
+    memory: Option<bool>,
+    cpu_count: Option<usize>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Pause {
+    /// With `false`, the pause keeps only the files.
+    memory: Option<bool>,
+}
 
 pub(super) async fn connect_sandbox(
     sandbox: Sandbox,
-    Options(Timeout { timeout }): Options<Timeout>,
+    Options(connect): Options<Connect>,
 ) -> Result<(StatusCode, Json<Value>)> {
     // The status tells the client whether the sandbox ran already (200) or had to resume (201).
     let status = match sandbox.read_record().await?.phase {
         Phase::Running => StatusCode::OK,
         _ => StatusCode::CREATED,
     };
-    let record = sandbox.resume(timeout).await?;
     let limits = sandbox.read_info().await?.limits;
+    // A sandbox without a limit has all CPUs, which is as many as any host can give.
+    let has_other_limit = |count| limits.cpu_millis.is_some() && count != count_cpus(limits);
+    if connect.cpu_count.is_some_and(has_other_limit) {
+        return Err(Error::not_offered("another cpuCount than a sandbox has"));
+    }
+    let record = match connect.memory {
+        Some(false) => sandbox.resume_without_memory(connect.timeout).await?,
+        _ => sandbox.resume(connect.timeout).await?,
+    };
     Ok((status, Json(describe_sandbox(&sandbox, &record, limits))))
 }
 
-pub(super) async fn pause_sandbox(sandbox: Sandbox, _: Options<NoOptions>) -> Result<StatusCode> {
-    sandbox.pause().await?;
+pub(super) async fn pause_sandbox(
+    sandbox: Sandbox,
+    Options(Pause { memory }): Options<Pause>,
+) -> Result<StatusCode> {
+    sandbox.pause(memory != Some(false)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -17,6 +17,7 @@ use axum::routing::{delete, get, post};
 
 use crate::error::{Code, Result};
 use crate::gateway::Gateway;
+use crate::templates;
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
     let one = |rest: &str| format!("/sandboxes/{{id}}{rest}");
@@ -48,6 +49,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
         .route(&one("/snapshots"), post(snapshots::create_snapshot))
         .route("/snapshots", get(snapshots::list_snapshots))
         .route("/templates/{id}", delete(snapshots::delete_snapshot))
+        .route("/templates/aliases/{name}", get(creation::show_alias))
+        .merge(templates::list_routes())
         .route_layer(from_fn_with_state(gateway.clone(), admit_request))
 }
 

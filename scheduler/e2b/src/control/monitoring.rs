@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tidepool_host_client::calls;
 use tidepool_proto::api::TurnInfo;
 
-use crate::control::documents::count_processors;
+use crate::control::documents::count_cpus;
 use crate::error::Result;
 use crate::record::{Phase, format_time, now_ms};
 use crate::sandbox::Sandbox;
@@ -44,12 +44,13 @@ pub(super) async fn read_metrics(
     tokio::time::sleep(SAMPLE_TIME).await;
     let usage = read_usage().await?;
     let busy = Duration::from_micros(usage.cpu_us.saturating_sub(before.cpu_us));
-    let share = busy.div_duration_f64(since.elapsed()) / count_processors() as f64;
+    let used_cpus = busy.div_duration_f64(since.elapsed());
     let limits = sandbox.read_info().await?.limits;
+    let share = (used_cpus / count_cpus(limits) as f64).min(1.0);
     Ok(Json(json!([{
         "timestamp": format_time(now_s * 1000),
         "timestampUnix": now_s,
-        "cpuCount": count_processors(),
+        "cpuCount": count_cpus(limits),
         "cpuUsedPct": share * 100.0,
         "memUsed": usage.memory_bytes.saturating_sub(usage.cache_bytes),
         "memCache": usage.cache_bytes,

@@ -13,15 +13,18 @@ use tidepool_host_client::calls;
 use tidepool_proto::api::ForkRequest;
 
 use crate::control::documents::{Options, Page};
-use crate::error::{Code, Result};
+use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
 use crate::host::generate_id;
 use crate::record::{Phase, Record, now_ms};
 use crate::sandbox::Sandbox;
+use crate::templates;
 
 #[derive(Deserialize)]
 pub(super) struct NewSnapshot {
     name: Option<String>,
+    /// With `false`, the snapshot has only the files.
+    memory: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -33,12 +36,17 @@ pub(super) struct Filter {
 
 pub(super) async fn create_snapshot(
     sandbox: Sandbox,
-    Options(NewSnapshot { name }): Options<NewSnapshot>,
+    Options(NewSnapshot { name, memory }): Options<NewSnapshot>,
 ) -> Result<(StatusCode, Json<Value>)> {
+    let replaced = match &name {
+        Some(name) => list_called(&sandbox.gateway, name).await?,
+        None => Vec::new(),
+    };
     let record = Record {
         phase: Phase::Snapshot,
         template: sandbox.id.clone(),
         name,
+        inherited_id: (replaced.first()).map(|(id, old)| find_public_id(id, old).to_owned()),
         started_ms: now_ms(),
         ..sandbox.read_record().await?
     };
@@ -47,12 +55,14 @@ pub(super) async fn create_snapshot(
         // `None` forks the present state.
         checkpoint: None,
         stopped: true,
-        files_only: false,
+        files_only: memory == Some(false),
+        cpu_millis: None,
         annotation: record.encode(),
         key: generate_id(),
     };
     let call = calls::fork_sandbox(&sandbox.id, &fork);
     sandbox.gateway.host.ask(call).await?;
+    remove_snapshots(&sandbox.gateway, replaced).await?;
     Ok((
         StatusCode::CREATED,
         Json(describe_snapshot(&fork.name, &record)),
@@ -80,9 +90,32 @@ pub(super) async fn delete_snapshot(
     State(gateway): State<Arc<Gateway>>,
     Path(which): Path<String>,
 ) -> Result<StatusCode> {
-    let (snapshot, _) = find_snapshot(&gateway, &which).await?;
-    snapshot.change_phase(|_| Some(Phase::Killed)).await?;
+    if templates::delete_template(&gateway, &which).await? {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let snapshots = list_called(&gateway, &which).await?;
+    if snapshots.is_empty() {
+        return Err(describe_missing_template(&which));
+    }
+    remove_snapshots(&gateway, snapshots).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_snapshots(gateway: &Arc<Gateway>, snapshots: Vec<(String, Record)>) -> Result<()> {
+    for (id, _) in snapshots {
+        let snapshot = Sandbox::new(gateway, &id)?;
+        let removed = snapshot.change_phase(|_| Some(Phase::Killed));
+        allow(Code::NotFound, removed.await)?;
+    }
+    Ok(())
+}
+
+/// Lists the snapshots whose id or name is `which`, newest first. Requests that came at the same
+/// time, or to an older release, may have left several.
+async fn list_called(gateway: &Gateway, which: &str) -> Result<Vec<(String, Record)>> {
+    let mut records = gateway.list_records().await?;
+    records.retain(|(id, record)| is_snapshot_called(which, id, record));
+    Ok(records)
 }
 
 /// Finds the newest snapshot whose id or name is `which`.
@@ -90,19 +123,33 @@ pub(super) async fn find_snapshot(
     gateway: &Arc<Gateway>,
     which: &str,
 ) -> Result<(Sandbox, Record)> {
-    let mut records = gateway.list_records().await?.into_iter();
-    match records.find(|(id, record)| is_snapshot_called(which, id, record)) {
-        Some((id, record)) => Ok((Sandbox::new(gateway, &id)?, record)),
-        None => Err(Code::NotFound.because(format!(
-            "there is no template {which:?}; `tidepool image import` makes one, as does a snapshot"
-        ))),
-    }
+    let newest = list_called(gateway, which).await?.into_iter().next();
+    let (id, record) = newest.ok_or_else(|| describe_missing_template(which))?;
+    Ok((Sandbox::new(gateway, &id)?, record))
+}
+
+fn describe_missing_template(which: &str) -> Error {
+    Code::NotFound.because(format!(
+        "there is no template {which:?}; `Template.build`, an image or a snapshot makes one"
+    ))
+}
+
+/// Removes a tag that means the same as no tag.
+fn strip_default_tag(name: &str) -> &str {
+    let stripped = [":default", ":latest"].map(|tag| name.strip_suffix(tag));
+    stripped.into_iter().flatten().next().unwrap_or(name)
 }
 
 fn is_snapshot_called(which: &str, id: &str, record: &Record) -> bool {
-    record.phase == Phase::Snapshot && (id == which || record.name.as_deref() == Some(which))
+    let name = record.name.as_deref().map(strip_default_tag);
+    let names = [Some(id), record.inherited_id.as_deref(), name];
+    record.phase == Phase::Snapshot && names.contains(&Some(strip_default_tag(which)))
+}
+
+fn find_public_id<'a>(id: &'a str, record: &'a Record) -> &'a str {
+    record.inherited_id.as_deref().unwrap_or(id)
 }
 
 fn describe_snapshot(id: &str, record: &Record) -> Value {
-    json!({"snapshotID": id, "names": record.name.as_slice()})
+    json!({"snapshotID": find_public_id(id, record), "names": record.name.as_slice()})
 }

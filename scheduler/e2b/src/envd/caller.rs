@@ -27,6 +27,8 @@ pub(super) struct Caller {
     /// The environment variables that every command of the sandbox gets.
     pub(super) env: BTreeMap<String, String>,
     pub(super) user: String,
+    /// The directory of commands, and the meaning of an empty path.
+    pub(super) workdir: String,
     /// The client's time limit for this call. `None` means no limit.
     pub(super) timeout_ms: Option<u64>,
 }
@@ -37,7 +39,7 @@ pub(super) struct Caller {
 pub(super) struct FileUrl {
     pub(super) path: String,
     username: Option<String>,
-    signature: Option<String>,
+    pub(super) signature: Option<String>,
     /// Seconds since the Unix epoch.
     signature_expiration: Option<u64>,
 }
@@ -51,28 +53,68 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
         let url: FileUrl =
             serde_urlencoded::from_str(query.unwrap_or("")).map_err(Error::invalid)?;
         let (id, user) = if url.signature.is_some() {
-            (url.find_signer(gateway, &parts.method).await?, url.username)
+            (url.find_signer(gateway, parts).await?, url.username)
         } else {
+            if query.is_some() && !headers.contains_key("X-Access-Token") {
+                return Err(Code::Unauthenticated.because("missing signature query parameter"));
+            }
             let (id, _) = find_target(headers).unwrap_or_default();
             gateway.check_access_token(headers, id)?;
             (id.to_owned(), url.username.or_else(|| find_user(headers)))
         };
         let sandbox = Sandbox::new(gateway, &id)?;
         let timeout_ms = find_header(headers, "Connect-Timeout-Ms").and_then(|ms| ms.parse().ok());
+        let record = sandbox.wake().await?;
         Ok(Self {
-            env: sandbox.wake().await?.env,
+            env: record.list_variables(&id),
             sandbox,
-            user: user.unwrap_or_else(|| DEFAULT_USER.into()),
+            user: (user.or(record.user)).unwrap_or_else(|| DEFAULT_USER.into()),
+            workdir: record.workdir.unwrap_or_else(|| "~".into()),
             timeout_ms: timeout_ms.filter(|ms| *ms > 0),
         })
     }
 }
 
 impl Caller {
+    /// Carries out a call, and words its failure as envd does. Every route goes through this.
+    pub(super) async fn serve<T, F>(self, call: impl FnOnce(Self) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let (sandbox, user) = (self.sandbox.clone(), self.user.clone());
+        let error = match call(self).await {
+            Ok(result) => return Ok(result),
+            Err(e) => e,
+        };
+        Err(match error.code {
+            // Otherwise a sandbox that was removed meanwhile would look like a missing file.
+            Code::NotFound | Code::Conflict | Code::Failed if sandbox.has_stopped().await => {
+                sandbox.describe_absence(Code::NotRunning)
+            }
+            // Init and the file tool have no kind of error for this.
+            Code::Invalid if error.message.contains(&format!("no user named {user:?}")) => {
+                let text = format!("invalid username: '{user}': {}", error.message);
+                Code::Unauthenticated.because(text)
+            }
+            _ => error,
+        })
+    }
+
+    /// Lets a relative path begin in the user's home, as at E2B.
+    pub(super) fn anchor_path(&self, path: &str) -> String {
+        let path = if path.is_empty() { &self.workdir } else { path };
+        match path.as_bytes() {
+            [b'/', ..] | [b'~'] | [b'~', b'/', ..] => path.to_owned(),
+            _ => format!("~/{path}"),
+        }
+    }
+
     /// Completes the parameters of a file request to the host: the path, and this caller's user.
+    /// Like envd, the gateway works on files as root.
     pub(super) fn build_query(&self, path: &str, options: FileQuery) -> FileQuery {
         FileQuery {
-            path: anchor_path(path),
+            path: self.anchor_path(path),
+            as_root: true,
             user: Some(self.user.clone()),
             ..options
         }
@@ -80,29 +122,31 @@ impl Caller {
 }
 
 impl FileUrl {
-    /// Finds the sandbox whose token has signed this URL, which itself names no sandbox.
-    async fn find_signer(&self, gateway: &Gateway, method: &Method) -> Result<String> {
+    /// Finds the sandbox whose token has signed this URL. Its host name may tell, but need not.
+    async fn find_signer(&self, gateway: &Gateway, request: &Parts) -> Result<String> {
         if self
             .signature_expiration
             .is_some_and(|end| end < now_ms() / 1000)
         {
-            return Err(Code::Unauthenticated.because("the signature has expired"));
+            return Err(Code::Unauthenticated.because("signature is already expired"));
         }
-        let operation = if method == Method::POST {
+        let operation = if request.method == Method::POST {
             "write"
         } else {
             "read"
         };
         let sent = self.signature.as_deref().unwrap_or_default();
-        let has_signed = |id: &String| {
+        let has_signed = |id: &str| {
             is_same_secret(
                 sent,
                 &self.sign(operation, &gateway.derive_access_token(id)),
             )
         };
-        let mut ids = gateway.list_records().await?.into_iter().map(|(id, _)| id);
-        ids.find(has_signed)
-            .ok_or_else(|| Code::Unauthenticated.because("the signature is wrong"))
+        let signer = match find_target(&request.headers) {
+            Some((id, _)) => has_signed(id).then(|| id.to_owned()),
+            None => gateway.signers.find(has_signed).await?,
+        };
+        signer.ok_or_else(|| Code::Unauthenticated.because("invalid signature"))
     }
 
     fn sign(&self, operation: &str, token: &str) -> String {
@@ -120,12 +164,4 @@ fn find_user(headers: &HeaderMap) -> Option<String> {
     let encoded = find_header(headers, "Authorization")?.strip_prefix("Basic ")?;
     let credentials = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
     Some(credentials.split(':').next()?.to_owned())
-}
-
-/// Lets a relative path begin in the user's home, as at E2B.
-pub(super) fn anchor_path(path: &str) -> String {
-    match path.as_bytes() {
-        [b'/', ..] | [b'~'] | [b'~', b'/', ..] => path.to_owned(),
-        _ => format!("~/{path}"),
-    }
 }

@@ -42,8 +42,8 @@ pub(super) type Requests<Q> = BoxStream<'static, Result<Q>>;
 /// Serves a call with one request and one response.
 pub(super) fn unary<Q, A, F>(call: fn(Caller, Q) -> F) -> Route
 where
-    Q: Name + Default + 'static,
-    A: Name + 'static,
+    Q: Name + Default + Send + 'static,
+    A: Name + Send + 'static,
     F: Future<Output = Result<A>> + Send + 'static,
 {
     post(
@@ -54,8 +54,9 @@ where
                 let body = axum::body::to_bytes(body, MAX_MESSAGE)
                     .await
                     .map_err(Error::invalid)?;
+                let request = codec.decode(&body)?;
                 // A task of its own finishes the call even if the client disconnects.
-                let call = tokio::spawn(call(caller, codec.decode(&body)?));
+                let call = tokio::spawn(caller.serve(move |caller| call(caller, request)));
                 call.await.map_err(|e| Code::Failed.because(e))?
             };
             let kind = [(CONTENT_TYPE, format!("application/{}", codec.name()))];
@@ -70,7 +71,7 @@ where
 /// Serves a call with one request and many responses.
 pub(super) fn server_stream<Q, F>(call: fn(Caller, Q, Responses) -> F) -> Route
 where
-    Q: Name + Default + 'static,
+    Q: Name + Default + Send + 'static,
     F: Future<Output = Result<()>> + Send + 'static,
 {
     post(
@@ -87,7 +88,8 @@ where
             let read = read.await;
             Responses::stream(codec, move |responses| async move {
                 let (caller, request) = read?;
-                call(caller, request, responses).await
+                let served = caller.serve(move |caller| call(caller, request, responses));
+                served.await
             })
         },
     )
@@ -96,14 +98,15 @@ where
 /// Serves a call with many requests and one response.
 pub(super) fn client_stream<Q, A, F>(call: fn(Caller, Requests<Q>) -> F) -> Route
 where
-    Q: Name + Default + 'static,
-    A: Name + 'static,
+    Q: Name + Default + Send + 'static,
+    A: Name + Send + 'static,
     F: Future<Output = Result<A>> + Send + 'static,
 {
     post(
         move |caller: Result<Caller>, headers: HeaderMap, body: Body| async move {
             let codec = Codec::of(&headers);
-            let answer = async { call(caller?, codec.decode_stream(body)).await }.await;
+            let serve = move |caller| call(caller, codec.decode_stream(body));
+            let answer = async { caller?.serve(serve).await }.await;
             Responses::stream(
                 codec,
                 |responses| async move { responses.send(&answer?).await },

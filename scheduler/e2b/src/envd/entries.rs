@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use tidepool_host_client::calls;
 use tidepool_proto::api::files::{ChangeFiles, FileChange, FileInfo, FileKind, FileQuery};
 
-use crate::envd::caller::{Caller, anchor_path};
+use crate::envd::caller::Caller;
 use crate::envd::messages::filesystem::*;
 use crate::error::{Code, Error, Result};
 use crate::host::generate_id;
@@ -15,7 +15,10 @@ use crate::host::generate_id;
 const MAX_TIME_MS: i64 = 253_402_300_799_000;
 
 pub(super) async fn stat_entry(caller: Caller, request: PathRequest) -> Result<EntryResponse> {
-    let entry = Some(convert_info(read_info(&caller, &request.path).await?));
+    let info = read_info(&caller, &request.path).await;
+    let entry = Some(convert_info(
+        info.map_err(|e| e.lead(Code::NotFound, "file not found"))?,
+    ));
     Ok(EntryResponse { entry })
 }
 
@@ -26,28 +29,33 @@ pub(super) async fn list_dir(caller: Caller, request: PathRequest) -> Result<Ent
     };
     let query = caller.build_query(&request.path, options);
     let call = calls::list_dir(&caller.sandbox.id, &query);
-    let infos: Vec<FileInfo> = caller.sandbox.ask(call).await?;
+    let infos: Vec<FileInfo> = caller
+        .sandbox
+        .ask(call)
+        .await
+        .map_err(|e| e.lead(Code::NotFound, "path not found"))?;
     Ok(EntryList {
         entries: infos.into_iter().map(convert_info).collect(),
     })
 }
 
 pub(super) async fn make_dir(caller: Caller, request: PathRequest) -> Result<EntryResponse> {
-    let path = anchor_path(&request.path);
+    let path = caller.anchor_path(&request.path);
     let made = apply_change(&caller, FileChange::MakeDir { path }).await;
     // The SDKs read a conflict as "the directory exists", so a file there needs another error.
     if made.as_ref().is_err_and(|e| e.code == Code::Conflict) {
         require_dir(&caller, &request.path).await?;
     }
-    made
+    made.map_err(|e| e.lead(Code::Conflict, "directory already exists"))
 }
 
 pub(super) async fn move_entry(caller: Caller, request: MoveRequest) -> Result<EntryResponse> {
     let (path, to) = (
-        anchor_path(&request.source),
-        anchor_path(&request.destination),
+        caller.anchor_path(&request.source),
+        caller.anchor_path(&request.destination),
     );
-    apply_change(&caller, FileChange::Move { path, to }).await
+    let moved = apply_change(&caller, FileChange::Move { path, to }).await;
+    moved.map_err(|e| e.lead(Code::NotFound, "source file not found"))
 }
 
 pub(super) async fn remove_entry(caller: Caller, request: PathRequest) -> Result<EntryResponse> {
@@ -57,20 +65,25 @@ pub(super) async fn remove_entry(caller: Caller, request: PathRequest) -> Result
     apply_change(
         &caller,
         FileChange::Remove {
-            path: anchor_path(&request.path),
+            path: caller.anchor_path(&request.path),
         },
     )
     .await
 }
 
-pub(super) async fn require_dir(caller: &Caller, path: &str) -> Result<()> {
-    match read_info(caller, path).await?.kind {
-        FileKind::Directory => Ok(()),
-        _ => Err(Error::invalid(format!("{path} is not a directory"))),
+/// Returns the absolute path of a directory.
+pub(super) async fn require_dir(caller: &Caller, path: &str) -> Result<String> {
+    let info = read_info(caller, path).await?;
+    match info.kind {
+        FileKind::Directory => Ok(info.path),
+        _ => Err(Error::invalid(format!(
+            "path is not a directory: {}",
+            info.path
+        ))),
     }
 }
 
-async fn read_info(caller: &Caller, path: &str) -> Result<FileInfo> {
+pub(super) async fn read_info(caller: &Caller, path: &str) -> Result<FileInfo> {
     let query = caller.build_query(path, FileQuery::default());
     let call = calls::describe_path(&caller.sandbox.id, &query);
     caller.sandbox.ask(call).await
@@ -81,6 +94,7 @@ async fn apply_change(caller: &Caller, change: FileChange) -> Result<EntryRespon
         change,
         user: Some(caller.user.clone()),
         key: generate_id(),
+        as_root: true,
     };
     let call = calls::change_files(&caller.sandbox.id, &request);
     let info: Option<FileInfo> = caller.sandbox.ask(call).await?;
@@ -98,6 +112,15 @@ pub(super) fn convert_info(info: FileInfo) -> Entry {
         FileKind::Other => FileType::Unspecified,
     };
     let since_1970 = Duration::from_millis(info.modified_ms.clamp(0, MAX_TIME_MS) as u64);
+    let mut permissions = info.format_mode();
+    if info.link.is_some() {
+        permissions.replace_range(..1, "L");
+    }
+    // A link without a target counts as its own. An older sandbox tells only the link's text.
+    let unresolved = match info.metadata {
+        Some(_) => info.link.as_ref().map(|_| info.path.clone()),
+        None => info.link.clone(),
+    };
     Entry {
         name: Path::new(&info.path)
             .file_name()
@@ -106,11 +129,12 @@ pub(super) fn convert_info(info: FileInfo) -> Entry {
             .to_string(),
         r#type: kind.into(),
         size: info.bytes as i64,
-        mode: info.mode,
-        permissions: info.format_mode(),
+        mode: info.target.as_ref().map_or(info.mode, |target| target.mode),
+        permissions,
         modified_time: Some((UNIX_EPOCH + since_1970).into()),
         is_symlink: info.link.is_some(),
-        symlink_target: info.link,
+        symlink_target: info.target.map(|target| target.path).or(unresolved),
+        metadata: info.metadata.unwrap_or_default(),
         path: info.path,
         owner: info.owner,
         group: info.group,

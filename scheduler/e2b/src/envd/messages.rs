@@ -8,6 +8,7 @@ pub(super) mod process {
     include!(concat!(env!("OUT_DIR"), "/process.rs"));
 }
 
+#[expect(clippy::large_enum_variant, reason = "generated code")]
 pub(super) mod filesystem {
     include!(concat!(env!("OUT_DIR"), "/filesystem.rs"));
 }

@@ -3,21 +3,23 @@
 
 mod caller;
 mod connect;
-mod contents;
+mod downloads;
 mod entries;
 mod messages;
 mod processes;
+mod terminals;
+mod uploads;
 mod watchers;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use axum::{Json, Router};
 
 use crate::envd::caller::Caller;
 use crate::envd::connect::{client_stream, server_stream, unary};
-use crate::error::{Code, Result};
+use crate::error::Result;
 use crate::gateway::Gateway;
 
 pub(crate) fn router() -> Router<Arc<Gateway>> {
@@ -45,15 +47,13 @@ pub(crate) fn router() -> Router<Arc<Gateway>> {
         .nest("/filesystem.Filesystem", filesystem)
         .route(
             "/files",
-            get(contents::download_file).post(contents::upload_files),
+            get(downloads::download_file).post(uploads::upload_files),
         )
+        .route("/envs", get(|caller: Caller| async { Json(caller.env) }))
         .route("/health", get(check_health))
 }
 
 async fn check_health(caller: Caller) -> Result<StatusCode> {
-    match caller.sandbox.wait_until_running().await {
-        // The sandbox was removed during this request.
-        Err(e) if e.code == Code::NotFound => Err(Code::NotRunning.because(e.message)),
-        ran => ran.map(|()| StatusCode::NO_CONTENT),
-    }
+    let runs = caller.serve(|caller| async move { caller.sandbox.wait_until_running().await });
+    runs.await.map(|()| StatusCode::NO_CONTENT)
 }

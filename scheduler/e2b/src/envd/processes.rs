@@ -5,13 +5,14 @@ use futures::TryStreamExt;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use tidepool_host_client::calls;
 use tidepool_proto::api::files::FILE_TOOL;
-use tidepool_proto::api::{ExecRequest, JobInfo, Resize, SendInput};
+use tidepool_proto::api::{END_WITH_STREAMS, ExecRequest, JobInfo, Resize, SendInput};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::command::{Command, CommandEvent, send_input, send_signal};
-use crate::envd::caller::{Caller, anchor_path};
+use crate::envd::caller::Caller;
 use crate::envd::connect::{Requests, Responses};
 use crate::envd::messages::process::{self, event::Kind, *};
+use crate::envd::terminals::TypedLine;
 use crate::error::{Code, Error, Result, allow};
 use crate::host::generate_id;
 
@@ -33,10 +34,12 @@ pub(super) async fn start_process(
             .tag
             .map(|tag| format!("{TAG_MARK}{}", utf8_percent_encode(&tag, NOT_IN_KEYS))),
     );
+    let env = env.map(|(name, value)| format!("{name}={value}"));
+    let cwd = caller.anchor_path(process.cwd.as_deref().unwrap_or_default());
     let request = ExecRequest {
         argv: [process.cmd].into_iter().chain(process.args).collect(),
-        env: env.map(|(name, value)| format!("{name}={value}")).collect(),
-        cwd: Some(anchor_path(process.cwd.as_deref().unwrap_or("~"))),
+        env: env.chain([END_WITH_STREAMS.into()]).collect(),
+        cwd: Some(cwd.clone()),
         user: Some(caller.user),
         tty: start.pty.map(convert_size).transpose()?,
         stdin: start.pty.is_some() || start.stdin.unwrap_or(true),
@@ -47,7 +50,14 @@ pub(super) async fn start_process(
     };
     let mut command = Command::new(&caller.sandbox, request);
     // The SDKs require the start as the first event, so this wait sends no keepalive.
-    let CommandEvent::Started(pid) = command.next_event().await? else {
+    let first = command.next_event().await.map_err(|e| {
+        // Init has no kind of error for this.
+        if e.message.contains("working directory of") && e.message.ends_with("(os error 2)") {
+            return e.lead(Code::Invalid, format!("cwd '{cwd}' does not exist"));
+        }
+        e
+    });
+    let CommandEvent::Started(pid) = first? else {
         return Err(Code::Failed.because("the host did not report the start of the command"));
     };
     report_process(pid, command, responses).await
@@ -93,7 +103,7 @@ async fn report_process(pid: u32, mut command: Command, responses: Responses) ->
 fn describe_end(status: ExitStatus) -> Result<End> {
     let (exit_code, status) = match status {
         ExitStatus::Code(code) => (code.into(), format!("exit status {code}")),
-        ExitStatus::Signal(signal) => (-1, format!("signal: {signal}")),
+        ExitStatus::Signal(signal) => (-1, format!("signal: {}", describe_signal(signal))),
         ExitStatus::TimedOut => return Err(Code::TimedOut.because("the command ran out of time")),
     };
     Ok(End {
@@ -104,10 +114,31 @@ fn describe_end(status: ExitStatus) -> Result<End> {
     })
 }
 
+/// Names the usual signals as envd does.
+fn describe_signal(signal: u8) -> String {
+    let name = match i32::from(signal) {
+        libc::SIGHUP => "hangup",
+        libc::SIGINT => "interrupt",
+        libc::SIGQUIT => "quit",
+        libc::SIGILL => "illegal instruction",
+        libc::SIGABRT => "aborted",
+        libc::SIGBUS => "bus error",
+        libc::SIGFPE => "floating point exception",
+        libc::SIGKILL => "killed",
+        libc::SIGSEGV => "segmentation fault",
+        libc::SIGPIPE => "broken pipe",
+        libc::SIGALRM => "alarm clock",
+        libc::SIGTERM => "terminated",
+        _ => return format!("signal {signal}"),
+    };
+    name.to_owned()
+}
+
 pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessList> {
     let describe = |job: &JobInfo| {
         let (cmd, args) = job.request.argv.split_first()?;
-        let variables = job.request.env.iter().filter_map(|v| v.split_once('='));
+        let variables = job.request.env.iter().filter(|v| *v != END_WITH_STREAMS);
+        let variables = variables.filter_map(|v| v.split_once('='));
         // Leave out the variables that the process got from its sandbox.
         let own =
             variables.filter(|(name, value)| caller.env.get(*name).is_none_or(|v| v != value));
@@ -117,7 +148,7 @@ pub(super) async fn list_processes(caller: Caller, _: Empty) -> Result<ProcessLi
             envs: own
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
-            cwd: job.request.cwd.clone().filter(|cwd| cwd != "~"),
+            cwd: job.request.cwd.clone().filter(|cwd| *cwd != caller.workdir),
         };
         // Hide runs of the file tool, such as watchers.
         (cmd != FILE_TOOL[0]).then(|| Process {
@@ -151,7 +182,6 @@ pub(super) async fn append_input(caller: Caller, request: InputRequest) -> Resul
     let Some(input::Stream::Pty(data) | input::Stream::Stdin(data)) = stream else {
         return Err(Error::invalid("the request has no input"));
     };
-    // Even one keystroke needs a checkpoint: a shell line with a part lost is another command.
     let last = SendInput {
         checkpoint: true,
         ..SendInput::default()
@@ -203,6 +233,7 @@ pub(super) async fn stream_input(
 }
 
 /// Appends `data` to the input of a process. The options in `last` apply after the last byte.
+/// Keys within a line of a terminal are journaled instead of a checkpoint.
 async fn write_input(
     caller: &Caller,
     process: &Option<Selector>,
@@ -216,9 +247,19 @@ async fn write_input(
     let _alone = sandbox.gateway.lock_input(name).await;
     let mut job = find_job(caller, process).await?;
     loop {
-        let error = match send_input(sandbox, &job, data, last.clone()).await {
-            Err(e) if e.code == Code::Invalid && data.len() <= ATOMIC_INPUT => e,
-            sent => return sent.map(|()| Empty {}),
+        let line = TypedLine::load(sandbox, &job).await?;
+        let is_journaled = last.checkpoint && !last.close && line.can_take(data);
+        let last = SendInput {
+            checkpoint: last.checkpoint && !is_journaled,
+            ..last.clone()
+        };
+        let (is_saved, all) = (last.checkpoint, [line.find_lost(), data].concat());
+        let error = match send_input(sandbox, &job, &all, last).await {
+            Err(e) if e.code == Code::Invalid && all.len() <= ATOMIC_INPUT => e,
+            Err(e) => return Err(e),
+            Ok(()) if is_journaled => return line.append(data).await.map(|()| Empty {}),
+            Ok(()) if is_saved => return line.clear().await.map(|()| Empty {}),
+            Ok(()) => return Ok(Empty {}),
         };
         // Nothing has arrived. If a sender on another gateway was faster, append after its bytes.
         let refused = std::mem::replace(&mut job, find_job(caller, process).await?);

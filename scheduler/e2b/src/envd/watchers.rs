@@ -5,14 +5,15 @@
 
 use std::time::Duration;
 
+use serde::Deserialize;
 use tidepool_host_client::calls;
-use tidepool_proto::api::files::{FILE_TOOL, FileEvent, FileEventKind, FileQuery};
+use tidepool_proto::api::files::{FILE_TOOL, FileEvent, FileEventKind, FileInfo, FileQuery};
 use tidepool_proto::api::{ExecRequest, JobInfo, SendInput};
 
 use crate::command::{Command, CommandEvent, send_input, send_signal};
-use crate::envd::caller::{Caller, anchor_path};
+use crate::envd::caller::Caller;
 use crate::envd::connect::Responses;
-use crate::envd::entries::require_dir;
+use crate::envd::entries::{convert_info, require_dir};
 use crate::envd::messages::filesystem::{watch_response::Kind, *};
 use crate::error::{Code, Error, Result};
 use crate::host::generate_id;
@@ -21,6 +22,14 @@ const MAX_LINE: usize = 16 << 20;
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// A stream collects events for so long before it takes the next ones.
 const BATCH_TIME: Duration = Duration::from_millis(20);
+
+/// An event as the file tool prints it.
+#[derive(Deserialize)]
+struct ToolEvent {
+    #[serde(flatten)]
+    event: FileEvent,
+    entry: Option<FileInfo>,
+}
 
 pub(super) async fn watch_dir(
     caller: Caller,
@@ -136,15 +145,18 @@ async fn start_watcher(
     request: &WatchRequest,
     timeout_ms: Option<u64>,
 ) -> Result<Watcher> {
-    require_dir(caller, &request.path).await?;
-    let (watcher_id, path) = (generate_id(), anchor_path(&request.path));
+    let path = require_dir(caller, &request.path).await;
+    let path =
+        path.map_err(|e| e.lead(Code::NotFound, format!("path {} not found", request.path)))?;
+    let watcher_id = generate_id();
     let argv = FILE_TOOL.into_iter().chain(["watch", &path, "on-request"]);
     let exec = ExecRequest {
         argv: argv
             .chain(request.recursive.then_some("recursive"))
+            .chain(request.include_entry.then_some("entries"))
             .map(String::from)
             .collect(),
-        user: Some(caller.user.clone()),
+        user: Some("0".into()),
         stdin: true,
         background: true,
         timeout_ms,
@@ -177,11 +189,11 @@ async fn read_events(mut watcher: Command) -> Result<Vec<Event>> {
             CommandEvent::Ended(_) => break,
         }
     }
-    let events: Vec<FileEvent> = serde_json::from_slice(&line).map_err(|_| describe_loss())?;
+    let events: Vec<ToolEvent> = serde_json::from_slice(&line).map_err(|_| describe_loss())?;
     events.into_iter().map(convert_event).collect()
 }
 
-fn convert_event(event: FileEvent) -> Result<Event> {
+fn convert_event(ToolEvent { event, entry }: ToolEvent) -> Result<Event> {
     let kind = match event.kind {
         FileEventKind::Created => EventType::Create,
         FileEventKind::Written => EventType::Write,
@@ -193,6 +205,7 @@ fn convert_event(event: FileEvent) -> Result<Event> {
     Ok(Event {
         name: event.path,
         r#type: kind.into(),
+        entry: entry.map(convert_info),
     })
 }
 

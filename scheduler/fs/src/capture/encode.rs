@@ -48,7 +48,7 @@ fn assign_link_groups(index: &mut TreeIndex) {
 }
 
 /// Returns the link group of an inode whose first path, in byte order, is `path`.
-fn link_group_of(path: &[u8]) -> u64 {
+pub(crate) fn link_group_of(path: &[u8]) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&blake3::hash(path).as_bytes()[..8]);
     u64::from_le_bytes(number)

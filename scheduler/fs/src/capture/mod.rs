@@ -29,6 +29,7 @@ pub(crate) use context::{
     CaptureContext, chunking_error, display_path, emitter, io_error, open_root,
 };
 pub use context::{CaptureError, CaptureOptions, TreeKind};
+pub(crate) use encode::link_group_of;
 pub(crate) use entry::{ORIGIN_XATTR, keeps_xattr};
 pub use refresh::DirtyInode;
 use refresh::RefreshError;

@@ -10,6 +10,8 @@ use rustix::io::Errno;
 use tidepool_proto::tree::Meta;
 
 use super::error::{ImageError, entry_error, io_error};
+use super::notes::Notes;
+use super::root::Root;
 use super::unpacker::Unpacker;
 use crate::capture::{TreeKind, keeps_xattr};
 use crate::dir_stack::DirStack;
@@ -71,7 +73,7 @@ impl DirectoryCopy<'_, '_, '_> {
         let fd = stack.top().map_err(|e| entry_error("open", &path, e))?;
         let stat = sys::stat_fd(fd).map_err(|e| entry_error("stat", &path, e))?;
         self.out.count_entry()?;
-        let meta = read_meta(XattrOf::Open(fd), &stat, &path)?;
+        let meta = read_meta(XattrOf::Open(fd), &stat, &path, self.out.notes())?;
         self.out.add_dir(&path, meta)?;
         let mut subdirs = Vec::new();
         if stat.dev != self.dev {
@@ -118,11 +120,11 @@ impl DirectoryCopy<'_, '_, '_> {
             FileType::Symlink => {
                 let target = rustix::fs::readlinkat(dir, name, Vec::new())
                     .map_err(|e| entry_error("read link", path, e))?;
-                let meta = read_meta(XattrOf::Entry(dir, name), stat, path)?;
+                let meta = read_meta(XattrOf::Entry(dir, name), stat, path, self.out.notes())?;
                 self.out.add_symlink(path, target.as_bytes(), &meta)
             }
             FileType::Fifo => {
-                let meta = read_meta(XattrOf::Entry(dir, name), stat, path)?;
+                let meta = read_meta(XattrOf::Entry(dir, name), stat, path, self.out.notes())?;
                 self.out.add_fifo(path, &meta)
             }
             FileType::Socket => {
@@ -148,7 +150,7 @@ impl DirectoryCopy<'_, '_, '_> {
         if stat.kind != FileType::RegularFile {
             return Err(entry_error("open", path, Errno::STALE));
         }
-        let meta = read_meta(XattrOf::Open(fd.as_fd()), &stat, path)?;
+        let meta = read_meta(XattrOf::Open(fd.as_fd()), &stat, path, self.out.notes())?;
         let to = self.out.create_file(path)?;
         if rustix::fs::ioctl_ficlone(&to, &fd).is_ok() {
             self.out.count_bytes(stat.size)?;
@@ -178,11 +180,18 @@ impl DirectoryCopy<'_, '_, '_> {
     }
 }
 
-fn read_meta(of: XattrOf<'_>, stat: &Stat, path: &[u8]) -> Result<Meta, ImageError> {
+fn read_meta(
+    of: XattrOf<'_>,
+    stat: &Stat,
+    path: &[u8],
+    notes: &mut Notes,
+) -> Result<Meta, ImageError> {
     let xattrs = sys::read_xattrs(of, |name| keeps_xattr(TreeKind::Image, name))
         .map_err(|e| entry_error("read extended attributes of", path, e))?;
-    Ok(Meta {
+    let mut meta = Meta {
         xattrs,
         ..stat.meta()
-    })
+    };
+    notes.limit_owner(&mut meta, path);
+    Ok(meta)
 }

@@ -3,6 +3,7 @@
 use rustix::io::Errno;
 
 use crate::capture::{CaptureError, display_path};
+use crate::chunks::SourceError;
 use crate::restore::RestoreError;
 
 /// An error of an import.
@@ -18,6 +19,9 @@ pub enum ImageError {
     /// The source is not an image, or has none for this platform.
     #[error("cannot import {source_path}: {why}")]
     NotAnImage { source_path: String, why: String },
+    /// The source has no image, or several, that fit the request.
+    #[error("{why}")]
+    NoMatch { why: String },
     /// An entry of the archive must not be unpacked.
     #[error("refused entry {entry}: {why}")]
     Unsafe { entry: String, why: String },
@@ -30,6 +34,9 @@ pub enum ImageError {
     /// The unpacked directory could not be captured.
     #[error("cannot capture the unpacked image: {0}")]
     Capture(#[from] CaptureError),
+    /// A stored layer could not be read.
+    #[error("cannot read a stored layer: {0}")]
+    Source(#[from] SourceError),
     /// The destination cannot be used, or refuses the metadata of an entry.
     #[error(transparent)]
     Dest(#[from] RestoreError),
@@ -39,7 +46,7 @@ impl ImageError {
     /// Tells whether the image is at fault, so that a retry fails again.
     pub fn is_invalid(&self) -> bool {
         match self {
-            Self::Io { .. } => false,
+            Self::Io { .. } | Self::Source(_) => false,
             Self::Capture(e) => matches!(e, CaptureError::Unsupported { .. }),
             Self::Dest(RestoreError::Io { source, .. }) => {
                 source.kind() == std::io::ErrorKind::InvalidInput

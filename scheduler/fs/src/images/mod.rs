@@ -1,15 +1,26 @@
-//! Imports images: unpacks a directory, tar or OCI layout and captures it as a tree.
+//! Makes the trees of images: from a directory or an archive, or from pulled layers.
 //!
-//! The host daemon calls [`import`]. The unpacked directory is the lower layer of sandboxes. OCI
-//! layers are applied with their whiteouts (marks of removed names), so the result has none.
+//! The host daemon calls [`import_with`], which unpacks a source and captures it. For a pull it
+//! calls [`store_layer`] and [`stack_layers`], which write no files. Layers are applied with their
+//! whiteouts (marks of removed names), so the result has none.
 //!
-//! The source is not trusted. An absolute path, `..`, a path through a symbolic link, a hard link
-//! out of the archive, a device in an archive, or too many entries or bytes end the import with an
-//! error, and the destination is removed.
+//! The source is not trusted. `..` in a path, a hard link out of the archive, or too many entries
+//! or bytes end the import with an error, and the destination is removed. Symbolic links are
+//! followed only within the image.
 
+mod archive;
+mod compression;
+mod digest;
 mod directory;
+pub mod documents;
+mod entries;
 mod error;
+mod layer;
+mod notes;
 mod oci;
+mod root;
+mod selection;
+mod stack;
 mod tar;
 mod tar_reader;
 mod unpacker;
@@ -17,7 +28,7 @@ mod unpacker;
 use std::path::Path;
 
 use rustix::fs::Mode;
-use tidepool_proto::api::ImageKind;
+use tidepool_proto::api::{ImageConfig, ImageKind};
 use tidepool_proto::{DomainKey, TreeId};
 
 use crate::capture::{self, CaptureOptions, CapturedTree, TreeKind};
@@ -25,11 +36,29 @@ use crate::chunks::ChunkSink;
 use crate::index::TreeIndex;
 use crate::restore::{RestoreError, open_empty_dir, remove_tree};
 
+use archive::Archive;
+pub use digest::parse_digest;
+use documents::{Configuration, Platform, is_saved_list};
 pub use error::ImageError;
 use error::io_error;
-use oci::RunDefaults;
+pub use layer::{StoredTree, store_layer};
+pub use stack::stack_layers;
 use unpacker::Unpacker;
 pub use unpacker::{ImportLimits, OnProgress};
+
+/// The choices of an import.
+#[derive(Debug, Clone, Default)]
+pub struct ImportOptions {
+    /// If `None`, [`detect`] finds it.
+    pub kind: Option<ImageKind>,
+    /// The tag of an image, in an archive that has several.
+    pub select: Option<String>,
+    /// The name that the image gets. It selects one if `select` is `None`.
+    pub name: String,
+    /// `OS/ARCH[/VARIANT]`. If `None`, that of this machine.
+    pub platform: Option<String>,
+    pub limits: ImportLimits,
+}
 
 /// An imported image.
 #[derive(Debug)]
@@ -41,13 +70,10 @@ pub struct Imported {
     /// Logical bytes of its files.
     pub bytes: u64,
     pub files: u64,
-    /// `KEY=VALUE`, from the OCI configuration.
-    pub env: Vec<String>,
-    /// The working directory from the OCI configuration, or empty.
-    pub cwd: String,
-    /// The user from the OCI configuration, or empty.
-    pub user: String,
-    /// Entries that were left out, one sentence each; a bounded sample.
+    /// Empty for a directory or a plain tar.
+    pub config: ImageConfig,
+    pub platform: Option<Platform>,
+    /// Entries that were left out or changed, one sentence each; a bounded sample.
     pub notes: Vec<String>,
 }
 
@@ -56,11 +82,7 @@ pub fn detect(source: &Path) -> Result<ImageKind, ImageError> {
     let meta =
         std::fs::metadata(source).map_err(io_error(format!("cannot read {}", source.display())))?;
     if meta.is_dir() {
-        let oci = source.join("oci-layout").is_file() && source.join("index.json").is_file();
-        return Ok(match oci {
-            true => ImageKind::OciLayout,
-            false => ImageKind::Directory,
-        });
+        return Ok(detect_dir(source));
     }
     if !meta.is_file() {
         return Err(ImageError::NotAnImage {
@@ -71,10 +93,22 @@ pub fn detect(source: &Path) -> Result<ImageKind, ImageError> {
     tar::detect(source)
 }
 
-/// Unpacks `source` into `dest` and captures it. `dest` must be empty or not exist.
-///
-/// If `kind` is `None`, [`detect`] finds it. Any later failure removes `dest`, unless the failure
-/// is that `dest` was not empty.
+fn detect_dir(source: &Path) -> ImageKind {
+    let has = |name: &str| source.join(name).is_file();
+    let read = |name: &str| {
+        let file = has(name).then(|| tar::open(&source.join(name)).ok());
+        file.flatten().map(tar::read_start).unwrap_or_default()
+    };
+    if has("oci-layout") && has("index.json") || tar::is_copied_version(&read("version")) {
+        ImageKind::OciLayout
+    } else if is_saved_list(&read("manifest.json")) {
+        ImageKind::DockerArchive
+    } else {
+        ImageKind::Directory
+    }
+}
+
+/// Calls [`import_with`] for a source that has one image, for this machine.
 pub fn import(
     source: &Path,
     kind: Option<ImageKind>,
@@ -84,11 +118,30 @@ pub fn import(
     sink: &mut dyn ChunkSink,
     progress: &mut OnProgress<'_>,
 ) -> Result<Imported, ImageError> {
-    let kind = match kind {
+    let options = ImportOptions {
+        kind,
+        limits,
+        ..ImportOptions::default()
+    };
+    import_with(source, dest, key, &options, sink, progress)
+}
+
+/// Unpacks `source` into `dest` and captures it. `dest` must be empty or not exist.
+///
+/// A failure removes `dest`, unless the failure is that `dest` was not empty.
+pub fn import_with(
+    source: &Path,
+    dest: &Path,
+    key: &DomainKey,
+    options: &ImportOptions,
+    sink: &mut dyn ChunkSink,
+    progress: &mut OnProgress<'_>,
+) -> Result<Imported, ImageError> {
+    let kind = match options.kind {
         Some(kind) => kind,
         None => detect(source)?,
     };
-    let imported = unpack(source, kind, dest, limits, progress).and_then(|unpacked| {
+    let imported = unpack(source, kind, dest, options, progress).and_then(|unpacked| {
         progress("reading files", 0, None);
         let options = CaptureOptions {
             kind: TreeKind::Image,
@@ -111,7 +164,7 @@ pub fn import(
 
 /// Results of unpacking, apart from the files.
 struct Unpacked {
-    defaults: RunDefaults,
+    configuration: Configuration,
     notes: Vec<String>,
 }
 
@@ -119,34 +172,45 @@ fn unpack(
     source: &Path,
     kind: ImageKind,
     dest: &Path,
-    limits: ImportLimits,
+    options: &ImportOptions,
     progress: &mut OnProgress<'_>,
 ) -> Result<Unpacked, ImageError> {
     let root = open_empty_dir(dest, Mode::from_raw_mode(0o755))?;
-    let mut unpacker = Unpacker::new(root, limits, progress);
-    let mut defaults = RunDefaults::default();
+    let wanted = oci::Wanted {
+        select: options.select.as_deref(),
+        name: &options.name,
+        platform: Platform::parse_or_own(options.platform.as_deref())?,
+    };
+    let mut unpacker = Unpacker::new(root, options.limits, progress);
+    let mut configuration = Configuration::default();
     match kind {
         ImageKind::Directory => directory::copy_dir(source, &mut unpacker)?,
         ImageKind::Tar => tar::unpack_tar(source, &mut unpacker)?,
-        ImageKind::OciLayout => defaults = oci::unpack_layout(source, &mut unpacker, dest)?,
+        ImageKind::OciLayout | ImageKind::DockerArchive => {
+            let archive = Archive::open(source, dest, options.limits.bytes)?;
+            configuration = oci::unpack_image(&archive, &wanted, &mut unpacker)?;
+        }
     }
     let notes = unpacker.finish()?;
-    Ok(Unpacked { defaults, notes })
+    Ok(Unpacked {
+        configuration,
+        notes,
+    })
 }
 
 impl Unpacked {
     fn into_imported(self, kind: ImageKind, captured: CapturedTree) -> Imported {
         let mut notes = self.notes;
         notes.extend(captured.notes);
+        notes.extend(self.configuration.notes);
         Imported {
             tree: captured.tree,
             index: captured.index,
             kind,
             bytes: captured.bytes,
             files: captured.files,
-            env: self.defaults.env,
-            cwd: self.defaults.cwd,
-            user: self.defaults.user,
+            config: self.configuration.config,
+            platform: self.configuration.platform,
             notes,
         }
     }

@@ -1,102 +1,62 @@
-//! Unpacks tars (plain, gzip or zstd) for `images::import`, and image layers for `oci`.
+//! Unpacks tars for `images::import`, and image layers for `oci`.
 
 use std::fs::File;
-use std::io::{BufReader, Read, Seek};
+use std::io::Read;
 use std::path::Path;
 
 use tidepool_proto::api::ImageKind;
-use tidepool_proto::tree::{MAX_NAME, MAX_TARGET, Meta};
 
-use super::error::{ImageError, io_error, refused};
-use super::tar_reader::{Entry, TarReader, type_flag};
-use super::unpacker::{BUFFER_BYTES, Unpacker, clean_path};
-use crate::capture::{TreeKind, keeps_xattr};
-use crate::index::join;
-use crate::sys::{MAX_XATTR_VALUE, split_path};
+use super::compression::decompress;
+use super::documents::{MAX_DOCUMENT_BYTES, is_saved_list};
+use super::entries::{EntryReader, PathRule, clean_path};
+use super::error::{ImageError, io_error};
+use super::notes::Notes;
+use super::root::{Whiteouts, add_entry, is_whiteout};
+use super::tar_reader::TarReader;
+use super::unpacker::Unpacker;
 
-/// A layer's entry with this prefix removes the name that follows it.
-const WHITEOUT_PREFIX: &[u8] = b".wh.";
-/// A layer's entry of this name removes the lower layers' entries from its directory.
-const OPAQUE: &[u8] = b".wh..wh..opq";
-/// The most bytes after a tar's end mark: padding to the block size of its writer.
-const MAX_TRAILER: u64 = 64 << 20;
-
-/// The compression of a tar.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Compression {
-    None,
-    Gzip,
-    Zstd,
-}
-
-pub(super) fn detect_compression(head: &[u8]) -> Compression {
-    match head {
-        [0x1f, 0x8b, ..] => Compression::Gzip,
-        [0x28, 0xb5, 0x2f, 0xfd, ..] => Compression::Zstd,
-        _ => Compression::None,
-    }
-}
-
-/// Returns a reader of the decompressed bytes of a tar.
-pub(super) fn decompress<'r>(mut raw: impl Read + 'r) -> Result<Box<dyn Read + 'r>, ImageError> {
-    let mut head = Vec::new();
-    raw.by_ref()
-        .take(4)
-        .read_to_end(&mut head)
-        .map_err(io_error("cannot read the archive"))?;
-    let kind = detect_compression(&head);
-    let all = BufReader::with_capacity(BUFFER_BYTES, std::io::Cursor::new(head).chain(raw));
-    Ok(match kind {
-        Compression::None => Box::new(all),
-        Compression::Gzip => Box::new(BufReader::with_capacity(
-            BUFFER_BYTES,
-            flate2::bufread::MultiGzDecoder::new(all),
-        )),
-        Compression::Zstd => {
-            let mut decoder = zstd::stream::read::Decoder::with_buffer(all)
-                .map_err(io_error("cannot read the archive"))?;
-            // 128 MiB, the default of `zstd --long`.
-            decoder
-                .window_log_max(27)
-                .map_err(io_error("cannot read the archive"))?;
-            Box::new(BufReader::with_capacity(BUFFER_BYTES, decoder))
-        }
-    })
-}
-
-/// Tells whether a file is a tar of a root file system or of an OCI layout.
+/// Tells whether a file is the tar of a root file system, or that of an image with layers.
+///
+/// The file that tells often comes last. But a root soon has a path that no image archive has.
 pub(super) fn detect(source: &Path) -> Result<ImageKind, ImageError> {
     let not_an_image = |why: String| ImageError::NotAnImage {
         source_path: source.display().to_string(),
         why,
     };
     let mut tar = TarReader::new(decompress(open(source)?)?);
-    // The archive of a layout begins with one of its fixed names, perhaps after `./`.
-    let mut first = tar.next();
-    if matches!(&first, Ok(Some(entry)) if clean_path(&entry.path).is_ok_and(|p| p.is_empty())) {
-        first = match tar.next() {
-            Ok(None) => first,
-            second => second,
-        };
-    }
-    match first {
-        Ok(Some(first)) => {
-            let path = clean_path(&first.path).unwrap_or_default();
-            let top = path.split(|b| *b == b'/').next().unwrap_or_default();
-            let oci = [
-                b"blobs".as_slice(),
-                b"oci-layout",
-                b"index.json",
-                b"manifest.json",
-            ];
-            Ok(match oci.contains(&top) {
-                true => ImageKind::OciLayout,
-                false => ImageKind::Tar,
-            })
+    let first = tar.next().map_err(|e| not_an_image(e.to_string()))?;
+    let mut next = Some(first.ok_or_else(|| not_an_image("an empty archive".into()))?);
+    let mut kind = ImageKind::Tar;
+    while let Some(entry) = next {
+        let path = clean_path(&entry.path, PathRule::Rooted).unwrap_or_default();
+        let names: Vec<&[u8]> = path.split(|b| *b == b'/').collect();
+        match names[..] {
+            [b"oci-layout"] | [b"blobs", b"sha256", _] => return Ok(ImageKind::OciLayout),
+            [b"manifest.json"] if is_saved_list(&read_start(tar.content())) => {
+                kind = ImageKind::DockerArchive;
+            }
+            [b"version"] if is_copied_version(&read_start(tar.content())) => {
+                return Ok(ImageKind::OciLayout);
+            }
+            [_, _, _, ..] => return Ok(ImageKind::Tar),
+            _ => {}
         }
-        Err(e) => Err(not_an_image(e.to_string())),
-        Ok(None) => Err(not_an_image("an empty archive".into())),
+        // Unpacking reports any damage.
+        next = tar.next().unwrap_or_default();
     }
+    Ok(kind)
+}
+
+/// Reads as much as a document may have. An error ends it.
+pub(super) fn read_start(file: impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let _ = file.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes);
+    bytes
+}
+
+/// Recognises the file `version` of `skopeo copy ... dir:`.
+pub(super) fn is_copied_version(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"Directory Transport Version")
 }
 
 pub(super) fn open(source: &Path) -> Result<File, ImageError> {
@@ -104,9 +64,7 @@ pub(super) fn open(source: &Path) -> Result<File, ImageError> {
 }
 
 pub(super) fn unpack_tar(source: &Path, out: &mut Unpacker<'_, '_>) -> Result<(), ImageError> {
-    let mut file = open(source)?;
-    file.rewind().map_err(io_error("cannot read the archive"))?;
-    unpack_entries(decompress(file)?, out, false)
+    unpack_entries(EntryReader::of_root(decompress(open(source)?)?), out, false)
 }
 
 /// Applies the whiteouts of a layer to the layers below, which are unpacked already.
@@ -114,121 +72,36 @@ pub(super) fn apply_whiteouts(
     raw: impl Read,
     out: &mut Unpacker<'_, '_>,
 ) -> Result<(), ImageError> {
-    let mut tar = TarReader::new(decompress(raw)?);
-    while let Some(entry) = tar.next()? {
-        let path = clean_path(&entry.path)?;
-        let (dir, name) = split_path(&path);
-        if name == OPAQUE {
-            out.clear_dir(dir)?;
-        } else if let Some(gone) = name.strip_prefix(WHITEOUT_PREFIX) {
-            if gone.is_empty() || gone == b"." || gone == b".." {
-                return Err(refused(&path, "a whiteout of no name"));
-            }
-            out.remove(&join(dir, gone))?;
-        }
+    let mut entries = EntryReader::of_layer(decompress(raw)?);
+    let (mut whiteouts, mut unused_notes) = (Whiteouts::default(), Notes::default());
+    while let Some(entry) = entries.read_entry(&mut unused_notes)? {
+        whiteouts.apply(out, &entry)?;
     }
     Ok(())
 }
 
 /// Unpacks a layer over the layers below. Apply its whiteouts first.
 pub(super) fn unpack_layer(raw: impl Read, out: &mut Unpacker<'_, '_>) -> Result<(), ImageError> {
-    unpack_entries(decompress(raw)?, out, true)
+    unpack_entries(EntryReader::of_layer(decompress(raw)?), out, true)
 }
 
 fn unpack_entries(
-    raw: Box<dyn Read + '_>,
+    mut entries: EntryReader<impl Read>,
     out: &mut Unpacker<'_, '_>,
     is_layer: bool,
 ) -> Result<(), ImageError> {
-    let mut tar = TarReader::new(raw);
-    while let Some(entry) = tar.next()? {
+    while let Some(entry) = entries.read_entry(out.notes())? {
         out.count_entry()?;
-        let path = clean_path(&entry.path)?;
-        if is_layer && split_path(&path).1.starts_with(WHITEOUT_PREFIX) {
+        if is_layer && is_whiteout(&entry.path) {
             continue;
         }
-        if path.is_empty() && entry.kind != type_flag::DIRECTORY {
-            return Err(refused(&entry.path, "an entry without a name"));
-        }
-        unpack_entry(&mut tar, &entry, &path, out)?;
-    }
-    tar.finish(MAX_TRAILER)
-}
-
-/// Unpacks one entry. `path` is its cleaned path.
-fn unpack_entry<R: Read>(
-    tar: &mut TarReader<R>,
-    entry: &Entry,
-    path: &[u8],
-    out: &mut Unpacker<'_, '_>,
-) -> Result<(), ImageError> {
-    let meta = read_meta(entry, path, out)?;
-    match entry.kind {
-        type_flag::FILE => {
+        if let Some(path) = add_entry(out, &entry, entries.rule())? {
             // `count_bytes` always fails here, so an oversized file is never written.
             if entry.size > out.limits().bytes {
                 out.count_bytes(entry.size)?;
             }
-            out.add_file(path, &meta, entry.size, &mut tar.content())
-        }
-        type_flag::HARD_LINK => {
-            let target = clean_path(&entry.link).map_err(|e| match e {
-                ImageError::Unsafe { why, .. } => {
-                    refused(path, format!("a hard link out of the archive: {why}"))
-                }
-                e => e,
-            })?;
-            if target.is_empty() {
-                return Err(refused(path, "a hard link without a target"));
-            }
-            out.add_hard_link(path, &target)
-        }
-        type_flag::SYMLINK => {
-            let target = &entry.link;
-            if target.is_empty() || target.len() >= MAX_TARGET || target.contains(&0) {
-                return Err(refused(path, "a symbolic link with no valid target"));
-            }
-            out.add_symlink(path, target, &meta)
-        }
-        type_flag::CHAR_DEVICE | type_flag::BLOCK_DEVICE => {
-            let why = "a device: sandboxes get theirs from the runtime";
-            Err(refused(path, why))
-        }
-        type_flag::DIRECTORY => out.add_dir(path, meta),
-        type_flag::FIFO => out.add_fifo(path, &meta),
-        kind => {
-            let why = format!("an entry of unknown type {:?}", kind as char);
-            Err(refused(path, why))
+            out.add_file(&path, &entry.meta, entry.size, &mut entries.content())?;
         }
     }
-}
-
-/// Returns the metadata of an entry. Unknown extended attributes are left out, with a note.
-fn read_meta(entry: &Entry, path: &[u8], out: &mut Unpacker<'_, '_>) -> Result<Meta, ImageError> {
-    let id = |n: u64, what: &str| {
-        u32::try_from(n).map_err(|_| refused(path, format!("a {what} of {n}")))
-    };
-    let mut meta = Meta {
-        mode: (entry.mode & 0o7777) as u32,
-        uid: id(entry.uid, "user id")?,
-        gid: id(entry.gid, "group id")?,
-        mtime_s: entry.mtime.0,
-        mtime_ns: entry.mtime.1,
-        ..Meta::default()
-    };
-    for (name, value) in &entry.xattrs {
-        let known = name == b"security.capability"
-            || name.starts_with(b"user.")
-            || name.starts_with(b"system.posix_acl_");
-        let fits = name.len() <= MAX_NAME && value.len() <= MAX_XATTR_VALUE && !name.contains(&0);
-        if known && fits && keeps_xattr(TreeKind::Image, name) {
-            meta.xattrs.push((name.clone(), value.clone()));
-        } else {
-            let name = String::from_utf8_lossy(name);
-            out.add_note(path, &format!("extended attribute {name} left out"));
-        }
-    }
-    meta.xattrs.sort_unstable();
-    meta.xattrs.dedup_by(|a, b| a.0 == b.0);
-    Ok(meta)
+    entries.finish()
 }

@@ -1,4 +1,4 @@
-//! Reads a tar entry by entry, for its sibling modules `tar` and `oci`.
+//! Reads a tar entry by entry, for its sibling modules.
 //! It knows ustar, GNU long names and PAX records.
 //!
 //! The `tar` crate is not used, for two reasons: PAX values are binary (a file capability may hold
@@ -61,6 +61,7 @@ pub(super) struct TarReader<R> {
     content_left: u64,
     padding_left: u64,
     ended: bool,
+    needs_end_mark: bool,
     /// Bytes read so far.
     position: u64,
 }
@@ -72,8 +73,15 @@ impl<R: Read> TarReader<R> {
             content_left: 0,
             padding_left: 0,
             ended: false,
+            needs_end_mark: true,
             position: 0,
         }
+    }
+
+    /// Lets the archive end right after the content of an entry, as the layers of some tools do.
+    pub(super) fn without_end_mark(mut self) -> Self {
+        self.needs_end_mark = false;
+        self
     }
 
     /// Returns the position in the archive. After [`Self::next`] that is the start of the entry's
@@ -96,7 +104,7 @@ impl<R: Read> TarReader<R> {
                 return Ok(None);
             }
             let mut header = [0; BLOCK];
-            self.read_exact(&mut header)?;
+            self.read_header(&mut header)?;
             if header == [0; BLOCK] {
                 self.ended = true;
                 return Ok(None);
@@ -213,6 +221,19 @@ impl<R: Read> TarReader<R> {
         Ok(bytes)
     }
 
+    /// Leaves `header` as it is if the archive ends here, and may do so.
+    fn read_header(&mut self, header: &mut [u8; BLOCK]) -> Result<(), ImageError> {
+        if self.needs_end_mark {
+            return self.read_exact(header);
+        }
+        let (first, rest) = header.split_at_mut(1);
+        if self.inner.read(first).map_err(damaged)? == 0 {
+            return Ok(());
+        }
+        self.position += 1;
+        self.read_exact(rest)
+    }
+
     fn read_exact(&mut self, buf: &mut [u8]) -> Result<(), ImageError> {
         self.inner.read_exact(buf).map_err(|e| match e.kind() {
             std::io::ErrorKind::UnexpectedEof => damaged("it ends too early"),
@@ -226,7 +247,7 @@ impl<R: Read> TarReader<R> {
         let left = self.content_left + self.padding_left;
         let skipped = std::io::copy(&mut self.inner.by_ref().take(left), &mut std::io::sink());
         match skipped {
-            Ok(n) if n == left => {
+            Ok(n) if n == left || !self.needs_end_mark && n >= self.content_left => {
                 (self.content_left, self.padding_left) = (0, 0);
                 self.position += n;
                 Ok(())

@@ -9,22 +9,21 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
-use tidepool_proto::tree::{MAX_NAME, Meta};
+use tidepool_proto::tree::Meta;
 use tidepool_scheduler_core::chunking::is_zero;
 
+use super::compression::BUFFER_BYTES;
 use super::error::{ImageError, damaged, entry_error, refused};
+use super::notes::Notes;
+use super::root::{Found, NOT_A_DIRECTORY, Root, default_dir_meta};
 use crate::capture::{TreeKind, display_path};
 use crate::index::join;
 use crate::restore::metadata::{self, UnopenedEntry};
 use crate::restore::remove_contents;
 use crate::sys;
 
-/// The size of the buffers through which archives are read.
-pub(super) const BUFFER_BYTES: usize = 1 << 18;
-const MAX_NOTES: usize = 32;
 /// Unpacked bytes between two reports of progress.
 const PROGRESS_BYTES: u64 = 16 << 20;
-const NOT_A_DIRECTORY: &str = "its path goes through an entry that is no directory";
 
 /// The most that an import may unpack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +55,7 @@ pub(super) struct Unpacker<'a, 'p> {
     progress: &'a mut OnProgress<'p>,
     /// Unpacked directories, with the metadata that [`Self::finish`] sets.
     dirs: BTreeMap<Vec<u8>, Meta>,
-    notes: Vec<String>,
+    notes: Notes,
 }
 
 impl<'a, 'p> Unpacker<'a, 'p> {
@@ -74,7 +73,7 @@ impl<'a, 'p> Unpacker<'a, 'p> {
             reported_bytes: 0,
             progress,
             dirs: BTreeMap::from([(Vec::new(), default_dir_meta())]),
-            notes: Vec::new(),
+            notes: Notes::default(),
         }
     }
 
@@ -82,10 +81,12 @@ impl<'a, 'p> Unpacker<'a, 'p> {
         self.limits
     }
 
+    pub(super) fn notes(&mut self) -> &mut Notes {
+        &mut self.notes
+    }
+
     pub(super) fn add_note(&mut self, path: &[u8], note: &str) {
-        if self.notes.len() < MAX_NOTES {
-            self.notes.push(format!("{}: {note}", display_path(path)));
-        }
+        self.notes.add(path, note);
     }
 
     pub(super) fn count_entry(&mut self) -> Result<(), ImageError> {
@@ -110,24 +111,6 @@ impl<'a, 'p> Unpacker<'a, 'p> {
             self.reported_bytes = self.bytes;
             (self.progress)("unpacking", self.bytes, None);
         }
-        Ok(())
-    }
-
-    /// Adds a directory, or gives an unpacked one new metadata.
-    pub(super) fn add_dir(&mut self, path: &[u8], meta: Meta) -> Result<(), ImageError> {
-        if !path.is_empty() {
-            let (up, name) = self.open_parent(path)?;
-            match sys::stat_at(up.as_fd(), name) {
-                Ok(s) if s.kind == FileType::Directory => {}
-                Ok(_) => {
-                    self.remove(path)?;
-                    make_dir(&up, name, path)?;
-                }
-                Err(Errno::NOENT) => make_dir(&up, name, path)?,
-                Err(e) => return Err(entry_error("stat", path, e)),
-            }
-        }
-        self.dirs.insert(path.to_vec(), meta);
         Ok(())
     }
 
@@ -167,87 +150,6 @@ impl<'a, 'p> Unpacker<'a, 'p> {
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         rustix::fs::openat(&up, name, flags, Mode::RUSR | Mode::WUSR)
             .map_err(|e| entry_error("make", path, e))
-    }
-
-    pub(super) fn add_symlink(
-        &mut self,
-        path: &[u8],
-        target: &[u8],
-        meta: &Meta,
-    ) -> Result<(), ImageError> {
-        self.remove(path)?;
-        let (up, name) = self.open_parent(path)?;
-        rustix::fs::symlinkat(target, &up, name).map_err(|e| entry_error("make link", path, e))?;
-        set_entry(up.as_fd(), name, true, meta, path)
-    }
-
-    pub(super) fn add_fifo(&mut self, path: &[u8], meta: &Meta) -> Result<(), ImageError> {
-        self.remove(path)?;
-        let (up, name) = self.open_parent(path)?;
-        rustix::fs::mknodat(&up, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
-            .map_err(|e| entry_error("make fifo", path, e))?;
-        set_entry(up.as_fd(), name, false, meta, path)
-    }
-
-    /// Adds another name for `target`, which must have been unpacked before.
-    pub(super) fn add_hard_link(&mut self, path: &[u8], target: &[u8]) -> Result<(), ImageError> {
-        let (from, first) = self.open_parent(target)?;
-        match sys::stat_at(from.as_fd(), first) {
-            Ok(s) if s.kind != FileType::Directory => {}
-            Ok(_) => return Err(refused(path, "a hard link to a directory")),
-            Err(Errno::NOENT) => {
-                let why = format!(
-                    "a hard link to {}, which is not in the archive",
-                    display_path(target)
-                );
-                return Err(refused(path, why));
-            }
-            Err(e) => return Err(entry_error("stat", target, e)),
-        }
-        if path == target {
-            return Ok(());
-        }
-        self.remove(path)?;
-        let (up, name) = self.open_parent(path)?;
-        rustix::fs::linkat(&from, first, &up, name, AtFlags::empty())
-            .map_err(|e| entry_error("make hard link", path, e))
-    }
-
-    /// Removes an entry, and everything in it if it is a directory. A missing entry is fine.
-    /// Missing parent directories are created on the way.
-    pub(super) fn remove(&mut self, path: &[u8]) -> Result<(), ImageError> {
-        let (up, name) = self.open_parent(path)?;
-        match sys::stat_at(up.as_fd(), name) {
-            Err(Errno::NOENT) => Ok(()),
-            Err(e) => Err(entry_error("stat", path, e)),
-            Ok(s) if s.kind == FileType::Directory => {
-                let fd =
-                    sys::open_dir(up.as_fd(), name).map_err(|e| entry_error("open", path, e))?;
-                remove_contents(fd)?;
-                self.forget_dirs(path);
-                rustix::fs::unlinkat(&up, name, AtFlags::REMOVEDIR)
-                    .map_err(|e| entry_error("remove", path, e))
-            }
-            Ok(_) => rustix::fs::unlinkat(&up, name, AtFlags::empty())
-                .map_err(|e| entry_error("remove", path, e)),
-        }
-    }
-
-    /// Removes everything in a directory. A missing directory is fine.
-    pub(super) fn clear_dir(&mut self, path: &[u8]) -> Result<(), ImageError> {
-        match sys::open_beneath(self.root.as_fd(), path) {
-            Ok(fd) => {
-                remove_contents(fd)?;
-                let meta = self.dirs.get(path).cloned();
-                self.forget_dirs(path);
-                let meta = meta.unwrap_or_else(default_dir_meta);
-                self.dirs.insert(path.to_vec(), meta);
-                Ok(())
-            }
-            // The layer's directory may replace a file or a symbolic link.
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(()),
-            Err(e) => Err(entry_error("open", path, e)),
-        }
     }
 
     /// Forgets the metadata of a directory and of everything below it.
@@ -306,15 +208,103 @@ impl<'a, 'p> Unpacker<'a, 'p> {
                 .map_err(|e| entry_error("open", path, e))?;
             metadata::set_open(fd.as_fd(), meta, TreeKind::Image, path)?;
         }
-        Ok(self.notes)
+        Ok(self.notes.into_lines())
     }
 }
 
-/// Returns the metadata of a directory that has no entry of its own in the archive.
-fn default_dir_meta() -> Meta {
-    Meta {
-        mode: 0o755,
-        ..Meta::default()
+impl Root for Unpacker<'_, '_> {
+    fn look_up(&self, path: &[u8]) -> Result<Found, ImageError> {
+        if path.is_empty() {
+            return Ok(Found::Dir);
+        }
+        let (dir, name) = sys::split_path(path);
+        let found = sys::open_beneath(self.root.as_fd(), dir).and_then(|up| {
+            Ok(match sys::stat_at(up.as_fd(), name)?.kind {
+                FileType::Directory => Found::Dir,
+                FileType::Symlink => {
+                    Found::Link(rustix::fs::readlinkat(&up, name, Vec::new())?.into_bytes())
+                }
+                _ => Found::Other,
+            })
+        });
+        match found {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(Found::Nothing),
+            found => found.map_err(|e| entry_error("stat", path, e)),
+        }
+    }
+
+    fn add_dir(&mut self, path: &[u8], meta: Meta) -> Result<(), ImageError> {
+        if !path.is_empty() {
+            let (up, name) = self.open_parent(path)?;
+            match sys::stat_at(up.as_fd(), name) {
+                Ok(s) if s.kind == FileType::Directory => {}
+                Ok(_) => {
+                    self.remove(path)?;
+                    make_dir(&up, name, path)?;
+                }
+                Err(Errno::NOENT) => make_dir(&up, name, path)?,
+                Err(e) => return Err(entry_error("stat", path, e)),
+            }
+        }
+        self.dirs.insert(path.to_vec(), meta);
+        Ok(())
+    }
+
+    fn add_symlink(&mut self, path: &[u8], target: &[u8], meta: &Meta) -> Result<(), ImageError> {
+        self.remove(path)?;
+        let (up, name) = self.open_parent(path)?;
+        rustix::fs::symlinkat(target, &up, name).map_err(|e| entry_error("make link", path, e))?;
+        set_entry(up.as_fd(), name, true, meta, path)
+    }
+
+    fn add_fifo(&mut self, path: &[u8], meta: &Meta) -> Result<(), ImageError> {
+        self.remove(path)?;
+        let (up, name) = self.open_parent(path)?;
+        rustix::fs::mknodat(&up, name, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
+            .map_err(|e| entry_error("make fifo", path, e))?;
+        set_entry(up.as_fd(), name, false, meta, path)
+    }
+
+    fn add_hard_link(&mut self, path: &[u8], target: &[u8]) -> Result<(), ImageError> {
+        let (from, first) = self.open_parent(target)?;
+        self.remove(path)?;
+        let (up, name) = self.open_parent(path)?;
+        rustix::fs::linkat(&from, first, &up, name, AtFlags::empty())
+            .map_err(|e| entry_error("make hard link", path, e))
+    }
+
+    fn remove(&mut self, path: &[u8]) -> Result<(), ImageError> {
+        let (up, name) = self.open_parent(path)?;
+        match sys::stat_at(up.as_fd(), name) {
+            Err(Errno::NOENT) => Ok(()),
+            Err(e) => Err(entry_error("stat", path, e)),
+            Ok(s) if s.kind == FileType::Directory => {
+                let fd =
+                    sys::open_dir(up.as_fd(), name).map_err(|e| entry_error("open", path, e))?;
+                remove_contents(fd)?;
+                self.forget_dirs(path);
+                rustix::fs::unlinkat(&up, name, AtFlags::REMOVEDIR)
+                    .map_err(|e| entry_error("remove", path, e))
+            }
+            Ok(_) => rustix::fs::unlinkat(&up, name, AtFlags::empty())
+                .map_err(|e| entry_error("remove", path, e)),
+        }
+    }
+
+    fn clear_dir(&mut self, path: &[u8]) -> Result<(), ImageError> {
+        match sys::open_beneath(self.root.as_fd(), path) {
+            Ok(fd) => {
+                remove_contents(fd)?;
+                let meta = self.dirs.get(path).cloned();
+                self.forget_dirs(path);
+                let meta = meta.unwrap_or_else(default_dir_meta);
+                self.dirs.insert(path.to_vec(), meta);
+                Ok(())
+            }
+            // The layer's directory may replace a file or a symbolic link.
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(()),
+            Err(e) => Err(entry_error("open", path, e)),
+        }
     }
 }
 
@@ -336,23 +326,4 @@ fn set_entry(
         path,
     };
     Ok(metadata::set_entry(entry, meta, TreeKind::Image)?)
-}
-
-/// Normalises a path of an archive; the root is empty. Refuses absolute paths and `..`.
-pub(super) fn clean_path(path: &[u8]) -> Result<Vec<u8>, ImageError> {
-    if path.starts_with(b"/") {
-        return Err(refused(path, "an absolute path"));
-    }
-    let mut out = Vec::with_capacity(path.len());
-    for part in path.split(|b| *b == b'/') {
-        match part {
-            b"" | b"." => {}
-            b".." => return Err(refused(path, "a path with `..`")),
-            part if part.len() > MAX_NAME || part.contains(&0) => {
-                return Err(refused(path, "a name that is too long or holds NUL"));
-            }
-            part => out = join(&out, part),
-        }
-    }
-    Ok(out)
 }

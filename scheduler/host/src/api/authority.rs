@@ -9,7 +9,7 @@ use tidepool_store_node::Role;
 use tokio::net::UnixListener;
 
 use crate::error::HostError;
-use crate::membership::tls::{TlsListener, read_role};
+use crate::membership::tls::TlsListener;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Authority {
@@ -27,7 +27,7 @@ impl Connected<IncomingStream<'_, UnixListener>> for Authority {
 
 impl Connected<IncomingStream<'_, TlsListener>> for Authority {
     fn connect_info(stream: IncomingStream<'_, TlsListener>) -> Self {
-        match read_role(stream.io()) {
+        match stream.io().role() {
             Some(Role::Operator) => Self::Operator,
             _ => Self::Tenant,
         }

@@ -9,7 +9,7 @@ use super::responses::{BYTES, LINES};
 const INTRODUCTION: &str = include_str!("introduction.md");
 
 /// The groups of requests, in the order of the reference.
-const TAGS: [(&str, &str); 10] = [
+const TAGS: [(&str, &str); 12] = [
     ("images", "The file systems that sandboxes start from."),
     ("sandboxes", "Every host answers for every sandbox."),
     ("commands", "A command is named by its idempotency key."),
@@ -17,11 +17,13 @@ const TAGS: [(&str, &str); 10] = [
     ("checkpoints", "Turns, restores, forks and merges."),
     ("agents", "`--model-listen` serves this without the rest."),
     ("hosts", "This daemon and the others of its cluster."),
+    ("monitoring", "Conditions, readiness and events."),
     ("store", "Nodes, scrubs and collection. Only for operators."),
     (
         "retention",
         "The removal of checkpoints. Only for operators.",
     ),
+    ("backups", "Copies outside the cluster. Only for operators."),
     ("between hosts", "Clients have no use for these requests."),
 ];
 
@@ -96,12 +98,14 @@ fn describe_parameter(name: &str) -> Value {
     let number = |max: u64| json!({"type": "integer", "minimum": 0, "maximum": max});
     let (description, schema) = match name {
         "sandbox" => ("A name, an id, or an id's first 4 or more digits.", text),
+        "image" => ("A name, with each `/` written as `%2F`.", text),
         "host" => ("A name, or an id's first 4 or more digits.", text),
         "checkpoint" => ("An id, a unique prefix, or a turn as `@N`.", text),
         "key" => ("The idempotency key of a running command.", text),
         "service" => ("The name of a model service, such as `anthropic`.", text),
         "path" => ("The path at the service. It may have slashes.", text),
         "port" => ("A TCP port.", number(u16::MAX.into())),
+        "turn" => ("The number of a turn.", number(i64::MAX as u64)),
         "node" => ("The number of a store node.", number(i64::MAX as u64)),
         _ => panic!("the path parameter {name} needs a description here"),
     };

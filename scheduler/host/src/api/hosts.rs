@@ -11,7 +11,8 @@ use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::responses::{Done, LINES, stream_work};
+use super::actor::Actor;
+use super::responses::{LINES, stream_work};
 use crate::cluster::evacuation::leave_machine;
 use crate::daemon::Daemon;
 use crate::error::Result;
@@ -57,9 +58,16 @@ async fn list_hosts(State(daemon): WithDaemon) -> Result<Json<Vec<HostInfo>>> {
 )]
 async fn invite_hosts(
     State(daemon): WithDaemon,
+    actor: Actor,
     Json(request): Json<InviteHosts>,
 ) -> Result<Json<HostInvitation>> {
-    daemon.fleet()?.invite_hosts(&request).await.map(Json)
+    let invitation = daemon.fleet()?.invite_hosts(&request).await?;
+    let event = actor.did("host.invited", "made a token for new hosts");
+    let event = event
+        .with("uses", request.uses)
+        .with("minutes", request.minutes);
+    daemon.host.events.record(event).await;
+    Ok(Json(invitation))
 }
 
 /// Gives the domain key to a joining host.
@@ -75,17 +83,27 @@ async fn give_key(State(daemon): WithDaemon, secret: String) -> Result<String> {
 }
 
 /// Drains a host, makes it active again, or removes it.
+///
+/// The removal of a lost host also removes its store node, unless that responds.
 #[utoipa::path(
     post, path = "/v1/hosts/{host}/state", tag = "hosts",
-    request_body = ChangeHost, responses((status = 200, body = EmptyResult)),
+    request_body = ChangeHost, responses((status = 200, body = HostChange)),
 )]
 async fn change_host(
     State(daemon): WithDaemon,
+    actor: Actor,
     Path(which): Path<String>,
     Json(request): Json<ChangeHost>,
-) -> Result<Done> {
-    daemon.fleet()?.change_host(&which, &request).await?;
-    Ok(Done)
+) -> Result<Json<HostChange>> {
+    let change = daemon.fleet()?.change_host(&which, &request).await?;
+    daemon.health.forget_check();
+    let event = actor.did(
+        "host.changed",
+        format!("host {which} is now {}", request.state),
+    );
+    let event = event.on_host(&which).with("state", &request.state);
+    daemon.host.events.record(event).await;
+    Ok(Json(change))
 }
 
 /// Moves all sandboxes of a host to others before a deadline.
@@ -96,6 +114,7 @@ async fn change_host(
 )]
 async fn evacuate_host(
     State(daemon): WithDaemon,
+    actor: Actor,
     Path(which): Path<String>,
     headers: HeaderMap,
     Json(request): Json<EvacuateHost>,
@@ -106,7 +125,12 @@ async fn evacuate_host(
         if is_leaving {
             return leave_machine(&daemon.host, &request).await;
         }
-        daemon.fleet()?.evacuate_host(&which, &request).await
+        let evacuation = daemon.fleet()?.evacuate_host(&which, &request).await?;
+        let event = actor.did("host.evacuated", format!("evacuated host {which}"));
+        let event = event.on_host(&which).with("moved", evacuation.moved);
+        let event = event.with("remaining", evacuation.remaining.len());
+        daemon.host.events.record(event).await;
+        Ok(evacuation)
     })
 }
 
@@ -117,12 +141,21 @@ async fn evacuate_host(
 )]
 async fn move_sandbox(
     State(daemon): WithDaemon,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<MoveSandbox>,
 ) -> Result<Json<SandboxInfo>> {
-    daemon
-        .fleet()?
-        .move_sandbox(&name, &request.host)
-        .await
-        .map(Json)
+    // In a task: the sandbox moves even if the client leaves, so its event must be logged too.
+    let moved = async move {
+        let info = daemon.fleet()?.move_sandbox(&name, &request.host).await?;
+        let to = info.host.as_ref().unwrap_or(&request.host);
+        let event = actor.did(
+            "sandbox.moved",
+            format!("moved sandbox {} to {to}", info.name),
+        );
+        let event = event.about(&info.name, info.id).on_host(to);
+        daemon.host.events.record(event).await;
+        Ok(Json(info))
+    };
+    tokio::spawn(moved).await?
 }

@@ -10,12 +10,15 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
-use tidepool_proto::api::{EmptyResult, JobInfo, Resize, SandboxState, SandboxUsage, SendInput};
+use tidepool_proto::api::{
+    EmptyResult, JobInfo, Resize, SandboxState, SandboxUsage, SendInput, StopQuery,
+};
 use tidepool_runtime::INIT_PORT;
 use tidepool_scheduler_core::agents::PROXY_PORT;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES};
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
@@ -64,7 +67,7 @@ async fn read_file(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone())?;
+    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
     answer_files(async move {
         Ok((
             [(header::CONTENT_TYPE, BYTES)],
@@ -84,7 +87,7 @@ async fn describe_path(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone())?;
+    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
     answer_files(async move { files.describe_path(&query.path).await.map(Json) }).await
 }
 
@@ -98,7 +101,7 @@ async fn list_dir(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone())?;
+    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
     answer_files(async move { files.list_dir(&query).await.map(Json) }).await
 }
 
@@ -114,7 +117,7 @@ async fn watch_dir(
     Path(name): Path<String>,
     Query(query): Query<FileQuery>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone())?;
+    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
     answer_files(async move {
         Ok((
             [(header::CONTENT_TYPE, LINES)],
@@ -138,7 +141,7 @@ async fn write_file(
     Query(query): Query<FileQuery>,
     content: Body,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, query.user.clone())?;
+    let files = Files::new(host, &name, query.user.clone(), query.as_root)?;
     answer_files(async move { files.write_content(&query, content).await.map(Json) }).await
 }
 
@@ -152,9 +155,10 @@ async fn write_file(
 async fn change_files(
     State(host): WithHost,
     Path(name): Path<String>,
-    Json(ChangeFiles { change, user, key }): Json<ChangeFiles>,
+    Json(request): Json<ChangeFiles>,
 ) -> Result<Response> {
-    let files = Files::new(host, &name, user)?;
+    let files = Files::new(host, &name, request.user, request.as_root)?;
+    let (change, key) = (request.change, request.key);
     answer_files(async move { files.apply_change(&change, key).await.map(Json) }).await
 }
 
@@ -280,9 +284,19 @@ async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<J
 /// Ends a sandbox after a checkpoint.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes",
-    responses((status = 200, body = EmptyResult)),
+    params(StopQuery), responses((status = 200, body = EmptyResult)),
 )]
-async fn stop_sandbox(State(host): WithHost, Path(name): Path<String>) -> Result<Done> {
-    tokio::spawn(async move { lifecycle::stop_sandbox(&host, &name).await }).await??;
-    Ok(Done)
+async fn stop_sandbox(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Query(StopQuery { files_only }): Query<StopQuery>,
+) -> Result<Done> {
+    let stop = async move {
+        let sandbox = host.sandboxes.find(&name)?;
+        lifecycle::stop_sandbox(&host, &name, files_only).await?;
+        host.events.record(actor.changed("stopped", &sandbox)).await;
+        Ok(Done)
+    };
+    tokio::spawn(stop).await?
 }

@@ -5,15 +5,23 @@
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
 
+mod actor;
 mod authority;
+mod backups;
+mod builds;
+mod certificates;
 mod document;
+mod events;
+mod health;
 mod hosts;
+mod images;
 mod inside;
 pub mod model;
 mod responses;
 mod sandboxes;
 mod store;
 mod unread_body;
+mod views;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -23,30 +31,32 @@ use std::sync::{Arc, LazyLock};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
-use axum::middleware::{from_extractor, from_fn_with_state, map_request, map_response};
+use axum::middleware::{
+    from_extractor, from_fn, from_fn_with_state, map_request, map_request_with_state, map_response,
+};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
+use tidepool_console::{refuse_other_origins, serve_files};
 use tidepool_proto::api::ApiError;
 use tidepool_proto::api::files::FileError;
 use tokio::net::{TcpListener, UnixListener};
 use utoipa::OpenApi;
 
-use self::authority::{Authority, Operator};
+use self::actor::{Caller, identify_caller};
+use self::authority::Operator;
 use crate::cluster::forwarding::{forward, forward_to_running};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
 use crate::membership::tls::TlsListener;
-use crate::metrics::METRICS;
 
 /// The most bytes of a JSON request.
 const MAX_REQUEST: usize = 4 << 20;
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The routes that are in no list of routes, and the errors of all.
 #[derive(OpenApi)]
 #[openapi(
-    paths(read_openapi, read_metrics, model::ask_model),
+    paths(read_openapi, model::ask_model),
     components(schemas(ApiError, FileError))
 )]
 struct OtherRoutes;
@@ -55,9 +65,15 @@ struct OtherRoutes;
 pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
     let all = OtherRoutes::openapi()
         .merge_from(hosts::list_routes().into_openapi())
+        .merge_from(health::list_routes().into_openapi())
+        .merge_from(events::list_routes().into_openapi())
         .merge_from(store::list_routes().into_openapi())
+        .merge_from(backups::list_routes().into_openapi())
+        .merge_from(images::list_routes().into_openapi())
         .merge_from(sandboxes::list_own_routes().into_openapi())
+        .merge_from(builds::list_routes().into_openapi())
         .merge_from(sandboxes::list_forwarded_routes().into_openapi())
+        .merge_from(views::list_routes().into_openapi())
         .merge_from(inside::list_routes().into_openapi());
     format!("{:#}\n", document::complete_document(&all))
 });
@@ -66,48 +82,48 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
 fn router(daemon: Arc<Daemon>) -> Router {
     let host = daemon.host.clone();
     let of_daemon = store::list_routes()
+        .merge(backups::list_routes())
         .route_layer(from_extractor::<Operator>())
+        .merge(health::list_routes())
         .merge(hosts::list_routes());
+    let name = Arc::<str>::from(host.config.choose_host_name());
     let to_holder = from_fn_with_state(host.clone(), forward);
     let to_running = from_fn_with_state(host.clone(), forward_to_running);
     let of_host = sandboxes::list_own_routes()
+        .merge(events::list_routes())
+        .merge(images::list_routes())
+        .merge(views::list_routes())
         .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
+        .merge(builds::list_routes())
         .merge(inside::list_routes().route_layer(to_running));
     Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))
-        .merge(metrics_router())
+        .layer(map_request_with_state(name, identify_caller))
         .layer(DefaultBodyLimit::max(MAX_REQUEST))
         .layer(map_response(responses::describe_rejection))
         .layer(map_request(unread_body::discard_rest_on_drop))
         .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })
         .merge(model::router(host))
+        .layer(from_fn(refuse_other_origins))
+        .merge(serve_files())
 }
 
 /// Serves the API to root on this host. It never ends.
 pub async fn serve_socket(listener: UnixListener, daemon: Arc<Daemon>) -> std::io::Result<()> {
-    let routes = router(daemon).into_make_service_with_connect_info::<Authority>();
+    let routes = router(daemon).into_make_service_with_connect_info::<Caller>();
     axum::serve(listener, routes).await
 }
 
 /// Serves the API to hosts, users and operators in the network. It never ends.
 pub async fn serve_tls(listener: TlsListener, daemon: Arc<Daemon>) -> std::io::Result<()> {
-    let routes = router(daemon).into_make_service_with_connect_info::<Authority>();
+    let routes = router(daemon).into_make_service_with_connect_info::<Caller>();
     axum::serve(listener, routes).await
 }
 
-/// Builds the route for Prometheus.
-pub fn metrics_router() -> Router {
-    Router::new().route("/metrics", get(read_metrics))
-}
-
-/// Returns the metrics of this host, for Prometheus.
-#[utoipa::path(
-    get, path = "/metrics", tag = "hosts",
-    responses((status = 200, body = String, content_type = "application/openmetrics-text")),
-)]
-async fn read_metrics() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], METRICS.encode())
+/// Builds the routes for Prometheus and load balancers.
+pub fn metrics_router(daemon: Arc<Daemon>) -> Router {
+    health::list_open_routes().with_state::<()>(daemon).into()
 }
 
 /// Returns the OpenAPI document of this daemon.

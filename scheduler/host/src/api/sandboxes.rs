@@ -18,11 +18,12 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
 use crate::cluster::exec::ExecRelay;
-use crate::cluster::{forks, prefetch};
+use crate::cluster::{entrypoint, forks, prefetch};
 use crate::error::{HostError, Result};
-use crate::host::Host;
+use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::restore::Restore;
 use crate::operations::{
@@ -64,6 +65,7 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(list_checkpoints))
         .routes(routes!(take_checkpoint))
         .routes(routes!(show_checkpoint))
+        .routes(routes!(remove_checkpoint))
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
@@ -108,23 +110,43 @@ async fn list_images(State(host): WithHost) -> Result<Json<Vec<ImageInfo>>> {
     request_body = ImportImage,
     responses((status = 200, body = Event<ImageInfo>, content_type = LINES)),
 )]
-async fn import_image(State(host): WithHost, Json(request): Json<ImportImage>) -> Response {
-    stream_work(|report| async move { host.images.import_image(request, report).await })
+async fn import_image(
+    State(host): WithHost,
+    actor: Actor,
+    Json(request): Json<ImportImage>,
+) -> Response {
+    stream_work(|report| async move {
+        let image = host.images.import_image(request, report).await?;
+        let event = actor.did(
+            "image.imported",
+            format!("imported the image {}", image.name),
+        );
+        host.events.record(event.with("image", &image.name)).await;
+        Ok(image)
+    })
 }
 
 /// Lists the sandboxes of all hosts.
+///
+/// Without parameters it lists all, oldest first. With any of them it lists a page, in an order
+/// that never changes. A page that is shorter than its limit is the last one.
 #[utoipa::path(
     get, path = "/v1/sandboxes", tag = "sandboxes",
-    responses((status = 200, body = Vec<SandboxInfo>)),
+    params(SandboxRange), responses((status = 200, body = Vec<SandboxInfo>)),
 )]
 async fn list_sandboxes(
     State(host): WithHost,
     headers: HeaderMap,
+    Query(range): Query<SandboxRange>,
 ) -> Result<Json<Vec<SandboxInfo>>> {
-    if headers.contains_key(FORWARDED) {
-        return Ok(Json(host.sandboxes.describe_all()));
-    }
-    host.locator().list_everywhere().await.map(Json)
+    let listed = if headers.contains_key(FORWARDED) {
+        listing::list_living_here(&host, &range).await
+    } else if range == SandboxRange::default() {
+        listing::list_everywhere(&host).await
+    } else {
+        listing::list_page(&host, &range).await
+    };
+    listed.map(Json)
 }
 
 /// Creates and starts a sandbox.
@@ -133,8 +155,20 @@ async fn list_sandboxes(
     request_body = CreateSandbox,
     responses((status = 200, body = Event<SandboxInfo>, content_type = LINES)),
 )]
-async fn create_sandbox(State(host): WithHost, Json(request): Json<CreateSandbox>) -> Response {
-    stream_work(|report| async move { create::create_sandbox(&host, request, report).await })
+async fn create_sandbox(
+    State(host): WithHost,
+    actor: Actor,
+    Json(request): Json<CreateSandbox>,
+) -> Response {
+    stream_work(|report| async move {
+        let command = entrypoint::find_entrypoint(&host, &request, &report).await?;
+        let info = create::create_sandbox(&host, request, report).await?;
+        host.events.record(actor.created(&info)).await;
+        match command {
+            Some(command) => entrypoint::start_entrypoint(host, &info, command).await,
+            None => Ok(info),
+        }
+    })
 }
 
 /// Shows a sandbox.
@@ -191,12 +225,19 @@ async fn replace_annotation(
 )]
 async fn remove_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Query(q): Query<RemoveQuery>,
 ) -> Result<Done> {
     // In a task: a client that goes away must not leave a sandbox half removed.
-    tokio::spawn(async move { lifecycle::remove_sandbox(&host, &name, q.forget).await }).await??;
-    Ok(Done)
+    let removal = async move {
+        let sandbox = host.sandboxes.find(&name)?;
+        lifecycle::remove_sandbox(&host, &name, q.forget).await?;
+        let verb = if q.forget { "removed" } else { "stopped" };
+        host.events.record(actor.changed(verb, &sandbox)).await;
+        Ok(Done)
+    };
+    tokio::spawn(removal).await?
 }
 
 /// Freezes the processes of a sandbox.
@@ -206,9 +247,10 @@ async fn remove_sandbox(
 )]
 async fn pause_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
-    tokio::spawn(async move { lifecycle::set_paused(&host, &name, true).await })
+    tokio::spawn(set_paused(host, actor, name, true))
         .await?
         .map(Json)
 }
@@ -220,11 +262,25 @@ async fn pause_sandbox(
 )]
 async fn resume_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
-    tokio::spawn(async move { lifecycle::set_paused(&host, &name, false).await })
+    tokio::spawn(set_paused(host, actor, name, false))
         .await?
         .map(Json)
+}
+
+async fn set_paused(
+    host: Arc<Host>,
+    actor: Actor,
+    name: String,
+    paused: bool,
+) -> Result<SandboxInfo> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let info = lifecycle::set_paused(&host, &name, paused).await?;
+    let verb = if paused { "paused" } else { "resumed" };
+    host.events.record(actor.changed(verb, &sandbox)).await;
+    Ok(info)
 }
 
 /// Runs a command as one turn.
@@ -365,6 +421,29 @@ async fn show_checkpoint(
         .map(Json)
 }
 
+/// Removes a checkpoint, and shows it a last time.
+///
+/// The checkpoint of the newest turn stays, and so does one that an operator keeps. The next
+/// collection frees the space.
+#[utoipa::path(
+    delete, path = "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", tag = "checkpoints",
+    responses((status = 200, body = CheckpointInfo)),
+)]
+async fn remove_checkpoint(
+    State(host): WithHost,
+    actor: Actor,
+    Path((name, which)): Path<(String, String)>,
+) -> Result<Json<CheckpointInfo>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let removed = history::remove_checkpoint(&host, &name, &which).await?;
+    let (name, turn) = (&sandbox.record.name, removed.turn);
+    let message = format!("removed the checkpoint of turn {turn} from sandbox {name}");
+    let event = actor.did("checkpoint.removed", message);
+    let event = event.about(name, sandbox.id).with("checkpoint", removed.id);
+    host.events.record(event.with("turn", turn)).await;
+    Ok(Json(removed))
+}
+
 /// Lists the paths that differ between two checkpoints.
 #[utoipa::path(
     get, path = "/v1/sandboxes/{sandbox}/diff", tag = "checkpoints",
@@ -388,12 +467,16 @@ async fn compare_checkpoints(
 )]
 async fn restore_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        Restore::new(&host, &sandbox, report).run(request).await
+        let restored = Restore::new(&host, &sandbox, report).run(request).await?;
+        let event = actor.restored("sandbox.restored", &restored);
+        host.events.record(event).await;
+        Ok(restored)
     })
 }
 
@@ -405,14 +488,17 @@ async fn restore_sandbox(
 )]
 async fn roll_back(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        Restore::new(&host, &sandbox, report)
-            .roll_back(request)
-            .await
+        let restore = Restore::new(&host, &sandbox, report);
+        let restored = restore.roll_back(request).await?;
+        let event = actor.restored("sandbox.rolled_back", &restored);
+        host.events.record(event).await;
+        Ok(restored)
     })
 }
 
@@ -424,10 +510,18 @@ async fn roll_back(
 )]
 async fn fork_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<ForkRequest>,
 ) -> Response {
-    stream_work(|report| async move { fork::fork_sandbox(&host, &name, request, report).await })
+    stream_work(|report| async move {
+        let parent = host.sandboxes.find_or_learn(&name).await;
+        let made = fork::fork_sandbox(&host, &name, request, report).await?;
+        if let Some(parent) = parent.ok().filter(|_| !actor.is_peer) {
+            host.events.record(actor.forked(&parent, &made)).await;
+        }
+        Ok(made)
+    })
 }
 
 /// Creates up to 1,000 sandboxes from one checkpoint, on all hosts.
@@ -437,10 +531,19 @@ async fn fork_sandbox(
 )]
 async fn fork_many(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<ForkMany>,
 ) -> Response {
-    stream_work(|report| async move { forks::fork_many(host, &name, request, report).await })
+    stream_work(|report| async move {
+        let parent = host.sandboxes.find(&name)?;
+        let forks = forks::fork_many(host.clone(), &name, request, report).await?;
+        for made in &forks.made {
+            host.events.note(actor.forked(&parent, made));
+        }
+        host.events.flush().await;
+        Ok(forks)
+    })
 }
 
 /// Merges the file changes of another sandbox into this one.
@@ -451,8 +554,23 @@ async fn fork_many(
 )]
 async fn merge_sandbox(
     State(host): WithHost,
+    actor: Actor,
     Path(name): Path<String>,
     Json(request): Json<MergeRequest>,
 ) -> Response {
-    stream_work(|report| async move { merge::merge_sandbox(host, &name, request, report).await })
+    stream_work(|report| async move {
+        let (sandbox, from) = (host.sandboxes.find(&name)?, request.from.clone());
+        let merged = merge::merge_sandbox(host.clone(), &name, request, report).await?;
+        if let Some(turn) = merged.turn.as_ref().map(|turn| turn.turn) {
+            let name = &sandbox.record.name;
+            let message = format!("merged the files of {from} into sandbox {name}");
+            let mut event = actor.did("sandbox.merged", message).about(name, sandbox.id);
+            if let Ok(other) = host.sandboxes.find(&from) {
+                event = event.involving("source", &other.record.name, other.id);
+            }
+            let event = event.once_for(format!("{} {turn}", sandbox.id));
+            host.events.record(event.with("turn", turn)).await;
+        }
+        Ok(merged)
+    })
 }

@@ -8,13 +8,15 @@ use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::Response;
 use tidepool_host_client::MAX_DOCUMENT;
 use tidepool_proto::NodeId;
+use tidepool_proto::api::overview::RulePreview;
 use tidepool_proto::api::retention::*;
 use tidepool_proto::api::store::*;
 use tidepool_proto::api::{EmptyResult, Event};
-use tidepool_store_client::operator::{gc, nodes, plan, retention};
+use tidepool_store_client::operator::{gc, nodes, plan, preview, retention};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt};
 use utoipa_axum::routes;
 
+use super::actor::Actor;
 use super::responses::{Done, LINES, stream_work};
 use crate::daemon::Daemon;
 use crate::error::Result;
@@ -27,12 +29,14 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .routes(routes!(list_nodes))
         .routes(routes!(invite_nodes))
         .routes(routes!(change_node))
+        .merge(super::certificates::list_routes())
         .routes(routes!(show_scrub))
         .routes(routes!(start_scrub))
         .routes(routes!(show_gc))
         .routes(routes!(run_gc))
         .routes(routes!(list_rules))
         .routes(routes!(set_rule))
+        .routes(routes!(preview_rule))
         .routes(routes!(set_labels))
         .routes(routes!(keep_checkpoint))
         .routes(routes!(plan_retention))
@@ -70,10 +74,17 @@ async fn list_nodes(State(daemon): WithDaemon) -> Result<Json<Vec<StoreNode>>> {
 )]
 async fn invite_nodes(
     State(daemon): WithDaemon,
+    actor: Actor,
     Json(request): Json<InviteNodes>,
 ) -> Result<Json<NodeInvitation>> {
     let store = daemon.require_operator()?;
-    Ok(Json(nodes::invite_nodes(store, &request).await?))
+    let invitation = nodes::invite_nodes(store, &request).await?;
+    let event = actor.managed("node.invited", "made a token for new store nodes");
+    let event = event
+        .with("uses", request.uses)
+        .with("minutes", request.minutes);
+    daemon.host.events.record(event).await;
+    Ok(Json(invitation))
 }
 
 /// Drains a node, makes it active again, or removes it.
@@ -83,10 +94,15 @@ async fn invite_nodes(
 )]
 async fn change_node(
     State(daemon): WithDaemon,
+    actor: Actor,
     Path(node): Path<NodeId>,
     Json(request): Json<SetNodeState>,
 ) -> Result<Done> {
     nodes::change_node(daemon.require_operator()?, node, &request).await?;
+    let state = format!("{:?}", request.state).to_lowercase();
+    let event = actor.managed("node.changed", format!("store node {node} is now {state}"));
+    let event = event.with("node", node).with("state", state);
+    daemon.host.events.record(event).await;
     Ok(Done)
 }
 
@@ -134,10 +150,21 @@ async fn show_gc(State(daemon): WithDaemon) -> Result<Json<GcReport>> {
     post, path = "/v1/store/gc", tag = "store",
     request_body = RunGc, responses((status = 200, body = Event<GcReport>, content_type = LINES)),
 )]
-async fn run_gc(State(daemon): WithDaemon, Json(request): Json<RunGc>) -> Result<Response> {
+async fn run_gc(
+    State(daemon): WithDaemon,
+    actor: Actor,
+    Json(request): Json<RunGc>,
+) -> Result<Response> {
     let store = daemon.require_operator()?.clone();
     Ok(stream_work(|_| async move {
-        Ok(gc::run_gc(&store, &request).await?)
+        let report = gc::run_gc(&store, &request).await?;
+        if !request.dry_run {
+            let event = actor.managed("gc.run", "ran a garbage collection");
+            let event = event.with("swept_bytes", report.swept_bytes);
+            let event = event.with_optional("error", report.error.as_ref());
+            daemon.host.events.record(event).await;
+        }
+        Ok(report)
     }))
 }
 
@@ -158,10 +185,31 @@ async fn list_rules(State(daemon): WithDaemon) -> Result<Json<RuleList>> {
 )]
 async fn set_rule(
     State(daemon): WithDaemon,
+    actor: Actor,
     Json(request): Json<SetRule>,
 ) -> Result<Json<RuleList>> {
     let store = daemon.require_operator()?;
-    Ok(Json(retention::set_rule(store, &request).await?))
+    let rules = retention::set_rule(store, &request).await?;
+    let verb = if request.clear { "removed" } else { "set" };
+    let event = actor.managed("retention.rule_changed", format!("{verb} a retention rule"));
+    let event = event.with("rule", serde_json::json!(request));
+    daemon.host.events.record(event).await;
+    Ok(Json(rules))
+}
+
+/// Tells which checkpoints the rules would keep after a change of one. Changes nothing.
+///
+/// It leaves out the turns, sandboxes and images that `expire` deletes.
+#[utoipa::path(
+    post, path = "/v1/retention/preview", tag = "retention",
+    request_body = SetRule, responses((status = 200, body = RulePreview)),
+)]
+async fn preview_rule(
+    State(daemon): WithDaemon,
+    Json(request): Json<SetRule>,
+) -> Result<Json<RulePreview>> {
+    let store = daemon.require_operator()?;
+    Ok(Json(preview::preview_rule(store, &request).await?))
 }
 
 /// Changes labels of a sandbox.
@@ -171,10 +219,16 @@ async fn set_rule(
 )]
 async fn set_labels(
     State(daemon): WithDaemon,
+    actor: Actor,
     Json(request): Json<SetLabels>,
 ) -> Result<Json<SandboxLabels>> {
     let store = daemon.require_operator()?;
-    Ok(Json(retention::set_labels(store, &request).await?))
+    let labelled = retention::set_labels(store, &request).await?;
+    let message = format!("changed labels of sandbox {}", labelled.sandbox);
+    let event = actor.managed("retention.labels_changed", message);
+    let event = event.with("labels", serde_json::json!(request.labels));
+    daemon.host.events.record(event).await;
+    Ok(Json(labelled))
 }
 
 /// Keeps a checkpoint regardless of the rules, or lets them decide again.
@@ -184,10 +238,27 @@ async fn set_labels(
 )]
 async fn keep_checkpoint(
     State(daemon): WithDaemon,
-    Json(request): Json<KeepCheckpoint>,
+    actor: Actor,
+    Json(mut request): Json<KeepCheckpoint>,
 ) -> Result<Json<KeptCheckpoint>> {
-    let store = daemon.require_operator()?;
-    Ok(Json(retention::keep_checkpoint(store, &request).await?))
+    let (store, host) = (daemon.require_operator()?, &daemon.host);
+    // The record of a turn is sealed, so a host of the sandbox's domain knows it best.
+    if request.checkpoint.starts_with('@')
+        && let Ok(sandbox) = host.sandboxes.find_or_learn(&request.sandbox).await
+    {
+        sandbox.wait_for_deferred_checkpoint().await;
+        let found = host
+            .store
+            .resolve_checkpoint(sandbox.id, &request.checkpoint);
+        request.checkpoint = found.await?.0.to_string();
+    }
+    let marked = retention::keep_checkpoint(store, &request).await?;
+    let verb = if marked.kept { "kept" } else { "released" };
+    let message = format!("{verb} a checkpoint of sandbox {}", request.sandbox);
+    let event = actor.managed(&format!("retention.{verb}"), message);
+    let event = event.with("checkpoint", marked.checkpoint);
+    host.events.record(event).await;
+    Ok(Json(marked))
 }
 
 /// Lists the checkpoints that the rules remove. Removes nothing.
@@ -200,7 +271,7 @@ async fn plan_retention(State(daemon): WithDaemon) -> Result<Json<RetentionPlan>
     Ok(Json(plan::make_plan(store).await?))
 }
 
-/// Removes the checkpoints that a plan lists.
+/// Removes the checkpoints that a plan lists, except those that the rules keep by now.
 ///
 /// A plan has at most 64 MiB. The next collection frees the space.
 #[utoipa::path(
@@ -209,10 +280,19 @@ async fn plan_retention(State(daemon): WithDaemon) -> Result<Json<RetentionPlan>
 )]
 async fn apply_plan(
     State(daemon): WithDaemon,
+    actor: Actor,
     Json(request): Json<RetentionPlan>,
 ) -> Result<Json<AppliedPlan>> {
     let store = daemon.require_operator()?.clone();
     // In a task: a client that goes away must not leave a plan half applied.
-    let applied = tokio::spawn(async move { plan::apply_plan(&store, &request).await });
-    Ok(Json(applied.await??))
+    let apply = async move {
+        let applied = plan::apply_plan(&store, &request).await?;
+        let message = format!("a retention plan removed checkpoints: {}", applied.removed);
+        let event = (actor.managed("retention.applied", message))
+            .with("checkpoints", applied.removed)
+            .with("sandboxes", applied.sandboxes);
+        daemon.host.events.record(event).await;
+        Ok(Json(applied))
+    };
+    tokio::spawn(apply).await?
 }

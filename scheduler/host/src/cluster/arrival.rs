@@ -13,6 +13,7 @@ use tidepool_proto::{CheckpointId, ErrorKind, HostId, SandboxId, TurnNo};
 use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
 use crate::clock::now_ms;
+use crate::cluster::arrival_events::ArrivalEvents;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::fallback::revive_or_keep_files;
@@ -73,12 +74,17 @@ async fn restore_assigned(
     assignment: &Assignment,
 ) -> Result<()> {
     let began_ms = now_ms();
-    let revived = if host.locator().has_untried_host(assignment).await? {
+    let events = ArrivalEvents::begin(host, me, sandbox, assignment);
+    let is_last = !host.locator().has_untried_host(assignment).await?;
+    let revived = if is_last {
+        revive_or_keep_files(host, sandbox, state).await
+    } else {
         let restore = Restore::new(host, sandbox, Reporter::silent());
         restore.revive(state, &RestoreRequest::default()).await
-    } else {
-        revive_or_keep_files(host, sandbox, state).await
     };
+    if let Err(e) = &revived {
+        events.note_failure(e, is_last);
+    }
     let (restored, went_back) = match revived {
         Ok(restored) => (restored, None),
         Err(e) if may_go_back(sandbox, me, assignment, &e) => {
@@ -88,7 +94,7 @@ async fn restore_assigned(
         }
         Err(e) => return Err(e),
     };
-    sandbox.set_arrival(Arrival {
+    let arrival = Arrival {
         reason: assignment.reason.clone(),
         // The newest checkpoint also covers later turns that changed nothing.
         turn: match went_back {
@@ -101,7 +107,9 @@ async fn restore_assigned(
         fetched_ms: began_ms + restored.fetch_ms,
         restored_ms: began_ms + restored.duration_ms,
         fetched_bytes: restored.fetched_bytes,
-    });
+    };
+    events.note_success(&arrival, &restored);
+    sandbox.set_arrival(arrival);
     tracing::info!(
     sandbox = %sandbox.record.name, turn = %restored.turn, took_ms = restored.duration_ms,
     reason = assignment.reason, "restored a sandbox that was given to this host"

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tidepool_proto::api::{EvacuateHost, Evacuation, SandboxState};
+use tidepool_proto::api::{EvacuateHost, Evacuation};
 use tokio::time::Instant;
 
 use crate::error::Result;
@@ -24,9 +24,8 @@ pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result
     let last_call = end - LAST_CALL.min(time / 2);
     let _announced = membership.last_call.announce(last_call);
     let here = || {
-        let infos = host.sandboxes.describe_all().into_iter();
-        let here = infos.filter(|info| info.state != SandboxState::Dead);
-        here.map(|info| info.name).collect::<Vec<_>>()
+        let here = host.sandboxes.list_living().into_iter();
+        here.map(|s| s.record.name.clone()).collect::<Vec<_>>()
     };
     let before = here().len();
     let remaining = loop {

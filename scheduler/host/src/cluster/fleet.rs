@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use tidepool_host_client::calls;
 use tidepool_proto::api::{
-    ChangeHost, EvacuateHost, Evacuation, HostInfo, HostInvitation, InviteHosts, SandboxInfo,
-    SandboxState,
+    ChangeHost, EvacuateHost, Evacuation, HostChange, HostInfo, HostInvitation, InviteHosts,
+    SandboxInfo, SandboxState,
 };
 use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState};
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_client::Client;
 
 use crate::cluster::evacuation::leave_machine;
+use crate::cluster::removal::remove_host;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::host::listing::list_living_everywhere;
 use crate::membership::Membership;
 use crate::membership::invitation::Invitation;
 
@@ -33,10 +35,12 @@ pub(crate) struct Fleet<'a> {
 impl Fleet<'_> {
     /// Lists the hosts of the cluster by name.
     pub(crate) async fn list_hosts(&self) -> Result<Vec<HostInfo>> {
-        let sandboxes = self.host.locator().list_everywhere().await?;
+        let sandboxes = list_living_everywhere(self.host).await?;
         let describe = |host: HostRecord| {
             let profile = host.profile.unwrap_or_default();
-            let is_there = |sandbox: &&SandboxInfo| sandbox.host.as_ref() == Some(&host.name);
+            let is_there = |sandbox: &&SandboxInfo| {
+                host.state != HostState::Removed.code() && sandbox.host.as_ref() == Some(&host.name)
+            };
             HostInfo {
                 id: hex::encode(&host.id),
                 state: HostState::of(host.state)
@@ -87,13 +91,21 @@ impl Fleet<'_> {
     }
 
     /// Drains a host, makes it active again, or removes it.
-    pub(crate) async fn change_host(&self, which: &str, request: &ChangeHost) -> Result<()> {
+    pub(crate) async fn change_host(
+        &self,
+        which: &str,
+        request: &ChangeHost,
+    ) -> Result<HostChange> {
         let state = [HostState::Active, HostState::Draining, HostState::Removed]
             .into_iter()
             .find(|state| state.name() == request.state)
             .ok_or_else(|| HostError::invalid("a host can be active, draining or removed"))?;
         let id = self.find_host(which).await?;
-        Ok(self.operator.change_host(id, state).await?)
+        if state == HostState::Removed {
+            return remove_host(self.operator, id).await;
+        }
+        self.operator.change_host(id, state).await?;
+        Ok(HostChange::default())
     }
 
     /// Moves all sandboxes of a host to others before a deadline.
@@ -121,10 +133,15 @@ impl Fleet<'_> {
         let is_asked = |host: &&HostRecord| {
             host.name == which || (which.len() >= 4 && hex::encode(&host.id).starts_with(which))
         };
-        let mut found = hosts.iter().filter(is_asked);
-        let id = match (found.next(), found.next()) {
-            (Some(host), None) => host.id.as_ref().try_into().ok(),
-            (Some(_), Some(_)) => {
+        let mut found: Vec<&HostRecord> = hosts.iter().filter(is_asked).collect();
+        // A new machine may have the name of a removed one.
+        let is_present = |host: &&HostRecord| host.state != HostState::Removed.code();
+        if found.iter().any(is_present) {
+            found.retain(is_present);
+        }
+        let id = match found.as_slice() {
+            [host] => host.id.as_ref().try_into().ok(),
+            [_, _, ..] => {
                 let text = format!("{which:?} names several hosts; use the start of an id");
                 return Err(HostError::invalid(text));
             }

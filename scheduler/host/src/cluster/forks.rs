@@ -82,6 +82,7 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         stopped: false,
         files_only: many.files_only,
         annotation: many.annotation.clone(),
+        cpu_millis: None,
         key: match many.key.as_str() {
             "" => String::new(),
             key => format!("{key}-{number}"),

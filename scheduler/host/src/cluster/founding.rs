@@ -12,7 +12,7 @@ use crate::sandbox::record::LocalRecord;
 /// Has the store assign to this host the sandboxes that it started without a cluster.
 pub(crate) async fn claim_lone_sandboxes(host: &Host, membership: &Membership) -> Result<()> {
     let mut lone = Vec::new();
-    for sandbox in host.sandboxes.list() {
+    for sandbox in host.sandboxes.list_on_disk()? {
         if let Some(local) = load_lone_instance(host, &sandbox).await? {
             lone.push((sandbox, local));
         }

@@ -113,9 +113,8 @@ impl LeaseKeeper {
     /// Ends sandboxes that lie here but were given to others. Goes on after an error.
     async fn end_foreign_copies(&self) -> Result<()> {
         let mut ended = Ok(());
-        for sandbox in self.host.sandboxes.list() {
-            let lies_here = sandbox.dir.0.exists();
-            if !lies_here || self.membership.may_run(&sandbox) {
+        for sandbox in self.host.sandboxes.list_on_disk()? {
+            if self.membership.may_run(&sandbox) {
                 continue;
             }
             let name = &sandbox.record.name;

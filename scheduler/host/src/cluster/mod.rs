@@ -9,10 +9,13 @@
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
 //! | [`forwarding`], [`exec`] | pass requests and commands on to a sandbox's host |
+//! | [`entrypoint`] | starts the entrypoint of a new sandbox, on whichever host has that |
 //! | [`fleet`], [`evacuation`], [`forks`] | requests of operators and users for several hosts |
 
 mod arrival;
+mod arrival_events;
 mod departure;
+pub(crate) mod entrypoint;
 pub(crate) mod evacuation;
 pub(crate) mod exec;
 pub(crate) mod fleet;
@@ -23,4 +26,5 @@ pub(crate) mod lease_keeper;
 pub(crate) mod prefetch;
 pub(crate) mod readiness;
 pub(crate) mod reconciler;
+mod removal;
 pub(crate) mod watcher;

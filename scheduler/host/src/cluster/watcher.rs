@@ -33,6 +33,9 @@ pub(crate) async fn watch_assignments(host: Arc<Host>, membership: Arc<Membershi
         if seen != membership.list_version() {
             membership.request_renewal();
         }
+        if !news.expected.is_empty() {
+            membership.probe_request.notify_one();
+        }
         for id in news.expected.iter().flat_map(|id| id.as_ref().try_into()) {
             let (host, id) = (host.clone(), SandboxId(id));
             tokio::spawn(async move {

@@ -5,29 +5,22 @@ use std::time::Duration;
 
 use tidepool_inspector::Inspector;
 use tidepool_runtime::ProcessorShares;
-use tidepool_store_client::Client;
 
-use super::images::keep_evicting_images;
+use super::images::{keep_evicting_images, keep_removing_layers};
+use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
 use crate::host::Host;
-use crate::state::free_space::DiskSpace;
 use crate::state::freed_memory::return_freed_memory;
 
 /// How often the free disk space and the processors are shared anew, and the inspector is drained.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The pause between garbage collections doubles from the first to the longest while they do not
-/// free enough.
-const FIRST_COLLECTION_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_COLLECTION_PAUSE: Duration = Duration::from_secs(600);
-/// How long a collection waits for running uploads. Slower ones pin their chunks again.
-const COLLECTION_GRACE_MS: u64 = 60_000;
 
-/// Starts the loops. `operator` is the client of an embedded store, which shares the host's disk.
-pub(super) fn start_chores(host: &Arc<Host>, operator: Option<Client>) {
-    if let Some(operator) = operator {
-        tokio::spawn(keep_collecting_garbage(operator, host.disk_space.clone()));
-    }
+/// Starts the loops.
+pub(super) fn start_chores(host: &Arc<Host>) {
+    tokio::spawn(keep_following_upkeep(host.clone()));
+    tokio::spawn(keep_stopping_paused(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
+    tokio::spawn(keep_removing_layers(host.clone()));
     tokio::spawn(keep_checking_restored_memory(host.clone()));
     tokio::spawn(return_freed_memory());
     // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
@@ -58,24 +51,6 @@ async fn keep_sharing_disk_space(host: Arc<Host>) {
                 "cannot share the disk space, sandboxes have only their own limits"
             );
         }
-    }
-}
-
-/// Collects the store's garbage when the disk runs short. Without that, the chunks of removed
-/// sandboxes would at last stop the turns of all others.
-async fn keep_collecting_garbage(operator: Client, space: Arc<DiskSpace>) {
-    let mut pause = FIRST_COLLECTION_PAUSE;
-    loop {
-        tokio::time::sleep(pause).await;
-        if !matches!(space.is_short(), Ok(true)) {
-            pause = FIRST_COLLECTION_PAUSE;
-            continue;
-        }
-        match operator.gc_run(COLLECTION_GRACE_MS).await {
-            Ok(_) => tracing::info!("the disk runs short, collecting the store's garbage"),
-            Err(e) => tracing::warn!(error = %e, "cannot start a garbage collection"),
-        }
-        pause = (pause * 2).min(LONGEST_COLLECTION_PAUSE);
     }
 }
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::api::SandboxState;
 use tidepool_runtime::Shortcuts;
 
+use crate::config::RegistryOptions;
 use crate::error::Result;
 use crate::host::Host;
 use crate::state::image_dirs::ImageDirs;
@@ -20,11 +20,13 @@ use crate::store::transfer::Store;
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_EVICTION_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_EVICTION_PAUSE: Duration = Duration::from_secs(30);
+const LAYER_REMOVAL_PAUSE: Duration = Duration::from_secs(3600);
 /// How long an unused image stays while the disk is short of space.
 const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
 
 /// Opens the images of this host, in the best form that works here.
 pub(super) fn open_images(
+    registries: &RegistryOptions,
     shortcuts: &Shortcuts,
     state: &StateDir,
     store: &Store,
@@ -38,7 +40,8 @@ pub(super) fn open_images(
         ..store.clone()
     };
     let local = LocalImages::new(uncached, dirs, form);
-    Ok(Images::new(store.clone(), local))
+    let (registries, downloads) = (registries.to_settings(), state.root().join("downloads"));
+    Ok(Images::new(store.clone(), local, registries, downloads))
 }
 
 /// Continues the fetches of an earlier daemon.
@@ -52,12 +55,24 @@ pub(super) async fn resume_images(host: Arc<Host>) {
     }
 }
 
+/// Removes the pulled layers that no image uses, as long as the daemon lives.
+pub(super) async fn keep_removing_layers(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(LAYER_REMOVAL_PAUSE).await;
+        if let Err(e) = host.images.puller.remove_unused_layers(&[]).await {
+            tracing::warn!(error = %e, "cannot remove unused layers");
+        }
+    }
+}
+
 /// Evicts unused images as long as the daemon lives. It must know its running sandboxes by then.
 pub(super) async fn keep_evicting_images(host: Arc<Host>) {
     let keep: Duration = *host.config.keep_images;
     let list_in_use = || {
-        let all = host.sandboxes.list().into_iter();
-        let here = all.filter(|s| s.info().state != SandboxState::Dead || s.dir.0.exists());
+        // In doubt, every sandbox counts as being here.
+        let on_disk = host.sandboxes.list_on_disk();
+        let on_disk = on_disk.unwrap_or_else(|_| host.sandboxes.list());
+        let here = on_disk.into_iter().chain(host.sandboxes.list_living());
         here.map(|sandbox| sandbox.record.image).collect()
     };
     loop {

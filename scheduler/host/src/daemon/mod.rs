@@ -3,26 +3,35 @@
 pub mod check;
 mod chores;
 mod compat;
+pub(crate) mod health;
 mod images;
+mod imported_key;
+mod own_conditions;
+mod renewal;
 pub mod startup;
 pub mod stop;
 mod store_connection;
 mod unused_store;
 mod upgrade;
+mod upkeep;
 mod waiting;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::health::Condition;
 use tidepool_proto::api::*;
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 
+use self::health::HealthMonitor;
 use self::stop::Stop;
+use crate::backup::Backups;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
+use crate::host::listing::list_everywhere;
 use crate::operations::reboot;
 
 /// How long the shutdown waits for the turn of each sandbox.
@@ -31,12 +40,12 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
 /// A running [`Host`], with the store node that lives in the same process.
 pub struct Daemon {
     pub host: Arc<Host>,
+    pub(crate) backups: Arc<Backups>,
     /// The embedded store node, until the shutdown. None if the store runs elsewhere.
     node: tokio::sync::Mutex<Option<Node>>,
     /// A client with an operator's rights, if a store node runs here.
     operator: Option<Client>,
-    /// The defects of this machine that the start found.
-    warnings: Vec<String>,
+    pub(crate) health: Arc<HealthMonitor>,
     started: Instant,
 }
 
@@ -59,6 +68,7 @@ impl Daemon {
             // A command that still runs does not end with the daemon.
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
         }
+        self.host.events.flush().await;
         let node = self.node.lock().await.take();
         if let Some(node) = node {
             node.shutdown().await;
@@ -89,12 +99,12 @@ impl Daemon {
     /// Describes the daemon, its store and the programs it uses.
     pub(crate) async fn read_status(&self) -> Result<HostStatus> {
         let host = &self.host;
-        let store = self.read_store_status().await?;
+        let (store, check) = tokio::join!(self.read_store_status(), self.health.check(true));
+        let (mut store, conditions) = (store?, check.conditions);
+        store.upkeep = check.upkeep;
         let all = host.sandboxes.describe_all();
         let running = all.iter().filter(|s| s.state == SandboxState::Running);
         let found = host.runtime.capabilities();
-        let mut warnings = self.warnings.clone();
-        warnings.extend(host.store.unsealed.describe_refusals());
         let shortcuts = host.runtime.shortcuts().list().into_iter();
         let shortcuts = shortcuts.map(|(shortcut, trial)| tidepool_proto::api::ShortcutStatus {
             name: shortcut.to_string(),
@@ -112,7 +122,8 @@ impl Daemon {
             runc: Some(found.runc.clone()),
             criu: found.criu.clone().ok(),
             kernel: host.compat.kernel.clone(),
-            warnings,
+            warnings: conditions.iter().map(Condition::to_sentence).collect(),
+            conditions,
             store,
             sandboxes_running: running.count() as u64,
             sandboxes_total: all.len() as u64,
@@ -131,8 +142,12 @@ impl Daemon {
             chunks: store.chunks,
             chunk_bytes: store.chunk_bytes,
             // Report 0 if the count fails: the rest of the status matters most during an outage.
-            logical_bytes: self.count_logical_bytes().await.unwrap_or(0),
+            logical_bytes: match store.ready {
+                true => self.count_logical_bytes().await.unwrap_or(0),
+                false => 0,
+            },
             ready: store.ready,
+            upkeep: None,
             copies: host.membership.as_ref().and_then(|m| *m.copies.lock()),
         })
     }
@@ -144,7 +159,7 @@ impl Daemon {
             let image = images.iter().find(|image| image.name == name);
             image.map_or(0, |image| image.bytes)
         };
-        let sandboxes = self.host.locator().list_everywhere().await?;
+        let sandboxes = list_everywhere(&self.host).await?;
         let running = sandboxes.iter().filter(|s| s.state != SandboxState::Dead);
         Ok(running
             .map(|s| image_bytes(&s.image) + s.checkpoint_bytes)

@@ -10,15 +10,21 @@ use axum::serve::Listener;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
-use tidepool_store_client::{Client, ClientIdentity};
+use tidepool_store_client::Client;
+use tidepool_store_node::Node;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::Daemon;
 use super::chores::start_chores;
 use super::compat::{read_compat, read_xsave_bytes};
+use super::health::{HealthMonitor, choose_host_id};
 use super::images::{open_images, resume_images};
+use super::imported_key::adopt_imported_key;
+use super::own_conditions::OwnConditions;
 use super::store_connection::StoreConnection;
 use super::upgrade::upgrade_state;
+use crate::backup::Backups;
+use crate::backup::schedule::keep_making_backups;
 use crate::cluster::founding::claim_lone_sandboxes;
 use crate::cluster::lease_keeper::LeaseKeeper;
 use crate::cluster::readiness::{fetch_images, probe_store};
@@ -28,13 +34,17 @@ use crate::config::Config;
 use crate::context::HostContext;
 use crate::engine::Engine;
 use crate::error::{Context, HostError, Result, chain};
+use crate::events::EventLog;
+use crate::events::webhook::Webhook;
 use crate::host::Host;
-use crate::membership::tls::TlsListener;
+use crate::membership::certificate::HostCertificate;
+use crate::membership::revocations::Revocations;
+use crate::membership::tls::{Admission, TlsListener};
 use crate::membership::{self, Member, Membership};
 use crate::models::ModelAccess;
 use crate::operations::deaths::handle_deaths;
 use crate::operations::reboot::bring_back_sandboxes;
-use crate::operations::recovery::{recover_sandbox, remove_unknown_sandboxes};
+use crate::operations::recovery::{recover_sandboxes, remove_unknown_sandboxes};
 use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
@@ -55,10 +65,13 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         .domain
         .parse()
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
+    let webhooks = Webhook::prepare_all(&config.webhooks)?;
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
     let (store, key) = StoreConnection::open(&config, &domain, &state, listener.as_ref()).await?;
+
+    let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
     let client = store.client.clone();
     let context = build_context(config, state, client, (domain.clone(), key), &mut warnings);
@@ -67,12 +80,14 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         tracing::warn!("{warning}");
     }
 
-    let start_tls = |listener| TlsListener::start(listener, &store.identity, domain);
-    let listener = listener.map(start_tls).transpose()?;
+    let listener = match listener {
+        Some(listener) => Some(start_tls(listener, &store, domain).await?),
+        None => None,
+    };
     let mut membership = None;
     if let Some(listener) = &listener {
         let addr = listener.local_addr().context("reading the API's address")?;
-        let opened = open_membership(&context, addr, &store.identity)?;
+        let opened = open_membership(&context, addr, store.certificate.clone())?;
         context.lease = Some(opened.lease.clone());
         membership = Some(Arc::new(opened));
     }
@@ -82,15 +97,43 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     tokio::spawn(resume_images(host.clone()));
     take_over_sandboxes(&host).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
-    start_chores(&host, store.operator.clone());
+    let backups = Arc::new(Backups::new(host.clone(), store.operator.clone()));
+    tokio::spawn(keep_making_backups(backups.clone()));
+    start_chores(&host);
+    let id = choose_host_id(&host);
+    let starts = (webhooks.iter()).map(|hook| hook.clone().start(host.events.clone(), id));
+    futures::future::join_all(starts).await;
+    let own = OwnConditions {
+        host: host.clone(),
+        backups: backups.clone(),
+        certificate: store.certificate,
+        webhooks,
+        defects: warnings,
+        unprotected: Default::default(),
+    };
+    let node_monitor = store.node.as_ref().map(Node::monitor);
     let daemon = Daemon {
+        health: HealthMonitor::start(own, store.operator.clone(), node_monitor),
+        backups,
         host,
         node: tokio::sync::Mutex::new(store.node),
         operator: store.operator,
-        warnings,
         started: Instant::now(),
     };
     Ok((Arc::new(daemon), listener))
+}
+
+async fn start_tls(
+    listener: std::net::TcpListener,
+    store: &StoreConnection,
+    domain: DomainId,
+) -> Result<TlsListener> {
+    let admission = Admission {
+        certificate: store.certificate.clone(),
+        revocations: Revocations::follow(store.client.clone()).await?,
+        domain,
+    };
+    TlsListener::start(listener, admission)
 }
 
 /// Builds the parts that all sandboxes share, as for a host that is alone.
@@ -128,15 +171,23 @@ async fn build_context(
     Ok(HostContext {
         page_servers: PageServers::adopt(packs, runtime.clone()).await?,
         shared_images: Default::default(),
+        events: EventLog::start(store.clone(), config.choose_host_name()),
         inspector: load_inspector(&config, warnings)?,
         compat: read_compat(runtime.capabilities())?,
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
-        images: open_images(runtime.shortcuts(), &state, &store, &trash)?,
+        images: open_images(
+            &config.registries,
+            runtime.shortcuts(),
+            &state,
+            &store,
+            &trash,
+        )?,
         models,
         spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         restored_packs: Default::default(),
         staged_disks: Arc::default(),
+        futile_wait: Default::default(),
         trash,
         lease: None,
         store,
@@ -153,14 +204,14 @@ async fn build_context(
 fn open_membership(
     context: &HostContext,
     addr: SocketAddr,
-    identity: &ClientIdentity,
+    certificate: Arc<HostCertificate>,
 ) -> Result<Membership> {
     let member = Member {
         name: context.config.choose_host_name(),
         addr,
         compat: &context.compat,
         memory_bytes: context.limits.total.memory_bytes,
-        identity,
+        certificate,
     };
     Membership::open(context.state.root(), &cgroup_parent(&context.state), member)
 }
@@ -180,9 +231,7 @@ async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
         // Leave the sandboxes of other hosts alone.
         sandboxes.retain(|sandbox| membership.may_run(sandbox));
     }
-    for sandbox in &sandboxes {
-        recover_sandbox(host, sandbox).await?;
-    }
+    recover_sandboxes(host, sandboxes).await?;
     if let Some(reconciler) = reconciler {
         // It restores this host's sandboxes that could not be adopted.
         reconciler.begin();

@@ -3,35 +3,36 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
 
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_startup::address::resolve_any;
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
-use tidepool_store_node::{Node, NodeConfig, Role, StoreError, role_of_identity};
+use tidepool_store_node::{Node, NodeConfig, Role, StoreError};
 
+use super::renewal::{Renewal, Source, check_certificate};
 use super::unused_store::{is_store_unused, set_store_aside};
 use super::waiting::wait_for;
 use crate::config::Config;
 use crate::error::{HostError, Result};
+use crate::membership::certificate::HostCertificate;
 use crate::membership::invitation::Invitation;
 use crate::state::affiliation::{STORE_FILE, check_store};
 use crate::state::domain_key;
+use crate::state::limits::{Limits, Machine};
 use crate::state::state_dir::StateDir;
 use crate::state::synced_file::write_synced;
 
 /// The store as this host uses it.
 pub(super) struct StoreConnection {
     pub(super) client: Client,
-    pub(super) identity: ClientIdentity,
+    pub(super) certificate: Arc<HostCertificate>,
     /// This and `node` are absent if the store runs elsewhere.
     pub(super) operator: Option<Client>,
     pub(super) node: Option<Node>,
 }
 
-/// The lifetime of the operator certificate for the embedded store. Each start makes a new one.
-const OPERATOR_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-const KEY_FILE: &str = "domain.key";
+pub(super) const KEY_FILE: &str = "domain.key";
 
 impl StoreConnection {
     /// Connects to the store of the options, or starts a node in this process. Also returns the
@@ -46,6 +47,11 @@ impl StoreConnection {
         let shared = listener.and_then(|listener| listener.local_addr().ok());
         let listen = config.store_listen.or(shared);
         let elsewhere = config.store_identity.as_ref();
+        if !config.store.is_empty() && config.upkeep.retention.is_some() {
+            return Err(HostError::invalid(
+                "--retention is for an embedded store; with --store, give it to tidepool-store",
+            ));
+        }
         let separate = match elsewhere.filter(|_| !config.store.is_empty()) {
             Some(identity) => Some(Self::connect(config, domain, identity).await?),
             None => None,
@@ -66,19 +72,19 @@ impl StoreConnection {
         }
         let store = match separate {
             Some(store) => store,
-            None => Self::start_node(domain, state, listen, invitation.as_ref()).await?,
+            None => Self::start_node(config, domain, state, listen, invitation.as_ref()).await?,
         };
         if let Some(invitation) = &invitation {
-            let key = invitation.fetch_key(&store.identity).await?;
+            let key = invitation.fetch_key(store.certificate.clone()).await?;
             write_synced(&key_file, &key, 0o600)?;
         }
         store.wait_for_majority().await?;
         Ok((store, domain_key::load_or_create(&key_file)?))
     }
 
-    /// Connects to the store of the options with the certificate in `identity`.
-    async fn connect(config: &Config, domain: &DomainId, identity: &Path) -> Result<Self> {
-        let identity = ClientIdentity::load(identity);
+    /// Connects to the store of the options with the certificate in `dir`.
+    async fn connect(config: &Config, domain: &DomainId, dir: &Path) -> Result<Self> {
+        let identity = ClientIdentity::load(dir);
         let identity = identity.map_err(|e| describe_failure("the store's certificate", &e))?;
         check_certificate(&identity, domain)?;
         let connect = || async {
@@ -89,9 +95,11 @@ impl StoreConnection {
         };
         let addresses: Vec<_> = config.store.iter().map(ToString::to_string).collect();
         let client = wait_for(&format!("the store at {}", addresses.join(", ")), connect).await?;
+        let (dir, saved) = (dir.to_owned(), identity.clone());
+        let source = Source::Directory { dir, saved };
         Ok(Self {
+            certificate: keep_renewed(identity, &client, domain, source)?,
             client,
-            identity,
             operator: None,
             node: None,
         })
@@ -100,15 +108,20 @@ impl StoreConnection {
     /// Starts a store node in this process. With an invitation, a new node joins the cluster of the
     /// inviting host.
     async fn start_node(
+        config: &Config,
         domain: &DomainId,
         state: &StateDir,
         listen: Option<SocketAddr>,
         invitation: Option<&Invitation>,
     ) -> Result<Self> {
         let embedded = NodeConfig::embedded(state.store());
+        let limits = Limits::choose(&config.limits, Machine::read(state.root())?, true);
         let node = NodeConfig {
+            upkeep: config.upkeep.clone(),
+            kept_bytes: Some(limits.kept_disk_bytes),
             listen: listen.unwrap_or(embedded.listen),
             domain: domain.clone(),
+            certificate_lifetime: config.certificate_lifetime,
             ..embedded
         };
         if let Some(invitation) = invitation {
@@ -119,12 +132,19 @@ impl StoreConnection {
         let node = node.map_err(|e| describe_failure("starting the store", &e))?;
         let addrs = vec![node.local_addr()];
         let identity = node.client_identity();
-        let operator = node.issue(Role::Operator, OPERATOR_LIFETIME);
+        let issuer = node.host_issuer();
+        let operator = issuer.issue(Role::Operator);
         let operator = operator.map_err(|e| describe_failure("the store's certificate", &e))?;
+        let client = Client::connect(ClientConfig::new(addrs.clone(), identity.clone())).await?;
+        let operator = Client::new(ClientConfig::new(addrs, operator))?;
+        let source = Source::OwnNode {
+            issuer,
+            operator: operator.clone(),
+        };
         Ok(Self {
-            client: Client::connect(ClientConfig::new(addrs.clone(), identity.clone())).await?,
-            identity,
-            operator: Some(Client::new(ClientConfig::new(addrs, operator))?),
+            certificate: keep_renewed(identity, &client, domain, source)?,
+            client,
+            operator: Some(operator),
             node: Some(node),
         })
     }
@@ -143,6 +163,23 @@ impl StoreConnection {
             e = own_failure => Err(describe_failure("starting the store", &e)),
         }
     }
+}
+
+/// Starts the renewal of the certificate that `client` shows.
+fn keep_renewed(
+    identity: ClientIdentity,
+    client: &Client,
+    domain: &DomainId,
+    source: Source,
+) -> Result<Arc<HostCertificate>> {
+    let certificate = HostCertificate::new(identity)?;
+    let renewal = Renewal {
+        certificate: certificate.clone(),
+        client: client.clone(),
+        domain: domain.clone(),
+    };
+    tokio::spawn(renewal.run(source));
+    Ok(certificate)
 }
 
 /// Sets the host's own store aside if it is unused and the token is not of its cluster.
@@ -201,21 +238,4 @@ async fn leave_for_separate_store(
 
 fn describe_failure(doing: &str, e: &dyn std::error::Error) -> HostError {
     HostError::failed(format!("{doing}: {e}"))
-}
-
-/// Checks that a certificate is for a host of the domain. With another one, the store would show
-/// other sandboxes, or none.
-fn check_certificate(identity: &ClientIdentity, domain: &DomainId) -> Result<()> {
-    match role_of_identity(identity) {
-        Ok(Role::Host(of)) if of == *domain => Ok(()),
-        Ok(Role::Host(of)) => Err(HostError::invalid(format!(
-            "the store's certificate is for a host of domain {of}, not {domain}; start with \
-             --domain {of}, or issue another one"
-        ))),
-        Ok(role) => Err(HostError::invalid(format!(
-            "the store's certificate has the role {}; a daemon needs one with the role host",
-            role.name()
-        ))),
-        Err(e) => Err(HostError::invalid(format!("the store's certificate: {e}"))),
-    }
 }

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tidepool_proto::api::LAYER_PREFIX;
 use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{Node, NodeConfig, Role};
 
@@ -26,6 +27,7 @@ pub(super) async fn is_store_unused(state: &StateDir, addr: Option<SocketAddr>) 
     // announces its own: it may turn out to have peers.
     let config = NodeConfig {
         advertise: addr,
+        runs_upkeep: false,
         ..NodeConfig::embedded(state.store())
     };
     let node = Node::start(config).await;
@@ -43,8 +45,10 @@ async fn is_alone_and_empty(state: &StateDir, node: &Node) -> Result<bool> {
     let topology = client.topology().await?;
     // A host that lost its store also has an empty one, but its sandboxes belong to the lost one.
     check_store(state.root(), &topology.cluster)?;
+    // A failed pull leaves layers, but no image.
+    let is_layer = |(name, _): &(String, Vec<u8>)| name.starts_with(LAYER_PREFIX);
     Ok(topology.nodes.len() <= 1
-        && client.images().await?.is_empty()
+        && client.images().await?.iter().all(is_layer)
         && client.sandboxes().await?.is_empty())
 }
 

@@ -18,6 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
 use crate::error::{Context, HostError, Result};
+use crate::host::e2b::{add_boot_id, open_envd_port};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
@@ -30,6 +31,7 @@ use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
 use crate::store::local_images::MountableLayers;
 use crate::store::shared_images::StagedImages;
+use crate::turn::idle::begin_idle_checkpoints;
 use crate::turn::interval::begin_checkpoints;
 
 pub(crate) struct Launcher {
@@ -79,6 +81,7 @@ impl Launcher {
         sandbox.dir.save(&local)?;
         let key = self.derive_init_key(&local);
         let created = runtime.create(&name, &local.spec, &layers, &key).await?;
+        add_boot_id(&self.context, sandbox, &name, &created).await;
         let observed = self.observe_container(sandbox, &created)?;
         runtime.start(&name).await?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
@@ -169,7 +172,11 @@ impl Launcher {
         let _container = sandbox.lock_container().await;
         let layers = self.prepare_layers(sandbox, report).await?;
         let name = sandbox.runtime_name()?;
-        let spec = context.store.open_spec(manifest)?;
+        let spec = SandboxSpec {
+            // A fork may have another limit than the checkpoint that it began with.
+            cpu_millis: sandbox.record.spec.cpu_millis,
+            ..context.store.open_spec(manifest)?
+        };
         let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
         let is_fork = sandbox.record.is_inherited(manifest);
         let lazy = images.lazy.as_ref();
@@ -226,6 +233,7 @@ impl Launcher {
             epoch,
             assignment: sandbox.assignment(),
             paused: false,
+            paused_ms: 0,
             init_nonce,
             spec: self.context.limits.complete(spec, 0),
             pristine: None,
@@ -267,6 +275,8 @@ impl Launcher {
         let init_pid = created.init_pid as u32;
         Ok(RunningSandbox {
             proxy: RunningProxy::start(&self.context, sandbox, &name, init_pid).await?,
+            _envd_port: open_envd_port(&self.context, sandbox, &name).await,
+            _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
             jobs: OpenJobs::default(),
             name,
             init_pid,

@@ -3,9 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tidepool_host_client::calls;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, HostState};
 use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
@@ -16,9 +14,6 @@ use crate::host::registry::Registry;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
 use crate::store::transfer::Store;
-
-/// The time in which a host has to list its sandboxes.
-const LIST_TIME: Duration = Duration::from_secs(2);
 
 /// The place of a sandbox.
 pub(crate) enum Location {
@@ -90,8 +85,7 @@ impl Locator<'_> {
             }
         }
         // It runs nowhere, or another sandbox has its name by now.
-        self.sandboxes.learn_all().await?;
-        let sandbox = self.sandboxes.find(which)?;
+        let sandbox = self.sandboxes.look_up(which).await?;
         if let Some(location) = self.find_location(membership, sandbox.id).await? {
             return Ok(location);
         }
@@ -259,35 +253,5 @@ impl Locator<'_> {
         state.previous = head.map(|(id, manifest, _)| (id, manifest));
         sandbox.publish(&state);
         Ok(())
-    }
-
-    /// Lists the sandboxes of all hosts, oldest first.
-    pub(crate) async fn list_everywhere(&self) -> Result<Vec<SandboxInfo>> {
-        let Some(membership) = self.membership else {
-            return Ok(self.sandboxes.describe_all());
-        };
-        self.sandboxes.learn_all().await?;
-        let mut sandboxes = self.sandboxes.describe_all();
-        let hosts = self.store.client.hosts().await?;
-        let others = hosts.iter().filter(|host| {
-            host.id != membership.id.0[..]
-                && HostState::of(host.state).is_some_and(|s| s.has_lease())
-        });
-        let lists = others
-            .filter_map(|host| host.addr.parse().ok())
-            .map(|addr| {
-                let list = membership.peers.ask(addr, calls::list_sandboxes());
-                tokio::time::timeout(LIST_TIME, list)
-            });
-        let lists = futures::future::join_all(lists).await;
-        // Skip hosts that do not answer. Their sandboxes stay listed as dead.
-        for running in lists.into_iter().flatten().flatten().flatten() {
-            let runs_there = running.state != SandboxState::Dead;
-            let known = sandboxes.iter_mut().find(|s| s.id == running.id);
-            if let Some(known) = known.filter(|_| runs_there) {
-                *known = running;
-            }
-        }
-        Ok(sandboxes)
     }
 }

@@ -8,8 +8,11 @@
 //! | [`Claims`] | takes and gives up the right to run a sandbox |
 //! | [`Locator`] | finds the host that answers for a sandbox |
 
+mod e2b;
 pub(crate) mod launcher;
+pub(crate) mod listing;
 pub(crate) mod locator;
+pub(crate) mod overview;
 pub(crate) mod predecessor;
 pub(crate) mod registry;
 
@@ -92,7 +95,7 @@ impl Host {
 
     /// Shares the free disk space among the sandboxes.
     pub(crate) async fn share_disk_space(&self) -> Result<()> {
-        let mut sandboxes = self.sandboxes.list();
+        let mut sandboxes = self.sandboxes.list_on_disk()?;
         // A start needs room for the overlay's directories, also on a full disk.
         sandboxes.retain(|s| s.state() != SandboxState::Starting);
         let disks: Vec<_> = sandboxes.iter().map(|s| s.dir.disk()).collect();

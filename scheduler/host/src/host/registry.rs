@@ -1,59 +1,147 @@
 //! The sandboxes that this host knows. Every request finds its sandbox here.
 //!
 //! The registry follows the store, so it also has the sandboxes of other hosts. Each sandbox that
-//! does not run on this host has the state `Dead` here.
+//! does not run on this host has the state `Dead` here. Periodic work must not do IO for those:
+//! see `docs/design/71-large-fleets.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use tidepool_proto::SandboxId;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
+use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::context::HostContext;
-use crate::error::{HostError, Result};
+use crate::error::{Context, HostError, Result};
 use crate::sandbox::record::{SandboxDir, SandboxRecord};
 use crate::sandbox::{Sandbox, TurnState};
 
 /// The fewest digits of an id that name a sandbox.
 const MIN_PREFIX: usize = 4;
+/// The pause after a reading of all records for a view, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 20;
+const MAX_PAUSE: Duration = Duration::from_secs(15);
 
 pub(crate) struct Registry {
     context: Arc<HostContext>,
-    by_id: RwLock<BTreeMap<SandboxId, Arc<Sandbox>>>,
+    known: RwLock<Known>,
+    /// The time from which [`Self::learn_all_if_due`] reads the store again.
+    next_reading: tokio::sync::Mutex<Instant>,
+}
+
+#[derive(Default)]
+struct Known {
+    by_id: BTreeMap<SandboxId, Arc<Sandbox>>,
+    /// A name may also belong to sandboxes of whose removal this host has not learned yet.
+    names: BTreeSet<(String, SandboxId)>,
+    /// The number of sandboxes of each image.
+    images: BTreeMap<TreeId, usize>,
+}
+
+impl Known {
+    fn insert(&mut self, sandbox: Arc<Sandbox>) {
+        self.remove(sandbox.id);
+        self.names.insert((sandbox.record.name.clone(), sandbox.id));
+        *self.images.entry(sandbox.record.image).or_default() += 1;
+        self.by_id.insert(sandbox.id, sandbox);
+    }
+
+    fn remove(&mut self, id: SandboxId) {
+        let Some(sandbox) = self.by_id.remove(&id) else {
+            return;
+        };
+        self.names.remove(&(sandbox.record.name.clone(), id));
+        if let Some(count) = self.images.get_mut(&sandbox.record.image) {
+            *count -= 1;
+        }
+        self.images.retain(|_, count| *count > 0);
+    }
+
+    fn list_named(&self, name: &str) -> Vec<Arc<Sandbox>> {
+        let [first, last] = [0, u8::MAX].map(|byte| (name.to_owned(), SandboxId([byte; 16])));
+        let ids = self.names.range(first..=last).map(|(_, id)| id);
+        ids.filter_map(|id| self.by_id.get(id).cloned()).collect()
+    }
+
+    fn list_prefixed(&self, prefix: &str) -> Vec<Arc<Sandbox>> {
+        let ids = expand_prefix(prefix).into_iter();
+        let found = ids.flat_map(|ids| self.by_id.range(ids));
+        found.map(|(_, sandbox)| sandbox.clone()).collect()
+    }
+}
+
+/// Returns the ids that begin with `prefix`, if it is long enough to name a sandbox.
+fn expand_prefix(prefix: &str) -> Option<RangeInclusive<SandboxId>> {
+    let is_digit = |c: u8| matches!(c, b'0'..=b'9' | b'a'..=b'f');
+    if prefix.len() < MIN_PREFIX || !prefix.bytes().all(is_digit) {
+        return None;
+    }
+    let (first, last) = (format!("{prefix:0<32}"), format!("{prefix:f<32}"));
+    Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
 impl Registry {
     pub(super) fn new(context: Arc<HostContext>) -> Self {
         Self {
             context,
-            by_id: RwLock::default(),
+            known: RwLock::default(),
+            next_reading: tokio::sync::Mutex::new(Instant::now()),
         }
     }
 
     /// Lists all known sandboxes, oldest first.
     pub(crate) fn list(&self) -> Vec<Arc<Sandbox>> {
-        let mut all: Vec<_> = self.by_id.read().values().cloned().collect();
+        let mut all = self.list_unsorted();
         all.sort_by_key(|s| (s.record.created_ms, s.id));
         all
     }
 
+    fn list_unsorted(&self) -> Vec<Arc<Sandbox>> {
+        self.known.read().by_id.values().cloned().collect()
+    }
+
+    /// Lists the sandboxes that are not dead on this host, oldest first.
+    pub(crate) fn list_living(&self) -> Vec<Arc<Sandbox>> {
+        let mut living = self.list_unsorted();
+        living.retain(|s| s.state() != SandboxState::Dead);
+        living.sort_by_key(|s| (s.record.created_ms, s.id));
+        living
+    }
+
+    /// Lists the sandboxes that have a directory on this host. Its cost does not depend on others.
+    pub(crate) fn list_on_disk(&self) -> Result<Vec<Arc<Sandbox>>> {
+        let dir = self.context.state.sandboxes();
+        let reading = || format!("reading {}", dir.display());
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir(&dir).context(reading())? {
+            let name = entry.context(reading())?.file_name();
+            let id = name.to_str().and_then(|name| name.parse().ok());
+            found.extend(id.and_then(|id| self.get(id)));
+        }
+        Ok(found)
+    }
+
+    /// Lists the images of all known sandboxes.
+    pub(crate) fn list_images(&self) -> BTreeSet<TreeId> {
+        self.known.read().images.keys().copied().collect()
+    }
+
     pub(crate) fn get(&self, id: SandboxId) -> Option<Arc<Sandbox>> {
-        self.by_id.read().get(&id).cloned()
+        self.known.read().by_id.get(&id).cloned()
     }
 
     /// Finds a known sandbox by its name, its id or a unique prefix of the id.
     pub(crate) fn find(&self, which: &str) -> Result<Arc<Sandbox>> {
-        let all = self.by_id.read();
-        if let Some(found) = all.values().find(|s| s.record.name == which) {
-            return Ok(found.clone());
+        let named = self.known.read().list_named(which).into_iter();
+        let rank = |s: &Arc<Sandbox>| (s.init().is_some(), s.record.created_ms);
+        if let Some(present) = named.max_by_key(rank) {
+            return Ok(present);
         }
-        let prefixed: Vec<_> = all
-            .values()
-            .filter(|s| which.len() >= MIN_PREFIX && s.id.to_string().starts_with(which))
-            .collect();
+        let prefixed = self.known.read().list_prefixed(which);
         match prefixed.as_slice() {
             [one] => Ok(Arc::clone(one)),
             [] => Err(HostError::not_found(format!(
@@ -67,10 +155,47 @@ impl Registry {
 
     /// As [`Self::find`], but asks the store if the sandbox is unknown here.
     pub(crate) async fn find_or_learn(&self, which: &str) -> Result<Arc<Sandbox>> {
-        if let Ok(known) = self.find(which) {
-            return Ok(known);
+        match self.find(which) {
+            Ok(known) => Ok(known),
+            Err(_) => self.look_up(which).await,
         }
-        self.learn_all().await?;
+    }
+
+    /// As [`Self::find`], but always asks the store, and forgets what `which` no longer names.
+    pub(crate) async fn look_up(&self, which: &str) -> Result<Arc<Sandbox>> {
+        let client = &self.context.store.client;
+        // Listed before the question, so that a sandbox that is made meanwhile is not forgotten.
+        let (mut suspects, prefixed) = {
+            let known = self.known.read();
+            (known.list_named(which), known.list_prefixed(which))
+        };
+        let mut stored = match client.sandbox_by_name(which).await {
+            Ok(stored) => Vec::from_iter(stored),
+            // The store is of a release that cannot look up a name.
+            Err(e) if e.kind() == ErrorKind::Invalid => {
+                self.learn_all().await?;
+                return self.find(which);
+            }
+            Err(e) => return Err(e.into()),
+        };
+        if let Some(ids) = expand_prefix(which).filter(|_| stored.is_empty()) {
+            let (first, last) = ids.into_inner();
+            stored = if first == last {
+                Vec::from_iter(client.sandbox(first).await?)
+            } else {
+                client.sandboxes_between(first, last).await?
+            };
+            suspects.extend(prefixed);
+        }
+        for record in &stored {
+            self.learn_sandbox(record)?;
+        }
+        for sandbox in suspects {
+            let is_stored = stored.iter().any(|record| record.id == sandbox.id);
+            if !is_stored && sandbox.state() == SandboxState::Dead {
+                self.remove(sandbox.id);
+            }
+        }
         self.find(which)
     }
 
@@ -81,11 +206,26 @@ impl Registry {
             self.learn_sandbox(&stored)?;
             stored_ids.insert(stored.id);
         }
-        for sandbox in self.list() {
+        for sandbox in self.list_unsorted() {
             // A sandbox that is being created may be missing from the answer, but is not dead.
             if !stored_ids.contains(&sandbox.id) && sandbox.state() == SandboxState::Dead {
                 self.remove(sandbox.id);
             }
+        }
+        Ok(())
+    }
+
+    /// As [`Self::learn_all`], for views that poll. The longer a reading takes, the rarer it is.
+    pub(crate) async fn learn_all_if_due(&self) -> Result<()> {
+        // A host without a cluster makes all its sandboxes itself.
+        if self.context.lease.is_none() {
+            return Ok(());
+        }
+        let mut next = self.next_reading.lock().await;
+        let since = Instant::now();
+        if since >= *next {
+            self.learn_all().await?;
+            *next = Instant::now() + (since.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         }
         Ok(())
     }
@@ -106,8 +246,11 @@ impl Registry {
         let state = TurnState::new(stored.epoch, stored.last_turn);
         let sandbox = self.build_sandbox(stored.id, record, state);
         // Another task may have learned it meanwhile. The first one stays.
-        let mut all = self.by_id.write();
-        Ok(Some(all.entry(stored.id).or_insert(sandbox).clone()))
+        let mut known = self.known.write();
+        if !known.by_id.contains_key(&stored.id) {
+            known.insert(sandbox);
+        }
+        Ok(known.by_id.get(&stored.id).cloned())
     }
 
     /// Adds a sandbox that this host is creating. Replaces an entry that was learned meanwhile.
@@ -121,12 +264,12 @@ impl Registry {
         let sandbox = self.build_sandbox(id, record, state);
         sandbox.note(LifeEvent::Claimed { assignment });
         sandbox.note(LifeEvent::BeginStart);
-        self.by_id.write().insert(id, sandbox.clone());
+        self.known.write().insert(sandbox.clone());
         sandbox
     }
 
     pub(crate) fn remove(&self, id: SandboxId) {
-        self.by_id.write().remove(&id);
+        self.known.write().remove(id);
     }
 
     /// Describes a sandbox. In a cluster, names this host if the sandbox runs here.

@@ -5,6 +5,7 @@
 //! secret that only the token holds.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
@@ -13,9 +14,9 @@ use parking_lot::Mutex;
 use tidepool_host_client::calls;
 use tidepool_proto::codec::{Reader, Writer};
 use tidepool_proto::{DomainId, ErrorKind, FormatError};
-use tidepool_store_client::ClientIdentity;
 
 use crate::error::{HostError, Result};
+use crate::membership::certificate::HostCertificate;
 use crate::membership::peers::Peers;
 
 const PREFIX: &str = "tph1.";
@@ -88,10 +89,10 @@ impl Invitation {
     }
 
     /// Fetches the domain key from the host that invited this one.
-    pub(crate) async fn fetch_key(&self, identity: &ClientIdentity) -> Result<[u8; 32]> {
+    pub(crate) async fn fetch_key(&self, certificate: Arc<HostCertificate>) -> Result<[u8; 32]> {
         let call = calls::give_key(hex::encode(self.secret));
         let failure = format!("the host at {} did not give the domain key", self.addr);
-        let key = Peers::new(identity)?.ask(self.addr, call).await;
+        let key = Peers::new(certificate).ask(self.addr, call).await;
         let key = hex::decode(key.map_err(|e| e.context(&failure))?).ok();
         key.and_then(|key| key.try_into().ok())
             .ok_or_else(|| HostError::failed(format!("{failure}: its answer is no key")))

@@ -4,11 +4,13 @@
 //! A daemon without `--listen` is alone and has no [`Membership`].
 //! `docs/design/70-hosts-and-leases.md` explains why at most one copy of a sandbox runs.
 
+pub(crate) mod certificate;
 pub(crate) mod claims;
 pub(crate) mod invitation;
 pub(crate) mod last_call;
 pub mod lease_guard;
 pub(crate) mod peers;
+pub mod revocations;
 pub mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,10 +23,10 @@ use parking_lot::Mutex;
 use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease};
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{HostId, HostRun, SandboxId};
-use tidepool_store_client::ClientIdentity;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::error::{Context, HostError, Result};
+use crate::membership::certificate::HostCertificate;
 use crate::membership::invitation::OpenInvitations;
 use crate::membership::last_call::LastCall;
 use crate::membership::peers::Peers;
@@ -54,6 +56,8 @@ pub(crate) struct Membership {
     /// Sandboxes for whose start here a request waits. They are started first.
     pub(crate) awaited: Mutex<BTreeSet<SandboxId>>,
     renewal_request: Notify,
+    /// Asks for a look at the store nodes now, since a machine may have died.
+    pub(crate) probe_request: Notify,
     pub(crate) last_call: LastCall,
     pub(crate) peers: Peers,
     pub(crate) invitations: OpenInvitations,
@@ -75,7 +79,7 @@ pub(crate) struct Member<'a> {
     pub(crate) addr: SocketAddr,
     pub(crate) compat: &'a Compat,
     pub(crate) memory_bytes: u64,
-    pub(crate) identity: &'a ClientIdentity,
+    pub(crate) certificate: Arc<HostCertificate>,
 }
 
 impl Membership {
@@ -108,8 +112,9 @@ impl Membership {
             prefetches: Semaphore::new(MAX_PREFETCHES),
             awaited: Mutex::default(),
             renewal_request: Notify::new(),
+            probe_request: Notify::new(),
             last_call: LastCall::default(),
-            peers: Peers::new(member.identity)?,
+            peers: Peers::new(member.certificate),
             invitations: OpenInvitations::default(),
             copies: Mutex::default(),
             addr: member.addr,

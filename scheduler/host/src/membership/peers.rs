@@ -1,27 +1,26 @@
 //! Calls of this host to the API of other hosts. `Membership` owns [`Peers`].
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 pub(crate) use tidepool_host_client::FORWARDED;
-use tidepool_host_client::{Call, Certificate, ClientError, Connection, HostClient};
+use tidepool_host_client::{Call, ClientError, Connection, HostClient};
 use tidepool_proto::ErrorReason;
-use tidepool_store_client::ClientIdentity;
 
 use crate::error::{HostError, Result};
+use crate::membership::certificate::HostCertificate;
 
 /// Connects to other hosts. They answer each request themselves, and forward none.
 pub(crate) struct Peers {
-    certificate: Certificate,
+    certificate: Arc<HostCertificate>,
 }
 
 impl Peers {
-    pub(crate) fn new(identity: &ClientIdentity) -> Result<Self> {
-        let certificate = Certificate::of(identity);
-        let certificate = certificate.map_err(HostError::caused_by)?;
-        Ok(Self { certificate })
+    pub(crate) fn new(certificate: Arc<HostCertificate>) -> Self {
+        Self { certificate }
     }
 
     pub(crate) async fn ask<T>(&self, addr: SocketAddr, call: Call<T>) -> Result<T> {
@@ -34,7 +33,7 @@ impl Peers {
     }
 
     fn choose_host(&self, addr: SocketAddr) -> HostClient {
-        HostClient::of_peer(addr, self.certificate.clone())
+        HostClient::of_peer(addr, self.certificate.get().calling.clone())
     }
 }
 

@@ -13,16 +13,16 @@ use axum::response::IntoResponse;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tidepool_proto::{DomainId, ErrorKind};
-use tidepool_store_client::ClientIdentity;
-use tidepool_store_client::host_tls::server_config;
+use tidepool_store_client::certificate::CertificateFacts;
 use tidepool_store_node::Role;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::error::{Context, HostError, Result};
+use crate::membership::certificate::HostCertificate;
+use crate::membership::revocations::{AdmittedStream, Revocations};
 
 /// Handshakes at a time. Others wait in the kernel's queue.
 const MAX_HANDSHAKES: usize = 128;
@@ -30,7 +30,14 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
 /// A pause after a failed accept, mostly for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-type Connection = (TlsStream<TcpStream>, SocketAddr);
+type Connection = (AdmittedStream, SocketAddr);
+
+/// The knowledge that decides which connections are admitted.
+pub(crate) struct Admission {
+    pub(crate) certificate: Arc<HostCertificate>,
+    pub(crate) revocations: Arc<Revocations>,
+    pub(crate) domain: DomainId,
+}
 
 /// Yields connections whose certificate allows to use the API.
 pub struct TlsListener {
@@ -40,28 +47,17 @@ pub struct TlsListener {
 
 impl TlsListener {
     /// Starts to accept connections of operators, and of a domain's hosts and users.
-    pub fn start(
-        listener: std::net::TcpListener,
-        identity: &ClientIdentity,
-        domain: DomainId,
-    ) -> Result<Self> {
+    pub(crate) fn start(listener: std::net::TcpListener, admission: Admission) -> Result<Self> {
         let addr = listener.local_addr().context("reading the API's address")?;
         let listener = TcpListener::from_std(listener).context("listening for hosts")?;
-        let config = server_config(identity)
-            .map_err(|e| HostError::failed(format!("the certificate of this host: {e}")))?;
         let (sender, accepted) = mpsc::channel(MAX_HANDSHAKES);
-        tokio::spawn(accept_all(
-            listener,
-            TlsAcceptor::from(config),
-            Arc::new(domain),
-            sender,
-        ));
+        tokio::spawn(accept_all(listener, Arc::new(admission), sender));
         Ok(Self { accepted, addr })
     }
 }
 
 impl axum::serve::Listener for TlsListener {
-    type Io = TlsStream<TcpStream>;
+    type Io = AdmittedStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> Connection {
@@ -78,8 +74,7 @@ impl axum::serve::Listener for TlsListener {
 
 async fn accept_all(
     listener: TcpListener,
-    tls: TlsAcceptor,
-    domain: Arc<DomainId>,
+    admission: Arc<Admission>,
     accepted: mpsc::Sender<Connection>,
 ) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
@@ -92,11 +87,11 @@ async fn accept_all(
                 continue;
             }
         };
-        let (tls, domain, accepted) = (tls.clone(), domain.clone(), accepted.clone());
+        let (admission, accepted) = (admission.clone(), accepted.clone());
         tokio::spawn(async move {
             // Lines of output are small and wanted at once.
             let _ = stream.set_nodelay(true);
-            let admitted = tokio::time::timeout(HANDSHAKE_TIME, admit(&tls, stream, &domain, addr));
+            let admitted = tokio::time::timeout(HANDSHAKE_TIME, admit(&admission, stream, addr));
             match admitted.await {
                 Ok(Some(stream)) => {
                     drop(permit);
@@ -112,11 +107,11 @@ async fn accept_all(
 /// Returns the connection if its certificate allows to use the API. Otherwise tells the caller why
 /// not: a connection that only closes looks like a lost host, and would be tried again.
 async fn admit(
-    tls: &TlsAcceptor,
+    admission: &Admission,
     stream: TcpStream,
-    domain: &DomainId,
     addr: SocketAddr,
-) -> Option<TlsStream<TcpStream>> {
+) -> Option<AdmittedStream> {
+    let tls = admission.certificate.get().accepting.clone();
     let stream = match tls.accept(stream).into_fallible().await {
         Ok(stream) => stream,
         Err((e, stream)) => {
@@ -125,19 +120,22 @@ async fn admit(
             return None;
         }
     };
-    let Some(reason) = judge_role(read_role(&stream), domain) else {
-        return Some(stream);
+    let shown = stream.get_ref().1.peer_certificates()?.first()?;
+    let role = tidepool_store_node::role_of(shown).ok();
+    let serial = CertificateFacts::from_der(shown).ok()?.serial;
+    let is_revoked = admission.revocations.contains(&serial);
+    let revoked = is_revoked.then(|| "it was revoked".to_owned());
+    let Some(reason) = revoked.or_else(|| judge_role(role.clone(), &admission.domain)) else {
+        return Some(AdmittedStream {
+            stream,
+            role,
+            serial,
+            revocations: admission.revocations.clone(),
+        });
     };
     tracing::warn!(%addr, reason, "refused a certificate that is not for the API");
     refuse_request(stream, &reason).await;
     None
-}
-
-/// Reads the role in the certificate of a connection. TLS has verified it.
-pub(crate) fn read_role(stream: &TlsStream<TcpStream>) -> Option<Role> {
-    let (_, connection) = stream.get_ref();
-    let certificate = connection.peer_certificates()?.first()?;
-    tidepool_store_node::role_of(certificate).ok()
 }
 
 /// Returns why a role may not use the API of a domain's host, or `None` if it may.

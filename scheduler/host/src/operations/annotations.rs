@@ -47,8 +47,9 @@ async fn load_record(host: &Host, which: &str) -> Result<(StoredSandbox, Sandbox
         .await?;
     if stored.is_none() {
         // Another sandbox may have its name by now.
-        host.sandboxes.learn_all().await?;
-        stored = client.sandbox(host.sandboxes.find(which)?.id).await?;
+        stored = client
+            .sandbox(host.sandboxes.look_up(which).await?.id)
+            .await?;
     }
     let absent = || HostError::not_found(format!("there is no sandbox {which:?}"));
     let stored = stored.ok_or_else(absent)?;

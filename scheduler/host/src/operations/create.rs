@@ -8,19 +8,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tidepool_model_proxy::Services;
+use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
-use tidepool_runtime::{HostMount, Network, SandboxSpec};
+use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
+use crate::sandbox::file_job::check_exit;
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
@@ -29,6 +32,8 @@ use crate::turn::command::FinishedCommand;
 
 /// The longest name of a sandbox, in bytes.
 const MAX_NAME: usize = 63;
+/// The most bytes that are kept of the file tool's output.
+const MAX_REASON: usize = 1024;
 
 /// Creates a sandbox, starts it and commits its first checkpoint.
 pub(crate) async fn create_sandbox(
@@ -36,7 +41,11 @@ pub(crate) async fn create_sandbox(
     request: CreateSandbox,
     report: Reporter,
 ) -> Result<SandboxInfo> {
-    let record = build_record(host, request).await?;
+    check_sandbox_name(&request.name)?;
+    let origin = Origin::of(&request.key, &request)?;
+    let image = host.images.obtain_image(&request.image, &report).await?;
+    let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
+    let record = build_record(host, request, image, origin)?;
     let (name, origin) = (record.name.clone(), record.origin.clone());
     let sandbox = match register_sandbox(host, record).await {
         Ok(sandbox) => sandbox,
@@ -49,7 +58,10 @@ pub(crate) async fn create_sandbox(
     let mut state = sandbox.lock_turn_state().await;
     let started = async {
         let running = host.launcher.start_fresh(&sandbox, state.epoch, &report);
-        state.running = Some(running.await?);
+        let init = state.running.insert(running.await?).init.clone();
+        if let Some(dir) = &workdir {
+            make_workdir(&init, dir).await?;
+        }
         host.publish_running(&sandbox, &state).await;
         let creation = FinishedCommand::new("create".into(), String::new());
         sandbox.end_turn(host, &mut state, creation, None).await
@@ -61,11 +73,35 @@ pub(crate) async fn create_sandbox(
     Ok(sandbox.info())
 }
 
+/// Makes the image's working directory if no layer has it, as container engines do.
+async fn make_workdir(init: &InitClient, dir: &str) -> Result<()> {
+    let id = generate_key(FILE_JOB_PREFIX);
+    let argv = FILE_TOOL.into_iter().chain(["mkdir", dir]);
+    let request = JobRequest {
+        job: id.clone(),
+        argv: argv.map(Vec::from).collect(),
+        cwd: Some(b"/".to_vec()),
+        user: Some("0".into()),
+        ..JobRequest::default()
+    };
+    let finished = init.spawn(request).await?.wait(MAX_REASON).await?;
+    init.forget(&id).await?;
+    // Commands that name another directory still work.
+    if let Err(e) = check_exit(finished.status, &finished.stderr)
+        && e.errno != Some(libc::EEXIST)
+    {
+        tracing::warn!(dir, error = e.message, "cannot make the working directory");
+    }
+    Ok(())
+}
+
 /// Checks a request, and completes it with the image's settings and this host's limits.
-async fn build_record(host: &Host, request: CreateSandbox) -> Result<SandboxRecord> {
-    check_sandbox_name(&request.name)?;
-    let origin = Origin::of(&request.key, &request)?;
-    let image = host.images.find_image(&request.image).await?;
+fn build_record(
+    host: &Host,
+    request: CreateSandbox,
+    image: ImageInfo,
+    origin: Option<Origin>,
+) -> Result<SandboxRecord> {
     let services = host.models.list_services(&request.model_urls)?;
     let spec = build_spec(&request, &image, &services)?;
     let spec = host.limits.complete(spec, 0);
@@ -139,6 +175,23 @@ pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
     )))
 }
 
+/// Refuses a user of the image as whom no command could start.
+fn choose_user(request: &CreateSandbox, image: &ImageInfo) -> Result<String> {
+    if let Some(user) = &request.user {
+        return Ok(user.clone());
+    }
+    let mut ids = image.user.split(':').flat_map(str::parse::<u64>);
+    if ids.any(|id| id > u64::from(u16::MAX)) {
+        return Err(HostError::invalid(format!(
+            "the image {} has the user {:.40}, but sandboxes have ids to {}; set --user",
+            image.name,
+            image.user,
+            u16::MAX
+        )));
+    }
+    Ok(image.user.clone())
+}
+
 fn build_spec(
     request: &CreateSandbox,
     image: &ImageInfo,
@@ -159,10 +212,11 @@ fn build_spec(
         hostname: request.name.clone(),
         env: [of_services.as_slice(), &image.env, of_agent, &request.env].concat(),
         cwd: request.cwd.clone().unwrap_or_else(|| image.cwd.clone()),
-        user: request.user.clone().unwrap_or_default(),
+        user: choose_user(request, image)?,
         memory_bytes: request.memory_bytes,
         pids: request.pids,
         disk_bytes: request.disk_bytes,
+        cpu_millis: request.cpu_millis,
         network: match (request.network, request.private_networks) {
             (false, _) => Network::None,
             (true, false) => Network::Nat,

@@ -10,6 +10,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
+use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::fallback::revive_or_keep_files;
 use crate::sandbox::record::{LocalRecord, name_instance};
@@ -62,6 +63,9 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
                 sandbox = %name, turn = %restored.turn,
                 "restored a sandbox that ran out of memory or lost some"
             );
+            let message = format!("restored sandbox {name} at turn {}", restored.turn);
+            let event = NewEvent::new("sandbox.restored", message).about(name, sandbox.id);
+            host.events.note(event.with("turn", restored.turn));
         }
         Err(e) => {
             tracing::error!(
@@ -106,6 +110,14 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
     let name = name_instance(local.id, local.has_second_name).ok();
     let lost_memory = name.and_then(|name| host.page_servers.find_failure(&name));
     tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, "sandbox died");
+    let cause = match reason {
+        _ if lost_memory.is_some() => "it lost memory pages",
+        DeathReason::OutOfMemory => "it ran out of memory",
+        DeathReason::Killed => "it was killed",
+    };
+    let name = &sandbox.record.name;
+    let event = NewEvent::new("sandbox.died", format!("sandbox {name} died: {cause}"));
+    host.events.note(event.about(name, sandbox.id));
     let at_ms = now_ms();
     sandbox.note(match lost_memory {
         Some(_) => LifeEvent::LostMemory { at_ms },

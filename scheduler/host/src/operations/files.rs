@@ -20,7 +20,7 @@ use crate::key::checked_key;
 use crate::operations::exec::{check_request, run_exec};
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::MAX_COMMAND;
-use crate::sandbox::file_job::{FileJob, FileResult, check_exit};
+use crate::sandbox::file_job::{FileJob, FileResult, ToolSetup, check_exit};
 use crate::sandbox::guard::TurnGuard;
 use crate::sandbox::{Sandbox, shorten};
 use crate::turn::command::FinishedCommand;
@@ -35,15 +35,23 @@ pub(crate) struct Files {
     host: Arc<Host>,
     sandbox: Arc<Sandbox>,
     user: Option<String>,
+    /// See [`FileQuery::as_root`].
+    as_root: bool,
 }
 
 impl Files {
-    pub(crate) fn new(host: Arc<Host>, which: &str, user: Option<String>) -> Result<Self> {
+    pub(crate) fn new(
+        host: Arc<Host>,
+        which: &str,
+        user: Option<String>,
+        as_root: bool,
+    ) -> Result<Self> {
         let sandbox = host.sandboxes.find(which)?;
         Ok(Self {
             host,
             sandbox,
             user,
+            as_root,
         })
     }
 
@@ -58,7 +66,14 @@ impl Files {
 
     pub(crate) async fn read_content(&self, query: &FileQuery) -> FileResult<Body> {
         let operation = if query.archive { "pack" } else { "read" };
-        stream_output(self.start_tool(&[operation, &query.path]).await?).await
+        let offset = query.offset.filter(|offset| *offset > 0);
+        if offset.is_some() && (query.archive || !self.has_flags().await?) {
+            let text = "an offset needs a single file, in a sandbox that this release has started";
+            return Err(HostError::invalid(text).into());
+        }
+        let setup = self.set_up_tool(offset.map(|n| format!("--offset={n}")));
+        let job = FileJob::start(&self.sandbox, &[operation, &query.path], setup.await?).await?;
+        stream_output(job).await
     }
 
     pub(crate) async fn watch_dir(&self, query: &FileQuery) -> FileResult<Body> {
@@ -73,6 +88,9 @@ impl Files {
         query: &FileQuery,
         mut content: Body,
     ) -> FileResult<FileInfo> {
+        if query.archive && (self.as_root || query.metadata.is_some()) {
+            return Err(HostError::invalid("an archive takes neither as_root nor metadata").into());
+        }
         // Small writes go one by one, which is faster: no turn has to dump the running file tool of
         // another write.
         let mut _alone = None;
@@ -90,7 +108,7 @@ impl Files {
         let operation = if query.archive { "unpack" } else { "write" };
         let description = shorten(&format!("({operation} {})", query.path), MAX_COMMAND);
         let turn = FinishedCommand::of_work(checked_key(query.key.clone(), "write")?, description);
-        if self.is_committed(&turn).await? {
+        if !query.defer && self.is_committed(&turn).await? {
             // A repeated request writes nothing. `None` discards the upload.
             send_content(content, None).await?;
             return self.describe_path(&query.path).await;
@@ -98,13 +116,18 @@ impl Files {
         let mode = query.mode.map(|mode| mode.to_string());
         let mut arguments = vec![operation, &query.path];
         arguments.extend(mode.as_deref().filter(|_| !query.archive));
-        let job = self.start_tool(&arguments).await?;
+        let metadata = query.metadata.as_ref();
+        let setup = self.set_up_tool(metadata.map(|json| format!("--metadata={json}")));
+        let job = FileJob::start(&self.sandbox, &arguments, setup.await?).await?;
         let copy = job.copy.clone();
         let sent = send_content(content, Some(job.control()));
         // The inner `Ok` delays a failure of the tool until the upload ends: clients read no answer
         // before that.
         let ((), written) = tokio::try_join!(sent, async { Ok(read_document(job).await) })?;
         let written = written?;
+        if query.defer {
+            return Ok(written);
+        }
 
         let TurnGuard { state, boundary } = &mut self.sandbox.begin_turn().await;
         self.sandbox.running_as(&copy, state)?;
@@ -141,18 +164,16 @@ impl Files {
         change: &FileChange,
         key: String,
     ) -> FileResult<Option<FileInfo>> {
-        let arguments = match change {
+        let arguments: Vec<&str> = match change {
             FileChange::MakeDir { path } => vec!["mkdir", path],
             FileChange::Move { path, to } => vec!["move", path, to],
             FileChange::Remove { path } => vec!["remove", path],
         };
+        let setup = self.set_up_tool(None).await?;
         let request = check_request(ExecRequest {
-            argv: FILE_TOOL
-                .into_iter()
-                .chain(arguments)
-                .map(String::from)
-                .collect(),
-            user: self.user,
+            argv: setup.build_argv(&arguments),
+            env: setup.env,
+            user: setup.user,
             key,
             ..ExecRequest::default()
         })?;
@@ -182,7 +203,55 @@ impl Files {
     }
 
     async fn start_tool(&self, arguments: &[&str]) -> FileResult<FileJob> {
-        FileJob::start(&self.sandbox, arguments, self.user.clone()).await
+        FileJob::start(&self.sandbox, arguments, self.set_up_tool(None).await?).await
+    }
+
+    /// Chooses the tool's user and flags. The tool of an older release gets no flags, and runs as
+    /// the request's user.
+    async fn set_up_tool(&self, flag: Option<String>) -> FileResult<ToolSetup> {
+        let mut setup = ToolSetup {
+            user: self.user.clone(),
+            ..ToolSetup::default()
+        };
+        let needs_flags = self.as_root || flag.is_some();
+        if !needs_flags || !self.has_flags().await? {
+            return Ok(setup);
+        }
+        setup.flags.extend(flag);
+        if self.as_root {
+            let spec = &self.sandbox.record.spec;
+            let default = if spec.user.is_empty() {
+                "0"
+            } else {
+                &spec.user
+            };
+            let owner = setup.user.replace("0".into());
+            (setup.flags).push(format!("--for={}", owner.as_deref().unwrap_or(default)));
+            // Init would fill in root's home. With an empty one, the tool takes the owner's.
+            if !spec.env.iter().any(|var| var.starts_with("HOME=")) {
+                setup.env.push("HOME=".into());
+            }
+        }
+        Ok(setup)
+    }
+
+    /// Returns whether the sandbox's tool knows flags. It is part of the sandbox's init.
+    async fn has_flags(&self) -> FileResult<bool> {
+        let mut state = self.sandbox.lock_turn_state().await;
+        let init = &self.sandbox.active_here(&mut state)?.local.spec.init;
+        if init.as_deref() == Some(self.host.runtime.init_digest()) {
+            return Ok(true);
+        }
+        drop(state);
+        let trial = ToolSetup {
+            flags: vec!["--offset=0".into()],
+            ..ToolSetup::default()
+        };
+        let job = FileJob::start(&self.sandbox, &["stat", "/"], trial).await?;
+        match read_document::<FileInfo>(job).await {
+            Err(e) if e.errno == Some(libc::EINVAL) => Ok(false),
+            tried => tried.map(|_| true),
+        }
     }
 }
 

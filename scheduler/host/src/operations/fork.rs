@@ -125,8 +125,12 @@ fn build_record(
 ) -> Result<SandboxRecord> {
     let spec = SandboxSpec {
         hostname: request.name.clone(),
+        cpu_millis: request.cpu_millis.or(parent.record.spec.cpu_millis),
         ..host.store.open_spec(manifest)?
     };
+    if request.cpu_millis.is_some() {
+        spec.validate()?;
+    }
     Ok(SandboxRecord {
         name: request.name.clone(),
         image_name: manifest.image_name.clone(),

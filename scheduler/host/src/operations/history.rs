@@ -1,4 +1,4 @@
-//! Listing and comparing the turns and checkpoints of a sandbox. The API calls this.
+//! Lists, compares and removes the turns and checkpoints of a sandbox. The API calls this.
 
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
@@ -44,6 +44,21 @@ pub(crate) async fn show_checkpoint(
         .resolve_checkpoint(sandbox.id, checkpoint)
         .await?;
     Ok(describe_checkpoint(id, &manifest))
+}
+
+/// Removes one checkpoint, and describes it.
+pub(crate) async fn remove_checkpoint(
+    host: &Host,
+    which: &str,
+    checkpoint: &str,
+) -> Result<CheckpointInfo> {
+    let info = show_checkpoint(host, which, checkpoint).await?;
+    let sandbox = host.sandboxes.find(which)?.id;
+    host.store
+        .client
+        .remove_checkpoint(sandbox, info.id)
+        .await?;
+    Ok(info)
 }
 
 /// Compares two checkpoints of a sandbox. Without `to`, it takes that of the newest turn.

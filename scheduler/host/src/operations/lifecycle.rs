@@ -1,13 +1,21 @@
 //! Pause, stop and removal of sandboxes. The API calls them; failed creations and forks end here
 //! too.
 
+use std::time::Duration;
+
 use tidepool_proto::api::*;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::clock::now_ms;
 use crate::error::Result;
 use crate::host::Host;
-use crate::operations::checkpoint::take_last_checkpoint;
+use crate::key::generate_key;
+use crate::operations::checkpoint::{take_last_checkpoint, take_last_turn};
 use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::command::FinishedCommand;
+
+/// The time in which the store has to note a stop.
+const MARK_TIME: Duration = Duration::from_secs(5);
 
 /// Pauses or resumes a sandbox with everything that runs in it.
 pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result<SandboxInfo> {
@@ -21,6 +29,9 @@ pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result
     let running = sandbox.running_here(&mut state)?;
     let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
     let was_paused = std::mem::replace(&mut running.local.paused, paused);
+    if !was_paused {
+        running.local.paused_ms = now_ms();
+    }
     // Saved first: after a crash, the daemon resumes a frozen sandbox unless this is set.
     if let Err(e) = sandbox.dir.save(&running.local) {
         running.local.paused = was_paused;
@@ -41,15 +52,61 @@ pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result
 }
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
-pub(crate) async fn stop_sandbox(host: &Host, which: &str) -> Result<()> {
+pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
     let mut state = sandbox.begin_turn().await;
-    if sandbox.running_here(&mut state).is_ok() {
-        take_last_checkpoint(host, &sandbox, &mut state).await?;
+    if files_only && sandbox.running_here(&mut state).is_ok() {
+        let turn = FinishedCommand {
+            drops_memory: true,
+            ..FinishedCommand::new(generate_key("stop"), "(stop without memory)".into())
+        };
+        take_last_turn(host, &sandbox, &mut state, turn).await?;
+        host.comebacks.remove(sandbox.id);
+        return end_until_restored(host, &sandbox, &mut state).await;
+    }
+    checkpoint_and_stop(host, &sandbox, &mut state).await
+}
+
+/// Stops a sandbox if it has been paused for `limit`. Returns whether it did.
+pub(crate) async fn stop_if_paused_for(
+    host: &Host,
+    sandbox: &Sandbox,
+    limit: Duration,
+) -> Result<bool> {
+    let mut state = sandbox.begin_turn().await;
+    let Some(local) = state.running.as_mut().map(|running| &mut running.local) else {
+        return Ok(false);
+    };
+    if local.paused_ms == 0 {
+        local.paused_ms = now_ms();
+    }
+    if !local.paused || Duration::from_millis(now_ms().saturating_sub(local.paused_ms)) < limit {
+        return Ok(false);
+    }
+    checkpoint_and_stop(host, sandbox, &mut state).await?;
+    Ok(true)
+}
+
+async fn checkpoint_and_stop(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+    if sandbox.running_here(state).is_ok() {
+        take_last_checkpoint(host, sandbox, state).await?;
     }
     host.comebacks.remove(sandbox.id);
-    host.launcher.tear_down(&sandbox, &mut state).await?;
-    host.claims.stop_assignment(sandbox.id).await
+    end_until_restored(host, sandbox, state).await
+}
+
+/// Ends a sandbox that keeps its checkpoints. From now on, a retention rule can let it expire.
+async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+    host.launcher.tear_down(sandbox, state).await?;
+    host.claims.stop_assignment(sandbox.id).await?;
+    // Without the mark the sandbox only stays, so a store that is away must not hold up its end.
+    let mark = host.store.client.mark_stopped(sandbox.id, state.epoch);
+    let marked = tokio::time::timeout(MARK_TIME, mark).await;
+    if !matches!(marked, Ok(Ok(()))) {
+        let name = &sandbox.record.name;
+        tracing::info!(sandbox = %name, ?marked, "cannot note the stop, so no rule will expire it");
+    }
+    Ok(())
 }
 
 /// Removes a sandbox from this host, and on request its checkpoints from the store.
@@ -72,8 +129,7 @@ pub(crate) async fn remove_sandbox(
         }
         delete_sandbox(host, &sandbox, &mut state).await
     } else {
-        host.launcher.tear_down(&sandbox, &mut state).await?;
-        host.claims.stop_assignment(sandbox.id).await
+        end_until_restored(host, &sandbox, &mut state).await
     }
 }
 

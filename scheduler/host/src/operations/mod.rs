@@ -3,6 +3,7 @@
 
 pub(crate) mod annotations;
 pub(crate) mod background;
+pub(crate) mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod commands;
 pub(crate) mod create;
@@ -17,5 +18,7 @@ mod lineage;
 pub(crate) mod merge;
 pub(crate) mod reboot;
 pub(crate) mod recovery;
+pub(crate) mod relatives;
 mod repeated;
 pub(crate) mod restore;
+pub(crate) mod turn_output;

@@ -4,11 +4,14 @@
 //! files, since nobody watched it meanwhile. Dead sandboxes are removed from this host. So are
 //! unfinished creations, sandboxes with an older epoch, and those that the store does not know.
 
+use std::collections::HashSet;
+use std::ffi::OsString;
 use std::sync::Arc;
 
 use tidepool_proto::TurnNo;
-use tidepool_runtime::State;
+use tidepool_runtime::{SandboxName, State};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
+use tokio::task::JoinSet;
 
 use crate::error::{Context, Result};
 use crate::host::Host;
@@ -19,8 +22,36 @@ use crate::sandbox::record::SandboxDir;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::deferred::Rerun;
 
-/// Takes over a sandbox, or removes its remains from this host.
-pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Result<()> {
+/// Sandboxes that are recovered at the same time. Most of that time is waiting.
+const CONCURRENT_RECOVERIES: usize = 16;
+
+/// Takes over sandboxes, or removes their remains from this host.
+pub(crate) async fn recover_sandboxes(
+    host: &Arc<Host>,
+    sandboxes: Vec<Arc<Sandbox>>,
+) -> Result<()> {
+    let instances: HashSet<SandboxName> = host.runtime.names()?.into_iter().collect();
+    let (mut running, mut result) = (JoinSet::new(), Ok(()));
+    let mut waiting = sandboxes.into_iter();
+    loop {
+        // After an error, those under way go on: one that is cut short may stay thawed.
+        while running.len() < CONCURRENT_RECOVERIES
+            && result.is_ok()
+            && let Some(sandbox) = waiting.next()
+        {
+            let has_instance = sandbox.runtime_name().is_ok_and(|n| instances.contains(&n));
+            let (host, is_here) = (host.clone(), has_instance || sandbox.dir.0.exists());
+            running.spawn(async move { recover_sandbox(&host, &sandbox, is_here).await });
+        }
+        match running.join_next().await {
+            Some(recovered) => result = result.and(recovered?),
+            None => return result,
+        }
+    }
+}
+
+/// `is_here`: the sandbox has a container or files on this host.
+async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>, is_here: bool) -> Result<()> {
     let (name, mut state) = (&sandbox.record.name, sandbox.lock_turn_state().await);
     if state.turn == TurnNo(0) {
         // Its creation was cut short before it was reported.
@@ -30,6 +61,10 @@ pub(crate) async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>) -> Resu
     state.previous = host.store.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
     if let Some((_, manifest)) = &state.previous {
         sandbox.set_lacks_processes(host.store.open_notes(manifest)?.lacks_processes);
+    }
+    if !is_here {
+        sandbox.advance(&state, LifeEvent::Ended);
+        return Ok(());
     }
     match adopt_sandbox(host, sandbox, &mut state).await {
         Ok(true) => tracing::info!(sandbox = %name, turn = %state.turn, "adopted"),
@@ -112,12 +147,12 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
 
 /// Ends and removes sandboxes that the store does not know, and instances that were set aside.
 pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
-    let (mut known, mut instances) = (Vec::new(), Vec::new());
+    let (mut known, mut instances) = (HashSet::new(), HashSet::new());
     for sandbox in host.sandboxes.list() {
         let is_second = sandbox.dir.load()?.is_some_and(|l| l.has_second_name);
         sandbox.use_second_name(is_second);
-        known.push(sandbox.id.to_string());
-        instances.push(sandbox.runtime_name()?);
+        known.insert(OsString::from(sandbox.id.to_string()));
+        instances.insert(sandbox.runtime_name()?);
     }
     for name in host.runtime.names()? {
         if !instances.contains(&name) {
@@ -128,7 +163,7 @@ pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
     let dir = host.state.sandboxes();
     for entry in std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))? {
         let entry = entry.context("reading the sandboxes' directory")?;
-        if !known.iter().any(|k| entry.file_name() == k.as_str()) {
+        if !known.contains(&entry.file_name()) {
             SandboxDir(entry.path()).discard(&host.trash)?;
         }
     }

@@ -25,8 +25,7 @@ pub(crate) async fn find_made(
     let Some(origin) = origin.filter(|_| refused.kind == ErrorKind::Conflict) else {
         return Err(refused);
     };
-    host.sandboxes.learn_all().await?;
-    let sandbox = host.sandboxes.find(name)?;
+    let sandbox = host.sandboxes.look_up(name).await?;
     match &sandbox.record.origin {
         Some(made) if made == origin => {}
         Some(made) if made.key == origin.key => {

@@ -3,7 +3,11 @@
 //!
 //! Root inside the sandbox can tamper with the tool, so nothing that it prints is trusted.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tidepool_proto::api::files::{FILE_TOOL, FileError};
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
@@ -33,29 +37,53 @@ impl From<HostError> for FileError {
     }
 }
 
+/// The parts of the tool's job that do not depend on its operation.
+#[derive(Default)]
+pub(crate) struct ToolSetup {
+    pub(crate) user: Option<String>,
+    pub(crate) flags: Vec<String>,
+    pub(crate) env: Vec<String>,
+}
+
+impl ToolSetup {
+    pub(crate) fn build_argv(&self, arguments: &[&str]) -> Vec<String> {
+        let flags = self.flags.iter().map(String::as_str);
+        let argv = FILE_TOOL.into_iter().chain(flags);
+        (argv.chain(arguments.iter().copied()).map(String::from)).collect()
+    }
+}
+
+/// The pids inside a sandbox of its running [`FileJob`]s, by their ids.
+#[derive(Clone, Default)]
+pub(crate) struct FileTools(Arc<Mutex<BTreeMap<String, u32>>>);
+
+impl FileTools {
+    pub(crate) fn contains(&self, pid: u32) -> bool {
+        self.0.lock().values().any(|own| *own == pid)
+    }
+}
+
 /// A running file tool. Dropping this ends it.
 pub(crate) struct FileJob {
     pub(crate) copy: SandboxCopy,
     id: String,
     job: Job,
     reason: Vec<u8>,
+    tools: FileTools,
 }
 
 impl FileJob {
     pub(crate) async fn start(
         sandbox: &Sandbox,
         arguments: &[&str],
-        user: Option<String>,
+        setup: ToolSetup,
     ) -> FileResult<Self> {
         let id = generate_key(FILE_JOB_PREFIX);
         let request = JobRequest {
             job: id.clone(),
-            argv: FILE_TOOL
-                .iter()
-                .chain(arguments)
-                .map(|a| Vec::from(*a))
-                .collect(),
-            user,
+            argv: (setup.build_argv(arguments).into_iter().map(Vec::from)).collect(),
+            env: setup.env.into_iter().map(Vec::from).collect(),
+            user: setup.user,
             stdin: matches!(arguments, ["write" | "unpack", ..]),
             ..JobRequest::default()
         };
@@ -63,14 +91,22 @@ impl FileJob {
         let mut state = sandbox.lock_turn_state().await;
         let copy = SandboxCopy::of(sandbox.active_here(&mut state)?);
         let spawned = copy.init.spawn(request).await;
-        drop(state);
-        let job = sandbox.ask_init(&copy, async { spawned }).await?;
-        let reason = Vec::new();
+        // The lock stays until the tool is listed, or an idle turn would take it for a process.
+        let job = match spawned {
+            Ok(job) => job,
+            failed => {
+                drop(state);
+                sandbox.ask_init(&copy, async { failed }).await?
+            }
+        };
+        let (reason, tools) = (Vec::new(), sandbox.file_tools().clone());
+        tools.0.lock().insert(id.clone(), job.pid);
         Ok(Self {
             copy,
             id,
             job,
             reason,
+            tools,
         })
     }
 
@@ -102,6 +138,7 @@ impl FileJob {
 
 impl Drop for FileJob {
     fn drop(&mut self) {
+        self.tools.0.lock().remove(&self.id);
         tokio::spawn(discard_job(self.copy.init.clone(), self.id.clone()));
     }
 }

@@ -35,12 +35,15 @@ use tidepool_runtime::{InitClient, SandboxName};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 use tidepool_scheduler_core::life_cycle::LifeCycle;
 use tokio::sync::MutexGuard;
+use tokio_util::sync::DropGuard;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::deaths::DeathWatch;
+use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
@@ -59,6 +62,7 @@ pub struct Sandbox {
     rules: IgnoreRules,
     public: Mutex<Public>,
     running_commands: RunningCommands,
+    file_tools: FileTools,
     order: Arc<TurnOrder>,
     metrics: SandboxMetrics,
     staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
@@ -144,6 +148,10 @@ pub struct RunningSandbox {
     /// None for a sandbox without an agent.
     pub(crate) proxy: Option<RunningProxy>,
     pub(crate) _death_watch: DeathWatch,
+    /// Keeps the checkpoints of `turn/idle.rs` going.
+    pub(crate) _idle_checkpoints: DropGuard,
+    /// Answers at E2B's port inside. None for a sandbox that is not of the E2B gateway.
+    pub(crate) _envd_port: Option<AbortOnDropHandle<()>>,
     /// The record in its directory.
     pub(crate) local: LocalRecord,
     pub(crate) observed: ObservedSandbox,
@@ -217,6 +225,7 @@ impl Sandbox {
             record,
             dir,
             running_commands: RunningCommands::default(),
+            file_tools: FileTools::default(),
             order: TurnOrder::new(&config.answers),
             metrics: SandboxMetrics::default(),
             staged_ahead: tokio::sync::Mutex::default(),
@@ -265,6 +274,7 @@ impl Sandbox {
                 memory_bytes: self.record.spec.memory_bytes,
                 pids: self.record.spec.pids,
                 disk_bytes: self.record.spec.disk_bytes,
+                cpu_millis: self.record.spec.cpu_millis,
             },
         }
     }
@@ -348,6 +358,10 @@ impl Sandbox {
 
     pub(crate) fn rules(&self) -> &IgnoreRules {
         &self.rules
+    }
+
+    pub(crate) fn file_tools(&self) -> &FileTools {
+        &self.file_tools
     }
 
     pub(crate) fn running_commands(&self) -> &RunningCommands {

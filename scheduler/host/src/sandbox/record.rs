@@ -108,6 +108,9 @@ pub struct LocalRecord {
     pub assignment: u64,
     /// Paused by a user, not by a capture that was cut short.
     pub paused: bool,
+    /// The time of that pause; 0 if it is not known.
+    #[serde(default)]
+    pub paused_ms: u64,
     /// The nonce of the running init. A fork with processes has that of its parent.
     #[serde(with = "hex::serde")]
     pub init_nonce: [u8; 32],

@@ -40,6 +40,13 @@ impl Comebacks {
         }
     }
 
+    /// Lists the sandboxes that have one.
+    pub(crate) fn list(&self) -> Vec<SandboxId> {
+        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let ids = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
+        ids.collect()
+    }
+
     /// Cancels the comeback of a sandbox, if it has one.
     pub(crate) fn remove(&self, id: SandboxId) {
         if let Err(e) = fs::remove_file(self.0.join(id.to_string()))

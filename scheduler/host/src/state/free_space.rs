@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use tidepool_proto::ErrorKind;
 
-use crate::error::{Context, HostError, Result};
+use crate::error::{Context, HostError, Obstacle, Result};
 use crate::state::empty_disks::BLOCK;
 use crate::state::sandbox_disk::{Disk, DiskUsage};
 
@@ -91,7 +91,8 @@ impl DiskSpace {
         }
     }
 
-    fn read_free_bytes(&self) -> Result<u64> {
+    /// Returns the free space of the file system.
+    pub fn read_free_bytes(&self) -> Result<u64> {
         let stat = statvfs(&self.dir);
         let stat = stat.context(format!("reading the free space of {}", self.dir.display()))?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
@@ -105,6 +106,11 @@ impl DiskSpace {
     /// Returns whether less than twice the kept space is free.
     pub fn is_short(&self) -> Result<bool> {
         Ok(self.read_free_bytes()? / 2 < self.kept)
+    }
+
+    /// Returns whether sandboxes and turns have less than half of the kept space left to them.
+    pub fn is_tight(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()?.saturating_sub(self.kept) < self.kept / 2)
     }
 
     fn is_small(&self, bytes: u64) -> bool {
@@ -296,7 +302,8 @@ impl TurnShare {
                  checkpoints, or add space",
                 space.dir.display()
             ),
-        ))
+        )
+        .hindered_by(Obstacle::DiskFull))
     }
 }
 

@@ -19,6 +19,7 @@ use tracing::Instrument;
 use crate::engine::{Engine, Priority, Stage};
 use crate::error::Result;
 use crate::state::free_space::TurnShare;
+use crate::store::heartbeat::SampleNames;
 
 /// A batch is full at one of these limits.
 const BATCH_CHUNKS: usize = 1024;
@@ -95,6 +96,7 @@ pub(super) struct BatchSender {
     pub(super) key: DomainKey,
     pub(super) engine: Arc<Engine>,
     pub(super) session: SessionId,
+    pub(super) sample: SampleNames,
     pub(super) priority: Priority,
     pub(super) share: Mutex<Option<TurnShare>>,
     /// The bytes of the latest batches of which the store had no chunk.
@@ -125,6 +127,8 @@ impl BatchSender {
     async fn send(self: Arc<Self>, mut batch: Batch) -> Result<Sent> {
         let _slot = self.engine.enter_stage(Stage::Upload, &self.priority).await;
         let (offered, plain_bytes) = (batch.chunks.len() as u64, batch.plain.len() as u64);
+        self.sample
+            .offer(batch.chunks.iter().map(|offer| offer.name));
         let mut sent = Sent::default();
         // A put pins its chunks too.
         if self.new_bytes.load(Ordering::Relaxed) < NEW_BYTES_TO_SKIP_PINS {

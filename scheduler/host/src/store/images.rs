@@ -1,46 +1,36 @@
-//! Images in the store. The API imports and lists them; `local_images.rs` brings them to this host.
+//! Images in the store. The API imports, pulls, names and removes them; `local_images.rs` brings
+//! them to this host.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use axum::body::Body;
+use futures::StreamExt;
 use tidepool_fs::TreeKind;
-use tidepool_fs::images::{self as import, ImageError, ImportLimits, Imported};
-use tidepool_proto::api::{ImageInfo, ImageKind, ImportImage};
-use tidepool_proto::ids::valid_label;
-use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
+use tidepool_fs::images::{self as import, ImportLimits, ImportOptions, Imported};
+use tidepool_image_registry::{RegistryError, RegistrySettings};
+use tidepool_proto::api::{
+    ImageInfo, ImageKind, ImportImage, PullImage, TagImage, UploadImage, is_registry_name,
+};
+use tidepool_proto::{ErrorKind, GcRound, TreeId};
 use tidepool_scheduler_core::engine::Urgency;
+use tokio::io::AsyncWriteExt;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
+use crate::store::image_pulls::Puller;
+pub(crate) use crate::store::image_records::HIDDEN_PREFIX;
+use crate::store::image_records::{
+    IfTaken, ImageRecords, NewImage, describe_missing, normalize_name,
+};
 use crate::store::local_images::LocalImages;
-use crate::store::transfer::{PIN_AGAIN, Store, Upload, Uploaded};
+use crate::store::transfer::{Store, Upload};
 
-/// Begins the names of images that hosts keep for themselves. No user's image can have such a name.
-pub(crate) const HIDDEN_PREFIX: &str = ".";
-
-const MAX_LABEL: usize = 100;
-const MAX_TAG: usize = 27;
-
-/// Returns whether an image can have this name: a label, or two with a colon between them.
-fn is_image_name(name: &str) -> bool {
-    let (label, tag) = match name.split_once(':') {
-        Some((label, tag)) => (label, Some(tag)),
-        None => (name, None),
-    };
-    valid_label(label, MAX_LABEL) && tag.is_none_or(|tag| valid_label(tag, MAX_TAG))
-}
-
-/// Checks the request of an import.
-fn check_import_request(request: &ImportImage) -> Result<()> {
-    if !is_image_name(&request.name) {
-        return Err(HostError::invalid(format!(
-            "invalid image name {:?}: use NAME or NAME:TAG, of letters, digits and . _ -, each \
-             starting with a letter or digit; at most {MAX_LABEL} and {MAX_TAG} characters",
-            request.name
-        )));
-    }
+/// Checks the source of an import.
+fn check_source(request: &ImportImage) -> Result<()> {
     let source = PathBuf::from(&request.source);
     if !source.is_absolute() {
         let source = &request.source;
@@ -65,66 +55,193 @@ fn check_import_request(request: &ImportImage) -> Result<()> {
     )))
 }
 
+/// An uploaded archive on this host, with the request that imports it.
+pub(crate) struct ReceivedArchive {
+    request: ImportImage,
+    _dir: StagingDir,
+}
+
 /// The images of the store, and their copies on this host.
 pub struct Images {
     store: Store,
+    pub(crate) records: Arc<ImageRecords>,
+    pub(crate) puller: Puller,
     pub(crate) local: LocalImages,
     /// Held during an import.
     importing: tokio::sync::Mutex<()>,
 }
 
 impl Images {
-    pub(crate) fn new(store: Store, local: LocalImages) -> Self {
+    /// Pulls keep unfinished layers in the directory `downloads`.
+    pub(crate) fn new(
+        store: Store,
+        local: LocalImages,
+        registries: RegistrySettings,
+        downloads: PathBuf,
+    ) -> Self {
+        let records = Arc::new(ImageRecords::new(store.clone()));
         Self {
+            puller: Puller::new(store.clone(), records.clone(), registries, downloads),
             store,
+            records,
             local,
             importing: tokio::sync::Mutex::default(),
         }
     }
 
+    /// Lists the images that users see, without their layers.
     pub async fn list_images(&self) -> Result<Vec<ImageInfo>> {
-        let records = self.store.client.images().await?;
-        let opened = records
-            .iter()
-            .filter(|(name, _)| !name.starts_with(HIDDEN_PREFIX))
-            .map(|(name, stored)| self.open_image(name, stored));
-        opened.filter_map(Result::transpose).collect()
-    }
-
-    /// Opens the record of an image. None if it belongs to another domain.
-    fn open_image(&self, name: &str, stored: &[u8]) -> Result<Option<ImageInfo>> {
-        self.store.open_record(&format!("image {name}"), stored)
+        let mut images = self.records.list_images(false).await?;
+        images.iter_mut().for_each(|image| image.layers.clear());
+        Ok(images)
     }
 
     pub async fn find_image(&self, name: &str) -> Result<ImageInfo> {
-        let stored = self.store.client.image(name).await?;
-        let image = stored.map(|stored| self.open_image(name, &stored));
-        image.transpose()?.flatten().ok_or_else(|| {
-            HostError::not_found(format!(
-                "there is no image {name:?}; `tidepool image list` shows those there are"
-            ))
+        let found = self.records.look_up_image(name).await?;
+        found.ok_or_else(|| describe_missing(name))
+    }
+
+    pub(crate) async fn pull_image(
+        &self,
+        name: &str,
+        request: PullImage,
+        report: &Reporter,
+    ) -> Result<ImageInfo> {
+        self.puller.pull_image(name, request, report).await
+    }
+
+    /// Finds the image of a new sandbox, or pulls it. One that cannot be pulled is not found.
+    pub(crate) async fn obtain_image(&self, name: &str, report: &Reporter) -> Result<ImageInfo> {
+        if let Some(image) = self.records.look_up_image(name).await? {
+            return Ok(image);
+        }
+        let mut missing = describe_missing(name);
+        if !is_registry_name(name) {
+            missing.message += ", and a name with a tag is pulled";
+            return Err(missing);
+        }
+        let request = PullImage {
+            if_missing: true,
+            ..PullImage::default()
+        };
+        let pulled = Box::pin(self.pull_image(name, request, report)).await;
+        pulled.map_err(|e| {
+            let source = e.source.as_deref();
+            let is_foreign = source.is_some_and(|source| source.is::<RegistryError>());
+            if is_foreign || e.kind == ErrorKind::Invalid {
+                return HostError::not_found(format!("there is no image {name:.300?}; {e}"));
+            }
+            e
+        })
+    }
+
+    /// Gives an image a further name. If another image has that, the name moves.
+    pub(crate) async fn tag_image(&self, source: &str, request: TagImage) -> Result<ImageInfo> {
+        let name = normalize_name(&request.name)?;
+        let source = self.find_image(source).await?;
+        let mut info = ImageInfo {
+            name,
+            sent_bytes: 0,
+            fetched_bytes: 0,
+            created_ms: now_ms(),
+            ..source.clone()
+        };
+        if let Some(config) = request.config {
+            info = info.with_config(config);
+            // No registry has this image.
+            info.digest.clear();
+        }
+        let new = NewImage {
+            info,
+            uploaded: None,
+            bases: &[source],
+            if_taken: IfTaken::Replace,
+        };
+        self.records.put_image(new).await
+    }
+
+    /// Removes a name, and returns the image that had it. The checkpoints of sandboxes keep its
+    /// files.
+    pub(crate) async fn remove_image(&self, name: &str) -> Result<ImageInfo> {
+        if name.starts_with(HIDDEN_PREFIX) {
+            return Err(describe_missing(name));
+        }
+        let removed = self.records.remove_image(name).await?;
+        let image = removed.ok_or_else(|| describe_missing(name))?;
+        if !image.layers.is_empty()
+            && let Err(e) = self.puller.remove_unused_layers(&image.layers).await
+        {
+            tracing::warn!(image = image.name, error = %e, "cannot remove unused layers");
+        }
+        Ok(image)
+    }
+
+    /// Writes an uploaded archive to this host's disk.
+    pub(crate) async fn receive_archive(
+        &self,
+        name: &str,
+        options: UploadImage,
+        content: Body,
+    ) -> Result<ReceivedArchive> {
+        let name = normalize_name(name)?;
+        let dir = self.local.stage_import()?;
+        let path = dir.path().join("archive");
+        let keeping = "keeping the archive on the host";
+        let mut file = tokio::fs::File::create(&path).await.context(keeping)?;
+        let (mut pieces, mut len) = (content.into_data_stream(), 0);
+        let limit = ImportLimits::default().bytes;
+        while let Some(piece) = pieces.next().await {
+            let piece = piece.map_err(|e| HostError::invalid(format!("the upload broke: {e}")))?;
+            len += piece.len() as u64;
+            if len > limit {
+                let text = format!("an archive has at most {limit} bytes");
+                return Err(HostError::invalid(text));
+            }
+            file.write_all(&piece).await.context(keeping)?;
+        }
+        file.flush().await.context(keeping)?;
+        let request = ImportImage {
+            name,
+            source: path.display().to_string(),
+            kind: options.kind,
+            replace: options.replace,
+            select: options.select,
+            platform: options.platform,
+            config: None,
+        };
+        Ok(ReceivedArchive { request, _dir: dir })
+    }
+
+    pub(crate) async fn import_archive(
+        &self,
+        archive: ReceivedArchive,
+        report: Reporter,
+    ) -> Result<ImageInfo> {
+        let imported = self.import_image(archive.request.clone(), report).await;
+        imported.map_err(|mut e| {
+            e.message = e.message.replace(&archive.request.source, "the archive");
+            e
         })
     }
 
     /// Imports an image. Importing the same content under the same name again is fine.
     pub async fn import_image(&self, request: ImportImage, report: Reporter) -> Result<ImageInfo> {
-        check_import_request(&request)?;
+        let name = normalize_name(&request.name)?;
+        check_source(&request)?;
+        let request = ImportImage { name, ..request };
         self.import_unchecked(request, report).await
     }
 
     /// Imports an image under any name.
-    pub(super) async fn import_unchecked(
+    pub(crate) async fn import_unchecked(
         &self,
         request: ImportImage,
         report: Reporter,
     ) -> Result<ImageInfo> {
-        let source = PathBuf::from(&request.source);
         let _importing = self.importing.lock().await;
         let staged = self.local.stage_import()?;
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
-        let imported = self
-            .unpack_image(&request, source, &staged, &upload, report)
-            .await;
+        let imported = self.unpack_image(&request, &staged, &upload, report).await;
         // If the upload failed, that is why unpacking failed too.
         let uploaded = upload.finish().await?;
         let imported = imported?;
@@ -132,17 +249,25 @@ impl Images {
             tracing::warn!(image = request.name, "{note}");
         }
         let info = ImageInfo {
-            name: request.name,
-            tree: imported.tree,
-            domain: self.store.domain.clone(),
             bytes: imported.bytes,
             files: imported.files,
             sent_bytes: uploaded.sent.bytes,
             created_ms: now_ms(),
-            env: imported.env,
-            cwd: imported.cwd,
+            platform: imported.platform.map(|p| p.to_string()).unwrap_or_default(),
+            notes: imported.notes,
+            ..ImageInfo::new(request.name, imported.tree, self.store.domain.clone())
         };
-        let info = self.record_image(info, uploaded).await?;
+        let new = NewImage {
+            info: info.with_config(request.config.unwrap_or(imported.config)),
+            uploaded: Some(uploaded),
+            bases: &[],
+            if_taken: if request.replace {
+                IfTaken::Replace
+            } else {
+                IfTaken::Keep
+            },
+        };
+        let info = self.records.put_image(new).await?;
         if !info.name.starts_with(HIDDEN_PREFIX) {
             self.local.keep_imported(info.tree, staged).await?;
         }
@@ -153,93 +278,30 @@ impl Images {
     async fn unpack_image(
         &self,
         request: &ImportImage,
-        source: PathBuf,
         staged: &StagingDir,
         upload: &Upload,
         report: Reporter,
     ) -> Result<Imported> {
-        let root = staged.path().join("rootfs");
-        let mut sink = upload.sink();
-        let (kind, key) = (request.kind, self.store.key.clone());
+        let (source, root) = (PathBuf::from(&request.source), staged.path().join("rootfs"));
+        let (mut sink, key) = (upload.sink(), self.store.key.clone());
+        let options = ImportOptions {
+            kind: request.kind,
+            select: request.select.clone(),
+            name: request.name.clone(),
+            platform: request.platform.clone(),
+            limits: ImportLimits::default(),
+        };
         let imported = tokio::task::spawn_blocking(move || {
             let mut progress = |stage: &str, done, total| report.progress(stage, done, total);
-            let limits = ImportLimits::default();
-            import::import(&source, kind, &root, &key, limits, &mut sink, &mut progress)
+            import::import_with(&source, &root, &key, &options, &mut sink, &mut progress)
         });
-        imported.await?.map_err(|e| {
-            let message = format!("importing {}: {}", request.source, chain(&e));
-            HostError::new(import_error_kind(&e), message)
-        })
+        let imported = imported.await?;
+        imported.map_err(|e| HostError::from(e).context(format!("importing {}", request.source)))
     }
 
-    /// Records an uploaded image in the store. If the name has this content already, returns the
-    /// existing record.
-    async fn record_image(&self, info: ImageInfo, uploaded: Uploaded) -> Result<ImageInfo> {
-        let record = self.store.seal_record(&info);
-        let roots = [ChunkName(info.tree.0)];
-        let (mut session, mut round) = (uploaded.session, uploaded.sent.round);
-        for _ in 0..PIN_AGAIN {
-            let client = &self.store.client;
-            let put = client.put_image(&info.name, record.clone(), &roots, round);
-            match put.await {
-                Err(e) if e.upload_again() => {
-                    tracing::info!(error = %e, "a collection began, pinning chunks again");
-                }
-                put => {
-                    self.store.end_session(session);
-                    return match put {
-                        Err(e) if e.kind() == ErrorKind::Conflict => {
-                            self.accept_equal_image(info).await
-                        }
-                        put => Ok(put.map(|()| info)?),
-                    };
-                }
-            }
-            let (new_session, new_round) = self.store.pin_again(&uploaded.names).await?;
-            (session, round) = (Some(new_session), new_round);
-        }
-        Err(HostError::new(
-            ErrorKind::Unavailable,
-            format!("{PIN_AGAIN} chunk collections in a row interrupted the import; try again"),
-        ))
-    }
-
-    /// Returns the recorded image of that name, which must have the same content.
-    async fn accept_equal_image(&self, info: ImageInfo) -> Result<ImageInfo> {
-        let existing = self.find_image(&info.name).await;
-        let existing = existing.map_err(|e| match e.kind {
-            ErrorKind::NotFound => HostError::conflict(format!(
-                "another domain has an image {}; import under another name",
-                info.name
-            )),
-            _ => e,
-        })?;
-        if existing.tree != info.tree {
-            return Err(HostError::conflict(format!(
-                "image {} exists with other content; import under another name",
-                info.name
-            )));
-        }
-        Ok(ImageInfo {
-            sent_bytes: info.sent_bytes,
-            ..existing
-        })
-    }
-
-    /// Returns the GC round for a sandbox's first commit. Fails if its image was removed or
-    /// replaced.
+    /// Returns the GC round for a sandbox's first commit.
     pub(crate) async fn load_image_round(&self, name: &str, tree: TreeId) -> Result<GcRound> {
-        let stored = self.store.client.image_at(name).await?;
-        let (image, round) = match stored {
-            Some((stored, round)) => (self.open_image(name, &stored)?, round),
-            None => (None, GcRound::NONE),
-        };
-        match image {
-            Some(image) if image.tree == tree => Ok(round),
-            _ => Err(HostError::not_found(format!(
-                "the image {name} that the sandbox was made from is not there any more"
-            ))),
-        }
+        self.records.load_image_round(name, tree).await
     }
 
     /// Writes the files of an image into a temporary directory, and returns that with their root.
@@ -249,31 +311,5 @@ impl Images {
         let restored = self.store.restore_tree(tree, &root, TreeKind::Image);
         restored.await.context("fetching the image")?;
         Ok((staged, root))
-    }
-}
-
-/// Maps an error of an import to an API error kind.
-fn import_error_kind(e: &ImageError) -> ErrorKind {
-    match e {
-        e if e.is_invalid() => ErrorKind::Invalid,
-        ImageError::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
-            ErrorKind::Unavailable
-        }
-        _ => ErrorKind::Failed,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn image_names_may_carry_one_tag() {
-        for good in ["debian", "debian:12", "a.b-c_d:x"] {
-            assert!(is_image_name(good), "{good}");
-        }
-        for bad in ["", ":", "a:", "a:b:c", "a/b", "../a", "a b"] {
-            assert!(!is_image_name(bad), "{bad}");
-        }
     }
 }

@@ -111,7 +111,7 @@ impl LocalImages {
         self.builder.form
     }
 
-    pub(super) fn stage_import(&self) -> Result<StagingDir> {
+    pub(crate) fn stage_import(&self) -> Result<StagingDir> {
         self.builder.dirs.stage_import()
     }
 

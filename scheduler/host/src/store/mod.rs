@@ -3,11 +3,16 @@
 mod batch_sender;
 pub(crate) mod checkpoint_notes;
 pub mod chunk_cache;
+mod heartbeat;
 pub mod history;
 mod image_contents;
+mod image_layers;
+pub(crate) mod image_pulls;
+pub(crate) mod image_records;
 pub(crate) mod image_trial;
 pub mod images;
 pub(crate) mod journal;
+mod keyed_locks;
 pub(crate) mod local_images;
 pub(crate) mod old_inits;
 pub(crate) mod output;

@@ -22,6 +22,7 @@ pub(crate) async fn share_old_inits(images: &Images, key: &DomainKey, inits: &In
             name: name_image(key, &digest),
             source: inits.dir_of(&digest).display().to_string(),
             kind: Some(ImageKind::Directory),
+            ..ImportImage::default()
         };
         match images.import_unchecked(request, Reporter::silent()).await {
             // Another host has shared it, with other file times.

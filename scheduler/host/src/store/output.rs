@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -48,6 +49,7 @@ pub(crate) fn output_event(stream: Stream, offset: u64, data: &[u8]) -> ExecEven
 }
 
 /// A command that ended, before its turn is committed.
+#[derive(Clone)]
 pub(crate) struct CommandOutput {
     pub(crate) status: ExitStatus,
     pub(crate) request: RequestDigest,
@@ -88,13 +90,14 @@ impl CommandOutput {
 }
 
 /// Keeps one output stream of a running command.
+#[derive(Clone)]
 pub(crate) struct OutputSpool {
     /// Where the file is made.
     dir: PathBuf,
     /// Free space that is kept for the store.
     kept_bytes: u64,
-    /// Holds `stored` whole chunks.
-    file: Option<File>,
+    /// Holds `stored` whole chunks. Clones share it, so only a complete spool is cloned.
+    file: Option<Arc<File>>,
     stored: usize,
     max_chunks: usize,
     /// The output after the stored chunks: at most one chunk.
@@ -176,7 +179,9 @@ impl OutputSpool {
     fn write_chunk(&mut self) -> io::Result<()> {
         let file = match &self.file {
             Some(file) => file,
-            None => self.file.insert(tempfile::tempfile_in(&self.dir)?),
+            None => self
+                .file
+                .insert(Arc::new(tempfile::tempfile_in(&self.dir)?)),
         };
         let at = (self.stored * MAX_CHUNK_LEN) as u64;
         let disk = rustix::fs::fstatvfs(file)?;

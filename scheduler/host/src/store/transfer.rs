@@ -25,11 +25,12 @@ use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 use crate::engine::{Engine, Priority};
-use crate::error::{HostError, Result, chain};
+use crate::error::{HostError, Obstacle, Result, chain};
 use crate::state::free_space::TurnShare;
 pub use crate::store::batch_sender::Sent;
 use crate::store::batch_sender::{Batch, BatchSender};
 use crate::store::chunk_cache::ChunkCache;
+use crate::store::heartbeat::Heartbeat;
 use crate::store::unsealed::Unsealed;
 
 /// A fetch of many chunks is split into this many requests, each of at least so many names.
@@ -42,7 +43,10 @@ pub(crate) const PIN_AGAIN: usize = 3;
 
 impl From<tidepool_store_client::ClientError> for HostError {
     fn from(e: tidepool_store_client::ClientError) -> Self {
-        HostError::new(e.kind(), format!("store: {}", chain(&e))).with_source(e)
+        HostError {
+            obstacle: e.is_disk_full().then_some(Obstacle::DiskFull),
+            ..HostError::new(e.kind(), format!("store: {}", chain(&e))).with_source(e)
+        }
     }
 }
 
@@ -62,7 +66,9 @@ impl Store {
     pub(crate) fn upload(&self, share: Option<TurnShare>, priority: Priority) -> Upload {
         let session = SessionId(rand::random());
         let (tx, rx) = mpsc::channel(1);
+        let heartbeat = Heartbeat::start(self.client.clone(), session);
         let sender = BatchSender {
+            sample: heartbeat.names.clone(),
             client: self.client.clone(),
             key: self.key.clone(),
             engine: self.engine.clone(),
@@ -77,6 +83,8 @@ impl Store {
                 .instrument(tracing::debug_span!("upload")),
         );
         Upload {
+            client: self.client.clone(),
+            heartbeat,
             session,
             used: AtomicBool::new(false),
             offered: Arc::default(),
@@ -113,6 +121,9 @@ impl Store {
         let session = SessionId(rand::random());
         let names: Vec<ChunkName> = names.iter().copied().collect();
         let pinned = self.client.pin(session, &names).await?;
+        if !pinned.missing.is_empty() {
+            self.end_session(Some(session));
+        }
         match pinned.missing.first() {
             None => Ok((session, pinned.round)),
             Some(gone) => Err(HostError::new(
@@ -122,13 +133,16 @@ impl Store {
                      they have to be captured again",
                     pinned.missing.len()
                 ),
-            )),
+            )
+            .hindered_by(Obstacle::Collected)),
         }
     }
 }
 
 /// One upload: a session of the store.
 pub struct Upload {
+    client: Client,
+    heartbeat: Heartbeat,
     session: SessionId,
     /// Whether the session was used without a sink.
     used: AtomicBool,
@@ -169,6 +183,7 @@ impl Upload {
 
     /// Adds chunks that the commit needs and that were pinned without a sink.
     pub fn rests_on(&self, names: &[ChunkName], round: GcRound) {
+        self.heartbeat.names.offer(names.iter().copied());
         let mut pinned = self.pinned.lock();
         pinned.names.extend(names);
         pinned.round = pinned.round.lower(round);
@@ -192,7 +207,10 @@ impl Upload {
             let _ = self.tx.send(batch).await;
         }
         drop(self.tx);
-        let mut sent = self.task.await??;
+        let mut sent = self.task.await?.inspect_err(|_| {
+            // A collection that is to free space for another attempt must not wait for this one.
+            tokio::spawn(async move { self.client.end_session(self.session).await });
+        })?;
         if !self.offered.lock().names.is_empty() {
             return Err(HostError::failed(
                 "chunks came after the end of their upload",
@@ -207,6 +225,7 @@ impl Upload {
             session,
             sent,
             names,
+            _heartbeat: self.heartbeat,
         })
     }
 }
@@ -219,6 +238,7 @@ pub struct Uploaded {
     pub sent: Sent,
     /// All names that the commit needs.
     pub names: HashSet<ChunkName>,
+    _heartbeat: Heartbeat,
 }
 
 /// Passes chunks from blocking code to an [`Upload`].

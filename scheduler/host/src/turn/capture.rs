@@ -52,10 +52,15 @@ impl CaptureContext<'_> {
         let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
         let (mut files, mut reasons) = (None, Vec::new());
         let mut lacks_processes = None;
-        if self.running.local.lacks_user_namespace {
+        if self.running.local.lacks_user_namespace || self.command.drops_memory {
             process_plan = ProcessPlan::Drop;
             let has_processes = observation.processes.alive > 0 || !self.running.jobs.is_empty();
-            lacks_processes = has_processes.then(|| NO_USER_NAMESPACE.to_owned());
+            let why = if self.command.drops_memory {
+                "the sandbox was stopped without its memory"
+            } else {
+                NO_USER_NAMESPACE
+            };
+            lacks_processes = has_processes.then(|| why.to_owned());
         } else if self.command.is_files_only {
             process_plan = ProcessPlan::Drop;
             plan.reasons = vec!["the agent can resume from its files".into()];

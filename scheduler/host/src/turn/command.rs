@@ -18,6 +18,8 @@ pub(crate) struct FinishedCommand {
     pub(crate) priority: Priority,
     /// The checkpoint leaves processes out: its agent can resume from files.
     pub(crate) is_files_only: bool,
+    /// The checkpoint leaves processes out, and open commands are lost with them.
+    pub(crate) drops_memory: bool,
     /// The turn's work would be lost without a commit, so a failed dump commits the files alone.
     /// Other turns fail then: the last whole checkpoint serves a running command better.
     pub(crate) must_commit: bool,
@@ -33,6 +35,7 @@ impl FinishedCommand {
             output: None,
             priority: Priority::new(Urgency::Waiting),
             is_files_only: false,
+            drops_memory: false,
             must_commit: false,
         }
     }

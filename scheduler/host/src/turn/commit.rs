@@ -10,7 +10,7 @@ use tidepool_store_client::Commit;
 
 use crate::context::HostContext;
 use crate::engine::Stage;
-use crate::error::{HostError, Result};
+use crate::error::{HostError, Obstacle, Result};
 use crate::metrics::METRICS;
 use crate::sandbox::record::SandboxRecord;
 use crate::store::records::StoredTurn;
@@ -104,11 +104,13 @@ pub(crate) async fn commit_turn(
             Err(e) if !e.upload_again() => return Err(e.into()),
             Err(e) => tracing::info!(error = %e, "a collection began, pinning chunks again"),
         }
+        host.store.end_session(commit.session);
         let (session, round) = host.store.pin_again(names).await?;
         (commit.session, commit.round) = (Some(session), round);
     }
     Err(HostError::new(
         ErrorKind::Unavailable,
         format!("collections refused this commit {PIN_AGAIN} times; try again"),
-    ))
+    )
+    .hindered_by(Obstacle::Collected))
 }

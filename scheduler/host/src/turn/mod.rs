@@ -2,8 +2,9 @@
 //!
 //! [`Sandbox::end_turn`] runs the steps. Each step has its own file: [`observe`], the rules in
 //! `scheduler/core`, [`capture`] with [`files`] and [`frozen`], [`record`], [`commit`] and
-//! [`remember`]. [`interval`] ends turns while a long command runs, and [`deferred`] puts the
-//! checkpoint after the result. The other callers are `operations/` and `agent/`.
+//! [`remember`]. [`interval`] ends turns while a long command runs, and [`idle`] while none does.
+//! [`deferred`] puts the checkpoint after the result. [`space`] makes turns wait for a collection.
+//! The other callers are `operations/` and `agent/`.
 
 pub(crate) mod capture;
 pub(crate) mod command;
@@ -11,10 +12,12 @@ pub(crate) mod commit;
 pub(crate) mod deferred;
 pub(crate) mod files;
 pub(crate) mod frozen;
+pub(crate) mod idle;
 pub(crate) mod interval;
 pub(crate) mod observe;
 pub(crate) mod record;
 mod remember;
+mod space;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,7 +30,7 @@ use tidepool_proto::turn::ExecResult;
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
-use crate::error::Result;
+use crate::error::{Obstacle, Result};
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
@@ -38,6 +41,10 @@ use crate::turn::command::FinishedCommand;
 use crate::turn::files::CaptureContext;
 use crate::turn::observe::{note_oom_kills, observe_turn};
 use crate::turn::record::{EndOfCommand, NewTurn};
+use crate::turn::space::{free_space_for_turn, slow_down_writer};
+
+/// How often a turn is captured again after it has met an [`Obstacle`].
+const SECOND_ATTEMPTS: usize = 3;
 
 impl Sandbox {
     /// Ends a turn. Afterwards its record, and its checkpoint if it needs one, are committed.
@@ -51,7 +58,19 @@ impl Sandbox {
         command: FinishedCommand,
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
-        let ended = self.try_end_turn(host, state, command, boundary).await;
+        let mut ended = self.try_end_turn(host, state, &command, boundary).await;
+        for _ in 0..SECOND_ATTEMPTS {
+            let Some(obstacle) = find_obstacle(&ended, state) else {
+                break;
+            };
+            tracing::info!(sandbox = %self.record.name, ?obstacle, "capturing a turn again");
+            state.forget_observations();
+            let may_improve = obstacle == Obstacle::Collected || free_space_for_turn(host).await;
+            ended = self.try_end_turn(host, state, &command, None).await;
+            if !may_improve {
+                break;
+            }
+        }
         if let Err(e) = &ended {
             tracing::warn!(sandbox = %self.record.name, error = %e, "cannot commit a turn");
             self.metrics().count_failed_turn();
@@ -62,6 +81,9 @@ impl Sandbox {
             self.set_lacks_processes(turn.evidence.lacks_processes().map(String::from));
         }
         self.publish(state);
+        if let Ok(turn) = &ended {
+            slow_down_writer(host, turn.stats.sent_bytes).await;
+        }
         ended.map_err(|e| self.explain_failure(state, e))
     }
 
@@ -69,7 +91,7 @@ impl Sandbox {
         &self,
         host: &Arc<HostContext>,
         state: &mut TurnState,
-        mut command: FinishedCommand,
+        command: &FinishedCommand,
         boundary: Option<&Boundary>,
     ) -> Result<TurnInfo> {
         self.refresh(host, state).await?;
@@ -95,12 +117,12 @@ impl Sandbox {
         }
 
         let upload = self.begin_upload(host, &command.priority);
-        let output = command.output.take();
+        let output = command.output.clone();
         let context = CaptureContext {
             host,
             sandbox: self,
             running,
-            command: &command,
+            command,
             upload: &upload,
             last_index: index.as_ref(),
             boundary,
@@ -125,7 +147,7 @@ impl Sandbox {
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };
-        let committed = turn.commit(host, &command, result, uploaded).await?;
+        let committed = turn.commit(host, command, result, uploaded).await?;
 
         running
             .remember(capture, index, committed.ignores_files)
@@ -164,6 +186,13 @@ impl Sandbox {
         state.stale = false;
         Ok(())
     }
+}
+
+/// Returns the obstacle of a failed turn, if another attempt can do no harm.
+fn find_obstacle(ended: &Result<TurnInfo>, state: &TurnState) -> Option<Obstacle> {
+    // An agent gets responses again after the first capture, so a second could hold half of one.
+    let has_no_agent = state.running.as_ref()?.proxy.is_none();
+    ended.as_ref().err()?.obstacle.filter(|_| has_no_agent)
 }
 
 /// Adds the command's output to the upload of a capture, and waits until all of it is durable.

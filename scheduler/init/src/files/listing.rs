@@ -1,5 +1,6 @@
 //! Descriptions of files and lists of directories, which `init files` prints.
 
+use super::metadata::{Metadata, read_metadata};
 use crate::users::read_names;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -21,6 +22,24 @@ pub(super) struct FileInfo {
     group: String,
     modified_ms: i64,
     link: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target: Option<LinkTarget>,
+    metadata: Metadata,
+}
+
+/// The `LinkTarget` of the host's API.
+#[derive(Serialize)]
+struct LinkTarget {
+    path: String,
+    mode: u32,
+}
+
+fn follow_link(link: &Path) -> Option<LinkTarget> {
+    let path = fs::canonicalize(link).ok()?;
+    Some(LinkTarget {
+        mode: fs::metadata(&path).ok()?.mode() & 0o7777,
+        path: path.display().to_string(),
+    })
 }
 
 /// Describes files with the names of their owners.
@@ -37,7 +56,7 @@ impl Lister {
         }
     }
 
-    /// For a symbolic link, `kind` describes the target and all other fields the link itself.
+    /// For a symbolic link, `kind`, `target` and `metadata` describe the target.
     pub(super) fn describe(&self, path: &Path) -> io::Result<FileInfo> {
         let own = fs::symlink_metadata(path)?;
         let name = |names: &HashMap<u32, String>, id: u32| {
@@ -57,6 +76,8 @@ impl Lister {
             group: name(&self.groups, own.gid()),
             modified_ms: whole_ms.saturating_add(own.mtime_nsec() / 1_000_000),
             link: fs::read_link(path).ok().map(|to| to.display().to_string()),
+            target: own.is_symlink().then(|| follow_link(path)).flatten(),
+            metadata: read_metadata(path),
         })
     }
 

@@ -1,22 +1,23 @@
-//! `init files OPERATION PATH ...`: carries out one file request of the host.
+//! `init files [FLAG]... OPERATION PATH ...`: carries out one file request of the host.
 //!
 //! It runs as an ordinary job, so it can do what its user can do and no more, and the inspector
 //! sees its writes. Results go to stdout, as bytes or as the JSON of `tidepool_proto::api::files`.
 //! After a failure, stderr has the reason and the exit code is the error number, or `EINVAL` if the
 //! error has none.
 
+mod flags;
 mod listing;
+mod metadata;
 mod watch;
 
-use crate::users::expand_home;
+use flags::Flags;
 use listing::Lister;
+use metadata::replace_metadata;
 use std::error::Error;
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use watch::Watcher;
@@ -26,11 +27,15 @@ const BUFFER_BYTES: usize = 512 * 1024;
 
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let [operation, path, options @ ..] = &arguments[..] else {
-        eprintln!("usage: init files OPERATION PATH [OPTION]...");
+    let flag_count = arguments.iter().take_while(|a| a.starts_with("--")).count();
+    let (flags, arguments) = arguments.split_at(flag_count);
+    let [operation, path, options @ ..] = arguments else {
+        eprintln!("usage: init files [FLAG]... OPERATION PATH [OPTION]...");
         return ExitCode::from(libc::EINVAL as u8);
     };
-    let Err(e) = resolve_path(path).and_then(|path| carry_out(operation, &path, options)) else {
+    let done = Flags::parse(flags)
+        .and_then(|flags| carry_out(operation, &flags.resolve_path(path)?, options, &flags));
+    let Err(e) = done else {
         return ExitCode::SUCCESS;
     };
     let e = find_cause(&e);
@@ -45,38 +50,36 @@ fn find_cause(e: &io::Error) -> &io::Error {
     chain.filter_map(|e| e.downcast_ref()).last().unwrap_or(e)
 }
 
-fn carry_out(operation: &str, path: &Path, options: &[&str]) -> io::Result<()> {
+fn carry_out(operation: &str, path: &Path, options: &[&str], flags: &Flags) -> io::Result<()> {
     let parse = |number: &str| number.parse::<u32>().map_err(io::Error::other);
     let print_info = |path| print_json(&Lister::new().describe(path)?);
     match (operation, options) {
         ("stat", []) => print_info(path),
         ("list", [depth]) => print_json(&Lister::new().list(path, parse(depth)?)?),
         ("watch", _) => Watcher::new(path, options.contains(&"recursive"))?
+            .with_entries(options.contains(&"entries"))
             .report(options.contains(&"on-request")),
-        ("read", []) => read_file(path),
+        ("read", []) => read_file(path, flags.offset),
         ("pack", []) => pack_dir(path),
-        ("write", []) => write_file(path, None).and_then(|()| print_info(path)),
+        ("write", []) => write_file(path, None, flags).and_then(|()| print_info(path)),
         // `mode` is decimal: 420 is 0o644.
-        ("write", [mode]) => write_file(path, Some(parse(mode)?)).and_then(|()| print_info(path)),
+        ("write", [mode]) => {
+            write_file(path, Some(parse(mode)?), flags).and_then(|()| print_info(path))
+        }
         ("unpack", []) => unpack_dir(path).and_then(|()| print_info(path)),
         ("mkdir", []) => {
-            create_parents(path)?;
-            fs::create_dir(path)?;
+            create_parents(path, flags)?;
+            create_dir(path, flags)?;
             print_info(path)
         }
         ("move", [to]) => {
-            let to = resolve_path(to)?;
-            move_path(path, &to)?;
+            let to = flags.resolve_path(to)?;
+            move_path(path, &to, flags)?;
             print_info(&to)
         }
         ("remove", []) => remove_path(path).and_then(|()| print_json(&())),
         _ => Err(io::Error::other("there is no such operation")),
     }
-}
-
-fn resolve_path(path: &str) -> io::Result<PathBuf> {
-    let home = std::env::var("HOME").unwrap_or_default();
-    std::path::absolute(OsString::from_vec(expand_home(path.as_bytes(), &home)))
 }
 
 fn print_json(value: &impl serde::Serialize) -> io::Result<()> {
@@ -102,32 +105,52 @@ fn open_regular(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     }
 }
 
-fn create_parents(path: &Path) -> io::Result<()> {
-    match path.parent().map(fs::create_dir_all) {
-        // If a file is in the way, the next step fails with a better reason.
-        Some(Err(e)) if e.kind() != ErrorKind::AlreadyExists => Err(e),
-        _ => Ok(()),
-    }
+fn create_dir(path: &Path, flags: &Flags) -> io::Result<()> {
+    fs::create_dir(path)?;
+    let owner = flags.owner.as_ref();
+    owner.map_or(Ok(()), |to| lchown(path, Some(to.uid), Some(to.gid)))
 }
 
-fn read_file(path: &Path) -> io::Result<()> {
+fn create_parents(path: &Path, flags: &Flags) -> io::Result<()> {
+    let is_missing =
+        |dir: &&Path| fs::metadata(dir).is_err_and(|e| e.kind() == ErrorKind::NotFound);
+    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
+    for dir in missing.into_iter().rev() {
+        match create_dir(dir, flags) {
+            // If a file is in the way, the next step fails with a better reason.
+            Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn read_file(path: &Path, offset: u64) -> io::Result<()> {
     let mut file = open_regular(path, File::options().read(true))?;
+    if offset > 0 {
+        file.seek(SeekFrom::Start(offset))?;
+    }
     io::copy(&mut file, &mut widen_stream(io::stdout())?).map(drop)
 }
 
-/// Writes in place, as `cp` does: the file keeps its owner and its links.
-fn write_file(path: &Path, mode: Option<u32>) -> io::Result<()> {
-    create_parents(path)?;
+/// Writes in place, as `cp` does: the file keeps its links, and without `--for` its owner.
+fn write_file(path: &Path, mode: Option<u32>, flags: &Flags) -> io::Result<()> {
+    create_parents(path, flags)?;
     let mut options = File::options();
     options.write(true).create(true).mode(mode.unwrap_or(0o644));
     let mut file = open_regular(path, &mut options)?;
+    if let Some(owner) = &flags.owner {
+        fchown(&file, Some(owner.uid), Some(owner.gid))?;
+    }
     if let Some(mode) = mode {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
     if file.metadata()?.len() > 0 {
         file.set_len(0)?;
     }
-    io::copy(&mut widen_stream(io::stdin())?, &mut file).map(drop)
+    io::copy(&mut widen_stream(io::stdin())?, &mut file)?;
+    let metadata = flags.metadata.as_ref();
+    metadata.map_or(Ok(()), |new| replace_metadata(&file, path, new))
 }
 
 /// Writes a tar of a directory, without pipes, sockets and devices.
@@ -182,10 +205,10 @@ fn unpack_dir(path: &Path) -> io::Result<()> {
     io::copy(&mut input, &mut io::sink()).map(drop)
 }
 
-fn move_path(from: &Path, to: &Path) -> io::Result<()> {
+fn move_path(from: &Path, to: &Path, flags: &Flags) -> io::Result<()> {
     // Fails before any directory is created if the source is missing.
     fs::symlink_metadata(from)?;
-    create_parents(to)?;
+    create_parents(to, flags)?;
     match fs::rename(from, to) {
         // An overlay renames no directory of its image. The sandbox's `mv` copies it.
         Err(e) if e.kind() == ErrorKind::CrossesDevices => {

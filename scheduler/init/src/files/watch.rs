@@ -1,5 +1,6 @@
 //! `init files watch`: watches a directory with inotify. Each line of output is a list of events.
 
+use super::listing::{FileInfo, Lister};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::{Errno, retry_on_intr};
@@ -32,10 +33,20 @@ struct FileEvent {
     kind: &'static str,
 }
 
+/// An event with the present state of its file, if that was asked for and the file is there.
+#[derive(Serialize)]
+struct ReportedEvent {
+    #[serde(flatten)]
+    event: FileEvent,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    entry: Option<FileInfo>,
+}
+
 pub(super) struct Watcher {
     inotify: OwnedFd,
     top: PathBuf,
     is_recursive: bool,
+    has_entries: bool,
     /// The path from `top` of each watched directory.
     dirs: HashMap<i32, PathBuf>,
     events: Vec<FileEvent>,
@@ -47,6 +58,7 @@ impl Watcher {
             inotify: inotify::init(CreateFlags::NONBLOCK)?,
             top: top.to_owned(),
             is_recursive,
+            has_entries: false,
             dirs: HashMap::new(),
             events: Vec::new(),
         };
@@ -54,6 +66,13 @@ impl Watcher {
         // `add_dir` reports existing entries as created, which is wrong at the start.
         watcher.events.clear();
         Ok(watcher)
+    }
+
+    pub(super) fn with_entries(self, has_entries: bool) -> Self {
+        Self {
+            has_entries,
+            ..self
+        }
     }
 
     /// Prints an empty list to show that the watch has begun. Then prints events as they come or,
@@ -78,7 +97,16 @@ impl Watcher {
     }
 
     fn print_events(&mut self) -> io::Result<()> {
-        let line = serde_json::to_string(&std::mem::take(&mut self.events))?;
+        let lister = self.has_entries.then(Lister::new);
+        let events = std::mem::take(&mut self.events).into_iter();
+        let reported = events.map(|event| {
+            // After a removal or a move, a file at the same path is another one.
+            let stays = matches!(event.kind, "created" | "written" | "metadata");
+            let lister = lister.as_ref().filter(|_| stays);
+            let entry = lister.and_then(|l| l.describe(&self.top.join(&event.path)).ok());
+            ReportedEvent { event, entry }
+        });
+        let line = serde_json::to_string(&reported.collect::<Vec<_>>())?;
         writeln!(io::stdout(), "{line}")
     }
 

@@ -278,6 +278,25 @@ impl Cgroups {
         Ok(())
     }
 
+    /// Limits the CPU time of a cgroup, in thousandths of a CPU.
+    pub(crate) fn set_cpu_limit(&self, cgroup: &str, millis: u32) -> Result<()> {
+        // Version 1 refuses a quota above that of a parent, and such a limit would never apply.
+        let cpus = std::thread::available_parallelism().map_or(usize::MAX, usize::from);
+        if millis as usize / 1000 >= cpus {
+            return Ok(());
+        }
+        // Microseconds in each period of 100 ms, which is the default of both versions.
+        let quota = (u64::from(millis) * 100).to_string();
+        let dirs = self.find_dirs(cgroup).into_iter();
+        let mut files = dirs.flat_map(|dir| ["cpu.cfs_quota_us", "cpu.max"].map(|f| dir.join(f)));
+        let file = files.find(|file| file.exists()).ok_or_else(|| {
+            let text = "this host cannot limit CPUs: its cgroups lack the controller `cpu`, or its \
+                        kernel CONFIG_CFS_BANDWIDTH";
+            SandboxError::Invalid(text.into())
+        })?;
+        fs::write(&file, &quota).context(|| format!("cannot write {quota} to {}", file.display()))
+    }
+
     /// Sets a cgroup's share of busy processors, in percent of the default.
     pub(crate) fn set_weight(&self, cgroup: &str, percent: u32) -> Result<()> {
         // The default is 1024 in version 1, and 100 in version 2.

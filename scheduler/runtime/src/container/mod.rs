@@ -1,5 +1,6 @@
 //! The container of a sandbox: its root file system, cgroup, OCI configuration and the OCI runtime.
 
+pub(crate) mod boot_id;
 pub(crate) mod cgroup;
 pub(crate) mod device_number;
 pub(crate) mod device_rules;

@@ -31,6 +31,9 @@ const OPTIONS: &str = "redirect_dir=off,metacopy=off,index=off,xino=on";
 const MAX_OPTION_BYTES: usize = 4096;
 /// A longer `/etc/hosts` of an image is left alone.
 const MAX_HOSTS_BYTES: u64 = 1 << 20;
+const DEBIAN_RESOLVERS: &[u8] =
+    b"# https://1.1.1.1 (privacy-focused, highly-available DNS service)\n\
+      nameserver 1.1.1.1\nnameserver 1.0.0.1\n";
 
 /// The id range of a sandbox and its user namespace.
 #[derive(Clone, Copy)]
@@ -190,7 +193,8 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
 }
 
 /// Writes `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`, unless the image has its own. The
-/// image's `/etc/hosts` gets a line for the host name if it has none.
+/// image's `/etc/hosts` gets a line for the host name if it has none, and Debian's placeholder for
+/// `/etc/resolv.conf` is replaced.
 ///
 /// They are plain files instead of mounts, so that checkpoints contain them.
 pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network) -> Result<()> {
@@ -240,12 +244,24 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
         let text = match file.metadata() {
             Ok(m) if m.is_file() && m.len() == 0 => text,
             Ok(m) if m.is_file() && path == "etc/hosts" => find_missing_hosts_line(&file, hostname),
+            Ok(m) if m.is_file() && path == "etc/resolv.conf" && is_placeholder(&file) => {
+                file.set_len(0)
+                    .context(|| format!("cannot write /{path} in the sandbox"))?;
+                text
+            }
             _ => continue,
         };
         file.write_all(text.as_bytes())
             .context(|| format!("cannot write /{path} in the sandbox"))?;
     }
     Ok(())
+}
+
+/// Whether this is the `resolv.conf` of Debian's container images, which no container engine shows.
+fn is_placeholder(file: &fs::File) -> bool {
+    let mut start = [0; 2 * DEBIAN_RESOLVERS.len()];
+    let read = std::os::unix::fs::FileExt::read_at(file, &mut start, 0);
+    read.is_ok_and(|bytes| start[..bytes] == *DEBIAN_RESOLVERS)
 }
 
 /// Returns the line that a hosts file lacks for the host name, or an empty string.
@@ -273,6 +289,23 @@ fn find_missing_hosts_line(file: &fs::File, hostname: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_debians_placeholder_gives_way_to_the_name_servers_of_the_host() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::create_dir(dir.path().join("etc")).expect("made");
+        let path = dir.path().join("etc/resolv.conf");
+        let start_with = |text: &[u8]| {
+            fs::write(&path, text).expect("written");
+            write_network_files(dir.path(), "box", Network::Nat).expect("written");
+            fs::read(&path).expect("read")
+        };
+        let of_host = resolvers::read_resolv_conf().into_bytes();
+        let replaced = start_with(DEBIAN_RESOLVERS);
+        assert!(replaced == of_host || of_host.is_empty() && replaced == DEBIAN_RESOLVERS);
+        let edited = [DEBIAN_RESOLVERS, b"search example.com\n"].concat();
+        assert_eq!(start_with(&edited), edited);
+    }
 
     #[test]
     fn network_file_behind_a_link_is_written_inside_the_image() {

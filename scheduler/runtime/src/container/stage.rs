@@ -171,7 +171,7 @@ impl MountCopy {
     }
 
     /// As [`Self::new`], but refuses symbolic links in the path: a sandbox may have put them there.
-    fn new_without_links(source: &Path) -> Result<Self> {
+    pub(super) fn new_without_links(source: &Path) -> Result<Self> {
         let cannot_open = || format!("cannot open {} without following links", source.display());
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS;

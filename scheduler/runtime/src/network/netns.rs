@@ -22,7 +22,7 @@ use tokio::net::{TcpSocket, TcpStream};
 const CONNECT_TIME: Duration = Duration::from_secs(10);
 
 /// Runs work on a new thread and waits for it.
-fn run_on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub(crate) fn run_on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let panicked = || SandboxError::Io {
         what: "the thread for a network namespace failed".into(),
         source: io::Error::other("it panicked"),

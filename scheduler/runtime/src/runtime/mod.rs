@@ -18,7 +18,7 @@ use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
 use crate::container::user_namespace::{self, run_as_root_inside};
-use crate::container::{identity, overlay};
+use crate::container::{boot_id, identity, overlay};
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::files::write_unsynced;
 use crate::id_range::IdRange;
@@ -239,6 +239,16 @@ impl Runtime {
         .await
     }
 
+    /// Gives a created sandbox, which has not started, a boot id of its own. Dumps keep it.
+    pub async fn mount_boot_id(&self, name: &SandboxName, created: &Created) -> Result<()> {
+        let (record, init_pid) = (self.records.get(name)?, created.init_pid);
+        blocking(move || {
+            run_as_root_inside(record.ids, || boot_id::create_file(&record.layers.merged))?;
+            netns::run_on_new_thread(|| boot_id::mount_file(init_pid))
+        })
+        .await
+    }
+
     /// Freezes every process, if possible while no thread waits for a `vfork` child. Finding that
     /// moment can take 20 s. Does nothing if the sandbox is frozen.
     pub async fn pause(&self, name: &SandboxName) -> Result<()> {
@@ -429,13 +439,13 @@ impl Runtime {
         let setup = pipe_setup(spec, key)?;
         let bundle = self.records.dir(&record.name);
         let created = find_created(self.runc.create(record, &bundle, setup).await?);
-        self.limit_resources(record, spec);
-        created
+        let limited = self.limit_resources(record, spec);
+        created.and_then(|created| limited.map(|()| created))
     }
 
     /// Sets the limits that the OCI runtime does not: those of all sandboxes together, and the
-    /// sandbox's swap limit. The latter is set only if `spec` limits both memory and pids.
-    fn limit_resources(&self, record: &Record, spec: &SandboxSpec) {
+    /// sandbox's CPU and swap limits. The last is set only if `spec` limits both memory and pids.
+    fn limit_resources(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
         let own = spec.memory_bytes.zip(spec.pids);
         let own = own.map(|(memory_bytes, pids)| TotalLimits { memory_bytes, pids });
         let all = self.config.total_limits;
@@ -446,6 +456,8 @@ impl Runtime {
                 tracing::warn!(%cgroup, error = %e, "cannot set all limits of a cgroup");
             }
         }
+        let limit_cpu = |millis| self.cgroups.set_cpu_limit(&record.cgroup, millis);
+        spec.cpu_millis.map_or(Ok(()), limit_cpu)
     }
 
     /// Destroys the sandbox after a failure, unless the failure is that it already existed.

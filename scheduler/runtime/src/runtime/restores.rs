@@ -63,7 +63,7 @@ impl Runtime {
                 );
             }
             let init_pid = checkpoint::restore_processes(&target, lazy).await?;
-            self.limit_resources(&target.record, spec);
+            self.limit_resources(&target.record, spec)?;
             find_created(init_pid)
         };
         let restored = restore.await;

@@ -2,14 +2,17 @@
 //!
 //! The command line, hosts and store nodes call these methods.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidepool_proto::cluster::{ChangeNode, IssueToken, NodeState, Topology, TopologyRequest};
+use tidepool_proto::cluster::{
+    ChangeNode, FeaturesRequest, IssueToken, NodeState, Topology, TopologyRequest,
+};
+use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{Request, request, response};
 use tidepool_proto::{ErrorKind, GroupId, NodeId};
 
 use super::Client;
+use super::copies::count_fewest_copies;
 use crate::error::ClientError;
 use crate::futures::join_all;
 use crate::records::{StoreStatus, store_status};
@@ -35,6 +38,19 @@ impl Client {
     pub async fn topology(&self) -> Result<Topology, ClientError> {
         let op = request::Op::Topology(TopologyRequest {});
         topology_of_reply(self.router.call(op).await?)
+    }
+
+    /// Whether all nodes have a feature, as far as the first answering node knows.
+    pub async fn has_feature(&self, feature: Feature) -> Result<bool, ClientError> {
+        let op = request::Op::Features(FeaturesRequest {});
+        match self.router.call(op).await {
+            Ok(response::Op::Features(features)) => {
+                Ok(features.agreed.iter().any(|name| name == feature.name()))
+            }
+            Ok(_) => Err(ClientError::unexpected_reply()),
+            Err(e) if e.kind() == ErrorKind::Invalid => Ok(false),
+            Err(e) => Err(e),
+        }
     }
 
     /// Asks every node for its status, except removed ones.
@@ -68,8 +84,13 @@ impl Client {
         Ok(list)
     }
 
-    /// Returns the lowest number of living voters in any group; 0 if a group has no leader that
-    /// answers.
+    /// Returns the number of nodes in this client's map, without asking.
+    pub fn count_known_nodes(&self) -> usize {
+        self.router.map().map_or(0, |map| map.nodes().count())
+    }
+
+    /// Returns the lowest number of voters that any group can count on; 0 if a group has no leader
+    /// that answers.
     pub async fn count_copies(&self) -> Result<usize, ClientError> {
         let topology = self.topology().await?;
         let nodes = topology.nodes.iter().map(|node| NodeId(node.id));
@@ -79,18 +100,24 @@ impl Client {
             .into_iter()
             .filter_map(|answer| answer.ok()?.ok())
             .collect();
-        let is_alive = |node: &&u64| views.iter().any(|view| view.node == **node);
-        // Only the leader of a group knows its members for sure.
-        let led = views.iter().flat_map(|view| {
-            let groups = view.groups.iter();
-            groups.filter(|g| g.here && g.leader == view.node)
-        });
-        let copies: BTreeMap<u32, usize> = led
-            .map(|g| (g.group, g.voters.iter().filter(is_alive).count()))
-            .collect();
         // With the meta group, there is one group more than there are shards.
-        let has_all = copies.len() > topology.shards as usize;
-        Ok(copies.into_values().min().filter(|_| has_all).unwrap_or(0))
+        let groups = topology.shards.max(topology.chunk_shards) as usize + 1;
+        Ok(count_fewest_copies(&views, groups))
+    }
+
+    /// Whether a node responds within two seconds.
+    pub async fn is_responding(&self, node: NodeId) -> bool {
+        let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.query_topology(node)).await;
+        // Another node may have taken over the address.
+        matches!(answer, Ok(Ok(view)) if view.node == node.0)
+    }
+
+    /// Lists the nodes of a topology that do not respond within two seconds.
+    pub async fn find_silent_nodes(&self, topology: &Topology) -> Vec<NodeId> {
+        let nodes = topology.nodes.iter().map(|node| NodeId(node.id));
+        let probe = |node| async move { (!self.is_responding(node).await).then_some(node) };
+        let silent = join_all(nodes.map(probe).collect()).await;
+        silent.into_iter().flatten().collect()
     }
 
     async fn query_node(&self, node: NodeId) -> Result<(StoreStatus, Topology), ClientError> {

@@ -1,6 +1,7 @@
 //! Storing, reading, listing and removing the records of images, for `tidepool-host`.
 
 use bytes::Bytes;
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::wire::{self, request};
 use tidepool_proto::{ChunkName, GcRound};
 
@@ -20,11 +21,26 @@ impl Client {
         roots: &[ChunkName],
         round: GcRound,
     ) -> Result<(), ClientError> {
+        self.replace_image(name, None, record, roots, round).await
+    }
+
+    /// Like [`Client::put_image`], in place of the record `old`. It is a conflict if the name has
+    /// another one by now.
+    pub async fn replace_image(
+        &self,
+        name: &str,
+        old: Option<&[u8]>,
+        record: Vec<u8>,
+        roots: &[ChunkName],
+        round: GcRound,
+    ) -> Result<(), ClientError> {
+        let replaces = old.map(|old| Manifest::id_of(old).0.to_vec());
         let op = request::Op::PutImage(request::PutImage {
             name: name.to_owned(),
             record: record.into(),
             round: round.0,
             roots: wire::join_names(roots),
+            replaces: replaces.unwrap_or_default().into(),
         });
         self.call_for_ack(op).await
     }

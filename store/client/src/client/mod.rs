@@ -1,14 +1,21 @@
 //! [`Client`]: one method for each request of the store.
 
+pub(crate) mod backups;
+mod certificates;
 pub(crate) mod cluster;
+mod copies;
 mod download;
+mod events;
 mod hosts;
 mod images;
+mod lookups;
 mod requests;
 mod retention;
 mod sandboxes;
 mod scrub;
+mod sessions;
 mod turns;
+mod upkeep;
 mod upload;
 
 use std::sync::Arc;
@@ -23,6 +30,7 @@ use crate::routing::Router;
 #[derive(Clone)]
 pub struct Client {
     router: Arc<Router>,
+    sessions: Arc<sessions::OpenSessions>,
 }
 
 impl std::fmt::Debug for Client {
@@ -38,6 +46,7 @@ impl Client {
     pub fn new(cfg: ClientConfig) -> Result<Client, ClientError> {
         Ok(Client {
             router: Arc::new(Router::new(cfg)?),
+            sessions: Arc::default(),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Garbage collection and retention, for operators.
+//! Garbage collection and retention, mostly for operators.
 
 use bytes::Bytes;
 use tidepool_proto::wire::{request, response};
@@ -110,12 +110,43 @@ impl Client {
         changes: u64,
         checkpoints: &[CheckpointId],
     ) -> Result<(), ClientError> {
+        self.remove_checkpoints_beside_turns(sandbox, changes, None, checkpoints)
+            .await
+    }
+
+    /// Like [`Client::remove_checkpoints`]. With `turns` from the same record as `changes`, later
+    /// turns are no conflict, unless the store has nodes of an older release.
+    pub async fn remove_checkpoints_beside_turns(
+        &self,
+        sandbox: SandboxId,
+        changes: u64,
+        turns: Option<u64>,
+        checkpoints: &[CheckpointId],
+    ) -> Result<(), ClientError> {
         let ids: Vec<u8> = checkpoints.iter().flat_map(|c| c.0).collect();
         self.call_for_ack(request::Op::RemoveCheckpoints(request::RemoveCheckpoints {
             sandbox: sandbox_id(sandbox),
             changes,
             checkpoints: ids.into(),
+            turns,
         }))
         .await
+    }
+
+    /// Removes one checkpoint, unless it is the head of its sandbox or is kept on request. Hosts
+    /// may do this in their domain.
+    pub async fn remove_checkpoint(
+        &self,
+        sandbox: SandboxId,
+        checkpoint: CheckpointId,
+    ) -> Result<(), ClientError> {
+        let op = request::Op::RemoveCheckpoint(request::Manifest {
+            sandbox: sandbox_id(sandbox),
+            checkpoint: Bytes::copy_from_slice(&checkpoint.0),
+        });
+        match self.call_for_ack(op).await {
+            Err(e) if e.may_be_own_removal() => Ok(()),
+            other => other,
+        }
     }
 }

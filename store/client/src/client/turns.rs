@@ -74,13 +74,22 @@ impl Client {
         &self,
         sandbox: SandboxId,
     ) -> Result<Vec<(TurnNo, CheckpointId, Vec<u8>)>, ClientError> {
+        self.oldest_manifests(sandbox, u32::MAX).await
+    }
+
+    /// Like [`Client::manifests`], but returns the first `limit` at most.
+    pub async fn oldest_manifests(
+        &self,
+        sandbox: SandboxId,
+        limit: u32,
+    ) -> Result<Vec<(TurnNo, CheckpointId, Vec<u8>)>, ClientError> {
         let mut out = Vec::new();
         let mut from = 0;
         loop {
             let op = request::Op::Manifests(request::FromTurn {
                 sandbox: sandbox_id(sandbox),
                 from,
-                limit: u32::MAX,
+                limit: limit.saturating_sub(out.len() as u32),
             });
             let page = self.call_for_page(op).await?;
             let Some(last) = page.items.last() else {
@@ -93,7 +102,7 @@ impl Client {
                 let bytes = verify_manifest(checkpoint, item.bytes)?;
                 out.push((TurnNo(item.turn), checkpoint, bytes));
             }
-            if !page.more {
+            if !page.more || out.len() >= limit as usize {
                 return Ok(out);
             }
         }

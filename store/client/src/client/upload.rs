@@ -33,12 +33,15 @@ impl Client {
         names: &[ChunkName],
     ) -> Result<Pinned, ClientError> {
         let names = unique_names(names);
+        let ttl = self.router.config.session_ttl;
+        self.sessions.add(session, names.iter(), ttl);
         let mut pinned = Pinned::default();
         for part in names.chunks(MAX_NAMES) {
             let op = request::Op::Pin(request::Pin {
                 session: Bytes::copy_from_slice(&session.0),
                 ttl_ms: self.session_ttl_ms(),
                 names: join_names(part),
+                follows_splits: true,
             });
             let response::Op::Pinned(reply) = self.router.call(op).await? else {
                 return Err(ClientError::unexpected_reply());
@@ -93,6 +96,8 @@ impl Client {
         session: SessionId,
         batch: Vec<NamedBody>,
     ) -> Result<PutStats, ClientError> {
+        let names = batch.iter().map(|(name, _)| name);
+        (self.sessions).add(session, names, self.router.config.session_ttl);
         let (lens, bodies) = join_bodies(batch.iter().map(|(_, body)| body));
         let op = request::Op::Put(request::Put {
             session: Bytes::copy_from_slice(&session.0),
@@ -100,6 +105,7 @@ impl Client {
             names: join_names(batch.iter().map(|(name, _)| name)),
             lens,
             bodies,
+            follows_splits: true,
         });
         drop(batch);
         match self.router.call(op).await? {
@@ -117,6 +123,7 @@ impl Client {
     pub async fn end_session(&self, session: SessionId) -> Result<(), ClientError> {
         let op = request::Op::EndSession(request::EndSession {
             session: Bytes::copy_from_slice(&session.0),
+            names: join_names(&self.sessions.take(session)),
         });
         self.call_for_ack(op).await
     }

@@ -137,7 +137,8 @@ async fn transfer(
     match response.op {
         Some(response::Op::Error(e)) => {
             let error = ClientError::new(wire::kind_from_code(e.kind), e.text)
-                .with_upload_again(e.upload_again);
+                .with_upload_again(e.upload_again)
+                .with_disk_full(e.disk_full);
             Err(if e.again {
                 AttemptError::Retry(error)
             } else {

@@ -19,6 +19,7 @@ use super::tls::tls_config;
 use super::transport;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
+use crate::identity::ClientIdentity;
 
 /// The connection to one address. Callers that arrive during a handshake wait for its result.
 #[derive(Default)]
@@ -31,7 +32,7 @@ type SharedSlot = Arc<Mutex<Slot>>;
 
 pub(crate) struct ConnectionPool {
     endpoint: Endpoint,
-    tls: quinn::ClientConfig,
+    tls: StdMutex<quinn::ClientConfig>,
     server_name: String,
     slots: StdMutex<HashMap<SocketAddr, SharedSlot>>,
 }
@@ -58,16 +59,24 @@ impl ConnectionPool {
         let socket = transport::socket(local).map_err(socket_error)?;
         let endpoint = Endpoint::new(transport::endpoint(), None, socket, Arc::new(TokioRuntime))
             .map_err(socket_error)?;
-        let mut tls = tls_config(&config.identity, wire::ALPN).map_err(invalid)?;
-        tls.transport_config(transport::connection(transport::all_loopback(
-            &config.addrs,
-        )));
         Ok(Self {
             endpoint,
-            tls,
+            tls: StdMutex::new(configure_tls(&config.identity, &config.addrs)?),
             server_name: config.server_name.clone(),
             slots: StdMutex::default(),
         })
+    }
+
+    /// Shows another certificate from now on. Requests under way end on their old connections.
+    pub(crate) fn replace_identity(
+        &self,
+        identity: &ClientIdentity,
+        addrs: &[SocketAddr],
+    ) -> Result<(), ClientError> {
+        *self.tls.lock().unwrap_or_else(PoisonError::into_inner) = configure_tls(identity, addrs)?;
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.clear();
+        Ok(())
     }
 
     /// Returns the round-trip time to an address that has an open connection.
@@ -144,9 +153,10 @@ impl ConnectionPool {
         addr: SocketAddr,
         limit: Duration,
     ) -> Result<Connection, AttemptError> {
+        let tls = (self.tls.lock().unwrap_or_else(PoisonError::into_inner)).clone();
         let connecting = self
             .endpoint
-            .connect_with(self.tls.clone(), addr, &self.server_name)
+            .connect_with(tls, addr, &self.server_name)
             .map_err(|e| {
                 AttemptError::Final(ClientError::new(
                     ErrorKind::Invalid,
@@ -161,6 +171,16 @@ impl ConnectionPool {
             ))),
         }
     }
+}
+
+fn configure_tls(
+    identity: &ClientIdentity,
+    addrs: &[SocketAddr],
+) -> Result<quinn::ClientConfig, ClientError> {
+    let tls = tls_config(identity, wire::ALPN);
+    let mut tls = tls.map_err(|text| ClientError::new(ErrorKind::Invalid, text))?;
+    tls.transport_config(transport::connection(transport::all_loopback(addrs)));
+    Ok(tls)
 }
 
 impl Drop for ConnectionPool {

@@ -34,7 +34,8 @@ pub(super) async fn measure_garbage(store: &Client, removed: &[CheckpointId]) ->
     }
 }
 
-/// Starts a collection and returns its last report. A running one of the other kind goes first.
+/// Starts a collection and returns its last report. A running one goes first if it is of the other
+/// kind, or if the store started it: it may have begun before the caller's last removal.
 async fn run_collection<F>(store: &Client, is_dry: bool, start: impl Fn() -> F) -> Result<GcReport>
 where
     F: Future<Output = Result<Vec<u8>>>,
@@ -42,7 +43,10 @@ where
     loop {
         let started = parse_report(&start().await?)?;
         let ended = wait_for_end(store, &started).await?;
-        if started.dry == is_dry {
+        if [&started, &ended]
+            .iter()
+            .all(|r| r.dry == is_dry && !r.automatic)
+        {
             return Ok(ended);
         }
     }

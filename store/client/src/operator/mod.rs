@@ -1,9 +1,14 @@
 //! An operator's tasks, with the types of the hosts' API. A host's handlers call them, and so does
 //! the command line with `--store`. The store decides by the client's certificate what it allows.
 
+pub mod certificates;
 pub mod gc;
+pub mod health;
+pub mod histories;
 pub mod nodes;
 pub mod plan;
+pub mod preview;
+pub mod redundancy;
 pub mod retention;
 
 use tidepool_proto::ErrorKind;

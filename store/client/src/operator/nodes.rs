@@ -5,6 +5,7 @@ use std::time::Duration;
 use tidepool_proto::api::store::*;
 use tidepool_proto::cluster::{MAX_NODES, NodeState};
 use tidepool_proto::{ErrorKind, NodeId};
+use tidepool_store_state_machine::placement::REPLICAS;
 
 use super::{Result, failed, invalid};
 use crate::client::Client;
@@ -19,6 +20,12 @@ pub async fn list_node_ids(store: &Client) -> Result<Vec<NodeId>> {
     let nodes = store.topology().await?.nodes.into_iter();
     let present = nodes.filter(|n| NodeState::of(n.state) != Some(NodeState::Removed));
     Ok(present.map(|n| NodeId(n.id)).collect())
+}
+
+/// Estimates the size of one replica of the store from one node. All nodes get equal shares.
+pub async fn estimate_stored_bytes(store: &Client) -> Result<u64> {
+    let nodes = list_node_ids(store).await?.len().max(REPLICAS);
+    Ok(store.status().await?.chunk_bytes * nodes as u64 / REPLICAS as u64)
 }
 
 /// Asks every node for its load and its free space.

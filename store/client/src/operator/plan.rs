@@ -1,65 +1,48 @@
 //! Retention in two steps: a plan lists the checkpoints that the rules remove, and applying it
-//! removes exactly those.
+//! removes those of them that the rules still remove.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use tidepool_proto::api::retention::{AppliedPlan, RetentionPlan, SandboxPlan};
-use tidepool_proto::manifest::Manifest;
+use tidepool_proto::api::retention::{
+    AppliedPlan, Decision, RetentionPlan, SandboxPlan, SparedCheckpoint,
+};
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId};
-use tidepool_store_state_machine::retention::{Checkpoint, SandboxHistory, plan_retention};
+use tidepool_store_state_machine::retention::{RetentionRules, SandboxHistory, plan_retention};
 
 use super::Result;
 use super::gc::measure_garbage;
-use super::retention::{fetch_rules, read_labels};
+use super::histories::{fetch_history, remove_while_unedited};
+use super::retention::fetch_rules;
 use crate::client::Client;
 use crate::error::ClientError;
 
-/// The maximum number of checkpoints that one request removes.
-const BATCH: usize = 4096;
-
-async fn fetch_histories(store: &Client) -> Result<Vec<SandboxHistory>> {
-    let mut out = Vec::new();
+/// Reads the histories of all sandboxes, and the number of turns of each.
+async fn fetch_histories(store: &Client) -> Result<(Vec<SandboxHistory>, Vec<u64>)> {
+    let (mut histories, mut turns) = (Vec::new(), Vec::new());
     for record in store.sandboxes().await? {
-        let kept = store.kept(record.id).await?;
-        let mut domain = None;
-        let mut checkpoints = Vec::new();
-        for (turn, id, bytes) in store.manifests(record.id).await? {
-            let manifest = Manifest::decode(&bytes).map_err(|e| {
-                ClientError::new(ErrorKind::Corruption, format!("checkpoint {id}: {e}"))
-            })?;
-            domain = Some(manifest.domain);
-            checkpoints.push(Checkpoint {
-                id,
-                turn,
-                created_ms: manifest.created_ms,
-                parent: manifest.parent,
-                kept_on_request: kept.contains(&id),
-            });
-        }
-        out.push(SandboxHistory {
-            id: record.id,
-            labels: read_labels(&record)?,
-            name: record.name,
-            domain,
-            // This counter was read before the checkpoints, so a change in between makes `apply`
-            // refuse the plan.
-            changes: record.changes,
-            head: record.head,
-            checkpoints,
-        });
+        let fetched = fetch_history(store, &record, u32::MAX).await?;
+        histories.push(fetched.history);
+        turns.push(fetched.turns);
     }
-    Ok(out)
+    Ok((histories, turns))
 }
 
 /// Decides about every checkpoint of the store. Removes nothing.
 pub async fn make_plan(store: &Client) -> Result<RetentionPlan> {
-    let rules = fetch_rules(store).await?;
-    let histories = fetch_histories(store).await?;
+    plan_with_rules(store, &fetch_rules(store).await?).await
+}
+
+/// As [`make_plan`], with rules that need not be those of the store.
+pub(super) async fn plan_with_rules(
+    store: &Client,
+    rules: &RetentionRules,
+) -> Result<RetentionPlan> {
+    let (histories, _) = fetch_histories(store).await?;
     let made_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |d| d.as_millis() as u64);
-    let sandboxes = plan_retention(&rules, &histories, made_ms);
+    let sandboxes = plan_retention(rules, &histories, made_ms);
     let removed: Vec<CheckpointId> = sandboxes
         .iter()
         .flat_map(SandboxPlan::checkpoints_to_remove)
@@ -82,56 +65,69 @@ pub async fn make_plan(store: &Client) -> Result<RetentionPlan> {
     })
 }
 
-/// Removes the checkpoints of a plan. It is a conflict if a rule or a sandbox has changed since.
+/// Removes the checkpoints of a plan, except those that the rules keep by now. It is a conflict if
+/// a rule has changed since, or if none of them can be removed.
 pub async fn apply_plan(store: &Client, plan: &RetentionPlan) -> Result<AppliedPlan> {
-    check_plan(store, plan).await?;
-    let mut done = AppliedPlan::default();
-    for sandbox in &plan.sandboxes {
-        let to_remove: Vec<CheckpointId> = sandbox.checkpoints_to_remove().collect();
-        let removed_before = done.removed;
-        // The store refuses a request unless `changes` equals the sandbox's change counter.
-        // Each request raises that counter by one.
-        for (at, part) in to_remove.chunks(BATCH).enumerate() {
-            let changes = sandbox.changes + at as u64;
-            match store
-                .remove_checkpoints(sandbox.sandbox, changes, part)
-                .await
-            {
-                Ok(()) => done.removed += part.len() as u64,
-                Err(e) if e.kind() == ErrorKind::Conflict => {
-                    done.changed.push(sandbox.name.clone());
-                    break;
-                }
-                Err(e) => return Err(e),
-            }
-        }
-        done.sandboxes += u64::from(done.removed > removed_before);
-    }
-    Ok(done)
-}
-
-async fn check_plan(store: &Client, plan: &RetentionPlan) -> Result<()> {
     let conflict = |why: &str| ClientError::new(ErrorKind::Conflict, why);
     if store.status().await?.cluster != plan.cluster {
         return Err(conflict("the plan was made for another cluster"));
     }
-    if fetch_rules(store).await?.version != plan.rules_version {
+    let rules = fetch_rules(store).await?;
+    if rules.version != plan.rules_version {
         return Err(conflict("the rules have changed since the plan was made"));
     }
-    // A new fork may depend on a checkpoint in the plan, so any change of a sandbox makes it stale.
-    let now: BTreeMap<SandboxId, u64> = store
-        .sandboxes()
-        .await?
-        .into_iter()
-        .map(|s| (s.id, s.changes))
-        .collect();
-    let then: BTreeMap<SandboxId, u64> = plan
-        .sandboxes
-        .iter()
-        .map(|s| (s.sandbox, s.changes))
-        .collect();
-    if now != then {
-        return Err(conflict("sandboxes have changed since the plan was made"));
+    let mut planned: BTreeMap<SandboxId, BTreeSet<CheckpointId>> = BTreeMap::new();
+    for sandbox in &plan.sandboxes {
+        let removals = planned.entry(sandbox.sandbox).or_default();
+        removals.extend(sandbox.checkpoints_to_remove());
+    }
+    planned.retain(|_, removals| !removals.is_empty());
+    if planned.is_empty() {
+        return Ok(AppliedPlan::default());
+    }
+    let (histories, turns) = fetch_histories(store).await?;
+    let present = plan_retention(&rules, &histories, plan.made_ms);
+    let mut done = AppliedPlan::default();
+    for ((history, turns), mut present) in histories.iter().zip(turns).zip(present) {
+        if let Some(removals) = planned.get(&history.id) {
+            present
+                .decisions
+                .retain(|d| removals.contains(&d.checkpoint));
+            apply_decisions(store, history, turns, present.decisions, &mut done).await?;
+        }
+    }
+    if done.removed == 0 {
+        return Err(conflict(
+            "sandboxes have changed since the plan was made: its checkpoints are gone, or are kept",
+        ));
+    }
+    Ok(done)
+}
+
+/// Carries out the present decisions on the checkpoints that a plan removes from one sandbox.
+async fn apply_decisions(
+    store: &Client,
+    history: &SandboxHistory,
+    turns: u64,
+    decisions: Vec<Decision>,
+    done: &mut AppliedPlan,
+) -> Result<()> {
+    let (due, kept): (Vec<_>, Vec<_>) = decisions.into_iter().partition(|d| d.remove);
+    let due: Vec<CheckpointId> = due.iter().map(|d| d.checkpoint).collect();
+    let removed = remove_while_unedited(store, history, turns, &due).await?;
+    done.removed += removed as u64;
+    done.sandboxes += u64::from(removed > 0);
+    if removed < due.len() || !kept.is_empty() {
+        done.changed.push(history.name.clone());
+    }
+    let kept = kept.into_iter().map(|d| (d.checkpoint, Some(d.reason)));
+    let refused = due[removed..].iter().map(|checkpoint| (*checkpoint, None));
+    for (checkpoint, reason) in kept.chain(refused) {
+        done.spared.push(SparedCheckpoint {
+            sandbox: history.name.clone(),
+            checkpoint,
+            reason,
+        });
     }
     Ok(())
 }

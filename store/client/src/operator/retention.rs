@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use tidepool_proto::api::retention::*;
-use tidepool_proto::{CheckpointId, ErrorKind, SandboxId};
+use tidepool_proto::features::Feature;
+use tidepool_proto::turn::TurnRecord;
+use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TurnNo};
 use tidepool_store_state_machine::retention::{
     MAX_LABEL, MAX_LABELS, MAX_RULES, RetentionRules, decode_labels, encode_labels,
 };
@@ -13,6 +15,9 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::records::SandboxRecord;
 
+/// The shortest time after which a rule lets anything expire.
+const MIN_EXPIRY_MS: u64 = 1000;
+
 pub async fn list_rules(store: &Client) -> Result<RuleList> {
     let RetentionRules { version, rules } = fetch_rules(store).await?;
     Ok(RuleList { version, rules })
@@ -20,9 +25,39 @@ pub async fn list_rules(store: &Client) -> Result<RuleList> {
 
 /// Sets or removes the rule of one scope, and returns all rules.
 pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
+    let mut all = change_rules(store, request).await?;
+    drop_rules_of_deleted_sandboxes(store, &mut all).await?;
+    // An old node would propose these rules unchecked, and refuse them while new nodes apply them.
+    if request.auto && !wait_for_expiry_feature(store).await? {
+        let text = "automatic rules need every store node to be upgraded, and to have responded \
+                    once since; see `tidepool node list`";
+        return Err(ClientError::new(ErrorKind::Conflict, text));
+    }
+    if all.rules.len() > MAX_RULES {
+        return Err(invalid(format!("a store has at most {MAX_RULES} rules")));
+    }
+    store.set_retention_rules(all.encode()).await?;
+    list_rules(store).await
+}
+
+/// Nobody can name such a rule any more, and it would count against [`MAX_RULES`] for ever.
+async fn drop_rules_of_deleted_sandboxes(store: &Client, all: &mut RetentionRules) -> Result<()> {
+    for Rule { scope, .. } in all.rules.clone() {
+        if let Scope::Sandbox(id) = scope
+            && store.sandbox(id).await?.is_none()
+        {
+            all.set_rule(scope, None);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rules as a request would leave them. Stores nothing.
+pub(super) async fn change_rules(store: &Client, request: &SetRule) -> Result<RetentionRules> {
     if request.clear == request.keep.is_some() {
         return Err(invalid("a rule needs exactly one of `keep` and `clear`"));
     }
+    check_automation(request)?;
     let scope = match (&request.sandbox, &request.label, &request.domain) {
         (None, None, None) => Scope::All,
         (Some(which), None, None) => Scope::Sandbox(find_sandbox(store, which).await?.id),
@@ -38,12 +73,47 @@ pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
         }
     };
     let mut all = fetch_rules(store).await?;
-    all.set_rule(scope, request.keep.clone());
-    if all.rules.len() > MAX_RULES {
-        return Err(invalid(format!("a store has at most {MAX_RULES} rules")));
+    match request.keep.clone() {
+        Some(keep) => all.insert_rule(Rule {
+            scope,
+            keep,
+            auto: request.auto,
+            expire: request.expire,
+        }),
+        None => all.set_rule(scope, None),
     }
-    store.set_retention_rules(all.encode()).await?;
-    list_rules(store).await
+    Ok(all)
+}
+
+/// Checks the parts of a rule that let the store act by itself.
+pub fn check_automation(request: &SetRule) -> Result<()> {
+    let expire = &request.expire;
+    if request.clear && (request.auto || !expire.is_never()) {
+        return Err(invalid("`clear` goes with neither `auto` nor `expire`"));
+    }
+    if !request.auto && !expire.is_never() {
+        return Err(invalid("only a rule with `auto` lets things expire"));
+    }
+    let times = [expire.turns_ms, expire.stopped_ms, expire.images_ms];
+    if times.iter().any(|ms| (1..MIN_EXPIRY_MS).contains(ms)) {
+        return Err(invalid("the time until an expiry is at least 1s"));
+    }
+    if expire.images_ms > 0 && (request.sandbox.is_some() || request.label.is_some()) {
+        let text = "images expire only by a rule for all sandboxes or for a domain";
+        return Err(invalid(text));
+    }
+    Ok(())
+}
+
+/// Returns whether all nodes know automatic rules. Nodes that have just started need a moment.
+async fn wait_for_expiry_feature(store: &Client) -> Result<bool> {
+    for _ in 0..30 {
+        if store.has_feature(Feature::Expiry).await? {
+            return Ok(true);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    Ok(false)
 }
 
 /// Changes some labels of a sandbox, and returns all.
@@ -80,7 +150,7 @@ pub async fn keep_checkpoint(store: &Client, request: &KeepCheckpoint) -> Result
     Ok(KeptCheckpoint { checkpoint, kept })
 }
 
-pub(super) async fn fetch_rules(store: &Client) -> Result<RetentionRules> {
+pub async fn fetch_rules(store: &Client) -> Result<RetentionRules> {
     let bytes = store.retention_rules().await?;
     if bytes.is_empty() {
         return Ok(RetentionRules::default());
@@ -109,6 +179,12 @@ async fn find_sandbox(store: &Client, which: &str) -> Result<SandboxRecord> {
 }
 
 async fn find_checkpoint(store: &Client, sandbox: SandboxId, which: &str) -> Result<CheckpointId> {
+    if let Some(turn) = which.strip_prefix('@') {
+        let turn = turn.parse().map(TurnNo);
+        let turn = turn.map_err(|_| invalid(format!("{which:?} is not a turn such as @3")))?;
+        return find_checkpoint_of_turn(store, sandbox, turn).await;
+    }
+    let which = &which.to_ascii_lowercase();
     let all = store.manifests(sandbox).await?.into_iter();
     let mut fitting = all
         .map(|(_, id, _)| id)
@@ -118,6 +194,29 @@ async fn find_checkpoint(store: &Client, sandbox: SandboxId, which: &str) -> Res
         (None, _) => Err(describe_absence("checkpoint", which)),
         (Some(_), Some(_)) => Err(invalid(format!(
             "{which} matches more than one checkpoint; give more digits"
+        ))),
+    }
+}
+
+/// Finds the checkpoint with the state after a turn, as far as that needs no domain key.
+async fn find_checkpoint_of_turn(
+    store: &Client,
+    sandbox: SandboxId,
+    turn: TurnNo,
+) -> Result<CheckpointId> {
+    let all = store.manifests(sandbox).await?;
+    if let Some((_, id, _)) = all.iter().find(|(made_in, ..)| *made_in == turn) {
+        return Ok(*id);
+    }
+    let Some(stored) = store.turn_by_number(sandbox, turn).await? else {
+        return Err(describe_absence("turn", &turn.to_string()));
+    };
+    // Only the sealed part of a record tells whether the turn's checkpoint follows in the next one.
+    match TurnRecord::decode(&stored) {
+        Ok(record) if record.rerun().is_none() => Ok(record.checkpoint),
+        _ => Err(invalid(format!(
+            "turn {turn} has no checkpoint of its own, and only a host of its domain can tell \
+             which one it means; `tidepool checkpoint show SANDBOX @{turn}` prints the id"
         ))),
     }
 }

@@ -28,6 +28,8 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::RemoveSandbox(r) => sandbox(&r.id),
         Op::Sandbox(r) => sandbox(&r.id),
         Op::Commit(r) => sandbox(&r.sandbox),
+        Op::ImportSandbox(r) => sandbox(&r.id),
+        Op::ImportHistory(r) => sandbox(&r.sandbox),
         Op::Manifest(r) => sandbox(&r.sandbox),
         Op::Manifests(r) => sandbox(&r.sandbox),
         Op::TurnByKey(r) => sandbox(&r.sandbox),
@@ -41,15 +43,26 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::KeepCheckpoint(r) => sandbox(&r.sandbox),
         Op::RemoveCheckpoints(r) => sandbox(&r.sandbox),
         Op::LabelSandbox(r) => sandbox(&r.sandbox),
+        Op::RemoveCheckpoint(r) => sandbox(&r.sandbox),
+        Op::MarkStopped(r) => sandbox(&r.sandbox),
         Op::Kept(r) => sandbox(&r.id),
         Op::PutImage(_)
+        | Op::SandboxByName(_)
         | Op::Image(_)
         | Op::Images(_)
         | Op::RemoveImage(_)
         | Op::GcRun(_)
         | Op::GcStatus(_)
+        | Op::Reclaim(_)
         | Op::SetRetentionRules(_)
         | Op::RetentionRules(_)
+        | Op::ListCertificates(_)
+        | Op::RevokeCertificate(_)
+        | Op::RenewCertificate(_)
+        | Op::AppendEvents(_)
+        | Op::ReadEvents(_)
+        | Op::ClaimCursor(_)
+        | Op::ExchangeHealth(_)
         | Op::RegisterHost(_)
         | Op::RenewLease(_)
         | Op::WatchAssignments(_)

@@ -28,6 +28,7 @@ use crate::connection::pool::ConnectionPool;
 use crate::connection::transport::MAX_STREAMS;
 use crate::error::ClientError;
 use crate::futures::BoxFuture;
+use crate::identity::ClientIdentity;
 
 const MAX_IN_FLIGHT: usize = 48;
 /// Leader changes that a call follows at once. After them it pauses as after a failure.
@@ -78,6 +79,10 @@ impl Router {
             in_flight: Semaphore::new(MAX_IN_FLIGHT),
             leases_in_flight: Semaphore::new(MAX_STREAMS as usize - MAX_IN_FLIGHT),
         })
+    }
+
+    pub(crate) fn replace_identity(&self, identity: &ClientIdentity) -> Result<(), ClientError> {
+        self.pool.replace_identity(identity, &self.config.addrs)
     }
 
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
@@ -179,7 +184,11 @@ impl Router {
                         }
                     }
                     // If this node names no reachable leader, go on: another node may know one.
-                    if on_not_leader == OnNotLeader::Return && self.is_reachable(leader) {
+                    // A part for several shards is split anew, or its shards might never meet.
+                    let is_mixed = matches!(route, Route::Leader(g) if g.0 != reply.group);
+                    if on_not_leader == OnNotLeader::Return
+                        && (self.is_reachable(leader) || is_mixed)
+                    {
                         return Ok(Delivery::NotLeader(reply));
                     }
                     // The route may have been `Any`, for want of a map. Now the group is known.
@@ -240,10 +249,11 @@ impl Router {
     }
 
     /// Writes the leader that a reply names into the map, and requests a new map if the present
-    /// one does not know that node.
+    /// one does not know that node or that group.
     async fn note_leader(&self, reply: &response::NotLeader, deadline: Instant) {
         let (group, leader) = (GroupId(reply.group), NodeId::read_optional(reply.leader));
-        let set_leader = |m: &mut ClusterMap| m.set_leader(group, leader);
+        let set_leader =
+            |m: &mut ClusterMap| m.set_leader(group, leader) && m.shards.has_group(group);
         if !self.nodes.update_map(set_leader) {
             self.refresh_map(deadline).await;
             self.nodes.update_map(set_leader);

@@ -68,7 +68,9 @@ impl ClusterMap {
             (GroupId(g.group), group)
         });
         Some(Self {
-            shards: ShardMap::new(topology.shards)?,
+            shards: ShardMap::new(topology.shards)?
+                .with_founded(topology.chunk_shards.max(topology.shards))?
+                .settled(),
             groups: groups.collect(),
             nodes,
         })
@@ -148,6 +150,7 @@ mod tests {
         let t = cluster::Topology {
             cluster: "c".into(),
             shards: 2,
+            chunk_shards: 0,
             node: 2,
             nodes: vec![
                 node(1, "10.0.0.1:1", NodeState::Active),

@@ -126,6 +126,7 @@ impl GcModel {
         let changes = SandboxState::decode(state).ok()?.changes;
         let (id, _) = manifest(S, 1, [X, Y]);
         let remove = Op::RemoveCheckpoints(request::RemoveCheckpoints {
+            turns: None,
             sandbox: Bytes::copy_from_slice(&S.0),
             changes,
             checkpoints: Bytes::copy_from_slice(&id.0),

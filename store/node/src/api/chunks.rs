@@ -15,11 +15,12 @@ use tidepool_proto::wire::{
     split_names,
 };
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId, NodeId};
-use tidepool_store_state_machine::{Command, Reply, keys, op};
+use tidepool_store_state_machine::{Command, Reply, ShardMap, keys, op};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{DONE, OperationResult};
 use crate::context::NodeContext;
+use crate::maintenance::splits::find_missing_chunks;
 use crate::replication::driver::{DriverError, await_reply, now_ms};
 use crate::request_error::RequestError;
 use crate::storage::db::DbError;
@@ -53,12 +54,39 @@ fn propose_all(
 /// Pins chunks, and returns the names of the missing or damaged ones.
 pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> OperationResult {
     check_session(&r.session)?;
-    let names = split_names(&r.names)?;
+    let (names, map) = (split_names(&r.names)?, context.shard_map.get());
+    let (mut missing, mut round) = pin_in_shards(context, map, &r, &names).await?;
+    let (moving, staying): (Vec<_>, Vec<_>) =
+        (missing.iter().copied()).partition(|name| map.left_by_chunk(name).is_some());
+    if !moving.is_empty() {
+        // A chunk that is still in its old shard is safe: no collection runs until it has moved.
+        let left = |name: &ChunkName| map.left_by_chunk(name).unwrap_or(map.of_chunk(name));
+        let absent = find_missing_chunks(context, &moving, left).await?;
+        // It may have moved between the two questions.
+        let (still_missing, later) = pin_in_shards(context, map, &r, &absent).await?;
+        missing = still_missing.into_iter().chain(staying).collect();
+        round = round.lower(later);
+    }
+    let missing =
+        (names.iter()).filter(|n| missing.contains(*n) || context.bodies.damaged.contains(n));
+    Ok(response::Op::Pinned(response::Pinned {
+        missing: join_names(missing),
+        round: round.0,
+    }))
+}
+
+/// Pins chunks in their shards. Returns the missing ones, and the lowest round of the shards.
+async fn pin_in_shards(
+    context: &NodeContext,
+    map: ShardMap,
+    r: &request::Pin,
+    names: &[ChunkName],
+) -> Result<(BTreeSet<ChunkName>, GcRound), RequestError> {
     let expires_ms = session_expiry(r.ttl_ms);
     // The positions of each shard's names in `names`.
     let mut positions: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for (i, name) in names.iter().enumerate() {
-        let shard = context.shard_map.of_chunk(name);
+        let shard = map.of_chunk(name);
         positions.entry(shard).or_default().push(i);
     }
     if context.space.is_full() {
@@ -72,7 +100,7 @@ pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> O
         });
         (*group, op)
     });
-    let mut is_missing = vec![false; names.len()];
+    let mut all_missing = BTreeSet::new();
     let mut lowest_round = GcRound::NONE;
     for (group, result) in propose_all(context, commands) {
         if let Reply::Missing {
@@ -84,20 +112,12 @@ pub(super) async fn pin_chunks(context: &Arc<NodeContext>, r: request::Pin) -> O
             // `missing` holds positions among the names that this shard was sent.
             for i in missing {
                 if let Some(i) = positions[&group].get(i as usize) {
-                    is_missing[*i] = true;
+                    all_missing.insert(names[*i]);
                 }
             }
         }
     }
-    let missing = names
-        .iter()
-        .zip(is_missing)
-        .filter(|(name, is_missing)| *is_missing || context.bodies.damaged.contains(name))
-        .map(|(name, _)| name);
-    Ok(response::Op::Pinned(response::Pinned {
-        missing: join_names(missing),
-        round: lowest_round.0,
-    }))
+    Ok((all_missing, lowest_round))
 }
 
 /// Stores chunks: bodies first, then the log entries that name them.
@@ -274,7 +294,7 @@ fn find_new_bodies(
     Ok((bodies, new))
 }
 
-/// Ends an upload session in all shards. Only speeds up collections, which do not depend on it.
+/// Ends an upload session in its shards. Only speeds up collections, which do not depend on it.
 pub(super) async fn end_session(
     context: &Arc<NodeContext>,
     session_end_permits: &Arc<Semaphore>,
@@ -286,8 +306,12 @@ pub(super) async fn end_session(
         return Err(RequestError::disk_full());
     }
     let end = op::Op::EndSession(op::EndSession { session: r.session });
-    let shards = context.shard_map.shard_groups();
-    let commands = shards.map(|group| (group, end.clone()));
+    let (names, map) = (split_names(&r.names)?, context.shard_map.get());
+    let mut shards: BTreeSet<GroupId> = names.iter().map(|name| map.of_chunk(name)).collect();
+    if shards.is_empty() {
+        shards.extend(map.shard_groups());
+    }
+    let commands = shards.into_iter().map(|group| (group, end.clone()));
     let mut led_elsewhere = Vec::new();
     for (group, result) in propose_all(context, commands) {
         match await_reply(result).await {
@@ -340,7 +364,11 @@ pub(super) async fn get_bodies(
         .await
 }
 
-fn read_body(context: &NodeContext, name: &ChunkName, verify: bool) -> Result<Bytes, RequestError> {
+pub(super) fn read_body(
+    context: &NodeContext,
+    name: &ChunkName,
+    verify: bool,
+) -> Result<Bytes, RequestError> {
     let bodies = &context.bodies;
     let body = if verify {
         bodies.store.get(name)
@@ -351,8 +379,7 @@ fn read_body(context: &NodeContext, name: &ChunkName, verify: bool) -> Result<By
         Ok(Some(body)) => Ok(body),
         Ok(None) => {
             // With a row, a missing body is damage.
-            let group = context.shard_map.of_chunk(name);
-            if context.db.get_state(group, &keys::chunk(name))?.is_some() {
+            if context.shard_map.has_chunk_row(&context.db, name)? {
                 bodies.damaged.add(*name);
                 return Err(RequestError::corruption(format!(
                     "the body of chunk {name} is missing"

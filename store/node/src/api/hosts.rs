@@ -17,12 +17,13 @@ use tidepool_proto::hosts::{
 };
 use tidepool_proto::wire::{array, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
+use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_state_machine::hosts::{
     host_state, load_assignment_within, load_host, load_host_within, load_list_number,
 };
 use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
-use super::{DONE, OperationResult, parse_sandbox_id};
+use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
 use crate::context::NodeContext;
 use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::request_error::RequestError;
@@ -54,7 +55,22 @@ pub(super) async fn register_host(
     let Some(host) = r.host.clone() else {
         return Err(RequestError::invalid("the registration has no host"));
     };
+    let id = HostId(array(&host.id, "a host id must have 16 bytes")?);
+    let load = move |context: &NodeContext| Ok(load_host(&context.meta(), id)?);
+    let before = context.read_group(GroupId::META, load).await?;
     propose(context, &scope, op::Op::RegisterHost(r)).await?;
+    // A repeated request is no news.
+    let is_repeated = before.as_ref().is_some_and(|before| before.run == host.run);
+    let (kind, verb) = match before.map(|before| host_state(Some(&before))) {
+        None => ("host.joined", "joined the cluster"),
+        Some(HostState::Lost) => ("host.returned", "is back"),
+        Some(_) => ("host.restarted", "registered again"),
+    };
+    let event = NewEvent::new(kind, format!("host {} {verb}", host.name));
+    let event = event.on_host(&host.name).with("address", &host.addr);
+    if !is_repeated {
+        context.log_event(&choose_domain(&scope, "")?, event);
+    }
     let renewal = RenewLease {
         host: host.id,
         run: host.run,

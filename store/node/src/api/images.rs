@@ -5,12 +5,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{ANSWER_BYTES, MAX_RECORD_NAME, WireError, request, response};
 use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_state_machine::{Command, DomainScope, ImageState, keys, op};
 
 use super::{DONE, OperationResult};
 use crate::context::NodeContext;
+use crate::membership::features;
 use crate::request_error::RequestError;
 use crate::storage::db::Value;
 
@@ -19,6 +21,9 @@ pub(super) async fn put_image(
     scope: DomainScope,
     r: request::PutImage,
 ) -> OperationResult {
+    if !r.replaces.is_empty() {
+        features::require(context, Feature::MovingTags).await?;
+    }
     let put = Command::from(op::Op::PutImage(r)).within(&scope);
     context.propose_adding(GroupId::META, put).await?;
     Ok(DONE)
@@ -45,7 +50,11 @@ pub(super) async fn get_image(
             let round = context.gc_round(GroupId::META)?;
             let row = context.db.get_state(GroupId::META, &keys::image(&r.name))?;
             let image = row.map(|row| ImageState::decode(&row)).transpose()?;
-            match image.filter(|image| scope.includes(&image.domain)) {
+            let image = image.filter(|image| scope.includes(&image.domain));
+            if image.is_some() {
+                context.read_images.lock().insert(r.name.clone());
+            }
+            match image {
                 Some(image) => Ok(response::Op::Found(response::Found {
                     record: image.record.into(),
                     round: round.0,

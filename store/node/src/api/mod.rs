@@ -1,26 +1,32 @@
 //! The API of a store node. [`crate::server`] checks the caller's role, then [`Api::answer`]
 //! carries out the request.
 
+mod certificates;
 mod chunks;
+pub(crate) mod events;
+mod health;
 mod hosts;
 mod images;
+mod imports;
 mod retention;
 pub(crate) mod roles;
 mod sandboxes;
+mod splits;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tidepool_proto::wire::{self, Request, Response, WireError, request::Op, response};
-use tidepool_proto::{GroupId, SandboxId};
-use tidepool_store_state_machine::DomainScope;
+use tidepool_proto::{DomainId, GroupId, SandboxId};
+use tidepool_store_state_machine::{DomainScope, read_domain};
 use tokio::sync::Semaphore;
 
 use crate::context::NodeContext;
 use crate::maintenance::gc::{self, Collector};
 use crate::maintenance::scrub::Scrubber;
+use crate::maintenance::upkeep::Upkeep;
 use crate::membership::pki::{Caller, Role};
-use crate::membership::{cluster, join};
+use crate::membership::{cluster, features, join};
 use crate::request_error::RequestError;
 
 /// Limit of background tasks that end upload sessions on other nodes.
@@ -60,6 +66,8 @@ pub(crate) struct Api {
     context: Arc<NodeContext>,
     collector: Arc<Collector>,
     scrubber: Arc<Scrubber>,
+    upkeep: Arc<Upkeep>,
+    health: Arc<health::HealthBoard>,
     session_end_permits: Arc<Semaphore>,
 }
 
@@ -68,11 +76,14 @@ impl Api {
         context: Arc<NodeContext>,
         collector: Arc<Collector>,
         scrubber: Arc<Scrubber>,
+        upkeep: Arc<Upkeep>,
     ) -> Self {
         Self {
             context,
             collector,
             scrubber,
+            upkeep,
+            health: Arc::default(),
             session_end_permits: Arc::new(Semaphore::new(MAX_SESSION_END_TASKS)),
         }
     }
@@ -141,9 +152,14 @@ impl Api {
         let result = match op {
             Op::Status(_) => describe_status(context).await,
             Op::Topology(_) => context.run_blocking(cluster::describe_topology).await,
+            Op::Features(_) => context.run_blocking(features::describe).await,
             Op::Join(r) => join::admit_new_node(context, caller, r).await,
             Op::IssueToken(r) => join::issue_token(context, r).await,
             Op::ChangeNode(r) => cluster::change_node(context, r).await,
+            Op::ListCertificates(_) => certificates::list_certificates(context, scope).await,
+            Op::RevokeCertificate(r) => certificates::revoke_certificate(context, r).await,
+            Op::RenewCertificate(r) => certificates::renew_certificate(context, caller, r).await,
+            Op::ListRevocations(r) => certificates::list_revocations(context, r),
             Op::Propose(r) => {
                 let command = wire::decode(r.command)?;
                 let reply = context.propose_here(GroupId(r.group), command).await?;
@@ -157,17 +173,27 @@ impl Api {
             Op::Assignment(r) => hosts::get_assignment(context, scope, r).await,
             Op::AssignSandbox(r) => hosts::assign_sandbox(context, scope, r).await,
             Op::LeaveSandbox(r) => hosts::leave_sandbox(context, scope, r).await,
+            Op::AppendEvents(r) => events::append_events(context, scope, r).await,
+            Op::ReadEvents(r) => events::read_events(context, scope, r).await,
+            Op::ClaimCursor(r) => events::claim_cursor(context, scope, r).await,
+            Op::ExchangeHealth(r) => self.health.exchange_health(context, scope, r).await,
+            op if splits::is_routed_without_splits(context, &op) => {
+                splits::pass_on(context, op).await
+            }
             Op::Pin(r) => chunks::pin_chunks(context, r).await,
             Op::Put(r) => chunks::put_chunks(context, r).await,
             Op::EndSession(r) => chunks::end_session(context, &self.session_end_permits, r).await,
-            Op::Get(r) => return Ok(ApiResponse::Bodies(chunks::get_bodies(context, r).await?)),
+            Op::Get(r) => return Ok(ApiResponse::Bodies(splits::get_bodies(context, r).await?)),
             Op::CreateSandbox(r) => sandboxes::create_sandbox(context, scope, r).await,
             Op::AcquireSandbox(r) => sandboxes::acquire_sandbox(context, scope, r).await,
             Op::UpdateSandboxMeta(r) => sandboxes::update_sandbox_meta(context, scope, r).await,
             Op::RemoveSandbox(r) => sandboxes::remove_sandbox(context, scope, r).await,
             Op::Sandbox(r) => sandboxes::get_sandbox(context, scope, r).await,
+            Op::SandboxByName(r) => sandboxes::find_sandbox_by_name(context, scope, r).await,
             Op::Sandboxes(r) => sandboxes::list_sandboxes(context, scope, r).await,
             Op::Commit(r) => sandboxes::commit_turn(context, scope, r).await,
+            Op::ImportSandbox(r) => imports::import_sandbox(context, scope, r).await,
+            Op::ImportHistory(r) => imports::import_history(context, scope, r).await,
             Op::Manifest(r) => sandboxes::get_manifest(context, scope, r).await,
             Op::Manifests(r) => sandboxes::list_manifests(context, scope, r).await,
             Op::TurnByNumber(r) => sandboxes::find_turn_by_number(context, scope, r).await,
@@ -184,6 +210,10 @@ impl Api {
             Op::GcStatus(_) => self.collector.report().await,
             Op::ScrubStart(r) => self.scrubber.start(&r),
             Op::ScrubStatus(_) => self.scrubber.report(),
+            Op::Reclaim(r) => self.upkeep.reclaim(r).await,
+            Op::Upkeep(_) => self.upkeep.report().await,
+            Op::RemoveCheckpoint(r) => retention::remove_checkpoint(context, scope, r).await,
+            Op::MarkStopped(r) => retention::mark_stopped(context, scope, r).await,
             Op::KeepCheckpoint(r) => retention::keep_checkpoint(context, r).await,
             Op::Kept(r) => retention::list_kept(context, scope, r).await,
             Op::RemoveCheckpoints(r) => retention::remove_checkpoints(context, r).await,
@@ -206,6 +236,7 @@ pub(crate) fn has_long_answer(request: &Request) -> bool {
                 | Op::Manifests(_)
                 | Op::Turns(_)
                 | Op::Images(_)
+                | Op::ReadEvents(_)
                 | Op::GcRoots(_)
                 | Op::GcLinks(_)
                 | Op::GcOld(_)
@@ -215,6 +246,14 @@ pub(crate) fn has_long_answer(request: &Request) -> bool {
 
 fn parse_sandbox_id(bytes: &Bytes) -> Result<SandboxId, WireError> {
     Ok(SandboxId(wire::array(bytes, "a sandbox id has 16 bytes")?))
+}
+
+/// Returns the domain of a host, or the one that an operator or a node has `named`.
+fn choose_domain(scope: &DomainScope, named: &str) -> Result<DomainId, RequestError> {
+    match scope {
+        DomainScope::Only(own) => Ok(own.clone()),
+        DomainScope::All => read_domain(named).map_err(|_| RequestError::invalid("invalid domain")),
+    }
 }
 
 async fn describe_status(context: &Arc<NodeContext>) -> OperationResult {

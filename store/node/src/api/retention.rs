@@ -6,14 +6,21 @@
 
 use std::sync::Arc;
 
-use tidepool_proto::GroupId;
+use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
+use tidepool_proto::{ErrorKind, GroupId};
 use tidepool_store_state_machine::keys::{self, Table};
-use tidepool_store_state_machine::{DomainScope, op};
+use tidepool_store_state_machine::retention::RetentionRules;
+use tidepool_store_state_machine::{DomainScope, SandboxState, op};
 
-use super::sandboxes::sandbox_exists;
+use super::sandboxes::{propose_to_shard, sandbox_exists};
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
+use crate::membership::features;
+use crate::request_error::RequestError;
+
+/// Attempts to remove a checkpoint while others edit the history of its sandbox.
+const REMOVAL_ATTEMPTS: usize = 8;
 
 pub(super) async fn keep_checkpoint(
     context: &Arc<NodeContext>,
@@ -51,12 +58,60 @@ pub(super) async fn list_kept(
 
 pub(super) async fn remove_checkpoints(
     context: &Arc<NodeContext>,
-    r: request::RemoveCheckpoints,
+    mut r: request::RemoveCheckpoints,
 ) -> OperationResult {
+    // An older node skips this field, so all must go without it.
+    r.turns = r
+        .turns
+        .filter(|_| context.features.is_agreed(Feature::Expiry));
     let group = context.shard_map.of_sandbox(&parse_sandbox_id(&r.sandbox)?);
     let op = op::Op::RemoveCheckpoints(r);
     context.propose_deleting(group, op).await?;
     Ok(DONE)
+}
+
+/// Removes one checkpoint that a user has named, whatever else happens to its sandbox.
+pub(super) async fn remove_checkpoint(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::Manifest,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.sandbox)?;
+    if r.checkpoint.len() != 32 {
+        return Err(RequestError::invalid("a checkpoint id has 32 bytes"));
+    }
+    let group = context.shard_map.of_sandbox(&id);
+    let read = move |context: &NodeContext| Ok(context.db.get_state(group, &keys::sandbox(&id))?);
+    for _ in 0..REMOVAL_ATTEMPTS {
+        let row = context.read_group(group, read).await?;
+        let sandbox = row.map(|row| SandboxState::decode(&row)).transpose()?;
+        let Some(sandbox) = sandbox.filter(|sandbox| scope.includes(&sandbox.domain)) else {
+            let text = format!("sandbox {id} does not exist");
+            return Err(RequestError::new(ErrorKind::NotFound, text));
+        };
+        let removal = request::RemoveCheckpoints {
+            sandbox: r.sandbox.clone(),
+            changes: sandbox.changes,
+            checkpoints: r.checkpoint.clone(),
+            turns: Some(sandbox.turns),
+        };
+        match remove_checkpoints(context, removal).await {
+            Err(e) if e.kind() == ErrorKind::Conflict => {}
+            result => return result,
+        }
+    }
+    let text = format!("the history of sandbox {id} keeps changing; retry");
+    Err(RequestError::retry(text))
+}
+
+pub(super) async fn mark_stopped(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::MarkStopped,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.sandbox)?;
+    features::require(context, Feature::Expiry).await?;
+    propose_to_shard(context, &scope, id, op::Op::MarkStopped(r)).await
 }
 
 pub(super) async fn label_sandbox(
@@ -73,8 +128,13 @@ pub(super) async fn set_retention_rules(
     context: &Arc<NodeContext>,
     r: request::SetRetentionRules,
 ) -> OperationResult {
+    let rules = RetentionRules::decode(&r.rules).map_err(|e| RequestError::invalid(e.0))?;
+    if r.rules != rules.encode() || rules.has_automatic() {
+        features::require(context, Feature::Expiry).await?;
+    }
     let op = op::Op::SetRetentionRules(r);
-    context.propose_adding(GroupId::META, op).await?;
+    // A rule is the way out of a full disk.
+    context.propose_deleting(GroupId::META, op).await?;
     Ok(DONE)
 }
 

@@ -16,7 +16,8 @@ use tidepool_proto::wire::{ANSWER_BYTES, WireError, array, request, response};
 use tidepool_proto::{CheckpointId, ErrorKind, GroupId, SandboxId, TurnNo};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
-    Command, DomainScope, ManifestRow, Reply, SandboxState, decode_number, op, write_domain,
+    Command, DomainScope, ManifestRow, Reply, SandboxState, decode_number, decode_sandbox_id, op,
+    write_domain,
 };
 
 use super::{DONE, OperationResult, parse_sandbox_id};
@@ -32,7 +33,7 @@ const MAX_PAGE_SANDBOXES: usize = 256;
 const ITEM_OVERHEAD: usize = 64;
 
 /// Proposes a command to a sandbox's shard. If another node leads it, the client is sent there.
-async fn propose_to_shard(
+pub(super) async fn propose_to_shard(
     context: &Arc<NodeContext>,
     scope: &DomainScope,
     id: SandboxId,
@@ -49,28 +50,35 @@ async fn propose_to_shard(
     }
 }
 
-/// Reserves the name, then creates the sandbox. Takes the name over if its present owner does not
-/// exist.
 pub(super) async fn create_sandbox(
     context: &Arc<NodeContext>,
     scope: DomainScope,
     r: request::CreateSandbox,
 ) -> OperationResult {
-    let id = parse_sandbox_id(&r.id)?;
+    let (id, name) = (parse_sandbox_id(&r.id)?, r.name.clone());
+    create_under_name(context, scope, id, &name, op::Op::CreateSandbox(r)).await
+}
+
+/// Reserves the name, then proposes the command that creates the sandbox. Takes the name over if
+/// its present owner does not exist.
+pub(super) async fn create_under_name(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    id: SandboxId,
+    name: &str,
+    create: op::Op,
+) -> OperationResult {
     let conflict = |text: String| RequestError::new(ErrorKind::Conflict, text);
     // The id of the owner to take the name from. Empty until that owner has a tombstone.
     let mut replacing = Bytes::new();
     for _ in 0..NAME_ATTEMPTS {
         let reserve = op::Op::ReserveName(op::ReserveName {
-            name: r.name.clone(),
-            id: r.id.clone(),
+            name: name.to_owned(),
+            id: Bytes::copy_from_slice(&id.0),
             replacing: replacing.clone(),
         });
         match context.propose_adding(GroupId::META, reserve).await? {
-            Reply::Done => {
-                let create = op::Op::CreateSandbox(r.clone());
-                return propose_to_shard(context, &scope, id, create).await;
-            }
+            Reply::Done => return propose_to_shard(context, &scope, id, create).await,
             Reply::TakenBy(owner) => {
                 let owner_id = Bytes::copy_from_slice(&owner.0);
                 // If the owner does not exist, a tombstone keeps it from being created later.
@@ -82,7 +90,7 @@ pub(super) async fn create_sandbox(
                     Reply::Exists(false) => replacing = owner_id,
                     _ => {
                         // The owner may be in another domain: do not name it.
-                        let text = format!("another sandbox has the name {:.80}", r.name);
+                        let text = format!("another sandbox has the name {name:.80}");
                         return Err(conflict(text));
                     }
                 }
@@ -91,8 +99,7 @@ pub(super) async fn create_sandbox(
         }
     }
     Err(conflict(format!(
-        "other sandboxes named {:.80} are being created; retry",
-        r.name
+        "other sandboxes named {name:.80} are being created; retry"
     )))
 }
 
@@ -212,6 +219,34 @@ pub(super) async fn get_sandbox(
         .await
 }
 
+/// Returns a page with the sandbox of this name, or an empty one.
+pub(super) async fn find_sandbox_by_name(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::SandboxName,
+) -> OperationResult {
+    let read_owner = move |context: &NodeContext| {
+        let row = context.db.get_state(GroupId::META, &keys::name(&r.name))?;
+        Ok(row.map(|row| decode_sandbox_id(&row)).transpose()?)
+    };
+    let Some(owner) = context.read_group(GroupId::META, read_owner).await? else {
+        return Ok(response::Op::Sandboxes(response::Sandboxes::default()));
+    };
+    let id = Bytes::copy_from_slice(&owner.0);
+    let group = context.shard_map.of_sandbox(&owner);
+    let query = request::Op::Sandbox(request::Sandbox { id });
+    match context.client.call_group(group, query).await? {
+        response::Op::Sandboxes(mut page) => {
+            // This node has asked with its own rights, which reach all domains.
+            if let DomainScope::Only(domain) = &scope {
+                page.items.retain(|s| s.domain == write_domain(domain));
+            }
+            Ok(response::Op::Sandboxes(page))
+        }
+        _ => Err(RequestError::unexpected_answer(format!("group {group}"))),
+    }
+}
+
 /// A position in the list of all sandboxes, which goes shard by shard.
 struct ListCursor {
     group: GroupId,
@@ -256,9 +291,9 @@ pub(super) async fn list_sandboxes(
     scope: DomainScope,
     r: request::After,
 ) -> OperationResult {
-    let shards = context.shard_map;
+    let shards = context.shard_map.get();
     let cursor = ListCursor::decode(&r.after)?;
-    if !shards.has_shard_group(cursor.group) {
+    if !shards.has_sandbox_group(cursor.group) {
         return Err(WireError::Field("invalid position in the list of sandboxes").into());
     }
     let group = cursor.group;
@@ -281,7 +316,7 @@ pub(super) async fn list_sandboxes(
             }
             if more && last.is_some() {
                 page.next = ListCursor { group, after: last }.encode();
-            } else if shards.has_shard_group(group.next()) {
+            } else if shards.has_sandbox_group(group.next()) {
                 let next = ListCursor {
                     group: group.next(),
                     after: None,
@@ -484,17 +519,18 @@ pub(super) async fn find_turn_by_key(
     context
         .read_group(group, move |context| {
             let key = keys::idempotency(&id, &r.key);
+            let absent = || {
+                let text = format!("sandbox {id} has no turn with key {:?}", r.key);
+                RequestError::new(ErrorKind::NotFound, text)
+            };
             let exists = sandbox_exists(context, &scope, id)?;
             let turn = context.db.get_state(group, &key)?;
-            let Some(turn) = turn.filter(|_| exists) else {
-                return Err(RequestError::new(
-                    ErrorKind::NotFound,
-                    format!("sandbox {id} has no turn with key {:?}", r.key),
-                ));
-            };
+            let turn = turn.filter(|_| exists).ok_or_else(absent)?;
             let turn = TurnNo(decode_number(&turn)?);
             match context.db.get_state(group, &keys::turn(&id, turn))? {
                 Some(record) => Ok(response::Op::Record(record.into())),
+                // The turn has expired between the two reads.
+                None if context.db.get_state(group, &key)?.is_none() => Err(absent()),
                 None => Err(RequestError::corruption(format!(
                     "turn {turn} of sandbox {id} is missing"
                 ))),

@@ -1,8 +1,8 @@
 //! Deletes the bodies of groups that have left this node.
 //!
 //! A leaving replica deletes its rows and log, but the bodies of all groups share the segment
-//! files. When a group has left, and once after a start, this task walks all names. The driver
-//! deletes the bodies, since it knows whether a group has come back. See
+//! files. When a group has left, after a split, and once after a start, this task walks all names.
+//! The driver deletes the bodies, since it knows whether a group has come back. See
 //! `docs/design/21-deleting-bodies.md`.
 //!
 //! `Node::start` spawns [`run`].
@@ -25,10 +25,13 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// Runs until the task is aborted.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut previous: Option<BTreeSet<GroupId>> = None;
+    let mut previous_map = context.shard_map.get();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let present = list_groups(&context);
-        let has_departed = previous.as_ref().is_none_or(|p| !p.is_subset(&present));
+        let (present, map) = (list_groups(&context), context.shard_map.get());
+        // A replica that gets a raft snapshot during a split never applies the release of chunks.
+        let has_departed = previous.as_ref().is_none_or(|p| !p.is_subset(&present))
+            || (map != previous_map && !map.is_splitting());
         // A node without groups has not heard from its cluster yet. A node with all groups has no
         // bodies to delete.
         if has_departed && !present.is_empty() && present.len() < context.shard_map.groups().len() {
@@ -44,7 +47,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 }
             }
         }
-        previous = Some(present);
+        (previous, previous_map) = (Some(present), map);
     }
 }
 

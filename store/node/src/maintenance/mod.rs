@@ -5,3 +5,5 @@ pub(crate) mod expired_sessions;
 pub(crate) mod free_space;
 pub mod gc;
 pub(crate) mod scrub;
+pub(crate) mod splits;
+pub(crate) mod upkeep;

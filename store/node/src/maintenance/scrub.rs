@@ -7,7 +7,8 @@
 //! A pass also deletes old orphans, which are bodies without a row. See
 //! `docs/design/21-deleting-bodies.md`.
 //!
-//! An operator starts a pass through the API. A chunk's *row* is its record in its shard's state.
+//! An operator starts a pass through the API, and `upkeep` when one is due. A chunk's *row* is its
+//! record in its shard's state.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -35,7 +36,7 @@ const STEP_BYTES: u64 = 1 << 20;
 /// Number of chunk rows checked together.
 const MAX_ROWS: usize = 4096;
 /// Default time from the pass that first sees an orphan until a later pass may delete it.
-const ORPHAN_GRACE: Duration = Duration::from_secs(600);
+pub(super) const ORPHAN_GRACE: Duration = Duration::from_secs(600);
 /// Limit of the orphans that are remembered between passes.
 const MAX_ORPHANS: usize = 1 << 16;
 /// Limit of the names in a report.
@@ -101,7 +102,16 @@ impl Scrubber {
 
     /// Returns the report of the running or the last pass.
     pub(crate) fn report(&self) -> Result<response::Op, RequestError> {
-        encode_report(&self.update_report(|report| report.clone()))
+        encode_report(&self.read_report())
+    }
+
+    pub(super) fn read_report(&self) -> ScrubReport {
+        self.update_report(|report| report.clone())
+    }
+
+    /// Returns the time at which this process last found damage, or 0.
+    pub(super) fn read_damage_ms(&self) -> u64 {
+        self.context.counters.last_corruption_ms()
     }
 
     /// Runs the requested passes until the task is aborted.
@@ -316,8 +326,7 @@ struct VerifiedBodies {
 }
 
 fn has_row(context: &NodeContext, name: &ChunkName) -> Result<bool, RequestError> {
-    let group = context.shard_map.of_chunk(name);
-    Ok(context.db.get_state(group, &keys::chunk(name))?.is_some())
+    Ok(context.shard_map.has_chunk_row(&context.db, name)?)
 }
 
 /// Quarantines a chunk, unless an upload repaired it or a sweep removed it while other nodes were

@@ -90,9 +90,10 @@ fn sort_ids<'a>(ids: impl Iterator<Item = &'a u64>) -> Vec<u64> {
 pub(crate) fn describe_topology(context: &NodeContext) -> Result<response::Op, RequestError> {
     let state = load_state(context)?;
     let statuses = context.driver.statuses();
-    let mut groups = Vec::with_capacity(context.shard_map.groups().len());
+    let map = context.shard_map.get();
+    let mut groups = Vec::with_capacity(map.groups().len());
     let mut targets = state.iter().flat_map(placement::targets);
-    for group in context.shard_map.groups() {
+    for group in map.groups() {
         let target = targets.next().unwrap_or_default();
         let mut info = cluster::GroupInfo {
             group: group.0,
@@ -118,6 +119,11 @@ pub(crate) fn describe_topology(context: &NodeContext) -> Result<response::Op, R
         node: context.node_id.0,
         nodes: list_members(context)?,
         groups,
+        chunk_shards: if map.is_split() {
+            map.chunk_shards()
+        } else {
+            0
+        },
     }))
 }
 

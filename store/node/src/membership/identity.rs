@@ -19,6 +19,8 @@ const FORMAT: u32 = 1;
 const FIRST_NODE: NodeId = NodeId(1);
 /// Exists while a node joins, so that its directory is not mistaken for a new cluster's.
 pub(crate) const JOIN_MARKER: &str = "joining";
+/// Exists while a refounding changes the directory.
+pub(crate) const REFOUNDING_MARKER: &str = "refounding";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,6 +42,12 @@ impl Identity {
         shards: u32,
         zone: &str,
     ) -> Result<(Self, ShardMap), StoreError> {
+        if data.join(REFOUNDING_MARKER).exists() {
+            return Err(StoreError::Config(format!(
+                "the refounding in {} was interrupted: run `tidepool-store refound` again",
+                data.display()
+            )));
+        }
         let identity = match Self::read(data)? {
             Some(identity) => identity,
             None if data.join(JOIN_MARKER).exists() => {
@@ -82,6 +90,16 @@ impl Identity {
             )));
         }
         Ok(Some(identity))
+    }
+
+    /// Reads the identity of a directory that must have one.
+    pub(crate) fn require(data: &Path) -> Result<Self, StoreError> {
+        Self::read(data)?.ok_or_else(|| {
+            StoreError::Config(format!(
+                "{} is not the data directory of a store node",
+                data.display()
+            ))
+        })
     }
 
     /// Whether this node created the cluster.

@@ -16,6 +16,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use tidepool_proto::cluster::{Join, Joined, MAX_NODES};
 use tidepool_proto::codec::{Reader, Writer};
+use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId, NodeId};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
@@ -23,9 +24,9 @@ use tidepool_store_state_machine::{Reply, op};
 
 use crate::context::NodeContext;
 use crate::error::StoreError;
-use crate::membership::cluster;
 use crate::membership::identity::{Identity, JOIN_MARKER};
 use crate::membership::pki::{Caller, Pki, Role, SigningRequest};
+use crate::membership::{cluster, features};
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 use crate::storage::files;
@@ -135,6 +136,7 @@ pub(crate) async fn admit_new_node(
         .and_then(|hex| u128::from_str_radix(hex, 16).ok())
         .ok_or_else(|| RequestError::invalid("the certificate does not name a token"))?;
     let csr = SigningRequest::read(&r.csr).map_err(|e| RequestError::invalid(e.to_string()))?;
+    features::check_new_node(context, &r.features).await?;
     let add = op::Op::AddNode(op::AddNode {
         token: Bytes::copy_from_slice(&token.to_be_bytes()),
         key: Bytes::copy_from_slice(&csr.key_hash()),
@@ -169,7 +171,11 @@ pub(crate) async fn join_cluster(
     let token = Token::decode(token)?;
     if let Some(identity) = Identity::read(data)? {
         // Nodes of one cluster trust the same authority.
-        return match Pki::open(data, identity.node)?.authority().0 == token.identity.ca {
+        // The founder of a new cluster may still have its old token in its options.
+        let ca = &token.identity.ca;
+        let is_member =
+            Pki::had_authority(data, ca)? || Pki::read(data, identity.node)?.authority().0 == ca;
+        return match is_member {
             true => Ok(identity.node),
             false => Err(StoreError::Config(format!(
                 "{} belongs to a node of another cluster: join with an empty directory",
@@ -196,6 +202,7 @@ pub(crate) async fn join_cluster(
         csr: SigningRequest::create(&key)?.into(),
         addr: addr.to_string(),
         zone: zone.to_owned(),
+        features: Feature::all_names().join(","),
     });
     let joined = match client.call(join).await {
         Ok(response::Op::Joined(joined)) => joined,

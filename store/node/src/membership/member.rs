@@ -11,7 +11,7 @@ use std::time::Duration;
 use tidepool_proto::GroupId;
 use tidepool_proto::cluster::NodeState;
 use tidepool_store_raft::{Order, Target};
-use tidepool_store_state_machine::{ClusterState, Command, op, placement};
+use tidepool_store_state_machine::{ClusterState, Command, Layout, op, placement};
 
 use crate::context::NodeContext;
 use crate::membership::cluster;
@@ -96,7 +96,11 @@ fn send_targets(context: &NodeContext, state: ClusterState, progress: &mut Progr
     if !is_due && progress.targeted.as_ref() == Some(&state) {
         return;
     }
-    for (group, target) in context.shard_map.groups().zip(placement::targets(&state)) {
+    for (group, voters) in state.layout.iter().flat_map(Layout::list_founders) {
+        let voters = voters.to_vec();
+        context.driver.order(Order::Found { group, voters });
+    }
+    for (group, target) in (0..).map(GroupId).zip(placement::targets(&state)) {
         let placement::Target { voters, learners } = target;
         context.driver.order(Order::Target(Target {
             group,

@@ -2,10 +2,13 @@
 //! follows the list of nodes. The records of hosts and their supervisor are here too.
 
 pub(crate) mod cluster;
+pub(crate) mod features;
 pub(crate) mod host_news;
 pub(crate) mod host_records;
 pub(crate) mod identity;
+pub(crate) mod issued;
 pub(crate) mod join;
 pub(crate) mod member;
 pub(crate) mod pki;
+pub(crate) mod renewal;
 pub(crate) mod supervisor;

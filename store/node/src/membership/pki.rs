@@ -17,13 +17,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quinn::crypto::rustls::QuicServerConfig;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+    SanType, SubjectPublicKeyInfo,
 };
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use tidepool_proto::certificates::{CLOCK_SKEW, IssuedCertificate, Serial};
 use tidepool_proto::wire::{ALPN, HOST_SERVER_NAME, PEER_ALPN, SERVER_NAME};
 use tidepool_proto::{DomainId, NodeId};
+use tidepool_store_client::certificate::{CertificateFacts, RENEWS_URI};
 use tidepool_store_client::{ClientIdentity, transport};
 use tidepool_store_state_machine::DomainScope;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -34,18 +38,18 @@ use crate::storage::files;
 const DIR: &str = "pki";
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
+/// The certificates of the authorities before refoundings. Nothing trusts them.
+const FORMER_CA_CERTS: &str = "former-ca.pem";
 const NODE_CERT: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 const DOMAIN_SCHEME: &str = "tidepool-domain:";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
-/// A starting node renews its certificate if less than a third of this time is left.
-const NODE_LIFETIME: Duration = Duration::from_secs(3 * 365 * 24 * 3600);
-/// Lifetime of `Node::client_identity`, which is issued at each start and not renewed afterwards.
+/// The default lifetime of a node's certificate.
+pub(crate) const NODE_LIFETIME: Duration = Duration::from_secs(3 * 365 * 24 * 3600);
+/// The default lifetime of the certificates of a host that embeds a node.
 pub(crate) const CLIENT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Tolerated difference between clocks.
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// The role in a certificate. It decides which requests are allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,9 +111,42 @@ pub fn role_of(certificate: &[u8]) -> Result<Role, StoreError> {
     Ok(Caller::from_certificate(certificate)?.role)
 }
 
+/// Names the holder of a verified certificate as `ROLE:NAME#SERIAL`.
+pub fn holder_of(certificate: &[u8]) -> Result<String, StoreError> {
+    let holder = Caller::from_certificate(certificate)?;
+    let (role, serial) = (holder.role.name(), holder.serial.short());
+    Ok(format!("{role}:{}#{serial}", holder.name))
+}
+
 /// Reads the role in a client's own certificate.
 pub fn role_of_identity(identity: &ClientIdentity) -> Result<Role, StoreError> {
     role_of(&CertificateDer::from_pem_slice(identity.cert.as_bytes()).map_err(pki_error)?)
+}
+
+/// Describes a certificate for the list of issued ones.
+pub(crate) fn describe_issued(pem: &str) -> Result<IssuedCertificate, StoreError> {
+    let der = decode_pem(pem)?;
+    let holder = Caller::from_certificate(&der)?;
+    let validity = CertificateFacts::from_der(&der)
+        .map_err(pki_error)?
+        .validity;
+    Ok(IssuedCertificate {
+        serial: holder.serial.0.to_vec().into(),
+        role: holder.role.name().to_owned(),
+        domain: holder
+            .role
+            .domain()
+            .map_or(String::new(), ToString::to_string),
+        name: holder.name,
+        issued_ms: validity.issued_ms,
+        expires_ms: validity.expires_ms,
+        renews: validity.renews,
+        revoked: false,
+    })
+}
+
+fn decode_pem(pem: &str) -> Result<CertificateDer<'static>, StoreError> {
+    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(pki_error)
 }
 
 /// Reads the domain in a certificate. One without a domain is for the default domain.
@@ -137,6 +174,7 @@ pub(crate) struct Caller {
     pub(crate) name: String,
     /// The hash of the certificate.
     pub(crate) certificate: [u8; 32],
+    pub(crate) serial: Serial,
 }
 
 impl Caller {
@@ -168,6 +206,7 @@ impl Caller {
             role,
             name: name.unwrap_or_default().to_owned(),
             certificate: *blake3::hash(der).as_bytes(),
+            serial: CertificateFacts::from_der(der).map_err(pki_error)?.serial,
         })
     }
 
@@ -222,7 +261,7 @@ impl Pki {
                     Some(pem) => KeyPair::from_pem(&pem).map_err(pki_error)?,
                     None => KeyPair::generate().map_err(pki_error)?,
                 };
-                let params = node_params(node)?;
+                let params = node_params(node, NODE_LIFETIME)?;
                 let cert = sign(params, &key, &ca_cert, &ca_key)?;
                 write_pem(&dir, NODE_KEY, &key.serialize_pem())?;
                 write_pem(&dir, NODE_CERT, &cert)?;
@@ -235,6 +274,53 @@ impl Pki {
             node_cert,
             node_key,
         })
+    }
+
+    /// Reads the certificates of a node that may be running, and changes none that exists.
+    pub(crate) fn read(data: &Path, node: NodeId) -> Result<Self, StoreError> {
+        let dir = data.join(DIR);
+        let (Some(ca_cert), Some(node_cert)) = (
+            read_pem(&dir.join(CA_CERT))?,
+            read_pem(&dir.join(NODE_CERT))?,
+        ) else {
+            return Self::open(data, node);
+        };
+        Ok(Self {
+            ca_cert,
+            ca_key: require_pem(&dir.join(CA_KEY))?,
+            node_cert,
+            node_key: require_pem(&dir.join(NODE_KEY))?,
+        })
+    }
+
+    /// Signs a new certificate for this node's key. [`Pki::save_node`] writes it.
+    pub(crate) fn renew_node(&mut self, node: NodeId, valid: Duration) -> Result<(), StoreError> {
+        let key = KeyPair::from_pem(&self.node_key).map_err(pki_error)?;
+        self.node_cert = sign(node_params(node, valid)?, &key, &self.ca_cert, &self.ca_key)?;
+        Ok(())
+    }
+
+    pub(crate) fn save_node(&self, data: &Path) -> Result<(), StoreError> {
+        write_pem(&data.join(DIR), NODE_CERT, &self.node_cert)
+    }
+
+    /// Gives a node a new authority, which voids every certificate of the old one. Not atomic; a
+    /// second call finishes an interrupted one.
+    pub(crate) fn replace_authority(data: &Path, node: NodeId) -> Result<(), StoreError> {
+        let dir = open_dir(data)?;
+        let mut former = read_pem(&dir.join(FORMER_CA_CERTS))?.unwrap_or_default();
+        former += &read_pem(&dir.join(CA_CERT))?.unwrap_or_default();
+        write_pem(&dir, FORMER_CA_CERTS, &former)?;
+        let (ca_key, ca_cert) = create_authority()?;
+        let key = KeyPair::generate().map_err(pki_error)?;
+        let cert = sign(node_params(node, NODE_LIFETIME)?, &key, &ca_cert, &ca_key)?;
+        Self::install(data, (&ca_cert, &ca_key), &key.serialize_pem(), &cert)
+    }
+
+    /// Whether a node had this authority before a refounding.
+    pub(crate) fn had_authority(data: &Path, ca_cert: &str) -> Result<bool, StoreError> {
+        let former = read_pem(&data.join(DIR).join(FORMER_CA_CERTS))?;
+        Ok(!ca_cert.is_empty() && former.is_some_and(|former| former.contains(ca_cert)))
     }
 
     /// Writes the certificates that a new node got. The node's own comes last and completes the
@@ -275,20 +361,49 @@ impl Pki {
         name: &str,
         valid: Duration,
     ) -> Result<ClientIdentity, StoreError> {
-        let mut params = certificate_params(name, role.name(), valid)?;
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if let Role::Host(_) = &role {
-            // A host is also a TLS server, under a different server name than store nodes.
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
-            params.subject_alt_names.push(dns_name(HOST_SERVER_NAME)?);
+        self.sign_new_key(client_params(&role, name, valid)?)
+    }
+
+    /// Signs a new client certificate that its holder may renew.
+    pub(crate) fn issue_renewable(
+        &self,
+        role: &Role,
+        name: &str,
+        valid: Duration,
+    ) -> Result<ClientIdentity, StoreError> {
+        self.sign_new_key(renewable_params(role, name, valid)?)
+    }
+
+    /// Signs a successor of a verified certificate: same key, holder, serial number and lifetime.
+    pub(crate) fn renew_client(&self, pem: &str) -> Result<String, StoreError> {
+        let der = decode_pem(pem)?;
+        let holder = Caller::from_certificate(&der)?;
+        let facts = CertificateFacts::from_der(&der).map_err(pki_error)?;
+        let (_, old) = X509Certificate::from_der(&der).map_err(pki_error)?;
+        let key = SubjectPublicKeyInfo::from_der(old.public_key().raw).map_err(pki_error)?;
+        let mut params = renewable_params(&holder.role, &holder.name, facts.validity.lifetime())?;
+        params.serial_number = Some(holder.serial.0.to_vec().into());
+        sign(params, &key, &self.ca_cert, &self.ca_key)
+    }
+
+    /// Checks that this authority has signed a certificate, and that it has not expired.
+    pub(crate) fn verify(&self, pem: &str) -> Result<(), StoreError> {
+        let (verifier, der) = (self.build_verifier()?, decode_pem(pem)?);
+        let verified = verifier.verify_client_cert(&der, &[], UnixTime::now());
+        verified.map(drop).map_err(pki_error)
+    }
+
+    fn build_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, StoreError> {
+        let mut roots = rustls::RootCertStore::empty();
+        for cert in CertificateDer::pem_slice_iter(self.ca_cert.as_bytes()) {
+            roots.add(cert.map_err(pki_error)?).map_err(pki_error)?;
         }
-        if let Some(domain) = role.domain() {
-            let uri = format!("{DOMAIN_SCHEME}{domain}");
-            let uri = SanType::URI(uri.try_into().map_err(pki_error)?);
-            params.subject_alt_names.push(uri);
-        }
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+        builder.build().map_err(pki_error)
+    }
+
+    fn sign_new_key(&self, params: CertificateParams) -> Result<ClientIdentity, StoreError> {
         let key = KeyPair::generate().map_err(pki_error)?;
         let cert = sign(params, &key, &self.ca_cert, &self.ca_key)?;
         Ok(ClientIdentity {
@@ -305,7 +420,7 @@ impl Pki {
         node: NodeId,
     ) -> Result<String, StoreError> {
         let request = CertificateSigningRequestParams {
-            params: node_params(node)?,
+            params: node_params(node, NODE_LIFETIME)?,
             public_key: csr.0.public_key.clone(),
         };
         let ca_key = KeyPair::from_pem(&self.ca_key).map_err(pki_error)?;
@@ -345,15 +460,8 @@ impl Pki {
                 .collect::<Result<_, _>>()
                 .map_err(pki_error)
         };
-        let mut roots = rustls::RootCertStore::empty();
-        for cert in certs(&self.ca_cert)? {
-            roots.add(cert).map_err(pki_error)?;
-        }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-                .build()
-                .map_err(pki_error)?;
+        let verifier = self.build_verifier()?;
         let key = PrivateKeyDer::from_pem_slice(self.node_key.as_bytes()).map_err(pki_error)?;
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -384,7 +492,6 @@ impl SigningRequest {
 
     /// Hashes the public key.
     pub(crate) fn key_hash(&self) -> [u8; 32] {
-        use rcgen::PublicKeyData;
         *blake3::hash(self.0.public_key.der_bytes()).as_bytes()
     }
 
@@ -433,9 +540,41 @@ fn dns_name(name: &str) -> Result<SanType, StoreError> {
     Ok(SanType::DnsName(name.try_into().map_err(pki_error)?))
 }
 
-fn node_params(node: NodeId) -> Result<CertificateParams, StoreError> {
-    let mut params =
-        certificate_params(&format!("node-{node}"), Role::Store.name(), NODE_LIFETIME)?;
+fn client_params(
+    role: &Role,
+    name: &str,
+    valid: Duration,
+) -> Result<CertificateParams, StoreError> {
+    let mut params = certificate_params(name, role.name(), valid)?;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if let Role::Host(_) = role {
+        // A host is also a TLS server, under a different server name than store nodes.
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
+        params.subject_alt_names.push(dns_name(HOST_SERVER_NAME)?);
+    }
+    if let Some(domain) = role.domain() {
+        let uri = format!("{DOMAIN_SCHEME}{domain}");
+        let uri = SanType::URI(uri.try_into().map_err(pki_error)?);
+        params.subject_alt_names.push(uri);
+    }
+    Ok(params)
+}
+
+fn renewable_params(
+    role: &Role,
+    name: &str,
+    valid: Duration,
+) -> Result<CertificateParams, StoreError> {
+    let mut params = client_params(role, name, valid)?;
+    let mark = SanType::URI(RENEWS_URI.try_into().map_err(pki_error)?);
+    params.subject_alt_names.push(mark);
+    Ok(params)
+}
+
+fn node_params(node: NodeId, valid: Duration) -> Result<CertificateParams, StoreError> {
+    let mut params = certificate_params(&format!("node-{node}"), Role::Store.name(), valid)?;
     params.subject_alt_names = vec![dns_name(SERVER_NAME)?];
     params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
@@ -456,7 +595,7 @@ fn create_authority() -> Result<(String, String), StoreError> {
 
 fn sign(
     params: CertificateParams,
-    key: &KeyPair,
+    key: &impl PublicKeyData,
     ca_cert: &str,
     ca_key: &str,
 ) -> Result<String, StoreError> {

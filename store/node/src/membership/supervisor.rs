@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::{GroupId, HostId};
-use tidepool_store_state_machine::Command;
+use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
 use tidepool_store_state_machine::supervisor::{self, Fleet};
+use tidepool_store_state_machine::{Command, op, read_domain};
 
 use super::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::context::NodeContext;
@@ -57,8 +58,11 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
     for op in commands {
         tracing::info!(?op, "looking after the hosts");
         // The next pass plans refused or lost commands again.
-        let command = Command::from(op);
+        let command = Command::from(op.clone());
         context.propose_here(GroupId::META, command).await?;
+        if let op::Op::SetHostState(lost) = op {
+            log_loss(context, &fleet, &lost.host);
+        }
         context.host_news.wake_hosts();
     }
     if !silent.is_empty() {
@@ -69,6 +73,16 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
     let expiry = context.leases.lock().find_next_expiry(&fleet);
     let left = expiry.map_or(INTERVAL, |at| at.saturating_sub(context.clock.now()));
     Ok(left.min(INTERVAL))
+}
+
+fn log_loss(context: &NodeContext, fleet: &Fleet, id: &[u8]) {
+    if let Some(host) = fleet.hosts.iter().find(|host| host.id == id)
+        && let Ok(domain) = read_domain(&host.domain)
+    {
+        let message = format!("host {} is lost: its lease has expired", host.name);
+        let event = NewEvent::new("host.lost", message).on_host(&host.name);
+        context.log_event(&domain, event);
+    }
 }
 
 /// Tells hosts which sandboxes they get if the `silent` hosts do not come back.

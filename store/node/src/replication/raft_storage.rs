@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use tidepool_proto::{ChunkName, GroupId};
 use tidepool_store_raft::{Disk, DiskError, DiskOp, LoadedLog, StagedRow};
-use tidepool_store_state_machine::{ShardMap, keys};
+use tidepool_store_state_machine::{Write, keys};
 
 use crate::replication::raft_log;
 use crate::storage::bodies::{self, BodyStore, DamagedBodies};
 use crate::storage::body_guard::Holds;
 use crate::storage::db::{Batch, Db, DbError};
+use crate::storage::shard_map::SharedShardMap;
 
 impl From<DbError> for DiskError {
     fn from(e: DbError) -> Self {
@@ -27,7 +28,7 @@ impl From<DbError> for DiskError {
 /// Implements the raft core's [`Disk`].
 pub(crate) struct NodeDisk {
     pub(crate) db: Db,
-    pub(crate) shard_map: ShardMap,
+    pub(crate) shard_map: SharedShardMap,
     pub(crate) bodies: Arc<dyn BodyStore>,
     /// Damaged bodies count as missing, so a log entry that names one makes the core fetch it.
     pub(crate) damaged: Arc<DamagedBodies>,
@@ -42,10 +43,26 @@ pub(crate) fn build_batch<'a>(db: &'a Db, ops: &[DiskOp]) -> Result<Batch<'a>, D
     Ok(batch)
 }
 
+/// Whether a write may change the cluster's record.
+fn changes_cluster(op: &DiskOp) -> bool {
+    match op {
+        DiskOp::Install { group } => *group == GroupId::META,
+        DiskOp::State {
+            group: GroupId::META,
+            write: Write::Put { key, .. },
+        } => *key == keys::cluster(),
+        _ => false,
+    }
+}
+
 impl Disk for NodeDisk {
     fn write(&mut self, ops: &[DiskOp], sync: bool) -> Result<(), DiskError> {
         let batch = build_batch(&self.db, ops)?;
-        Ok(self.db.commit(batch, sync)?)
+        self.db.commit(batch, sync)?;
+        if ops.iter().any(changes_cluster) {
+            self.shard_map.reload(&self.db)?;
+        }
+        Ok(())
     }
 
     fn groups(&self) -> Result<Vec<GroupId>, DiskError> {
@@ -94,11 +111,11 @@ impl Disk for NodeDisk {
         Ok(intact.first() == Some(&true))
     }
 
-    fn delete_bodies(&mut self, group: GroupId, names: &[ChunkName]) -> Result<(), DiskError> {
+    fn delete_bodies(&mut self, _: GroupId, names: &[ChunkName]) -> Result<(), DiskError> {
         Ok(self.holds.unheld(names, |unheld| {
             let mut without_row = Vec::with_capacity(unheld.len());
             for name in unheld {
-                if self.db.get_state(group, &keys::chunk(name))?.is_none() {
+                if !self.shard_map.has_chunk_row(&self.db, name)? {
                     without_row.push(*name);
                 }
             }

@@ -27,6 +27,7 @@ use tidepool_proto::GroupId;
 use tidepool_store_state_machine::prefix_end;
 
 use crate::error::StoreError;
+use crate::storage::files;
 
 const STATE: &str = "state";
 const RAFT: &str = "raft";
@@ -108,13 +109,14 @@ fn table_options(cache: &Cache) -> Options {
     options
 }
 
-fn database_options() -> Options {
+fn database_options(disk_bytes: u64) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    options.set_max_total_wal_size(128 << 20);
+    // The write-ahead log must not take a large part of a small disk.
+    options.set_max_total_wal_size((disk_bytes / 64).clamp(8 << 20, 128 << 20));
     options.set_max_background_jobs(2);
     options.set_max_open_files(512);
     options.set_db_write_buffer_size(96 << 20);
@@ -129,13 +131,13 @@ impl Db {
         let cache = Cache::new_lru_cache(CACHE_BYTES);
         let families = ["default", RAFT, STATE, BODIES, SEGMENTS]
             .map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache)));
-        let rocks =
-            RocksDb::open_cf_descriptors(&database_options(), path, families).map_err(|cause| {
-                StoreError::Database {
-                    path: path.to_owned(),
-                    cause,
-                }
-            })?;
+        let options = database_options(files::read_disk_size(path));
+        let rocks = RocksDb::open_cf_descriptors(&options, path, families).map_err(|cause| {
+            StoreError::Database {
+                path: path.to_owned(),
+                cause,
+            }
+        })?;
         let db = Self {
             rocks: Arc::new(rocks),
             path: Arc::new(path.to_owned()),
@@ -342,6 +344,13 @@ pub struct StateSnapshot<'a> {
 }
 
 impl StateSnapshot<'_> {
+    /// Reads a value.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DbError> {
+        let full_key = slot_key(self.slot, key);
+        let value = self.view.get_cf(&self.db.family(STATE)?, &full_key)?;
+        value.map(|v| unseal(&full_key, v)).transpose()
+    }
+
     /// Scans the keys that follow `after` in order, or all keys if `after` is empty.
     /// Stops when `each` returns false.
     pub fn scan(

@@ -42,3 +42,14 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), S
     fs::rename(&tmp, path).map_err(fail)?;
     File::open(dir).and_then(|d| d.sync_all()).map_err(fail)
 }
+
+/// Returns the size of the file system that holds `path`, or would hold it. An unknown size counts
+/// as unlimited.
+pub(crate) fn read_disk_size(path: &Path) -> u64 {
+    let mut stats = path
+        .ancestors()
+        .filter_map(|dir| rustix::fs::statvfs(dir).ok());
+    stats
+        .next()
+        .map_or(u64::MAX, |s| s.f_blocks.saturating_mul(s.f_frsize))
+}

@@ -1,7 +1,10 @@
 //! Everything a node keeps on disk: the database, chunk bodies in segment files, and small files.
 
+pub(crate) mod agreed_features;
 pub mod bodies;
 pub(crate) mod body_guard;
 pub mod db;
 pub(crate) mod files;
+pub(crate) mod revocations;
 pub mod segments;
+pub(crate) mod shard_map;

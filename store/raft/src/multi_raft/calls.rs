@@ -51,8 +51,8 @@ impl<D: Disk> MultiRaft<D> {
                 group,
                 leader: None,
             }),
-            // The only voter needs no quorum, and its state has every write that it acknowledged.
-            Some(replica) if stalled && replica.raft.is_only_voter() => Ok(()),
+            // The only voter needs no quorum.
+            Some(r) if stalled && r.raft.is_only_voter() && r.raft.has_replayed_log() => Ok(()),
             Some(_) if stalled => Err(self.explain_stall(group)),
             Some(replica) => {
                 if replica.raft.start_read(token).is_ok() {

@@ -77,12 +77,43 @@ impl<D: Disk> MultiRaft<D> {
         if is_unwanted {
             return Ok(());
         }
-        // Term and vote of an earlier replica are still valid. Its commit index went with its log.
-        let mut hard = self.disk.load(group)?.hard;
-        hard.commit = 0;
+        self.create_empty_replica(group)
+    }
+
+    /// Creates an empty replica for a voter that has never had one: a founder that missed the
+    /// founding. The others may need its vote, also if the target has excluded it since.
+    pub(super) fn create_first_replica(&mut self, group: GroupId) -> Result<(), MultiRaftError> {
+        match self.disk.load(group)?.hard.term {
+            0 => self.create_empty_replica(group),
+            _ => Ok(()),
+        }
+    }
+
+    /// The hard state of an earlier replica stays: term and vote are still valid, and the commit
+    /// index tells that it had a log.
+    fn create_empty_replica(&mut self, group: GroupId) -> Result<(), MultiRaftError> {
         let conf = ConfState::default();
-        let ops = [DiskOp::Hard { group, hard }, DiskOp::Conf { group, conf }];
-        match self.disk.write(&ops, false) {
+        match self.disk.write(&[DiskOp::Conf { group, conf }], false) {
+            Ok(()) => {}
+            Err(DiskError::Full(_)) => return Ok(()),
+            Err(e) => return Err(e.into()),
+        }
+        self.open_replica(group)?;
+        self.outputs.push(Action::Changed { group });
+        Ok(())
+    }
+
+    /// Creates one of the first replicas of a group from the writes `first_state`.
+    pub(super) fn found_replica(
+        &mut self,
+        group: GroupId,
+        first_state: &[DiskOp],
+    ) -> Result<(), MultiRaftError> {
+        // A term outlives its replica. A node that has forgotten its log must not vote again.
+        if self.replicas.contains_key(&group) || self.disk.load(group)?.hard.term > 0 {
+            return Ok(());
+        }
+        match self.disk.write(first_state, true) {
             Ok(()) => {}
             Err(DiskError::Full(_)) => return Ok(()),
             Err(e) => return Err(e.into()),
@@ -170,11 +201,6 @@ impl<D: Disk> MultiRaft<D> {
         }
         Ok(())
     }
-}
-
-/// Whether a replica was just created and has not learned its members yet.
-pub(super) fn knows_no_members(members: &ConfState) -> bool {
-    members.voters.is_empty() && members.learners.is_empty()
 }
 
 /// Whether a message proves that its sender leads the group.

@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 use tidepool_proto::{GroupId, NodeId};
 
 use super::MultiRaft;
-use super::membership::{is_from_leader, knows_no_members};
+use super::membership::is_from_leader;
 use crate::api::MultiRaftError;
 use crate::disk::Disk;
 use crate::envelope::{Body, Envelope};
@@ -54,9 +54,14 @@ impl<D: Disk> MultiRaft<D> {
             self.meta_contact.note_received(&message);
         }
         let is_from_leader = is_from_leader(&message);
-        // Only a leader's message creates a replica.
-        if !self.replicas.contains_key(&group) && is_from_leader {
-            self.create_replica(group)?;
+        let asks_for_vote = matches!(
+            message.msg_type(),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+        );
+        match self.replicas.contains_key(&group) {
+            false if is_from_leader => self.create_replica(group)?,
+            false if asks_for_vote => self.create_first_replica(group)?,
+            _ => {}
         }
         let Some(replica) = self.replicas.get_mut(&group) else {
             return Ok(());
@@ -66,13 +71,9 @@ impl<D: Disk> MultiRaft<D> {
             replica.ticks_without_leader = 0;
         }
         match message.msg_type() {
-            // A new replica does not vote: it may have forgotten a log that others count on. A
-            // removed replica with its log does vote, because the others may need it.
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if knows_no_members(replica.raft.members()) =>
-            {
-                return Ok(());
-            }
+            // Others may count on the log that a recreated replica has forgotten. A removed
+            // replica with its log does vote, because the others may need it.
+            _ if asks_for_vote && replica.raft.has_forgotten_log() => return Ok(()),
             MessageType::MsgAppend if !message.entries.is_empty() => {
                 replica.appends.push(from, message);
             }

@@ -226,6 +226,11 @@ impl<D: Disk> MultiRaft<D> {
             Input::Order(Order::Target(target)) => {
                 self.targets.insert(target.group, target);
             }
+            Input::Order(Order::Found { group, voters }) => {
+                if voters.contains(&self.config.node) {
+                    self.found_replica(group, &bootstrap(group, &voters))?;
+                }
+            }
             Input::Order(Order::Transfer { group, to }) => {
                 if let Some(replica) = self.replicas.get_mut(&group)
                     && replica.raft.members().has_voter(to)

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use tidepool_proto::{ChunkName, GroupId};
+use tidepool_store_state_machine::keys;
 
 use super::{MAX_LAG, MultiRaft};
 use crate::api::{GroupStatus, MemberLag, ViewPoint};
@@ -57,15 +58,23 @@ impl<D: Disk> MultiRaft<D> {
         if (self.replicas.get(&group)).is_some_and(|r| r.install.is_some()) {
             return Vec::new();
         }
-        // A chunk belongs to one group, so only that group's snapshot and entries should need it.
-        // Checking all groups' entries is merely cautious; it spares only the bodies they name.
+        // A split gives a chunk to another group, which may have a replica here too.
         let mut needed = BTreeSet::new();
         for replica in self.replicas.values() {
             needed.extend(replica.raft.unapplied().flat_map(find_brought_bodies));
             needed.extend(replica.appends.bodies().copied());
         }
-        let deletable = names.iter().filter(|name| !needed.contains(*name));
-        deletable.copied().collect()
+        let installing = self.replicas.iter().filter(|(_, r)| r.is_installing());
+        let installing: Vec<GroupId> = installing.map(|(group, _)| *group).collect();
+        // A row that is staged later is no danger: the search for its body is still to come.
+        let is_staged = |name: &ChunkName| {
+            installing.iter().any(|group| {
+                let rows = self.disk.staged(*group, &keys::chunk(name), &[], 1);
+                !rows.is_ok_and(|rows| rows.is_empty())
+            })
+        };
+        let unneeded = names.iter().filter(|name| !needed.contains(*name));
+        unneeded.filter(|name| !is_staged(name)).copied().collect()
     }
 }
 

@@ -105,7 +105,8 @@ impl MemoryLog {
     }
 
     pub(super) fn entries_after(&self, index: LogIndex) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(move |e| e.index > index.0)
+        let earlier = self.entries.partition_point(|e| e.index <= index.0);
+        self.entries.range(earlier..)
     }
 
     /// Appends entries. They replace all existing ones from the first one's index on.

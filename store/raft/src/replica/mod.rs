@@ -4,6 +4,7 @@
 //! and the snapshot that is being installed.
 
 mod log;
+mod log_holds;
 mod pending_appends;
 mod raft_group;
 mod snapshot_install;
@@ -50,6 +51,11 @@ impl Replica {
             ticks_without_leader: 0,
             reported: ReportedStatus::default(),
         })
+    }
+
+    /// Whether staged rows may still become the state.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.install.is_some() || self.raft.has_unwritten_snapshot()
     }
 
     pub(crate) fn tick(&mut self) {

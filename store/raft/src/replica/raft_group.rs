@@ -20,6 +20,7 @@ use tidepool_proto::{GroupId, NodeId};
 use tidepool_store_state_machine::bugs::{Bug, is_armed};
 
 use super::log::MemoryLog;
+use super::log_holds::LogHolds;
 use crate::api::MultiRaftError;
 use crate::disk::LoadedLog;
 use crate::ids::{CallToken, LogIndex, LogPosition};
@@ -27,6 +28,8 @@ use crate::members::Members as _;
 
 /// A log of more bytes than this is compacted, whatever its [`LogBounds`].
 const MAX_LOG_BYTES: usize = 16 << 20;
+/// A log of more bytes than this is compacted, even if a member still needs its entries.
+const MAX_HELD_LOG_BYTES: usize = 128 << 20;
 /// Applied entries that a log keeps when it is compacted because of its bytes.
 const KEEP_OF_LARGE_LOG: u64 = 16;
 /// Ticks after which a raft snapshot is announced again to a member that has not installed it. A
@@ -140,8 +143,13 @@ pub(crate) struct RaftGroup {
     late_messages: Vec<Message>,
     /// Members to which a raft snapshot was announced, and the ticks since then.
     announced: BTreeMap<NodeId, u32>,
+    holds: LogHolds,
     reads: PendingReads,
     applied: LogIndex,
+    /// The end of the log at the start. An earlier run may have acknowledged all of it.
+    opened_with: LogIndex,
+    /// The commit index that a deleted replica has left on the disk, or 0.
+    forgotten_commit: u64,
 }
 
 /// Tokens of reads, by the step that they wait for.
@@ -165,10 +173,14 @@ impl RaftGroup {
     /// Opens a group from its log. The only voter of a group stands for election at once.
     pub(crate) fn new(
         config: GroupConfig,
-        loaded: LoadedLog,
+        mut loaded: LoadedLog,
         logger: &slog::Logger,
     ) -> Result<Self, MultiRaftError> {
         let applied = loaded.applied;
+        let forgotten_commit = match loaded.conf.voters.is_empty() {
+            true => std::mem::take(&mut loaded.hard.commit),
+            false => 0,
+        };
         let group = config.group;
         let log = MemoryLog::new(loaded).map_err(|what| MultiRaftError::Damaged { group, what })?;
         let fixed_ticks = config.election_ticks;
@@ -191,12 +203,15 @@ impl RaftGroup {
         let to_error = |source| MultiRaftError::Raft { group, source };
         let raw = RawNode::new(&raft_config, log, logger).map_err(to_error)?;
         let mut opened = Self {
+            opened_with: LogIndex(raw.raft.raft_log.last_index()),
+            forgotten_commit,
             raw,
             config,
             being_persisted: None,
             committed: Vec::new(),
             late_messages: Vec::new(),
             announced: BTreeMap::new(),
+            holds: LogHolds::default(),
             reads: PendingReads::default(),
             applied,
         };
@@ -221,6 +236,17 @@ impl RaftGroup {
 
     pub(crate) fn is_only_voter(&self) -> bool {
         self.members().has_only_voter(self.config.node)
+    }
+
+    /// Whether the state has every write that this node has acknowledged. A loss of power may take
+    /// their effects, which then come back from the log.
+    pub(crate) fn has_replayed_log(&self) -> bool {
+        self.applied >= self.opened_with
+    }
+
+    /// Whether this replica is empty, and an earlier one of this node was not.
+    pub(crate) fn has_forgotten_log(&self) -> bool {
+        self.forgotten_commit > 0 && self.members().voters.is_empty()
     }
 
     /// Returns the leader, if it is known.
@@ -269,6 +295,11 @@ impl RaftGroup {
         let progress = self.raw.raft.prs().get(member.0)?;
         (progress.recent_active && progress.matched > 0)
             .then(|| self.commit().0.saturating_sub(progress.matched))
+    }
+
+    /// Whether raft has accepted a snapshot whose installation is not on disk yet.
+    pub(crate) fn has_unwritten_snapshot(&self) -> bool {
+        self.raw.raft.raft_log.unstable.snapshot.is_some()
     }
 
     /// Lists the entries of the log that are not applied yet.
@@ -337,10 +368,20 @@ impl RaftGroup {
         }
         self.raw.tick();
         if self.is_leader() {
+            self.update_holds();
+            self.holds.tick(self.raw.raft.prs());
             self.repeat_announcements();
         } else {
             self.announced.clear();
+            self.holds.clear();
         }
+    }
+
+    fn update_holds(&mut self) {
+        // Even the compaction of a large log keeps the entries after this one.
+        let keep = self.config.log_bounds.keep.min(KEEP_OF_LARGE_LOG);
+        let near = LogIndex(self.applied.0.saturating_sub(keep).max(1));
+        self.holds.update(self.raw.raft.prs(), near);
     }
 
     /// Announces a raft snapshot again to members that have not installed it. Raft sends them no
@@ -352,10 +393,14 @@ impl RaftGroup {
             .map(|(id, _)| NodeId(*id))
             .collect();
         self.announced.retain(|id, _| waiting.contains(id));
+        let compacted = self.raw.store().compacted().index;
         for id in waiting {
+            // A member that installed the snapshot of an earlier announcement can follow the log.
+            let progress = self.raw.raft.prs().get(id.0);
+            let can_follow = progress.is_some_and(|p| p.matched > 0 && p.matched >= compacted.0);
             let ticks = self.announced.entry(id).or_default();
             *ticks += 1;
-            if *ticks > ANNOUNCE_TICKS {
+            if *ticks > ANNOUNCE_TICKS || can_follow {
                 *ticks = 0;
                 // After a reported failure, raft sends the announcement again.
                 self.raw.report_snapshot(id.0, SnapshotStatus::Failure);
@@ -388,7 +433,10 @@ impl RaftGroup {
             }
         }
         let entries = ready.take_entries();
-        let hard = ready.hs().cloned();
+        let mut hard = ready.hs().cloned();
+        if let Some(hard) = hard.as_mut().filter(|hard| hard.commit == 0) {
+            hard.commit = self.forgotten_commit;
+        }
         let installed = Some(ready.snapshot().clone())
             .filter(|s| !s.is_empty())
             .map(|s| s.metadata.unwrap_or_default());
@@ -519,6 +567,11 @@ impl RaftGroup {
             return None;
         }
         let compacted = log.compacted().index;
+        if self.is_leader() && size.bytes < MAX_HELD_LOG_BYTES {
+            self.update_holds();
+        } else {
+            self.holds.clear();
+        }
         let keep = match is_large {
             true => KEEP_OF_LARGE_LOG,
             false => self.config.log_bounds.keep,
@@ -528,6 +581,7 @@ impl RaftGroup {
             .0
             .checked_sub(keep)
             .map(LogIndex)
+            .map(|to| self.holds.limit().map_or(to, |limit| limit.min(to)))
             .filter(|to| *to > compacted)?;
         self.raw.mut_store().compact_to(to);
         Some(Compaction {

@@ -20,6 +20,8 @@ use crate::page::{Page, PageRequest};
 
 /// Rows that are searched for missing bodies at a time.
 const ROWS_PER_SEARCH: usize = 1024;
+/// Searches in one step. All groups of the node wait meanwhile; the next tick continues.
+const SEARCHES_PER_STEP: usize = 8;
 /// Ticks between a failed fetch and the next.
 const RETRY_TICKS: u32 = 10;
 
@@ -128,7 +130,7 @@ impl SnapshotInstall {
         mut searched_to: Vec<u8>,
     ) -> Result<InstallStep, DiskError> {
         let chunk_rows = keys::table(Table::Chunk);
-        loop {
+        for _ in 0..SEARCHES_PER_STEP {
             let rows = disk.staged(self.group, &chunk_rows, &searched_to, ROWS_PER_SEARCH)?;
             let Some((last_key, _)) = rows.last() else {
                 return Ok(self.complete());
@@ -160,6 +162,7 @@ impl SnapshotInstall {
                 searched_to: searched_to.clone(),
             };
         }
+        Ok(InstallStep::Wait)
     }
 
     /// Returns the announcement with the position and members of the view, which may be newer.

@@ -96,8 +96,8 @@ pub(crate) struct Cluster {
     pub(crate) broken_links: BTreeSet<(u64, u64)>,
     /// Fetches of bodies from this node are never answered.
     pub(crate) hangs: Option<u64>,
-    /// The rows of snapshot views, frozen at the request for their first page.
-    views: BTreeMap<u64, Vec<Row>>,
+    /// The head and the rows of snapshot views, frozen at the request for their first page.
+    pub(crate) views: BTreeMap<u64, (Page, Vec<Row>)>,
     /// The counter for call tokens, view ids and runs.
     last_id: u64,
     pub(crate) answers: BTreeMap<CallToken, Result<Reply, Rejection>>,
@@ -308,7 +308,6 @@ impl Cluster {
         let view_point = core.view_point(group)?;
         let mut view = request.view;
         if view == 0 {
-            // The tests apply nothing between two pages, so index and term stay the same.
             self.last_id += 1;
             view = self.last_id;
             let rows = core.disk().rows(group).into_iter();
@@ -316,9 +315,10 @@ impl Cluster {
                 key: k.into(),
                 value: v.into(),
             });
-            self.views.insert(view, rows.collect());
+            self.views
+                .insert(view, (view_point.page_head(), rows.collect()));
         }
-        let mut rows: Vec<Row> = self.views.get(&view)?.clone();
+        let (head, mut rows) = self.views.get(&view)?.clone();
         rows.retain(|r| *r.key > *request.after);
         let last = rows.len() <= self.page_rows;
         rows.truncate(self.page_rows);
@@ -326,7 +326,7 @@ impl Cluster {
             view,
             rows,
             last,
-            ..view_point.page_head()
+            ..head
         })
     }
 

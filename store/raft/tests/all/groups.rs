@@ -214,6 +214,22 @@ fn only_voter_with_full_disk_refuses_writes_and_answers_reads() {
 }
 
 #[test]
+fn only_voter_with_full_disk_answers_no_read_before_it_has_replayed_its_log() {
+    let mut c = Cluster::new(&[GROUP], &[1], &[]);
+    c.elect(GROUP, None);
+    let written = c.add(1, GROUP, 1);
+    c.settle();
+    assert!(c.answers[&written].is_ok());
+    c.crash(1);
+    c.nodes.get_mut(&1).unwrap().disk_mut().full = true;
+    c.settle();
+    let read = c.read(1, GROUP);
+    c.settle();
+    assert!(!has_row(&c, 1, 1));
+    assert_eq!(c.reads[&read], Err(Rejection::Full));
+}
+
+#[test]
 fn swept_body_is_deleted_unless_a_later_entry_brings_it_again() {
     let mut c = Cluster::new(&[GROUP], &[1, 2, 3], &[]);
     let leader = c.elect(GROUP, None);

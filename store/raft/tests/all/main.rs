@@ -1,6 +1,7 @@
 //! Tests of several nodes with in-memory disks and a controlled network.
 
 mod bodies;
+mod catching_up;
 mod cluster;
 mod full_disk;
 mod groups;

@@ -1,8 +1,8 @@
-//! Votes of removed members.
+//! Votes of removed and of empty members.
 
 use raft::eraftpb::{Message, MessageType};
 use tidepool_proto::{GroupId, NodeId};
-use tidepool_store_raft::{Action, Body, Envelope, Input, LogIndex, LogPosition};
+use tidepool_store_raft::{Action, Body, Envelope, Input, LogIndex, LogPosition, Order};
 
 use crate::cluster::Cluster;
 
@@ -76,4 +76,58 @@ fn removed_member_still_votes() {
         answer.reject,
         "it votes for a log that lacks committed entries"
     );
+}
+
+#[test]
+fn founder_that_missed_the_founding_votes_after_another_one_died() {
+    let mut c = Cluster::new(&[], &[], &[1, 2, 3]);
+    for node in [1, 2] {
+        let (group, voters) = (GROUP, [1, 2, 3].map(NodeId).to_vec());
+        let found = Input::Order(Order::Found { group, voters });
+        c.nodes.get_mut(&node).unwrap().handle(1, found).unwrap();
+    }
+    c.isolate(&[3]);
+    let dead = c.elect(GROUP, None);
+    c.add(dead, GROUP, 1);
+    c.settle();
+    c.broken_links.clear();
+    c.isolate(&[dead]);
+    c.ticks(200);
+    let token = c.add(3 - dead, GROUP, 2);
+    c.ticks(5);
+    assert!(c.answers[&token].is_ok());
+    assert_eq!(c.rows(3, GROUP), c.rows(3 - dead, GROUP));
+}
+
+#[test]
+fn member_that_has_deleted_its_log_never_votes_without_one() {
+    let mut c = Cluster::new(&[GROUP], &[1, 2, 4], &[3]);
+    c.elect(GROUP, None);
+    c.set_target(GROUP, &[1, 2, 3], &[]);
+    c.ticks(300);
+    assert!(c.nodes[&4].status(GROUP).is_none());
+    let status = c.nodes[&1].status(GROUP).unwrap();
+    let last = LogPosition {
+        index: status.commit,
+        term: status.term + 1,
+    };
+    assert!(request_pre_vote(&mut c, 4, 2, last).is_none());
+
+    // A leader creates it again in a later term, and is gone before it has filled it.
+    c.isolate(&[4]);
+    c.set_target(GROUP, &[1, 2, 4], &[]);
+    let mut heartbeat = Message::default();
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    (heartbeat.from, heartbeat.to, heartbeat.term) = (1, 4, last.term);
+    let envelope = Envelope {
+        group: GROUP.0,
+        body: Body::Raft(Box::new(heartbeat)),
+    };
+    let (core, from) = (c.nodes.get_mut(&4).unwrap(), NodeId(1));
+    core.handle(1, Input::Message { from, envelope }).unwrap();
+    c.settle();
+    c.crash(4);
+    c.ticks(25);
+    assert!(c.nodes[&4].status(GROUP).is_some());
+    assert!(request_pre_vote(&mut c, 4, 2, last).is_none());
 }

@@ -9,12 +9,16 @@
 //! - `reference`: the reference of one group, and rules for its rows
 //! - `needed_chunks`: the chunks that no collection may delete
 //! - `raft_rules`: leaders, votes and terms
+//! - `refounding`: the losses of a refounding, and the start of the new history
+//! - `retention`: the deletions of automatic retention
 //! - `copies`: the running copies of sandboxes
 
 mod copies;
 mod needed_chunks;
 mod raft_rules;
 mod reference;
+mod refounding;
+pub(crate) mod retention;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,7 +26,7 @@ use std::rc::Rc;
 use raft::eraftpb::{Entry, Message};
 use tidepool_proto::hosts::{Assignment, Host};
 use tidepool_proto::{ChunkName, GcRound, GroupId, HostId, NodeId, SandboxId, TurnNo};
-use tidepool_store_raft::LogIndex;
+use tidepool_store_raft::{INITIAL_LOG_POSITION, LogIndex};
 use tidepool_store_state_machine::hosts::{decode_host, host_state, load_assignment};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{ClusterState, ShardMap, gc};
@@ -33,7 +37,7 @@ use crate::rng::hash;
 use copies::RunningCopies;
 use needed_chunks::NeededChunks;
 use raft_rules::RaftRules;
-use reference::Reference;
+use reference::{Reference, chunk_of_key};
 
 /// A turn whose commit was acknowledged to a client.
 struct AcknowledgedTurn {
@@ -61,17 +65,28 @@ pub struct Stats {
     /// States of replicas that were compared with the reference.
     pub states: u64,
     pub snapshots: u64,
+    pub refoundings: u64,
+    /// Refoundings whose report named a loss.
+    pub reported_losses: u64,
     pub commits: u64,
     pub refused_commits: u64,
     pub reads: u64,
     pub swept: u64,
     /// Removed checkpoints.
     pub removed: u64,
+    /// Removals of checkpoints by the automatic rule.
+    pub retained: u64,
+    pub expired_turns: u64,
+    pub expired_sandboxes: u64,
     /// Advances of a GC fence, counted for each group.
     pub rounds: u64,
     pub bodies: u64,
     /// Copies of sandboxes that hosts started.
     pub copies: u64,
+    /// Splits that have ended.
+    pub splits: u64,
+    /// Chunks that a split moved to another shard.
+    pub moved: u64,
 }
 
 impl Checker {
@@ -95,7 +110,7 @@ impl Checker {
             violation: None,
             shards,
             references,
-            needed: NeededChunks::new(content, shards),
+            needed: NeededChunks::new(content),
             raft_rules: RaftRules::default(),
             acknowledged: Vec::new(),
             copies: RunningCopies::default(),
@@ -139,21 +154,99 @@ impl Checker {
         };
         let changes = reference.apply_entry(entry, &mut self.stats)?;
         let round = gc::load_gc_state(&reference.replica).map_or(GcRound::NONE, |gc| gc.round);
+        let expired = &reference.retention.expired_turns;
+        for change in changes.iter().filter(|c| expired.contains(&c.key)) {
+            self.needed.release(&(group, change.key.clone()));
+        }
         for change in &changes {
+            if change.key == keys::cluster() {
+                self.follow_split()?;
+            }
+            if let Some(name) = chunk_of_key(&change.key)
+                && self.check_place(group, &name, change.new.is_some())?
+            {
+                continue;
+            }
             self.needed
                 .apply_change(group, change, round, &mut self.stats)?;
         }
         // Check the newly needed chunks only after all changes of the entry are applied.
         for name in self.needed.take_new() {
-            let home = self.shards.of_chunk(&name);
-            let has_row = |r: &Reference| r.replica.rows.contains_key(&keys::chunk(&name));
-            if !self.references.get(&home).is_some_and(has_row) {
+            if self.list_groups_with(&name).is_empty() {
                 return Err(format!(
                     "a committed checkpoint needs chunk {name}, which the store does not have"
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Takes the map of the shards from the cluster's record. Once a split has ended, every chunk
+    /// must be in its own shard.
+    fn follow_split(&mut self) -> Result<(), String> {
+        let map = self.cluster().and_then(|cluster| cluster.shard_map());
+        let map = map.ok_or("the cluster's record is damaged")?;
+        let has_ended = self.shards.is_splitting() && !map.is_splitting();
+        self.shards = map;
+        for group in map.shard_groups() {
+            self.references.entry(group).or_insert_with(|| {
+                let mut replica = Replica::default();
+                replica.applied = INITIAL_LOG_POSITION.index;
+                Reference::new(group, replica)
+            });
+        }
+        if !has_ended {
+            return Ok(());
+        }
+        self.stats.splits += 1;
+        for (group, reference) in &self.references {
+            let mut names = reference.chunk_added_at.keys();
+            if let Some(name) = names.find(|name| map.of_chunk(name) != *group) {
+                return Err(format!(
+                    "a split leaves chunk {name} behind in group {group}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a written or deleted row of a chunk. Returns whether the chunk has left the group for
+    /// its new shard.
+    fn check_place(
+        &mut self,
+        group: GroupId,
+        name: &ChunkName,
+        exists: bool,
+    ) -> Result<bool, String> {
+        let home = self.shards.of_chunk(name);
+        if group == home || (exists && self.shards.left_by_chunk(name) == Some(group)) {
+            return Ok(false);
+        }
+        if exists {
+            return Err(format!(
+                "chunk {name} is in group {group}, where nobody looks for it"
+            ));
+        }
+        if !self.list_groups_with(name).contains(&home) {
+            return Err(format!(
+                "group {group} deletes chunk {name} before group {home} has it"
+            ));
+        }
+        self.stats.moved += 1;
+        Ok(true)
+    }
+
+    /// Returns the committed map of the shards.
+    pub(crate) fn shard_map(&self) -> ShardMap {
+        self.shards
+    }
+
+    /// Lists the groups that have a row of a chunk: two while it moves.
+    pub(crate) fn list_groups_with(&self, name: &ChunkName) -> Vec<GroupId> {
+        let has_row = |r: &Reference| r.chunk_added_at.contains_key(name);
+        let mut groups = self.shards.homes_of_chunk(name);
+        groups.retain(|group| self.references.get(group).is_some_and(has_row));
+        groups
     }
 
     /// Returns the highest index that any replica has applied. A read that begins now must show it.
@@ -222,7 +315,12 @@ impl Checker {
         let row = |key: Vec<u8>| rows.and_then(|r| r.get(&key));
         let record = row(keys::turn(&turn.sandbox, turn.turn));
         let is_recorded = record.is_some_and(|r| *r == turn.record);
-        if is_recorded || row(keys::tombstone(&turn.sandbox)).is_some() {
+        let key = keys::turn(&turn.sandbox, turn.turn);
+        let has_expired = |r: &Reference| r.retention.expired_turns.contains(&key);
+        if is_recorded
+            || self.references.get(&group).is_some_and(has_expired)
+            || row(keys::tombstone(&turn.sandbox)).is_some()
+        {
             return Ok(());
         }
         Err(format!(
@@ -337,9 +435,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Whether a disk has the newest row and a whole body of a chunk.
-    pub(crate) fn has_copy(&self, name: &ChunkName, disk: &SimDisk) -> bool {
-        let group = self.shards.of_chunk(name);
+    /// Whether a disk has a group's newest row and a whole body of a chunk.
+    pub(crate) fn has_copy(&self, group: GroupId, name: &ChunkName, disk: &SimDisk) -> bool {
         let (Some(replica), Some(reference)) = (disk.replica(group), self.references.get(&group))
         else {
             return false;

@@ -9,7 +9,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{ChunkName, GcRound, GroupId};
 use tidepool_store_state_machine::keys::Table;
-use tidepool_store_state_machine::{ImageState, ManifestRow, ShardMap};
+use tidepool_store_state_machine::{ImageState, ManifestRow};
 
 use super::Stats;
 use super::reference::{RowChange, chunk_of_key};
@@ -20,7 +20,6 @@ type RowId = (GroupId, Vec<u8>);
 
 pub(super) struct NeededChunks {
     content: Rc<Content>,
-    shards: ShardMap,
     chunks_of: BTreeMap<RowId, BTreeSet<ChunkName>>,
     /// The number of rows that need each chunk.
     row_counts: BTreeMap<ChunkName, u32>,
@@ -31,15 +30,18 @@ pub(super) struct NeededChunks {
 }
 
 impl NeededChunks {
-    pub(super) fn new(content: Rc<Content>, shards: ShardMap) -> Self {
+    pub(super) fn new(content: Rc<Content>) -> Self {
         Self {
             content,
-            shards,
             chunks_of: BTreeMap::new(),
             row_counts: BTreeMap::new(),
             new: Vec::new(),
             pinned: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn content(&self) -> &Rc<Content> {
+        &self.content
     }
 
     pub(super) fn contains(&self, name: &ChunkName) -> bool {
@@ -72,7 +74,7 @@ impl NeededChunks {
         if let Some(name) = chunk_of_key(&change.key) {
             if change.new.is_none() {
                 stats.swept += 1;
-                return self.check_swept(group, &name, round);
+                return self.check_swept(&name, round);
             }
         } else if table == Table::Manifest as u8 {
             match &change.new {
@@ -115,19 +117,11 @@ impl NeededChunks {
         }
     }
 
-    fn check_swept(
-        &mut self,
-        group: GroupId,
-        name: &ChunkName,
-        round: GcRound,
-    ) -> Result<(), String> {
+    fn check_swept(&mut self, name: &ChunkName, round: GcRound) -> Result<(), String> {
         if self.contains(name) {
             return Err(format!(
                 "a collection deletes chunk {name}, which a live checkpoint needs"
             ));
-        }
-        if self.shards.of_chunk(name) != group {
-            return Err(format!("chunk {name} was in the wrong group {group}"));
         }
         match self.pinned.remove(name) {
             Some(pinned) if pinned >= round => Err(format!(
@@ -152,7 +146,7 @@ impl NeededChunks {
         self.chunks_of.insert(row_id, names);
     }
 
-    fn release(&mut self, row_id: &RowId) {
+    pub(super) fn release(&mut self, row_id: &RowId) {
         for name in self.chunks_of.remove(row_id).into_iter().flatten() {
             if let Some(count) = self.row_counts.get_mut(&name) {
                 *count -= 1;

@@ -13,6 +13,7 @@ use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{Command, GcState, GroupKind, SandboxState, Write, apply, op};
 
 use super::Stats;
+use super::retention::RetentionCheck;
 use crate::disk::Replica;
 use crate::rng::hash;
 
@@ -41,8 +42,11 @@ pub(super) struct Reference {
     state_hashes: BTreeMap<LogIndex, u64>,
     /// The index at which each present chunk was last added.
     pub(super) chunk_added_at: BTreeMap<ChunkName, LogIndex>,
+    /// The index at which the row of each turn was written.
+    pub(super) turn_added_at: BTreeMap<Vec<u8>, LogIndex>,
     /// All values of the rows that clients read.
     past_values: BTreeMap<Vec<u8>, Vec<PastValue>>,
+    pub(super) retention: RetentionCheck,
 }
 
 fn entry_hash(entry: &Entry) -> u64 {
@@ -80,6 +84,8 @@ impl Reference {
             entry_hashes: BTreeMap::new(),
             state_hashes: [(replica.applied, replica.rows_hash)].into(),
             chunk_added_at: BTreeMap::new(),
+            turn_added_at: BTreeMap::new(),
+            retention: RetentionCheck::default(),
             replica,
         }
     }
@@ -117,6 +123,10 @@ impl Reference {
             stats.refused_commits += u64::from(outcome.result.is_err());
             // Only a commit that writes counts as a success: a repeated one changes nothing.
             self.check_commit(commit, !outcome.writes.is_empty())?;
+        }
+        if let Some(op) = &command.op {
+            self.retention
+                .check_command(&self.replica, op, &outcome.writes, stats)?;
         }
         if let Some(op::Op::AdvanceFence(_)) = &command.op {
             stats.rounds += u64::from(!outcome.writes.is_empty());
@@ -158,6 +168,9 @@ impl Reference {
                 Some(_) if change.new.is_none() => self.chunk_added_at.remove(&name),
                 Some(_) => None,
             };
+        }
+        if change.key.first() == Some(&(Table::Turn as u8)) && change.old.is_none() {
+            self.turn_added_at.insert(change.key.clone(), index);
         }
         if keeps_past_values(&change.key) {
             let values = self.past_values.entry(change.key.clone()).or_default();
@@ -245,6 +258,13 @@ impl Reference {
             )),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the last index up to which the log of a replica is the committed one.
+    pub(super) fn find_last_shared_index(&self, replica: &Replica) -> LogIndex {
+        let later = replica.entries.range(replica.applied.next()..);
+        let shared = later.take_while(|(at, e)| self.entry_hashes.get(at) == Some(&entry_hash(e)));
+        shared.last().map_or(replica.applied, |(at, _)| *at)
     }
 
     fn describe_difference(&self, replica: &Replica) -> String {

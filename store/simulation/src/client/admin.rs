@@ -63,7 +63,7 @@ impl SimClient {
         Ok(())
     }
 
-    async fn read_cluster(&self) -> RequestResult<ClusterState> {
+    pub(super) async fn read_cluster(&self) -> RequestResult<ClusterState> {
         let row = self.read_row(GroupId::META, keys::cluster()).await?;
         let row = row.ok_or(RequestError::Conflict)?;
         ClusterState::decode(&row).map_err(|_| RequestError::Unreadable)
@@ -108,7 +108,7 @@ impl SimClient {
         self.propose_node_state(node, state, false).await
     }
 
-    async fn activate_joining_node(&self, node: NodeId) -> RequestResult<()> {
+    pub(super) async fn activate_joining_node(&self, node: NodeId) -> RequestResult<()> {
         self.propose_node_state(node, NodeState::Active, true).await
     }
 
@@ -130,7 +130,7 @@ impl SimClient {
     }
 
     /// Adds a new node to the cluster with a join token, and starts it.
-    async fn add_node(&self) -> RequestResult<()> {
+    pub(super) async fn add_node(&self) -> RequestResult<NodeId> {
         let token = Bytes::copy_from_slice(&self.random_bytes::<16>());
         let never_ms = Duration::from_secs(1 << 40).as_millis() as u64;
         let add_token = op::Op::AddToken(op::AddToken {
@@ -150,6 +150,6 @@ impl SimClient {
             return Err(RequestError::Conflict);
         };
         self.push_effect(Effect::StartNode(id));
-        Ok(())
+        Ok(id)
     }
 }

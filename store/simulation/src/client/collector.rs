@@ -57,7 +57,7 @@ impl SimClient {
         let mut marked = BTreeSet::new();
         let purges = self.mark(round, &mut marked).await?;
         survive(2)?;
-        for group in self.env.shards.shard_groups() {
+        for group in self.read_map().shard_groups() {
             self.sweep(group, round, &marked).await?;
             survive(3)?;
         }
@@ -73,7 +73,7 @@ impl SimClient {
         step: op::Op,
         is_done: impl Fn(GcRound, GcRound) -> bool,
     ) -> RequestResult<()> {
-        for group in self.env.shards.groups() {
+        for group in self.read_map().groups() {
             match self.propose(group, step.clone()).await? {
                 Reply::Gc { round, fence } if is_done(round, fence) => {}
                 _ => return Err(RequestError::Conflict),
@@ -89,7 +89,7 @@ impl SimClient {
         marked: &mut BTreeSet<ChunkName>,
     ) -> RequestResult<Vec<(GroupId, op::Op)>> {
         let mut purges = Vec::new();
-        for group in self.env.shards.groups() {
+        for group in self.read_map().groups() {
             let mut after = Vec::new();
             loop {
                 let answer = self.read(group, Query::Roots { round, after }).await?;
@@ -116,7 +116,7 @@ impl SimClient {
             let mut by_group: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
             for name in std::mem::take(&mut waiting) {
                 if marked.insert(name) {
-                    let group = self.env.shards.of_chunk(&name);
+                    let group = self.read_map().of_chunk(&name);
                     by_group.entry(group).or_default().push(name);
                 }
             }

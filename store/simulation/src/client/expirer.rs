@@ -11,7 +11,7 @@ pub(crate) fn expirer(client: SimClient) -> Task {
     Box::pin(async move {
         loop {
             client.pause(1000, 6000).await;
-            let groups: Vec<GroupId> = client.env.shards.shard_groups().collect();
+            let groups: Vec<GroupId> = client.read_map().shard_groups().collect();
             let Some(group) = client.pick(&groups) else {
                 continue;
             };

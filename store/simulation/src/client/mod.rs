@@ -5,18 +5,22 @@
 //!
 //! - `host`: creates and acquires sandboxes and commits turns, with `upload`
 //! - `reader`, `remover`, `expirer`: read rows and bodies, remove old checkpoints, end old sessions
+//! - `retainer`: applies an automatic retention rule, while an operator exempts sandboxes from it
 //! - `fleet`: renews the lease of a host and runs copies of sandboxes
 //! - `collector`: runs rounds of garbage collection
 //! - `admin`: changes the membership of the cluster
+//! - `growth`: adds nodes quickly, and splits the shards
 //! - `tasks`: the running clients and their open calls
 
 mod admin;
 mod collector;
 mod expirer;
 mod fleet;
+mod growth;
 mod host;
 mod reader;
 mod remover;
+mod retainer;
 mod tasks;
 mod upload;
 
@@ -39,9 +43,11 @@ pub(crate) use admin::admin;
 pub(crate) use collector::collector;
 pub(crate) use expirer::expirer;
 pub(crate) use fleet::fleet_host;
+pub(crate) use growth::{grower, splitter};
 pub(crate) use host::host;
 pub(crate) use reader::reader;
 pub(crate) use remover::remover;
+pub(crate) use retainer::{labeller, retainer};
 pub(crate) use tasks::ClientTasks;
 
 const REPLY_TIMEOUT_US: u64 = 4_000_000;
@@ -97,6 +103,7 @@ pub(crate) struct ClientEnv {
     last_call: Cell<u64>,
     pub(crate) checker: Rc<RefCell<Checker>>,
     pub(crate) content: Rc<Content>,
+    /// The shards that the cluster began with. `SimClient::read_map` follows splits.
     pub(crate) shards: ShardMap,
     pub(crate) directory: RefCell<Directory>,
     /// Faults have ended, and the cluster must converge.
@@ -138,12 +145,25 @@ pub(crate) struct SimClient {
     pub(crate) id: u32,
     env: Rc<ClientEnv>,
     rng: RefCell<Rng>,
+    /// The map by which it uploads. It is often outdated, as that of a node that lags.
+    upload_map: Cell<ShardMap>,
 }
 
 impl SimClient {
     pub(crate) fn new(id: u32, env: Rc<ClientEnv>, rng: Rng) -> Self {
         let rng = RefCell::new(rng);
-        Self { id, env, rng }
+        let upload_map = Cell::new(env.shards);
+        Self {
+            id,
+            env,
+            rng,
+            upload_map,
+        }
+    }
+
+    /// Returns the committed map of the shards.
+    fn read_map(&self) -> ShardMap {
+        self.env.checker.borrow().shard_map()
     }
 
     fn chance(&self, percent: u64) -> bool {

@@ -77,6 +77,7 @@ impl SimClient {
         let old = old.filter(|c| Some(*c) != history.sandbox.head);
         let checkpoints: Vec<u8> = old.flat_map(|c| c.0).collect();
         let remove = op::Op::RemoveCheckpoints(request::RemoveCheckpoints {
+            turns: None,
             sandbox: Bytes::copy_from_slice(&id.0),
             changes: history.sandbox.changes,
             checkpoints: checkpoints.into(),

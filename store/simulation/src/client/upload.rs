@@ -126,17 +126,28 @@ impl SimClient {
         names: &BTreeSet<ChunkName>,
     ) -> RequestResult<GcRound> {
         let ttl_ms = 1000 * (1 + self.below(40));
+        if self.upload_map.get() != self.read_map() && self.chance(25) {
+            self.upload_map.set(self.read_map());
+        }
+        let map = self.upload_map.get();
         let mut by_group: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
         for name in names {
-            let group = self.env.shards.of_chunk(name);
+            let group = map.of_chunk(name);
             by_group.entry(group).or_default().push(*name);
         }
         // For `lower`, `NONE` is higher than any round.
         let mut lowest_round = GcRound::NONE;
         let mut missing: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
         for (group, names) in by_group {
-            let pinned = self.pin(group, session, ttl_ms, &names).await?;
+            let mut pinned = self.pin(group, session, ttl_ms, &names).await?;
             lowest_round = lowest_round.lower(pinned.round);
+            // All chunks of a new shard come from one old shard. Those still there count as pinned.
+            if let Some(left) = pinned.missing.first().and_then(|n| map.left_by_chunk(n)) {
+                let absent = self.find_missing(left, &pinned.missing).await?;
+                let present = pinned.missing.iter().filter(|name| !absent.contains(name));
+                (self.env.checker.borrow_mut()).note_pinned(present, pinned.round);
+                pinned.missing = absent;
+            }
             missing.insert(group, pinned.missing);
         }
         for (group, names) in missing {
@@ -253,7 +264,7 @@ impl SimClient {
     }
 
     async fn end_session(&self, session: [u8; 16]) {
-        for group in self.env.shards.shard_groups() {
+        for group in self.read_map().shard_groups() {
             let session = Bytes::copy_from_slice(&session);
             let end = op::Op::EndSession(op::EndSession { session });
             if self.propose(group, end).await.is_err() {

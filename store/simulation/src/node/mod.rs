@@ -28,7 +28,7 @@ use tidepool_store_raft::{
     MultiRaftConfig, MultiRaftError, Order, Target,
 };
 use tidepool_store_state_machine::supervisor::Leases;
-use tidepool_store_state_machine::{ClusterState, ShardMap, bugs, keys, placement};
+use tidepool_store_state_machine::{ClusterState, Layout, bugs, keys, placement};
 
 use crate::checker::Checker;
 use crate::content::Content;
@@ -51,7 +51,6 @@ const PROCESSING_US: u64 = 30;
 #[derive(Clone)]
 pub(crate) struct NodeEnv {
     pub(crate) content: Rc<Content>,
-    pub(crate) shards: ShardMap,
     pub(crate) checker: Rc<RefCell<Checker>>,
     pub(crate) log_bounds: LogBounds,
 }
@@ -348,7 +347,12 @@ impl Node {
         let is_removed = |state: NodeState| state == NodeState::Removed;
         let removed = cluster.nodes.iter().filter(|n| is_removed(n.state));
         self.removed_nodes = removed.map(|n| n.id).collect();
-        for (group, target) in self.env.shards.groups().zip(placement::targets(&cluster)) {
+        for (group, voters) in cluster.layout.iter().flat_map(Layout::list_founders) {
+            let voters = voters.to_vec();
+            let order = Order::Found { group, voters };
+            self.raft.handle(now_ms, Input::Order(order))?;
+        }
+        for (group, target) in (0..).map(GroupId).zip(placement::targets(&cluster)) {
             let order = Order::Target(Target {
                 group,
                 voters: target.voters,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnHeader;
 use tidepool_proto::{CheckpointId, ChunkName, GcRound, GroupId, SandboxId, TurnNo, body};
+use tidepool_store_state_machine::expiry::Ages;
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
     ChunkState, ImageState, ManifestRow, SandboxState, SessionState, Tombstone, decode_number, gc,
@@ -42,10 +43,16 @@ pub(super) fn answer(
             sandbox,
             checkpoint,
         } => read_manifest(replica, sandbox, checkpoint),
-        Query::History(id) => read_history(replica, id).map(Answer::History),
+        Query::History(id) => read_history(replica, id).map(|h| Answer::History(h.map(Box::new))),
         Query::Roots { round, after } => read_roots(replica, group, *round, after),
         Query::OldChunks { round, after } => read_old_chunks(replica, *round, after),
         Query::Sessions => Ok(read_sessions(replica)),
+        Query::Chunks => {
+            let prefix = keys::table(Table::Chunk);
+            let rows = replica.rows_with_prefix(&prefix);
+            let names = rows.filter_map(|(key, _)| key.last_chunk().copied().map(ChunkName));
+            Ok(Answer::Chunks(names.collect()))
+        }
         // Never reached: `Links` is answered above, and `Lease` by the caller.
         Query::Links(_) | Query::Lease { .. } => Err(RequestError::Conflict),
     }
@@ -83,7 +90,19 @@ fn read_history(replica: &Replica, id: &SandboxId) -> RequestResult<Option<Histo
             checkpoints.push((turn, row.id));
         }
     }
+    let is_kept = |c: &CheckpointId| replica.rows.contains_key(&keys::keep(id, c));
     Ok(Some(History {
+        kept: checkpoints
+            .iter()
+            .map(|(_, c)| *c)
+            .filter(is_kept)
+            .collect(),
+        labels: replica
+            .rows
+            .get(&keys::labels(id))
+            .cloned()
+            .unwrap_or_default(),
+        ages: Ages::load(replica, &keys::sandbox_ages(id)).map_err(unreadable)?,
         sandbox: SandboxState::decode(row).map_err(unreadable)?,
         checkpoints,
     }))

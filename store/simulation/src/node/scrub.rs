@@ -34,10 +34,7 @@ impl Node {
     fn find_missing_bodies(&self) -> BTreeMap<GroupId, Vec<ChunkName>> {
         let disk = self.raft.disk();
         let mut missing: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
-        for group in self.env.shards.shard_groups() {
-            let Some(replica) = disk.replica(group) else {
-                continue;
-            };
+        for (group, replica) in disk.replicas() {
             for (key, _) in replica.rows_with_prefix(&keys::table(keys::Table::Chunk)) {
                 if let Ok(name) = <[u8; 32]>::try_from(&key[1..]) {
                     let name = ChunkName(name);
@@ -61,10 +58,9 @@ impl Node {
 
     pub(super) fn repair_bodies(&mut self, names: Vec<ChunkName>) {
         for name in names {
-            let group = self.env.shards.of_chunk(&name);
             let disk = self.raft.disk_mut();
             // A chunk without a row was collected meanwhile.
-            if let Ok(Some(_)) = disk.get(group, &keys::chunk(&name)) {
+            if disk.has_chunk_row(&name) {
                 let _ = disk.put_body(name);
             }
         }

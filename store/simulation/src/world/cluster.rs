@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{GroupStatus, Members as _};
-use tidepool_store_state_machine::{ClusterState, placement};
+use tidepool_store_state_machine::{ClusterState, Layout, ShardMap, placement};
 
 use super::machine::{Machine, Process};
 use crate::disk::{Body, SimDisk};
@@ -21,6 +21,11 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn running_nodes(&self) -> impl Iterator<Item = &Node> {
         self.machines.values().filter_map(Machine::node)
+    }
+
+    /// Returns the committed map of the shards.
+    pub(super) fn shard_map(&self) -> ShardMap {
+        self.node_env.checker.borrow().shard_map()
     }
 
     pub(super) fn node_mut(&mut self, id: NodeId) -> Option<&mut Node> {
@@ -69,8 +74,11 @@ impl Cluster {
         let mut needed = checker.needed_chunks();
         let lost = needed.find(|name| {
             // Any member counts, even without the row: the entry may still be in its log only.
-            let group = self.node_env.shards.of_chunk(name);
-            let is_member = |d: &SimDisk| d.replica(group).is_some_and(|r| r.members.is_some());
+            let groups = checker.list_groups_with(name);
+            let is_member = |d: &SimDisk| {
+                let mut replicas = groups.iter().filter_map(|group| d.replica(*group));
+                replicas.any(|r| r.members.is_some())
+            };
             !self
                 .disks()
                 .any(|d| is_member(d) && d.body(name) == Some(Body::Whole))
@@ -79,7 +87,7 @@ impl Cluster {
     }
 
     pub(super) fn describe_copies(&self, name: &ChunkName) -> String {
-        let group = self.node_env.shards.of_chunk(name);
+        let group = self.shard_map().of_chunk(name);
         let copies = self.machines.iter().filter_map(|(id, machine)| {
             let disk = machine.disk()?;
             let applied = disk.replica(group).map(|r| r.applied);
@@ -88,12 +96,20 @@ impl Cluster {
         copies.collect::<Vec<_>>().join(", ")
     }
 
-    /// Counts the other nodes that have the newest row and a whole body of a chunk.
+    /// Counts the other nodes that have the newest row and a whole body of a chunk. If it is in two
+    /// groups, the lower count applies.
     pub(super) fn count_other_copies(&self, node: NodeId, name: &ChunkName) -> usize {
         let checker = self.node_env.checker.borrow();
         let others = self.machines.iter().filter(|(id, _)| **id != node);
         let disks = others.filter_map(|(_, machine)| machine.disk());
-        disks.filter(|disk| checker.has_copy(name, disk)).count()
+        let count = |group| {
+            disks
+                .clone()
+                .filter(|disk| checker.has_copy(group, name, disk))
+                .count()
+        };
+        let groups = checker.list_groups_with(name).into_iter();
+        groups.map(count).min().unwrap_or(0)
     }
 
     /// Whether the cluster can survive the loss of a node: each known list of voters keeps a
@@ -114,8 +130,14 @@ impl Cluster {
         let groups_survive =
             members.all(|m| keeps_majority(&m.voters) && keeps_majority(&m.voters_outgoing));
         let checker = self.node_env.checker.borrow();
+        let layout = checker.cluster().and_then(|cluster| cluster.layout);
+        let mut founders = layout.iter().flat_map(Layout::list_founders);
+        let new_groups_start =
+            founders.all(|(_, nodes)| keeps_majority(&Vec::from_iter(nodes.iter().map(|n| n.0))));
         let mut recorded = checker.recorded_chunks();
-        groups_survive && recorded.all(|name| self.count_other_copies(node, name) >= 1)
+        groups_survive
+            && new_groups_start
+            && recorded.all(|name| self.count_other_copies(node, name) >= 1)
     }
 
     /// Checks that every group is on its target nodes, and that each replica is complete.
@@ -131,7 +153,13 @@ impl Cluster {
                 return Err(format!("node {} does not run", node.id));
             }
         }
-        for group in self.node_env.shards.groups() {
+        let map = self.shard_map();
+        if map.is_splitting()
+            || (cluster.layout.is_some() && placement::plan_shards(&cluster).is_some())
+        {
+            return Err(format!("the split does not end: {:?}", cluster.layout));
+        }
+        for group in map.groups() {
             self.check_group_converged(&cluster, group)?;
         }
         Ok(())

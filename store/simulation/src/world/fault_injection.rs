@@ -166,7 +166,7 @@ impl World {
     }
 
     fn random_group(&mut self) -> GroupId {
-        let shards = u64::from(self.cluster.node_env.shards.shards());
+        let shards = self.cluster.shard_map().shard_groups().len() as u64;
         // Group 0 is the meta group; the shards count from 1.
         GroupId(self.rng.below(shards + 1) as u32)
     }

@@ -8,6 +8,7 @@
 //! - `setup`: creates the cluster and its clients
 //! - `delivery`: hands events to nodes and clients, and schedules what they send
 //! - `fault_injection`: applies and ends faults
+//! - `refounding`: the loss of the majority, and the cluster that a survivor founds
 //! - `convergence`: the end of a seed, in which all replicas must become equal
 //! - `cluster`: all machines, and the checks that look at several of them
 //! - `machine`: a node's disk, clock and process
@@ -20,6 +21,7 @@ mod delivery;
 mod fault_injection;
 mod machine;
 mod queue;
+mod refounding;
 mod setup;
 mod trace;
 
@@ -41,7 +43,8 @@ pub struct Config {
     pub seed: u64,
     /// The number of nodes at the start.
     pub nodes: u64,
-    /// The number of events before all faults end and the cluster must converge.
+    /// The number of events before all faults end and the cluster must converge. A cluster that
+    /// grows gets twice as many.
     pub steps: u64,
     /// Print messages, faults, and the start and end of nodes.
     pub trace: bool,
@@ -85,6 +88,12 @@ impl World {
     pub fn run(mut self) -> Outcome {
         while self.steps < self.config.steps && !self.has_violation() {
             self.process_next_event();
+        }
+        if self.has_disaster() && !self.has_violation() {
+            self.lose_majority();
+            while self.steps < self.config.steps * 4 / 3 && !self.has_violation() {
+                self.process_next_event();
+            }
         }
         if !self.has_violation() {
             self.converge();

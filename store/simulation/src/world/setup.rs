@@ -28,15 +28,25 @@ const WORLD_STREAM: u64 = 1;
 const CONTENT_STREAM: u64 = 2;
 const FAULT_STREAM: u64 = 3;
 const NETWORK_STREAM: u64 = 4;
+const GROWTH_STREAM: u64 = 40;
 const CLIENT_STREAM_BASE: u64 = 100;
+
+/// The share of the seeds whose cluster grows and splits its shards.
+const GROWING_PERCENT: u64 = 25;
 
 const LEAF_CHUNKS: usize = 24;
 const TREE_CHUNKS: usize = 12;
+/// The first id of the clients that only a growing cluster has.
+const GROWER_ID: u32 = 100;
 
 impl World {
     /// Creates a cluster and its clients.
-    pub fn new(config: Config) -> Self {
+    pub fn new(mut config: Config) -> Self {
         let seed = config.seed;
+        if grows(seed) {
+            // More nodes need more events, or the faults would end before the split.
+            config.steps = config.steps.saturating_mul(2);
+        }
         let mut rng = Rng::new(seed, WORLD_STREAM);
         let Some(shards) = ShardMap::new(rng.between(1, 3) as u32) else {
             unreachable!("one to three shards are valid")
@@ -56,7 +66,6 @@ impl World {
         let checker = Checker::new(content.clone(), shards, meta, INITIAL_LOG_POSITION.index);
         let node_env = NodeEnv {
             content,
-            shards,
             checker: Rc::new(RefCell::new(checker)),
             // Short logs, so that members fall behind them and need raft snapshots.
             log_bounds: LogBounds {
@@ -127,7 +136,7 @@ impl World {
         self.start_node(id);
     }
 
-    fn add_clients(&mut self) {
+    pub(super) fn add_clients(&mut self) {
         let mut roles: Vec<Role> = Vec::new();
         roles.extend((0..self.rng.between(2, 4)).map(|_| client::host as Role));
         roles.extend([
@@ -142,7 +151,9 @@ impl World {
         let mut ids = 1..;
         let mut new_client = || {
             let id = ids.next().unwrap_or_default();
-            let rng = Rng::new(self.config.seed, CLIENT_STREAM_BASE + u64::from(id));
+            // The clients of a refounded cluster must not repeat the ids of the first ones.
+            let stream = CLIENT_STREAM_BASE + u64::from(id) + (self.steps << 16);
+            let rng = Rng::new(self.config.seed, stream);
             SimClient::new(id, self.client_env.clone(), rng)
         };
         let tasks = roles.into_iter().map(|role| {
@@ -153,10 +164,36 @@ impl World {
         let admin = new_client();
         let admin_id = admin.id;
         tasks.push((admin_id, client::admin(admin, changes_membership)));
+        // Only in some worlds, so that the others keep their long histories.
+        if self.config.seed % 4 == 3 {
+            for role in [client::retainer, client::retainer, client::labeller] {
+                let client = new_client();
+                tasks.push((client.id, role(client)));
+            }
+        }
         for (id, task) in tasks {
             self.clients.add(id, task, id == admin_id);
         }
+        if grows(self.config.seed) {
+            self.clients
+                .add(GROWER_ID, client::grower(self.new_client(GROWER_ID)), false);
+            // Two, because an old leader may go on beside the new one.
+            for id in [GROWER_ID + 1, GROWER_ID + 2] {
+                self.clients
+                    .add(id, client::splitter(self.new_client(id)), true);
+            }
+        }
     }
+
+    fn new_client(&self, id: u32) -> SimClient {
+        let stream = CLIENT_STREAM_BASE + u64::from(id) + (self.steps << 16);
+        let rng = Rng::new(self.config.seed, stream);
+        SimClient::new(id, self.client_env.clone(), rng)
+    }
+}
+
+fn grows(seed: u64) -> bool {
+    Rng::new(seed, GROWTH_STREAM).chance(GROWING_PERCENT)
 }
 
 fn new_cluster(nodes: u64, shards: ShardMap, rng: &mut Rng) -> ClusterState {
@@ -166,7 +203,7 @@ fn new_cluster(nodes: u64, shards: ShardMap, rng: &mut Rng) -> ClusterState {
         nodes: (1..=nodes)
             .map(|id| new_node(NodeId(id), rng.chance(30)))
             .collect(),
-        tokens: Vec::new(),
+        ..ClusterState::default()
     }
 }
 

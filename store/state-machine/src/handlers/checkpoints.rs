@@ -1,9 +1,10 @@
 //! Committed checkpoints: kept on request, removed by retention. Also labels of sandboxes.
 //!
 //! A removal names the change count of the history that it was planned on. If the history has
-//! changed since, nothing is removed. The head of a sandbox and kept checkpoints are never removed.
+//! changed since, nothing is removed; a removal may allow for new turns. The head of a sandbox and
+//! kept checkpoints are never removed.
 //!
-//! Only operators may send these commands, so the handlers check no domain.
+//! The handlers check no domain: a store node does, for the one request that hosts may send.
 
 use tidepool_proto::wire::{MAX_NAMES, request};
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo};
@@ -13,6 +14,7 @@ use super::sandboxes::{load_sandbox, missing_sandbox, save_sandbox};
 use super::{
     HandlerResult, accept, accept_unchanged, parse_checkpoint_id, parse_sandbox_id, refuse,
 };
+use crate::bugs::{Bug, is_armed};
 use crate::keys;
 use crate::kv::{KvRead, Write};
 use crate::records::{ManifestRow, SandboxState, decode_number};
@@ -20,7 +22,7 @@ use crate::refusal::Refusal;
 use crate::reply::Reply;
 use crate::retention::{decode_labels, encode_labels};
 
-fn load_existing(state: &dyn KvRead, id: &SandboxId) -> Result<SandboxState, Refusal> {
+pub(super) fn load_existing(state: &dyn KvRead, id: &SandboxId) -> Result<SandboxState, Refusal> {
     load_sandbox(state, id)?.ok_or_else(|| missing_sandbox(id))
 }
 
@@ -71,9 +73,14 @@ pub(crate) fn remove_checkpoints(
             found.push((checkpoint, TurnNo(decode_number(&turn)?)));
         }
     }
-    if sandbox.changes != c.changes {
+    let (planned, present) = match c.turns {
+        Some(_) if is_armed(Bug::StaleRetention) => (0, 0),
+        Some(turns) => (c.changes.wrapping_sub(turns), sandbox.count_edits()),
+        None => (c.changes, sandbox.changes),
+    };
+    if present != planned {
         // A repeated removal finds the count that its first run left behind.
-        let is_repeated = c.changes.checked_add(1) == Some(sandbox.changes) && found.is_empty();
+        let is_repeated = planned.checked_add(1) == Some(present) && found.is_empty();
         if is_repeated {
             return accept_unchanged(Reply::Done);
         }

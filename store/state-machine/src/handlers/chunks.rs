@@ -10,6 +10,7 @@ use tidepool_proto::wire::split_names;
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, SessionId};
 
 use super::gc::{load_gc_state, load_stats};
+use super::splits::check_share;
 use super::{HandlerResult, accept, accept_unchanged, parse_session_id, refuse};
 use crate::bugs::command_time;
 use crate::command::op;
@@ -57,6 +58,7 @@ fn load_chunk(state: &dyn KvRead, key: &[u8]) -> Result<Option<ChunkState>, Refu
 pub(crate) fn pin_chunks(state: &dyn KvRead, c: &op::Pin) -> HandlerResult {
     let session = parse_session_id(&c.session)?;
     let names = split_names(&c.names)?;
+    check_share(state, &names)?;
     let round = load_gc_state(state)?.round;
     let mut writes = Vec::from_iter(renew_session(state, &session, c.expires_ms, round)?);
     let mut missing = Vec::new();
@@ -79,6 +81,7 @@ pub(crate) fn pin_chunks(state: &dyn KvRead, c: &op::Pin) -> HandlerResult {
 pub(crate) fn add_chunks(state: &dyn KvRead, c: &op::AddChunks) -> HandlerResult {
     let session = parse_session_id(&c.session)?;
     let chunks = parse_new_chunks(c)?;
+    check_share(state, chunks.keys())?;
     let round = load_gc_state(state)?.round;
     let mut writes = Vec::from_iter(renew_session(state, &session, c.expires_ms, round)?);
     let (mut added, mut bytes) = (0u64, 0u64);

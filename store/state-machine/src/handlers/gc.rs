@@ -15,10 +15,11 @@
 //! `docs/design/10-chunk-collection.md` proves that no chunk in use is lost.
 
 use tidepool_proto::wire::{MAX_RECORD_NAME, array, split_names};
-use tidepool_proto::{ErrorKind, GcRound, SandboxId, TurnNo};
+use tidepool_proto::{ChunkName, ErrorKind, GcRound, SandboxId, TurnNo};
 
 use super::{HandlerResult, accept, accept_unchanged, check_len, refuse};
 use crate::bugs::{Bug, is_armed};
+use crate::cluster::ClusterState;
 use crate::command::op;
 use crate::keys::{self, Table};
 use crate::kv::{KvRead, ReadError, Write};
@@ -28,6 +29,9 @@ use crate::reply::Reply;
 
 /// The most bytes of a round's report.
 pub const MAX_REPORT: usize = 64 << 10;
+/// The reason why no collection starts during a split.
+pub const SPLIT_UNDER_WAY: &str =
+    "shards are being split over the nodes; collect garbage when that has ended";
 
 /// Loads the round and the fence of a group.
 pub fn load_gc_state(state: &dyn KvRead) -> Result<GcState, ReadError> {
@@ -83,6 +87,10 @@ pub(crate) fn start_round(state: &dyn KvRead, c: &op::StartRound) -> HandlerResu
     if gc.token == token {
         return accept_unchanged(build_gc_reply(&gc));
     }
+    let map = ClusterState::load(state)?.and_then(|cluster| cluster.shard_map());
+    if map.is_some_and(|map| map.is_splitting()) {
+        return refuse(ErrorKind::Conflict, SPLIT_UNDER_WAY);
+    }
     if gc.round.0 == u64::MAX {
         return refuse(ErrorKind::Failed, "no collection rounds are left");
     }
@@ -133,7 +141,15 @@ pub(crate) fn sweep_chunks(state: &dyn KvRead, c: &op::Sweep) -> HandlerResult {
             ),
         );
     }
-    let mut names = split_names(&c.names)?;
+    delete_chunks(state, split_names(&c.names)?, |chunk| chunk.stamp < round)
+}
+
+/// Deletes the rows of the given chunks that exist and that `may_delete` accepts.
+pub(super) fn delete_chunks(
+    state: &dyn KvRead,
+    mut names: Vec<ChunkName>,
+    may_delete: impl Fn(&ChunkState) -> bool,
+) -> HandlerResult {
     names.sort_unstable();
     names.dedup();
     let (mut writes, mut swept, mut bytes) = (Vec::new(), Vec::new(), 0u64);
@@ -143,7 +159,7 @@ pub(crate) fn sweep_chunks(state: &dyn KvRead, c: &op::Sweep) -> HandlerResult {
             continue;
         };
         let chunk = ChunkState::decode(&value)?;
-        if chunk.stamp < round {
+        if may_delete(&chunk) {
             bytes += u64::from(chunk.len);
             swept.push(name);
             writes.push(Write::Delete { key });

@@ -1,5 +1,6 @@
 //! Image records in the meta group. The store only interprets their root chunks.
 
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::wire::{MAX_RECORD, request, split_names};
 use tidepool_proto::{ErrorKind, GcRound};
 
@@ -36,20 +37,33 @@ pub(crate) fn put_image(
         roots,
         record: c.record.to_vec(),
     };
-    if let Some(old) = state.get(&key)? {
-        if ImageState::decode(&old)? == new {
-            return accept_unchanged(Reply::Done);
+    let mut writes = Vec::new();
+    match state.get(&key)? {
+        Some(value) => {
+            let old = ImageState::decode(&value)?;
+            if old == new {
+                return accept_unchanged(Reply::Done);
+            }
+            if old.domain != new.domain || c.replaces[..] != Manifest::id_of(&old.record).0 {
+                return refuse(
+                    ErrorKind::Conflict,
+                    format!("image {} already exists with other content", c.name),
+                );
+            }
+            writes.extend(bury_image(state, &c.name, value)?);
         }
-        return refuse(
-            ErrorKind::Conflict,
-            format!("image {} already exists with other content", c.name),
-        );
+        None if c.replaces.is_empty() => {}
+        None => {
+            let text = format!("image {} was removed before it was replaced", c.name);
+            return refuse(ErrorKind::Conflict, text);
+        }
     }
     if !new.roots.is_empty() {
         check_fence(&load_gc_state(state)?, GcRound(c.round))?;
     }
     let value = new.encode();
-    accept(Reply::Done, vec![Write::Put { key, value }])
+    writes.push(Write::Put { key, value });
+    accept(Reply::Done, writes)
 }
 
 pub(crate) fn remove_image(
@@ -66,6 +80,12 @@ pub(crate) fn remove_image(
     if !scope.includes(&ImageState::decode(&value)?.domain) {
         return Err(missing());
     }
+    let [ages, grave] = bury_image(state, &c.name, value)?;
+    accept(Reply::Done, vec![Write::Delete { key }, ages, grave])
+}
+
+/// Returns the writes that go with the end of an image's row.
+fn bury_image(state: &dyn KvRead, name: &str, value: Vec<u8>) -> Result<[Write; 2], Refusal> {
     // A commit may be based on this image. The grave, a copy of the record, keeps its chunks until
     // the fence passes this round.
     let tail = keys::image_grave_tail(load_gc_state(state)?.round, &value);
@@ -73,5 +93,8 @@ pub(crate) fn remove_image(
         key: keys::image_grave(&tail),
         value,
     };
-    accept(Reply::Done, vec![Write::Delete { key }, grave])
+    let ages = Write::Delete {
+        key: keys::image_ages(name),
+    };
+    Ok([ages, grave])
 }

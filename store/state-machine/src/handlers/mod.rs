@@ -10,15 +10,20 @@ use crate::refusal::Refusal;
 use crate::reply::Reply;
 
 pub(crate) mod assignments;
+pub mod certificates;
 pub(crate) mod checkpoints;
 pub(crate) mod chunks;
+pub mod events;
+pub(crate) mod expiry;
 pub mod gc;
 pub(crate) mod hosts;
 pub(crate) mod images;
+pub(crate) mod imports;
 pub(crate) mod names;
 pub(crate) mod nodes;
 pub(crate) mod retention_rules;
 pub(crate) mod sandboxes;
+pub(crate) mod splits;
 
 /// The reply and the writes of an accepted command.
 pub(crate) struct Accepted {

@@ -11,6 +11,7 @@ use crate::cluster::{ClusterState, MAX_TOKENS, NodeRecord, TokenRecord};
 use crate::command::op;
 use crate::keys;
 use crate::kv::{KvRead, Write};
+use crate::placement;
 use crate::refusal::Refusal;
 use crate::reply::Reply;
 use crate::shard::ShardMap;
@@ -36,7 +37,7 @@ fn check_location(addr: &str, zone: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn load_cluster(state: &dyn KvRead) -> Result<ClusterState, Refusal> {
+pub(super) fn load_cluster(state: &dyn KvRead) -> Result<ClusterState, Refusal> {
     match ClusterState::load(state)? {
         Some(cluster) => Ok(cluster),
         None => refuse(
@@ -46,7 +47,7 @@ fn load_cluster(state: &dyn KvRead) -> Result<ClusterState, Refusal> {
     }
 }
 
-fn save_cluster(reply: Reply, cluster: &ClusterState) -> HandlerResult {
+pub(super) fn save_cluster(reply: Reply, cluster: &ClusterState) -> HandlerResult {
     let put = Write::Put {
         key: keys::cluster(),
         value: cluster.encode(),
@@ -80,7 +81,7 @@ pub(crate) fn init_cluster(state: &dyn KvRead, c: &op::InitCluster) -> HandlerRe
             state: NodeState::Active,
             key: [0; 32],
         }],
-        tokens: Vec::new(),
+        ..ClusterState::default()
     };
     save_cluster(Reply::Done, &cluster)
 }
@@ -144,7 +145,11 @@ pub(crate) fn add_node(state: &dyn KvRead, c: &op::AddNode, now_ms: u64) -> Hand
     if let Some(other) = cluster.nodes.iter().find(has_addr) {
         return refuse(
             ErrorKind::Conflict,
-            format!("address {} belongs to node {}", c.addr, other.id),
+            format!(
+                "address {} belongs to node {1}; if its machine is lost, run `tidepool host \
+                 replace NAME` or `tidepool node replace {1}` first",
+                c.addr, other.id
+            ),
         );
     }
     let node = cluster.next_node;
@@ -184,6 +189,7 @@ pub(crate) fn update_node(state: &dyn KvRead, c: &op::SetNode) -> HandlerResult 
     if *node == before {
         return accept_unchanged(Reply::Done);
     }
+    placement::rebalance(&mut cluster);
     save_cluster(Reply::Done, &cluster)
 }
 

@@ -39,7 +39,7 @@ fn load_sandbox_within(
 }
 
 /// Loads a sandbox for the holder of `epoch`, and refuses any other epoch.
-fn load_owned_sandbox(
+pub(super) fn load_owned_sandbox(
     state: &dyn KvRead,
     id: &SandboxId,
     scope: &DomainScope,
@@ -237,6 +237,7 @@ pub(crate) fn remove_sandbox(
         keys::meta(&id),
         keys::labels(&id),
         keys::acquired(&id),
+        keys::sandbox_ages(&id),
     ];
     let mut writes = Vec::from(rows.map(|key| Write::Delete { key }));
     writes.push(Write::Put {

@@ -1,26 +1,25 @@
 //! `tidepool retention`: rules for how long checkpoints are kept.
 //!
-//! `plan` lists the checkpoints that the rules remove; `apply` removes exactly those. It refuses a
-//! plan that is older than the last change of a rule or a sandbox. The next collection frees the
-//! space.
+//! The store applies an automatic rule by itself. For other rules, `plan` lists the checkpoints to
+//! remove, and `apply` removes those that are still due. The next collection frees the space.
 
 mod plan;
+mod rules;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use tidepool_proto::DomainId;
-use tidepool_proto::api::retention::{
-    Keep, KeepCheckpoint, Label, Rule, RuleList, SetLabels, SetRule,
-};
+use clap::Subcommand;
+use tidepool_host_client::calls;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::retention::{KeepCheckpoint, KeptCheckpoint, SetLabels};
 
-use self::plan::format_scope;
+use self::rules::{SetArgs, parse_label, print_rules, set_rule};
+use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
-use crate::store::StoreArgs;
-use crate::ui::{Ui, left, table};
+use crate::store::{Store, StoreArgs};
+use crate::ui::Ui;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetentionCommand {
@@ -47,7 +46,8 @@ pub(crate) enum RetentionCommand {
         store: StoreArgs,
         /// Sandbox name or id
         sandbox: String,
-        /// Checkpoint id or a unique prefix of it
+        /// Checkpoint id, a unique prefix of it, or @N for turn N
+        #[arg(value_parser = parse_not_empty)]
         checkpoint: String,
         /// Let the rules decide about the checkpoint again
         #[arg(long)]
@@ -61,53 +61,13 @@ pub(crate) enum RetentionCommand {
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Remove the checkpoints that a plan lists
+    /// Remove the checkpoints that a plan lists, except those that the rules keep by now
     Apply {
         #[command(flatten)]
         store: StoreArgs,
         /// File written by `retention plan --out`
         plan: PathBuf,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct SetArgs {
-    #[command(flatten)]
-    store: StoreArgs,
-    /// Apply the rule to one sandbox, by name or id [default: all sandboxes]
-    #[arg(long, group = "scope")]
-    sandbox: Option<String>,
-    /// Apply the rule to sandboxes with this label
-    #[arg(long, group = "scope", value_name = "KEY=VALUE", value_parser = parse_label)]
-    label: Option<(String, String)>,
-    /// Apply the rule to sandboxes of this deduplication domain
-    #[arg(long, group = "scope")]
-    domain: Option<DomainId>,
-    /// Keep this many of the newest checkpoints
-    #[arg(long, default_value_t = 0)]
-    keep_last: u32,
-    /// Keep checkpoints younger than this, such as 12h or 7d
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    keep_within: Option<Duration>,
-    /// Keep the newest checkpoint of each hour, for this many hours
-    #[arg(long, default_value_t = 0)]
-    hourly: u32,
-    /// Keep the newest checkpoint of each day, for this many days
-    #[arg(long, default_value_t = 0)]
-    daily: u32,
-    /// Keep the newest checkpoint of each week, for this many weeks
-    #[arg(long, default_value_t = 0)]
-    weekly: u32,
-    /// Remove the rule, so that a broader one applies again
-    #[arg(long)]
-    clear: bool,
-}
-
-fn parse_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE")),
-    }
 }
 
 pub(crate) async fn run(command: RetentionCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -139,7 +99,7 @@ pub(crate) async fn run(command: RetentionCommand, client: &Client, ui: Ui) -> R
                 checkpoint,
                 kept: !release,
             };
-            let done = store.open(client).await?.keep_checkpoint(&request).await?;
+            let done = keep_checkpoint(&store.open(client).await?, client, request).await?;
             let what = if release { "released" } else { "kept" };
             ui.print_result(&done, || {
                 format!("checkpoint {} is {what}", done.checkpoint.short())
@@ -159,57 +119,18 @@ pub(crate) async fn run(command: RetentionCommand, client: &Client, ui: Ui) -> R
     }
 }
 
-async fn set_rule(args: SetArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let keep = Keep {
-        last: args.keep_last,
-        within_ms: args
-            .keep_within
-            .map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
-        hourly: args.hourly,
-        daily: args.daily,
-        weekly: args.weekly,
+async fn keep_checkpoint(
+    store: &Store,
+    client: &Client,
+    mut request: KeepCheckpoint,
+) -> Result<KeptCheckpoint, Failure> {
+    let is_direct_turn = matches!(store, Store::Direct(_)) && request.checkpoint.starts_with('@');
+    let refused = match store.keep_checkpoint(&request).await {
+        Err(e) if is_direct_turn && e.kind() == Some(ErrorKind::Invalid) => e,
+        result => return result,
     };
-    if args.clear && keep != Keep::default() {
-        return Err(Failure::usage(
-            "--clear cannot be combined with --keep-last, --keep-within, --hourly, \
-             --daily or --weekly",
-        ));
-    }
-    let request = SetRule {
-        sandbox: args.sandbox,
-        label: args.label.map(|(key, value)| Label { key, value }),
-        domain: args.domain,
-        keep: (!args.clear).then_some(keep),
-        clear: args.clear,
-    };
-    let store = args.store.open(client).await?;
-    print_rules(&store.set_rule(&request).await?, ui)
-}
-
-fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
-    ui.print_result(all, || {
-        if all.rules.is_empty() {
-            return "no rules: every checkpoint stays".to_owned();
-        }
-        let row = |r: &Rule| {
-            let k = &r.keep;
-            vec![
-                format_scope(&r.scope),
-                k.last.to_string(),
-                human::duration(k.within_ms / 1000),
-                k.hourly.to_string(),
-                k.daily.to_string(),
-                k.weekly.to_string(),
-            ]
-        };
-        let columns = [
-            left("SCOPE"),
-            left("LAST"),
-            left("WITHIN"),
-            left("HOURLY"),
-            left("DAILY"),
-            left("WEEKLY"),
-        ];
-        table(&columns, all.rules.iter().map(row).collect())
-    })
+    // The store cannot read the record of a turn without a checkpoint. A host can.
+    let call = calls::show_checkpoint(&request.sandbox, &request.checkpoint);
+    request.checkpoint = client.ask(&call).await.map_err(|_| refused)?.id.to_string();
+    store.keep_checkpoint(&request).await
 }

@@ -86,16 +86,28 @@ pub(super) async fn apply_plan(store: &Store, plan: &RetentionPlan, ui: Ui) -> R
         _ => e,
     })?;
     ui.print_result(&done, || {
-        format!(
+        let mut lines = vec![format!(
             "removed {} of {}",
             human::count(done.removed, "checkpoint", "checkpoints"),
             human::count(done.sandboxes, "sandbox", "sandboxes"),
-        )
+        )];
+        for spared in &done.spared {
+            let reason = spared.reason.as_ref().map(format_reason);
+            lines.push(format!(
+                "checkpoint {} of {} stays: {}",
+                spared.checkpoint.short(),
+                human::escape(&spared.sandbox),
+                reason
+                    .as_deref()
+                    .unwrap_or("its sandbox changed during the removal"),
+            ));
+        }
+        lines.join("\n")
     })?;
     match done.changed.is_empty() {
         true => Ok(()),
         false => Err(Failure::partial(format!(
-            "some sandboxes changed meanwhile and keep the rest of their checkpoints: {}",
+            "some sandboxes changed meanwhile and keep checkpoints of the plan: {}",
             human::escape(&done.changed.join(", "))
         ))
         .already_reported()),

@@ -1,33 +1,35 @@
 //! One collection: begins a round in every group, marks reachable chunks, and sweeps the rest.
 //!
-//! `Collector::run` creates one for each `GcRun` request.
+//! `Collector::run` creates one for each order.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::wire::{join_names, request, response};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId};
 use tidepool_store_state_machine::{Reply, op};
 
-use super::mark_set::MarkSet;
+use super::mark_set::{MarkPlan, MarkSet};
 use super::marker::{Marked, Marker};
-use super::pages::{count_open_sessions, query_group};
+use super::pages::query_group;
 use super::report::{GcReport, Phase, Progress};
+use super::uploads::{Patience, wait_for_uploads};
 use crate::context::NodeContext;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 
 /// Number of names that one command sweeps.
 const SWEEP_BATCH: usize = 4096;
-/// Interval of the checks for open uploads.
-const SESSION_CHECK: Duration = Duration::from_millis(500);
+/// The first guess of the store's size if this node holds no shard. Its marks take 60 MiB.
+const ASSUMED_CHUNKS: u64 = 50_000_000;
 
 pub(super) struct Collection {
     context: Arc<NodeContext>,
     progress: Progress,
     /// Checkpoints that a dry run treats as removed, sorted.
     removed_checkpoints: Bytes,
+    /// The memory for marks.
+    mark_bytes: u64,
 }
 
 impl Collection {
@@ -35,6 +37,7 @@ impl Collection {
         context: Arc<NodeContext>,
         progress: Progress,
         order: &request::GcRun,
+        mark_bytes: u64,
     ) -> Self {
         let removed_checkpoints = if order.dry {
             order.without.clone()
@@ -45,12 +48,13 @@ impl Collection {
             context,
             progress,
             removed_checkpoints,
+            mark_bytes,
         }
     }
 
     /// Runs the collection and returns its final report.
-    pub(super) async fn run(mut self, grace_ms: u64) -> GcReport {
-        let result = self.collect(grace_ms).await;
+    pub(super) async fn run(mut self, patience: &Patience) -> GcReport {
+        let result = self.collect(patience).await;
         let mut report = self.progress.report;
         report.ended_ms = now_ms();
         match result {
@@ -62,12 +66,12 @@ impl Collection {
                     swept_bytes,
                     ..
                 } = report;
-                tracing::info!(
-                    round = round.0,
-                    swept,
-                    swept_bytes,
-                    "garbage collection finished"
-                );
+                let round = round.0;
+                if report.automatic && swept == 0 {
+                    tracing::debug!(round, "garbage collection found nothing");
+                } else {
+                    tracing::info!(round, swept, swept_bytes, "garbage collection finished");
+                }
             }
             Err(e) => {
                 tracing::error!(round = report.round.0, error = %e, "garbage collection failed");
@@ -78,18 +82,22 @@ impl Collection {
         report
     }
 
-    async fn collect(&mut self, grace_ms: u64) -> Result<(), RequestError> {
+    async fn collect(&mut self, patience: &Patience) -> Result<(), RequestError> {
         if !self.progress.report.dry {
-            self.begin_round(grace_ms).await?;
+            self.begin_round(patience).await?;
         }
-        self.progress.enter(Phase::Mark);
-        let Marked { marks, purges } =
-            Marker::new(&self.context, &mut self.progress, &self.removed_checkpoints)
-                .mark_reachable()
-                .await?;
-        self.progress.enter(Phase::Sweep);
-        for group in self.context.shard_map.shard_groups() {
-            self.sweep_group(group, &marks).await?;
+        let chunks = self.context.estimate_all_chunks().unwrap_or(ASSUMED_CHUNKS);
+        let mut plan = MarkPlan::new(chunks, self.mark_bytes, rand::random());
+        let (mut slice, mut purges) = (0, Vec::new());
+        while slice < plan.slices {
+            if let Some(found) = self.run_pass(MarkSet::new(plan, slice)).await? {
+                (slice, purges) = (slice + 1, found);
+                continue;
+            }
+            // The new plan has other slices, so the garbage that still exists is counted anew.
+            (plan, slice) = (plan.double(), 0);
+            let report = &mut self.progress.report;
+            (report.garbage, report.garbage_bytes) = (report.swept, report.swept_bytes);
         }
         if !self.progress.report.dry {
             for (group, purge) in purges {
@@ -99,8 +107,28 @@ impl Collection {
         Ok(())
     }
 
+    /// Marks and sweeps one slice of the names, and returns the purges that it found. Returns
+    /// `None` and sweeps nothing if the slice has too many chunks for `marks`.
+    async fn run_pass(
+        &mut self,
+        marks: MarkSet,
+    ) -> Result<Option<Vec<(GroupId, op::Op)>>, RequestError> {
+        self.progress.enter(Phase::Mark);
+        let removed = &self.removed_checkpoints;
+        let marker = Marker::new(&self.context, &mut self.progress, removed, marks);
+        let Some(Marked { marks, purges }) = marker.mark_reachable().await? else {
+            return Ok(None);
+        };
+        self.progress.enter(Phase::Sweep);
+        for group in self.context.shard_map.shard_groups() {
+            self.sweep_group(group, &marks).await?;
+        }
+        self.progress.report.passes += 1;
+        Ok(Some(purges))
+    }
+
     /// Begins a new round in every group, waits for open uploads, and then moves every fence.
-    async fn begin_round(&mut self, grace_ms: u64) -> Result<(), RequestError> {
+    async fn begin_round(&mut self, patience: &Patience) -> Result<(), RequestError> {
         // The token makes a repeated proposal return the same round.
         let token: [u8; 16] = rand::random();
         let start = op::Op::StartRound(op::StartRound {
@@ -114,7 +142,9 @@ impl Collection {
         let begin = op::Op::BeginRound(op::Round { round: round.0 });
         self.apply_to_all_groups(begin, |round, _| round).await?;
         self.progress.enter(Phase::Wait);
-        self.wait_for_uploads(grace_ms).await?;
+        let began_ms = now_ms();
+        self.progress.report.interrupted = wait_for_uploads(&self.context, round, patience).await?;
+        self.progress.report.waited_ms = now_ms().saturating_sub(began_ms);
         self.progress.enter(Phase::Cut);
         // Moving the fences last spares uploads a needless refusal. Safety does not depend on it.
         let advance = op::Op::AdvanceFence(op::Round { round: round.0 });
@@ -144,25 +174,6 @@ impl Collection {
         Ok(())
     }
 
-    /// Waits until no upload from an earlier round is open, or the grace period is over. Sees only
-    /// the uploads in shards that have a replica on this node.
-    async fn wait_for_uploads(&mut self, grace_ms: u64) -> Result<(), RequestError> {
-        let end = tokio::time::Instant::now() + Duration::from_millis(grace_ms);
-        loop {
-            let round = self.progress.report.round;
-            let open = self
-                .context
-                .run_blocking(move |context| count_open_sessions(context, round))
-                .await?;
-            self.progress.report.interrupted = open;
-            let now = tokio::time::Instant::now();
-            if open == 0 || now >= end {
-                return Ok(());
-            }
-            tokio::time::sleep(SESSION_CHECK.min(end - now)).await;
-        }
-    }
-
     /// Sweeps a group's unmarked chunks, except those added or pinned since the round began. A dry
     /// run only counts.
     async fn sweep_group(&mut self, group: GroupId, marks: &MarkSet) -> Result<(), RequestError> {
@@ -182,7 +193,7 @@ impl Collection {
             let (lens, _) = page.lens.as_chunks::<4>();
             let mut garbage: Vec<ChunkName> = Vec::new();
             for (name, len) in names.iter().map(|n| ChunkName(*n)).zip(lens) {
-                if !marks.contains(&name) {
+                if marks.is_garbage(&name) {
                     self.progress.report.garbage += 1;
                     self.progress.report.garbage_bytes += u64::from(u32::from_le_bytes(*len));
                     garbage.push(name);

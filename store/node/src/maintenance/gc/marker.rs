@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidepool_proto::wire::{ABSENT, join_names, request, response};
-use tidepool_proto::{ChunkName, GroupId};
+use tidepool_proto::wire::{ABSENT, MAX_NAMES, join_names, request, response};
+use tidepool_proto::{ChunkName, ErrorKind, GroupId};
 use tidepool_store_state_machine::{Command, op};
+use tokio::task::JoinSet;
 
 use super::mark_set::MarkSet;
 use super::pages::query_group;
@@ -16,11 +17,10 @@ use super::report::Progress;
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
-/// The size of the store if this node holds no shard to estimate it from. Its marks take 60 MiB.
-const ASSUMED_CHUNKS: u64 = 50_000_000;
-
 /// Number of chunks whose links are read together.
-const BATCH: usize = 512;
+const BATCH: usize = MAX_NAMES;
+/// Number of groups that are asked at the same time.
+const PARALLEL_GROUPS: usize = 8;
 
 /// The result of marking.
 pub(super) struct Marked {
@@ -36,8 +36,10 @@ pub(super) struct Marker<'a> {
     removed_checkpoints: &'a Bytes,
     marks: MarkSet,
     /// Visited chunks that have links. `marks` cannot serve for this: a false positive would skip
-    /// the links of a needed chunk.
-    visited: HashSet<ChunkName>,
+    /// the links of a needed chunk. Their names are hashed to half their size.
+    visited: HashSet<u128>,
+    /// Keys that hash, so that no host can choose names that collide.
+    visited_key: [u8; 32],
     /// Reached chunks whose links are not read yet.
     pending: Vec<ChunkName>,
 }
@@ -47,20 +49,22 @@ impl<'a> Marker<'a> {
         context: &'a Arc<NodeContext>,
         progress: &'a mut Progress,
         removed_checkpoints: &'a Bytes,
+        marks: MarkSet,
     ) -> Self {
-        let chunks = context.estimate_all_chunks().unwrap_or(ASSUMED_CHUNKS);
         Self {
             context,
             progress,
             removed_checkpoints,
-            marks: MarkSet::new(chunks, rand::random()),
+            marks,
+            visited_key: rand::random(),
             visited: HashSet::new(),
             pending: Vec::new(),
         }
     }
 
-    /// Marks the chunks that any root needs.
-    pub(super) async fn mark_reachable(mut self) -> Result<Marked, RequestError> {
+    /// Marks the chunks that any root needs. Returns `None` as soon as the set turns out too small.
+    pub(super) async fn mark_reachable(mut self) -> Result<Option<Marked>, RequestError> {
+        (self.progress.report.roots, self.progress.report.links) = (0, 0);
         let mut purges = Vec::new();
         for group in self.context.shard_map.groups() {
             let mut after = Bytes::new();
@@ -80,6 +84,9 @@ impl<'a> Marker<'a> {
                 let (names, _) = page.names.as_chunks::<32>();
                 self.pending.extend(names.iter().map(|n| ChunkName(*n)));
                 self.follow_links().await?;
+                if self.marks.is_overfull() {
+                    return Ok(None);
+                }
                 self.progress.publish();
                 if page.next.is_empty() {
                     break;
@@ -88,78 +95,100 @@ impl<'a> Marker<'a> {
             }
         }
         self.progress.report.nodes = self.visited.len() as u64;
-        Ok(Marked {
+        Ok(Some(Marked {
             marks: self.marks,
             purges,
-        })
+        }))
     }
 
     /// Marks the pending chunks and all chunks reachable from them. Works depth first, which keeps
     /// the list of pending chunks short.
     async fn follow_links(&mut self) -> Result<(), RequestError> {
-        while !self.pending.is_empty() {
+        while !self.pending.is_empty() && !self.marks.is_overfull() {
             let from = self.pending.len().saturating_sub(BATCH);
             let mut by_group: BTreeMap<GroupId, Vec<ChunkName>> = BTreeMap::new();
             let mut batch = HashSet::new();
-            for name in self.pending.drain(from..) {
-                if !self.visited.contains(&name) && batch.insert(name) {
+            for name in self.pending.split_off(from) {
+                if !self.visited.contains(&self.shorten_name(&name)) && batch.insert(name) {
                     let group = self.context.shard_map.of_chunk(&name);
                     by_group.entry(group).or_default().push(name);
                 }
             }
-            for (group, names) in by_group {
-                self.mark_chunks(group, &names).await?;
+            let mut reads = JoinSet::new();
+            while !by_group.is_empty() || !reads.is_empty() {
+                if reads.len() < PARALLEL_GROUPS
+                    && let Some((group, names)) = by_group.pop_first()
+                {
+                    reads.spawn(read_first_links(self.context.clone(), group, names));
+                } else if let Some(read) = reads.join_next().await {
+                    let failed = |e| format!("a read of links failed: {e}");
+                    let read = read.map_err(|e| RequestError::new(ErrorKind::Failed, failed(e)));
+                    self.mark_chunks(read??)?;
+                }
             }
         }
         Ok(())
     }
 
-    /// Marks chunks of one group, and adds the chunks they link to.
-    async fn mark_chunks(
-        &mut self,
-        group: GroupId,
-        names: &[ChunkName],
-    ) -> Result<(), RequestError> {
-        let unexpected = || RequestError::unexpected_answer(format!("group {group}"));
-        let mut at = 0;
-        while at < names.len() {
-            let query = request::Op::GcLinks(request::GcLinks {
-                group: group.0,
-                names: join_names(&names[at..]),
-            });
-            let page = match query_group(self.context, group, query).await? {
-                response::Op::GcLinks(page) => page,
-                _ => return Err(unexpected()),
-            };
-            let (counts, _) = page.counts.as_chunks::<4>();
-            let (links, _) = page.links.as_chunks::<32>();
-            if counts.is_empty() || counts.len() > names.len() - at {
+    fn shorten_name(&self, name: &ChunkName) -> u128 {
+        let hash = blake3::keyed_hash(&self.visited_key, &name.0);
+        u128::from_le_bytes(hash.as_bytes().as_chunks::<16>().0[0])
+    }
+
+    /// Marks the chunks whose links were read, and adds the chunks they link to. The other names
+    /// are pending again.
+    fn mark_chunks(&mut self, read: ReadLinks) -> Result<(), RequestError> {
+        let unexpected = || RequestError::unexpected_answer(format!("group {}", read.group));
+        let (counts, _) = read.page.counts.as_chunks::<4>();
+        let (links, _) = read.page.links.as_chunks::<32>();
+        if counts.is_empty() || counts.len() > read.names.len() {
+            return Err(unexpected());
+        }
+        self.pending.extend(&read.names[counts.len()..]);
+        let mut links = links.iter();
+        for (name, count) in read.names.iter().zip(counts) {
+            let count = u32::from_le_bytes(*count);
+            if count == ABSENT {
+                return Err(RequestError::corruption(format!(
+                    "chunk {name} is needed but missing: \
+                     nothing is collected until it is uploaded again"
+                )));
+            }
+            self.marks.insert(name);
+            if count > 0 {
+                self.visited.insert(self.shorten_name(name));
+            }
+            self.progress.report.links += u64::from(count);
+            let before = self.pending.len();
+            let linked = links.by_ref().take(count as usize);
+            self.pending.extend(linked.map(|n| ChunkName(*n)));
+            if self.pending.len() - before != count as usize {
                 return Err(unexpected());
             }
-            let mut links = links.iter();
-            for (name, count) in names[at..].iter().zip(counts) {
-                let count = u32::from_le_bytes(*count);
-                if count == ABSENT {
-                    return Err(RequestError::corruption(format!(
-                        "chunk {name} is needed but missing: \
-                         nothing is collected until it is uploaded again"
-                    )));
-                }
-                self.marks.insert(name);
-                if count > 0 {
-                    self.visited.insert(*name);
-                }
-                self.progress.report.links += u64::from(count);
-                let before = self.pending.len();
-                let linked = links.by_ref().take(count as usize);
-                self.pending.extend(linked.map(|n| ChunkName(*n)));
-                if self.pending.len() - before != count as usize {
-                    return Err(unexpected());
-                }
-            }
-            at += counts.len();
         }
         Ok(())
+    }
+}
+
+/// The links of the first of some chunks of one group.
+struct ReadLinks {
+    group: GroupId,
+    names: Vec<ChunkName>,
+    page: response::GcLinks,
+}
+
+async fn read_first_links(
+    context: Arc<NodeContext>,
+    group: GroupId,
+    names: Vec<ChunkName>,
+) -> Result<ReadLinks, RequestError> {
+    let query = request::Op::GcLinks(request::GcLinks {
+        group: group.0,
+        names: join_names(&names),
+    });
+    match query_group(&context, group, query).await? {
+        response::Op::GcLinks(page) => Ok(ReadLinks { group, names, page }),
+        _ => Err(RequestError::unexpected_answer(format!("group {group}"))),
     }
 }
 

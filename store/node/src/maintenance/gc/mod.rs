@@ -11,42 +11,76 @@ mod mark_set;
 mod marker;
 mod pages;
 mod report;
+mod uploads;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{ErrorKind, GroupId};
+use tidepool_proto::{ErrorKind, GcRound, GroupId};
+use tidepool_store_state_machine::gc::SPLIT_UNDER_WAY;
 use tidepool_store_state_machine::{keys, op};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 use collection::Collection;
 use report::{LatestReport, Progress, start_report};
+use uploads::Patience;
 
 pub(crate) use pages::{read_links, read_old_chunks, read_roots};
 pub use report::{GcReport, Phase};
 
 /// Limit of the time that a collection waits for uploads, in milliseconds.
 const MAX_GRACE_MS: u64 = 24 * 3600 * 1000;
+/// The same for a collection that the store starts by itself.
+const AUTOMATIC_GRACE: Duration = Duration::from_secs(3600);
+/// After an operator's request or collection, no automatic one starts for this long. The operator
+/// needs the time to read the report, or to order the next one.
+const OPERATOR_TIME: Duration = Duration::from_secs(1);
+
+/// A collection that is about to run.
+pub(crate) struct Order {
+    request: request::GcRun,
+    started: GcReport,
+    patience: Patience,
+    /// Gets the last report of an automatic collection.
+    done: Option<oneshot::Sender<GcReport>>,
+}
 
 /// Accepts orders for collections, and knows the latest report.
 pub(crate) struct Collector {
     context: Arc<NodeContext>,
-    orders: mpsc::Sender<request::GcRun>,
+    orders: mpsc::Sender<Order>,
     latest: Arc<LatestReport>,
+    /// The memory for marks.
+    mark_bytes: u64,
+    /// Held while an order is placed.
+    operators: Mutex<OperatorTurn>,
+}
+
+/// Gives operators precedence over automatic collections.
+#[derive(Default)]
+struct OperatorTurn {
+    /// An operator waits for the end of the running collection.
+    is_waiting: bool,
+    until: Option<Instant>,
 }
 
 /// The accepted orders. [`Collector::run`] carries them out.
-pub(crate) type GcOrders = mpsc::Receiver<request::GcRun>;
+pub(crate) type GcOrders = mpsc::Receiver<Order>;
 
 impl Collector {
-    pub(crate) fn new(context: Arc<NodeContext>) -> (Self, GcOrders) {
+    pub(crate) fn new(context: Arc<NodeContext>, mark_bytes: u64) -> (Self, GcOrders) {
         let (orders, queue) = mpsc::channel(1);
         let collector = Self {
             context,
             orders,
             latest: Arc::default(),
+            mark_bytes,
+            operators: Mutex::default(),
         };
         (collector, queue)
     }
@@ -64,20 +98,76 @@ impl Collector {
                 r.grace_ms
             )));
         }
-        // Only the leader of the meta group collects. This read fails on other nodes.
-        let read_round = |context: &NodeContext| context.gc_round(GroupId::META);
-        let newest_round = self.context.read_group(GroupId::META, read_round).await?;
-        if let Some(running) = self.latest.get_running() {
+        let newest_round = self.read_newest_round().await?;
+        let mut operators = self.operators.lock();
+        operators.is_waiting = true;
+        if let Some(mut running) = self.latest.get_running() {
+            if running.automatic {
+                // Clients of b337477 order their own only after a collection of the other kind.
+                running.dry = !r.dry;
+            }
             return encode_report(&running);
         }
-        let started = start_report(r.dry);
-        let Ok(order) = self.orders.try_reserve() else {
+        if self.context.shard_map.get().is_splitting() {
+            return Err(RequestError::new(ErrorKind::Conflict, SPLIT_UNDER_WAY));
+        }
+        let started = start_report(r.dry, false);
+        let patience = Patience {
+            grace: Duration::from_millis(r.grace_ms),
+            is_hasty: Arc::default(),
+        };
+        let order = Order {
+            request: r,
+            started: started.clone(),
+            patience,
+            done: None,
+        };
+        self.place_order(order, newest_round)?;
+        encode_report(&started)
+    }
+
+    /// Runs a collection for the store itself, and returns its last report. Returns `None` if an
+    /// operator or a split has precedence. While `is_hasty` is set, it waits less for
+    /// uploads.
+    pub(crate) async fn run_automatic(
+        &self,
+        is_hasty: Arc<AtomicBool>,
+    ) -> Result<Option<GcReport>, RequestError> {
+        let newest_round = self.read_newest_round().await?;
+        let (done, report) = oneshot::channel();
+        let grace = AUTOMATIC_GRACE;
+        let order = Order {
+            request: request::GcRun::default(),
+            started: start_report(false, true),
+            patience: Patience { grace, is_hasty },
+            done: Some(done),
+        };
+        {
+            let operators = self.operators.lock();
+            let is_their_turn = operators.until.is_some_and(|until| Instant::now() < until);
+            let is_splitting = self.context.shard_map.get().is_splitting();
+            if is_their_turn || is_splitting || self.latest.get_running().is_some() {
+                return Ok(None);
+            }
+            self.place_order(order, newest_round)?;
+        }
+        Ok(report.await.ok())
+    }
+
+    /// Fails unless this node leads the meta group: only that node collects.
+    async fn read_newest_round(&self) -> Result<GcRound, RequestError> {
+        let read_round = |context: &NodeContext| context.gc_round(GroupId::META);
+        self.context.read_group(GroupId::META, read_round).await
+    }
+
+    fn place_order(&self, order: Order, newest_round: GcRound) -> Result<(), RequestError> {
+        let Ok(place) = self.orders.try_reserve() else {
             return Err(RequestError::retry("a collection is about to start; retry"));
         };
         // Set first, or it could replace the report of the collection's end.
-        self.latest.start(&started, newest_round);
-        order.send(r);
-        encode_report(&started)
+        self.latest.start(&order.started, newest_round);
+        place.send(order);
+        Ok(())
     }
 
     /// Returns the report of the collection that runs on this node. Without one, returns the newer
@@ -93,12 +183,21 @@ impl Collector {
     /// Carries out orders, one after the other, until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>, mut orders: GcOrders) {
         while let Some(order) = orders.recv().await {
-            let progress = Progress::start(self.latest.clone(), order.dry);
-            let report = Collection::new(self.context.clone(), progress, &order)
-                .run(order.grace_ms)
-                .await;
-            self.latest.set(&report);
+            let progress = Progress::start(self.latest.clone(), order.started);
+            let context = self.context.clone();
+            let collection = Collection::new(context, progress, &order.request, self.mark_bytes);
+            let report = collection.run(&order.patience).await;
+            {
+                let mut operators = self.operators.lock();
+                if std::mem::take(&mut operators.is_waiting) {
+                    operators.until = Some(Instant::now() + OPERATOR_TIME);
+                }
+                self.latest.set(&report);
+            }
             self.store_report(&report).await;
+            if let Some(done) = order.done {
+                let _ = done.send(report);
+            }
         }
     }
 
@@ -117,7 +216,7 @@ impl Collector {
 }
 
 /// Loads the report that the meta group has stored, or an empty one before the first collection.
-fn load_report(context: &NodeContext) -> Result<GcReport, RequestError> {
+pub(super) fn load_report(context: &NodeContext) -> Result<GcReport, RequestError> {
     let Some(json) = context.db.get_state(GroupId::META, &keys::gc_report())? else {
         return Ok(GcReport::default());
     };

@@ -6,7 +6,6 @@
 //!
 //! The collecting node calls [`query_group`]; the API calls the readers when another node asks.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -18,7 +17,7 @@ use tidepool_proto::wire::{ABSENT, ANSWER_BYTES, WireError, request, response, s
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId, SandboxId};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
-    ChunkState, Command, GcState, ImageState, ManifestRow, SessionState, Tombstone, op,
+    ChunkState, Command, GcState, ImageState, ManifestRow, Tombstone, op,
 };
 
 use crate::context::NodeContext;
@@ -45,27 +44,6 @@ pub(super) async fn query_group(
         Err(e) if e.is_not_leader() => Ok(context.client.call_group(group, query).await?),
         answer => answer,
     }
-}
-
-/// Counts the open uploads that began before a round, in the shards on this node. Ignores damaged
-/// rows: waiting for an upload only spares a second one.
-pub(super) fn count_open_sessions(
-    context: &NodeContext,
-    round: GcRound,
-) -> Result<u64, RequestError> {
-    let mut open = HashSet::new();
-    for group in context.shard_map.shard_groups() {
-        let prefix = keys::table(Table::Session);
-        let count = |key: &[u8], value: Result<Vec<u8>, _>| {
-            let is_older = |v: Vec<u8>| SessionState::decode(&v).is_ok_and(|s| s.round < round);
-            if value.is_ok_and(is_older) {
-                open.insert(key.to_vec());
-            }
-            true
-        };
-        context.db.scan_state(group, &prefix, &prefix, count)?;
-    }
-    Ok(open.len() as u64)
 }
 
 fn check_group(context: &NodeContext, group: GroupId) -> Result<(), RequestError> {

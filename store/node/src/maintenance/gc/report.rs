@@ -7,10 +7,11 @@ pub use tidepool_proto::api::store::{GcReport, Phase};
 
 use crate::replication::driver::now_ms;
 
-pub(super) fn start_report(dry: bool) -> GcReport {
+pub(super) fn start_report(dry: bool, automatic: bool) -> GcReport {
     GcReport {
         phase: Phase::Begin,
         dry,
+        automatic,
         started_ms: now_ms(),
         ..GcReport::default()
     }
@@ -66,11 +67,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn start(latest: Arc<LatestReport>, dry: bool) -> Self {
-        Self {
-            report: start_report(dry),
-            latest,
-        }
+    pub(super) fn start(latest: Arc<LatestReport>, report: GcReport) -> Self {
+        Self { report, latest }
     }
 
     /// Makes the current numbers visible.

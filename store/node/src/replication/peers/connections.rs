@@ -60,7 +60,7 @@ struct Connections {
 struct ConnectionPool {
     node_id: NodeId,
     endpoint: Endpoint,
-    tls: quinn::ClientConfig,
+    tls: parking_lot::Mutex<quinn::ClientConfig>,
     inbox: Arc<dyn Inbox>,
     connections: Mutex<Connections>,
     dropped_messages: AtomicU64,
@@ -83,12 +83,17 @@ impl Peers {
             pool: Arc::new(ConnectionPool {
                 node_id,
                 endpoint,
-                tls,
+                tls: parking_lot::Mutex::new(tls),
                 inbox,
                 connections: Mutex::default(),
                 dropped_messages: AtomicU64::new(0),
             }),
         }
+    }
+
+    /// Uses another certificate for new connections.
+    pub(crate) fn replace_tls(&self, tls: quinn::ClientConfig) {
+        *self.pool.tls.lock() = tls;
     }
 
     /// This node's own id.
@@ -138,7 +143,8 @@ impl Peers {
         let mut wait = FIRST_RETRY;
         let mut warned = false;
         loop {
-            match dial::connect(&self.pool.endpoint, &self.pool.tls, node, addr).await {
+            let tls = self.pool.tls.lock().clone();
+            match dial::connect(&self.pool.endpoint, &tls, node, addr).await {
                 Ok(connection) => {
                     (wait, warned) = (FIRST_RETRY, false);
                     self.run(node, connection).await;

@@ -11,7 +11,6 @@ use tidepool_proto::body::check;
 use tidepool_proto::wire::split_bodies;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::Envelope;
-use tidepool_store_state_machine::ShardMap;
 
 use super::messages::{PeerQuery, PeerRequest};
 use super::push::{IncomingPush, IncomingPushes};
@@ -21,6 +20,7 @@ use crate::replication::driver::DriverHandle;
 use crate::stats::Counters;
 use crate::storage::bodies::LocalBodies;
 use crate::storage::db::Db;
+use crate::storage::shard_map::SharedShardMap;
 
 /// Size above which bodies are checked in a blocking section, in bytes.
 const MAX_INLINE_CHECK: usize = 256 << 10;
@@ -28,7 +28,7 @@ const MAX_INLINE_CHECK: usize = 256 << 10;
 /// The [`Inbox`] of a running node.
 pub(crate) struct PeerInbox {
     pub(crate) db: Db,
-    pub(crate) shard_map: ShardMap,
+    pub(crate) shard_map: SharedShardMap,
     pub(crate) bodies: LocalBodies,
     pub(crate) driver: DriverHandle,
     pub(crate) pushes: Arc<IncomingPushes>,

@@ -18,4 +18,5 @@ mod transport;
 pub(crate) use connections::Peers;
 pub(crate) use inbox::PeerInbox;
 pub(crate) use push::IncomingPushes;
+pub(crate) use requests::request_copies;
 pub(crate) use transport::{ClusterBodies, PeerTransport};

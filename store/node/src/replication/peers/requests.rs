@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use tidepool_proto::ChunkName;
 use tidepool_proto::body::check;
 use tidepool_proto::wire::{
     ANSWER_BYTES, MAX_NAMES, join_bodies, join_names, split_bodies, split_names,
 };
+use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_state_machine::keys;
 
 use super::Peers;
@@ -75,6 +75,17 @@ pub(super) struct ReceivedBodies {
     pub(super) gone: Vec<ChunkName>,
     /// The answer deals with this many of the requested names, counted from the first.
     pub(super) covered: usize,
+}
+
+/// Requests those of the bodies that a node has, in any group. The answer may end early.
+pub(crate) async fn request_copies(
+    peers: &Peers,
+    source: NodeId,
+    names: &[ChunkName],
+) -> Result<Vec<(ChunkName, Bytes)>, String> {
+    // No node has applied index `u64::MAX`, so the group does not matter.
+    let answer = request_bodies(peers, source.0, 0, u64::MAX, names).await?;
+    Ok(answer.found)
 }
 
 /// Requests bodies from a node once, and checks the answer. The node may report a chunk as gone

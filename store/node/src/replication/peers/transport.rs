@@ -2,6 +2,7 @@
 //!
 //! The driver uses [`PeerTransport`], the scrubber [`ClusterBodies`].
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,6 @@ use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_raft::{
     BodyFetch, Envelope, FetchId, GroupStatus, Members as _, Page, PageRequest,
 };
-use tidepool_store_state_machine::ShardMap;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -23,6 +23,7 @@ use super::{IncomingPushes, Peers};
 use crate::replication::driver::{DriverHandle, Transport};
 use crate::stats::Counters;
 use crate::storage::bodies::{LocalBodies, PeerBodies};
+use crate::storage::shard_map::SharedShardMap;
 
 /// Limit of concurrent fetches. Each one holds a little more than
 /// [`tidepool_proto::wire::ANSWER_BYTES`].
@@ -157,7 +158,7 @@ impl Transport for PeerTransport {
 /// The bodies of the other members of each group, for repairs.
 pub(crate) struct ClusterBodies {
     pub(crate) peers: Peers,
-    pub(crate) shard_map: ShardMap,
+    pub(crate) shard_map: SharedShardMap,
     pub(crate) driver: DriverHandle,
 }
 
@@ -176,11 +177,14 @@ impl PeerBodies for ClusterBodies {
         Box::pin(async move {
             let group = self.shard_map.of_chunk(name);
             let statuses = self.driver.statuses();
-            let status = statuses.iter().find(|s| s.group == group);
-            let conf = status.map(|s| s.conf.clone()).unwrap_or_default();
+            let homes = self.shard_map.get().homes_of_chunk(name);
+            let mut members = BTreeSet::new();
+            for status in statuses.iter().filter(|s| homes.contains(&s.group)) {
+                members.extend(status.conf.voters().chain(status.conf.learners()));
+            }
+            members.remove(&self.peers.node_id());
             let mut failure = None;
-            let members = conf.voters().chain(conf.learners());
-            for node in members.filter(|n| *n != self.peers.node_id()) {
+            for node in members {
                 // No node has applied index `u64::MAX`, so none reports the chunk as gone.
                 match request_bodies(&self.peers, node.0, group.0, u64::MAX, &[*name]).await {
                     Ok(answer) => {

@@ -57,6 +57,18 @@ impl Default for SegmentOptions {
     }
 }
 
+impl SegmentOptions {
+    /// Chooses smaller segments for a small disk. Deleted bodies leave about a quarter of their
+    /// space allocated until their segment is closed.
+    pub(crate) fn for_disk(disk_bytes: u64) -> Self {
+        let defaults = Self::default();
+        Self {
+            segment_bytes: (disk_bytes / 32).clamp(8 << 20, defaults.segment_bytes),
+            ..defaults
+        }
+    }
+}
+
 /// A [`BodyStore`] in segment files. Concurrent writes take turns.
 pub struct Segments {
     log: Arc<SegmentLog>,

@@ -1,0 +1,227 @@
+//! `tidepool image build` and `image prune`. The daemon builds; this sends the files and shows the
+//! steps.
+
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use futures::{StreamExt, TryStreamExt};
+use tidepool_host_client::calls;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds};
+use tokio::net::unix::pipe;
+use tokio_util::io::ReaderStream;
+
+use crate::args::{parse_not_empty, parse_variable};
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::human;
+use crate::progress::ProgressLine;
+use crate::ui::Ui;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+pub(crate) const BUILD_AFTER: &str = "\
+Examples:
+  tidepool image build app . --network
+  tidepool image build app:test . -f ci/Dockerfile --target test --build-arg VERSION=2";
+
+pub(crate) const PRUNE_AFTER: &str = "\
+Examples:
+  tidepool image prune --older-than 7d --dry-run
+  tidepool image prune --older-than 7d";
+
+#[derive(Debug, Args)]
+pub(crate) struct BuildArgs {
+    /// Name of the new image; an image with this name is replaced
+    #[arg(value_parser = parse_not_empty)]
+    name: String,
+    /// Directory that COPY and ADD read
+    context: PathBuf,
+    /// The Dockerfile, or - for stdin [default: CONTEXT/Dockerfile]
+    #[arg(short, long, value_name = "PATH")]
+    file: Option<PathBuf>,
+    /// Set an ARG of the Dockerfile
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_variable)]
+    build_arg: Vec<String>,
+    /// Stage to build [default: the last]
+    #[arg(long, value_name = "STAGE")]
+    target: Option<String>,
+    /// Run every step again
+    #[arg(long)]
+    no_cache: bool,
+    /// Pull base images even if the cluster has them
+    #[arg(long)]
+    pull: bool,
+    /// Allow commands to connect to public addresses [default: no network]
+    #[arg(long)]
+    network: bool,
+    /// Allow connections to the private networks of the host too
+    #[arg(long, requires = "network")]
+    private_networks: bool,
+    /// Memory limit of commands, such as 2G [default: the daemon's]
+    #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
+    memory: Option<u64>,
+    /// Space for the files that commands write, such as 20G [default: the daemon's]
+    #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
+    disk: Option<u64>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PruneArgs {
+    /// Keep younger entries. A running build fails if it loses its own
+    #[arg(long, value_name = "DURATION", default_value = "1d")]
+    #[arg(value_parser = humantime::parse_duration)]
+    older_than: Duration,
+    /// Count the entries without removing them
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let file = args.file.unwrap_or_else(|| args.context.join("Dockerfile"));
+    let dockerfile = if file == Path::new("-") {
+        io::read_to_string(io::stdin())
+    } else {
+        std::fs::read_to_string(&file)
+    };
+    let dockerfile = dockerfile.map_err(|e| describe_unreadable(&file, &e))?;
+    let ignore = read_ignore_file(&args.context, &file)?;
+    let pairs = args.build_arg.iter().filter_map(|arg| arg.split_once('='));
+    let request = BuildImage {
+        name: args.name,
+        dockerfile,
+        context: Some(upload_context(args.context, ignore, client).await?),
+        args: pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),
+        target: args.target,
+        fresh_from: args.no_cache.then_some(0),
+        pull: args.pull,
+        network: args.network,
+        private_networks: args.private_networks,
+        memory_bytes: args.memory,
+        disk_bytes: args.disk,
+        ..BuildImage::default()
+    };
+    let image = follow_build(&request, client, ui).await?;
+    ui.print_result(&image, || {
+        format!(
+            "built {}: {}, {}",
+            human::escape(&image.name),
+            human::count(image.files, "file", "files"),
+            human::size(image.bytes),
+        )
+    })
+}
+
+fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {
+    let kind = match e.kind() {
+        io::ErrorKind::NotFound => ErrorKind::NotFound,
+        _ => ErrorKind::Failed,
+    };
+    let text = format!("cannot read {}: {e}", path.display());
+    Failure::new(kind, human::escape(&text))
+}
+
+/// Reads `DOCKERFILE.dockerignore`, or else the `.dockerignore` of the context.
+fn read_ignore_file(context: &Path, dockerfile: &Path) -> Result<String, Failure> {
+    let mut own = dockerfile.as_os_str().to_owned();
+    own.push(".dockerignore");
+    for path in [own.into(), context.join(".dockerignore")] {
+        match std::fs::read_to_string(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            read => return read.map_err(|e| describe_unreadable(&path, &e)),
+        }
+    }
+    Ok(String::new())
+}
+
+/// Sends the directory, and returns its key.
+async fn upload_context(dir: PathBuf, ignore: String, client: &Client) -> Result<String, Failure> {
+    std::fs::read_dir(&dir).map_err(|e| describe_unreadable(&dir, &e))?;
+    let failed = |e: io::Error| Failure::failed(format!("cannot make a pipe: {e}"));
+    let (reader, writer) = io::pipe().map_err(failed)?;
+    let reader = pipe::Receiver::from_owned_fd(reader.into()).map_err(failed)?;
+    let packing = tokio::task::spawn_blocking(move || {
+        let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
+        tidepool_builder::pack_context(&dir, &ignore, writer)
+    });
+    // A read error aborts the request, so that half a context does not pass for a whole one.
+    let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
+    let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
+    let key = crate::key::generate_key()?;
+    let call = calls::upload_context(&key);
+    client.host.upload(&call, content).await?;
+    Ok(key)
+}
+
+async fn follow_build(request: &BuildImage, client: &Client, ui: Ui) -> Result<ImageInfo, Failure> {
+    let mut events = client.ask(&calls::build_image(request)).await?;
+    let (mut progress, mut is_line_open) = (None, false);
+    loop {
+        let event = events.next_event().await?;
+        if !matches!(event, BuildEvent::Progress(_)) {
+            progress = None;
+        }
+        if !matches!(event, BuildEvent::Output { .. }) && std::mem::take(&mut is_line_open) {
+            print_output("\n");
+        }
+        match event {
+            BuildEvent::Step { number, text } => {
+                ui.note(&format!("line {number}: {}", human::escape(&text)));
+            }
+            BuildEvent::Cached => ui.note("from the cache"),
+            BuildEvent::Output { text } if !ui.quiet && !text.is_empty() => {
+                is_line_open = !text.ends_with(['\n', '\r']);
+                print_output(&text);
+            }
+            BuildEvent::Output { .. } => {}
+            BuildEvent::Warning { text } => ui.warn(&human::escape(&text)),
+            BuildEvent::Progress(now) => {
+                let line = progress.get_or_insert_with(|| ProgressLine::new(ui));
+                line.show(&now);
+            }
+            BuildEvent::Done { result } => return Ok(*result),
+            BuildEvent::Error {
+                error,
+                exit_code: Some(_),
+                ..
+            } => {
+                let failure = Failure::failed(human::escape(&error.message));
+                if request.network {
+                    return Err(failure);
+                }
+                return Err(failure.hint("commands have no network without --network"));
+            }
+            BuildEvent::Error { error, .. } => return Err(error.into()),
+        }
+    }
+}
+
+/// Prints the output of a command to stderr, without its control characters.
+fn print_output(text: &str) {
+    let text = text.replace("\r\n", "\n").replace('\t', " ");
+    let lines: Vec<String> = text.split(['\n', '\r']).map(human::escape).collect();
+    // A closed stderr is no reason to end the build.
+    let _ = io::stderr().write_all(lines.join("\n").as_bytes());
+}
+
+pub(crate) async fn prune_cache(args: PruneArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let request = PruneBuilds {
+        older_than_ms: u64::try_from(args.older_than.as_millis()).unwrap_or(u64::MAX),
+        apply: !args.dry_run,
+    };
+    let pruned = client.ask(&calls::prune_builds(&request)).await?;
+    ui.print_result(&pruned, || {
+        format!(
+            "{} {} of the build cache; {} kept",
+            if pruned.applied {
+                "removed"
+            } else {
+                "would remove"
+            },
+            human::count(pruned.removed, "entry", "entries"),
+            pruned.kept,
+        )
+    })
+}

@@ -1,0 +1,171 @@
+//! `tidepool retention set` and `show`: the options of a rule, and the table of rules.
+
+use std::time::Duration;
+
+use clap::Args;
+use tidepool_proto::DomainId;
+use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
+
+use super::plan::format_scope;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::human;
+use crate::store::StoreArgs;
+use crate::ui::{Ui, left, table};
+
+#[derive(Debug, Args)]
+pub(crate) struct SetArgs {
+    #[command(flatten)]
+    store: StoreArgs,
+    /// Apply the rule to one sandbox, by name or id [default: all sandboxes]
+    #[arg(long, group = "scope")]
+    sandbox: Option<String>,
+    /// Apply the rule to sandboxes with this label
+    #[arg(long, group = "scope", value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Option<(String, String)>,
+    /// Apply the rule to sandboxes of this deduplication domain
+    #[arg(long, group = "scope")]
+    domain: Option<DomainId>,
+    /// Keep this many of the newest checkpoints
+    #[arg(long)]
+    keep_last: Option<u32>,
+    /// Keep checkpoints younger than this, such as 12h or 7d
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    keep_within: Option<Duration>,
+    /// Keep the newest checkpoint of each hour, for this many hours
+    #[arg(long)]
+    hourly: Option<u32>,
+    /// Keep the newest checkpoint of each day, for this many days
+    #[arg(long)]
+    daily: Option<u32>,
+    /// Keep the newest checkpoint of each week, for this many weeks
+    #[arg(long)]
+    weekly: Option<u32>,
+    /// Let the store apply the rule by itself, without `plan` and `apply`
+    #[arg(long)]
+    auto: bool,
+    /// Delete turns of this age, with their output, responses and idempotency keys
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    expire_turns: Option<Duration>,
+    /// Delete a sandbox with all its checkpoints this long after it was stopped or removed
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    expire_stopped: Option<Duration>,
+    /// Delete an image that no sandbox has used for this long
+    #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
+    #[arg(conflicts_with_all = ["sandbox", "label"])]
+    expire_images: Option<Duration>,
+    /// Remove the rule, so that a broader one applies again
+    #[arg(long, conflicts_with = "auto")]
+    clear: bool,
+}
+
+pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err(format!("{text:?} is not KEY=VALUE")),
+    }
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    if time.as_secs() == 0 {
+        return Err("the time is at least 1s".to_owned());
+    }
+    Ok(time)
+}
+
+fn count_ms(time: Option<Duration>) -> u64 {
+    time.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
+}
+
+fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
+    let mut keep = Keep {
+        last: args.keep_last.unwrap_or(0),
+        within_ms: count_ms(args.keep_within),
+        hourly: args.hourly.unwrap_or(0),
+        daily: args.daily.unwrap_or(0),
+        weekly: args.weekly.unwrap_or(0),
+    };
+    let expire = Expiry {
+        turns_ms: count_ms(args.expire_turns),
+        stopped_ms: count_ms(args.expire_stopped),
+        images_ms: count_ms(args.expire_images),
+    };
+    const KEEP_OPTIONS: &str = "--keep-last, --keep-within, --hourly, --daily or --weekly";
+    if args.clear && keep != Keep::default() {
+        let text = format!("--clear cannot be combined with {KEEP_OPTIONS}");
+        return Err(Failure::usage(text));
+    }
+    let counts = [args.keep_last, args.hourly, args.daily, args.weekly];
+    let limits_checkpoints = args.keep_within.is_some() || counts.iter().any(Option::is_some);
+    if !limits_checkpoints && !args.clear {
+        if expire.is_never() {
+            let text = format!("a rule needs {KEEP_OPTIONS}; nothing was changed");
+            return Err(Failure::usage(text)
+                .hint("to keep only the newest checkpoint, say so: --keep-last 1")
+                .hint("to list the rules: tidepool retention show"));
+        }
+        keep.last = Keep::ALL;
+    }
+    Ok(SetRule {
+        sandbox: args.sandbox.clone(),
+        label: args.label.clone().map(|(key, value)| Label { key, value }),
+        domain: args.domain.clone(),
+        keep: (!args.clear).then_some(keep),
+        clear: args.clear,
+        auto: args.auto,
+        expire,
+    })
+}
+
+pub(super) async fn set_rule(args: SetArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let request = build_request(&args)?;
+    let store = args.store.open(client).await?;
+    print_rules(&store.set_rule(&request).await?, ui)?;
+    if !args.auto && !args.clear {
+        ui.note("this rule deletes nothing by itself: run `plan` and `apply`, or add --auto");
+    }
+    Ok(())
+}
+
+pub(super) fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {
+    ui.print_result(all, || {
+        if all.rules.is_empty() {
+            return "no rules: every checkpoint stays".to_owned();
+        }
+        let row = |r: &Rule| {
+            let k = &r.keep;
+            vec![
+                format_scope(&r.scope),
+                match k.last {
+                    Keep::ALL => "all".to_owned(),
+                    last => last.to_string(),
+                },
+                human::duration(k.within_ms / 1000),
+                k.hourly.to_string(),
+                k.daily.to_string(),
+                k.weekly.to_string(),
+                if r.auto { "yes" } else { "no" }.to_owned(),
+                format_expiry(&r.expire),
+            ]
+        };
+        let columns = [
+            "SCOPE", "LAST", "WITHIN", "HOURLY", "DAILY", "WEEKLY", "AUTO", "EXPIRE",
+        ];
+        table(&columns.map(left), all.rules.iter().map(row).collect())
+    })
+}
+
+fn format_expiry(expire: &Expiry) -> String {
+    if expire.is_never() {
+        return "-".to_owned();
+    }
+    let times = [
+        ("turns", expire.turns_ms),
+        ("stopped", expire.stopped_ms),
+        ("images", expire.images_ms),
+    ];
+    let set = times.iter().filter(|(_, ms)| *ms > 0);
+    let parts = set.map(|(what, ms)| format!("{what} {}", human::duration(ms / 1000)));
+    parts.collect::<Vec<_>>().join(", ")
+}

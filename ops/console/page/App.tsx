@@ -1,0 +1,123 @@
+// The frame around all views: navigation, the cluster's health, and help.
+
+import { useEffect, useState } from "preact/hooks";
+import { LIVE_MS, type Loaded, useLoad } from "./api/load";
+import type { Health } from "./api/types";
+import { ClusterView } from "./cluster/ClusterView";
+import { RetentionView } from "./retention/RetentionView";
+import { SandboxView } from "./sandbox/SandboxView";
+import { Dialog } from "./shared/Dialog";
+import { count } from "./shared/format";
+import { useKeys } from "./shared/keys";
+import { Status } from "./shared/parts";
+import { link, type Route, useRoute } from "./shared/route";
+import { toggleTheme } from "./shared/theme";
+
+const SHORTCUTS: [keys: string, action: string][] = [
+  ["c r", "Cluster, retention"],
+  ["/", "Search sandboxes, or go to a turn"],
+  ["j k", "Down and up in the list"],
+  ["[ ]", "Previous and next page"],
+  ["n", "Follow the newest turn"],
+  ["1 2 3", "Changes, output, evidence"],
+  ["m", "Compare other turns with this one"],
+  ["b f", "Roll back to this turn, fork from it"],
+  ["t", "Light or dark"],
+];
+
+export function App() {
+  const route = useRoute();
+  const health = useLoad<Health>("/v1/health", { everyMs: LIVE_MS });
+  const [showsHelp, setShowsHelp] = useState(false);
+  const isRetention = route.view === "retention";
+  const title = route.parameters.name ?? (isRetention ? "Retention" : "Cluster");
+  useEffect(() => {
+    document.title = `${title} · Tidepool`;
+    scrollTo(0, 0);
+  }, [title]);
+  useKeys({
+    c: () => location.assign(link("")),
+    r: () => location.assign(link("retention")),
+    t: toggleTheme,
+    "?": () => setShowsHelp(true),
+  });
+  if (health.error?.lacksToken) return <SignIn />;
+  return (
+    <>
+      <header class="top">
+        <a class="brand" href={link("")}>
+          <img src="icon.svg" alt="" />
+          Tidepool
+        </a>
+        <nav aria-label="Views">
+          <a href={link("")} aria-current={!isRetention && "page"}>
+            Cluster
+          </a>
+          <a href={link("retention")} aria-current={isRetention && "page"}>
+            Retention
+          </a>
+        </nav>
+        <a class="health" href={link("")} aria-live="polite">
+          <HealthStatus health={health} />
+        </a>
+        <button type="button" class="quiet" aria-label="Light or dark" onClick={toggleTheme}>
+          <i class="half-moon" />
+        </button>
+        <button type="button" class="quiet" aria-label="Keys" onClick={() => setShowsHelp(true)}>
+          ?
+        </button>
+      </header>
+      <main>
+        <View route={route} health={health} />
+      </main>
+      {showsHelp && <Help onClose={() => setShowsHelp(false)} />}
+    </>
+  );
+}
+
+function View({ route, health }: { route: Route; health: Loaded<Health> }) {
+  const { view, parameters } = route;
+  if (view === "retention") return <RetentionView />;
+  if (view === "sandbox" && parameters.name) {
+    return <SandboxView key={parameters.name} name={parameters.name} parameters={parameters} />;
+  }
+  return <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} />;
+}
+
+function HealthStatus({ health: { data, error } }: { health: Loaded<Health> }) {
+  if (error) return <Status tone="critical">Health unknown</Status>;
+  if (!data) return null;
+  if (data.state === "ok") return <Status tone="good">Healthy</Status>;
+  return <Status tone={data.state}>{count(data.conditions.length, "condition")}</Status>;
+}
+
+function SignIn() {
+  return (
+    <main class="sign-in">
+      <img src="icon.svg" alt="" />
+      <h1>This browser is not signed in</h1>
+      <p>
+        Run <code>tidepool console</code>, and open the link that it prints.
+      </p>
+    </main>
+  );
+}
+
+function Help({ onClose }: { onClose: () => void }) {
+  return (
+    <Dialog title="Keys" onClose={onClose}>
+      <dl class="shortcuts">
+        {SHORTCUTS.map(([keys, action]) => (
+          <div key={keys}>
+            <dt>
+              {keys.split(" ").map((key) => (
+                <kbd key={key}>{key}</kbd>
+              ))}
+            </dt>
+            <dd>{action}</dd>
+          </div>
+        ))}
+      </dl>
+    </Dialog>
+  );
+}

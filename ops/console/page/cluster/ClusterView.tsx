@@ -1,0 +1,89 @@
+// The cluster: conditions, totals, hosts, failovers, sandboxes and events.
+
+import { addQuery } from "../api/client";
+import { LIVE_MS, useLoad } from "../api/load";
+import type { Condition, Overview } from "../api/types";
+import { Events } from "../shared/Events";
+import { formatBytes, formatNumber, percent } from "../shared/format";
+import { Sentence, Status } from "../shared/parts";
+import { type Route, readNumber } from "../shared/route";
+import { Failovers } from "./Failovers";
+import { Hosts } from "./Hosts";
+import { PAGE_SIZE, Sandboxes } from "./Sandboxes";
+
+interface Props {
+  parameters: Route["parameters"];
+  conditions: Condition[];
+}
+
+export function ClusterView({ parameters, conditions }: Props) {
+  const { search, host } = parameters;
+  const skip = readNumber(parameters.skip) ?? 0;
+  const path = addQuery("/v1/overview", { search, host, skip, limit: PAGE_SIZE });
+  const overview = useLoad<Overview>(path, { everyMs: LIVE_MS, keep: true });
+  return (
+    <>
+      <h1 class="unseen">Cluster</h1>
+      {conditions.length > 0 && <Conditions conditions={conditions} />}
+      <div class="columns cluster">
+        <div class="stack">
+          {overview.data && <Hosts overview={overview.data} chosen={host} />}
+          <Failovers />
+          <Sandboxes overview={overview} search={search} host={host} skip={skip} />
+        </div>
+        <div class="stack">
+          {overview.data && <Storage overview={overview.data} />}
+          <Events limit={12} />
+        </div>
+      </div>
+    </>
+  );
+}
+
+function Conditions({ conditions }: { conditions: Condition[] }) {
+  return (
+    <ul class="card conditions" aria-label="Conditions">
+      {conditions.map(({ kind, subject, severity, message, remedy }) => (
+        <li key={`${kind} ${subject} ${message}`} class={severity}>
+          <Status tone={severity}>{severity}</Status>
+          <strong>
+            <Sentence text={message} />
+          </strong>
+          <span>
+            <Sentence text={remedy} />
+          </span>
+        </li>
+      ))}
+    </ul>
+  );
+}
+
+function Storage({ overview }: { overview: Overview }) {
+  const { logical_bytes: logical, stored_bytes: stored } = overview;
+  const largest = Math.max(logical, stored);
+  const rows: [string, number, string][] = [
+    ["Logical", logical, "The living sandboxes with their images, if they shared nothing"],
+    ["Stored", stored, "One replica of all images and checkpoints"],
+  ];
+  return (
+    <section class="card storage" aria-label="Storage">
+      <header>
+        <h2>Storage</h2>
+        {stored > 0 && logical > stored && (
+          <span class="ratio">
+            {formatNumber(Math.round((10 * logical) / stored) / 10)}× smaller
+          </span>
+        )}
+      </header>
+      {rows.map(([name, bytes, meaning]) => (
+        <div key={name} class={`meter ${name.toLowerCase()}`} title={meaning}>
+          <span>{name}</span>
+          <div class="bar">
+            <i style={{ width: percent(bytes, largest) }} />
+          </div>
+          <b>{formatBytes(bytes)}</b>
+        </div>
+      ))}
+    </section>
+  );
+}

@@ -1,0 +1,184 @@
+// The console in Chromium against three real hosts. The tests build on each other.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import {
+  causeFault,
+  exec,
+  openPage,
+  region,
+  startBrowser,
+  startConsole,
+  tidepool,
+} from "./support.js";
+
+const MARKUP = "<img src=x onerror=alert(1)><b class=injected>bold";
+const SOCKETS = process.env.TIDEPOOL_TEST_SOCKETS;
+
+// The first host runs the sandbox and serves the console, so both lose it at once.
+tidepool("sandbox", "create", "web", "--image", "small");
+exec("web", "seq 20 >/root/list; sleep 9999 >/dev/null 2>&1 &");
+exec("web", "sed -i s/^10$/ten/ /root/list");
+exec("web", `echo '${MARKUP}' | tee '/root/${MARKUP}'; printf 'a\\342\\200\\256b' >&2`);
+
+const user = await startConsole();
+const operator = await startConsole("--hosts", SOCKETS);
+const browser = await startBrowser();
+const { page, faults } = await openPage(browser, user.url);
+const details = region(page, "Chosen turn");
+
+async function chooseTurn(turn) {
+  await page.getByLabel("Go to turn").fill(String(turn));
+  await page.keyboard.press("Enter");
+  await details.getByRole("heading", { name: `Turn ${turn}` }).waitFor();
+}
+
+await test("the link signs in and leaves the address, and a browser without it sees nothing", async () => {
+  await region(page, "Sandboxes").getByRole("link", { name: "web" }).waitFor();
+  assert.doesNotMatch(page.url(), /token/);
+  const stranger = await openPage(browser, `${user.origin}/console/#token=wrong`);
+  await stranger.page.getByText("This browser is not signed in").waitFor();
+  await stranger.page.context().close();
+});
+
+await test("file names, commands and output with markup stay text", async () => {
+  await page.keyboard.press("j");
+  await page.keyboard.press("Enter");
+  await chooseTurn(4);
+  const shows = async (selector) => {
+    await page.locator(selector).getByText(MARKUP).first().waitFor();
+    assert.equal(await page.locator("main img, .injected").count(), 0);
+  };
+  for (const selector of [".turns", ".command", ".path code", ".lines"]) await shows(selector);
+  await page.keyboard.press("2");
+  await shows(".stdout");
+  assert.equal(await page.locator(".stderr pre").textContent(), "a\\u202eb");
+  await page.keyboard.press("3");
+  await shows(".listing:has(h3:text('Paths'))");
+  assert.deepEqual(faults, []);
+});
+
+await test("a diff goes down to lines, between any two turns", async () => {
+  await page.keyboard.press("1");
+  await page.keyboard.press("j");
+  const lines = (change) => details.locator(`tr.${change} td:last-child`);
+  await details.getByText("ten", { exact: true }).waitFor();
+  assert.deepEqual(await lines("removed").allTextContents(), ["10"]);
+  assert.deepEqual(await lines("added").allTextContents(), ["ten"]);
+  await page
+    .locator(".bars button")
+    .first()
+    .click({ modifiers: ["Shift"] });
+  await lines("added").nth(19).waitFor();
+  assert.equal(await lines("removed").count(), 0);
+});
+
+await test("a page of another origin can neither read nor act", async () => {
+  const server = createServer((_, response) => response.end("<title>other</title>"));
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const other = await page.context().newPage();
+  // It shares the profile with the console, and even knows the token.
+  const token = new URL(user.url).hash.replace("#token=", "");
+  for (const name of ["127.0.0.1", "other.test"]) {
+    await other.goto(`http://${name}:${server.address().port}/`);
+    assert.deepEqual(await other.evaluate(tryRequests, [user.origin, token]), ["", "", "", ""]);
+  }
+  const refusal = other.waitForEvent("requestfailed", (request) => request.isNavigationRequest());
+  await other.evaluate((src) => {
+    document.body.append(Object.assign(document.createElement("iframe"), { src }));
+  }, `${user.origin}/console/`);
+  assert.match((await refusal).failure().errorText, /BLOCKED/);
+
+  // After a DNS rebinding, the stranger's name leads to the console's port.
+  const rebound = await other.goto(`http://rebound.test:${new URL(user.origin).port}/console/`);
+  assert.equal(rebound.status(), 403);
+  await other.goto(`${user.origin}/console/#token=wrong`);
+  await region(other, "Sandboxes").getByRole("link", { name: "web" }).waitFor();
+  await other.close();
+  server.close();
+  server.closeAllConnections();
+  assert.equal(tidepool("sandbox", "show", "web").state, "running");
+});
+
+/** Runs in the other page. Returns all that it could read. */
+function tryRequests([origin, token]) {
+  const headers = { authorization: `Bearer ${token}` };
+  const requests = [
+    ["/v1/overview", { headers }],
+    ["/v1/overview", { mode: "no-cors", credentials: "include" }],
+    ["/v1/sandboxes/web/pause", { method: "POST", headers }],
+    ["/v1/sandboxes/web/pause", { method: "POST", mode: "no-cors", credentials: "include" }],
+  ];
+  const read = ([path, options]) =>
+    fetch(origin + path, options).then(
+      (response) => response.text(),
+      () => "",
+    );
+  return Promise.all(requests.map(read));
+}
+
+await test("a host dies, and its sandbox comes back with the steps of its failover", async () => {
+  await page.keyboard.press("c");
+  const row = region(page, "Sandboxes").getByRole("row", { name: "web" });
+  await row.getByText("host-0").waitFor();
+  await causeFault("kill-host web");
+  await region(page, "Hosts")
+    .getByRole("button", { name: /host-0.*lost/ })
+    .waitFor();
+  await page.getByRole("list", { name: "Conditions" }).getByText("host-0").first().waitFor();
+  const failover = region(page, "Failovers");
+  await failover.getByText(/back at turn ([4-9]|\d\d)/).waitFor();
+  assert.match(await failover.textContent(), /host-0 → host-[12].*handover.*fetch.*restore/);
+  await row.filter({ hasText: /running\s*host-[12]/ }).waitFor();
+  await causeFault("revive-host web");
+  await region(page, "Hosts")
+    .getByRole("button", { name: /host-0.*active/ })
+    .waitFor();
+});
+
+await test("a rollback and a fork start from the chosen turn", async () => {
+  await page.getByRole("link", { name: "web" }).last().click();
+  await chooseTurn(2);
+  await page.keyboard.press("b");
+  await page.getByRole("dialog").getByRole("button", { name: "Roll back" }).click();
+  await page.getByText(/Rolled back to turn 2 in .* process/).waitFor();
+  assert.equal(exec("web", "sed -n 10p /root/list"), "10\n");
+
+  await chooseTurn(3);
+  await page.keyboard.press("f");
+  await page.getByLabel("Name of the new sandbox").fill("web");
+  await page.keyboard.press("Enter");
+  await page.getByRole("dialog").getByRole("alert").waitFor();
+  await page.getByLabel("Name of the new sandbox").fill("twin");
+  await page.keyboard.press("Enter");
+  await page.getByRole("heading", { name: "twin" }).waitFor();
+  await region(page, "Forks")
+    .filter({ hasText: /web.*twin\s*from turn 3/ })
+    .waitFor();
+  assert.equal(exec("twin", "sed -n 10p /root/list"), "ten\n");
+});
+
+await test("an operator sees what a rule keeps before it is set, and a user sees no rules", async () => {
+  await page.keyboard.press("r");
+  await page.getByText("needs an operator's certificate").waitFor();
+  const own = await openPage(browser, operator.url);
+  const rules = () => tidepool("--hosts", SOCKETS, "retention", "show").rules;
+  await own.page.getByRole("link", { name: "Retention" }).click();
+  await own.page.getByLabel("Last").fill("1");
+  await own.page.getByRole("button", { name: "Preview" }).click();
+  await region(own.page, "Preview").getByRole("link", { name: "web" }).waitFor();
+  const shown = await region(own.page, "Preview").locator("dd").allTextContents();
+  assert.deepEqual(rules(), []);
+  await own.page.getByRole("button", { name: "Set the rule" }).click();
+  await own.page.getByRole("dialog").getByRole("button", { name: "Set the rule" }).click();
+  await region(own.page, "Rules").getByText("Keeps the last 1.").waitFor();
+  const plan = tidepool("--hosts", SOCKETS, "retention", "plan");
+  assert.deepEqual(shown.slice(0, 2).map(Number), [plan.keeps, plan.removes]);
+  assert.deepEqual([...faults, ...own.faults], []);
+});
+
+await browser.close();
+user.stop();
+operator.stop();

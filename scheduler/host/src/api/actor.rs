@@ -1,0 +1,170 @@
+//! The caller of a request, as the event log names it. `api::router` adds [`identify_caller`] to
+//! all routes, and handlers take an [`Actor`].
+
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use axum::extract::connect_info::{ConnectInfo, Connected};
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue};
+use axum::serve::IncomingStream;
+use tidepool_proto::api::{RestoreInfo, SandboxInfo};
+use tidepool_store_node::Role;
+use tokio::net::UnixListener;
+
+use super::authority::Authority;
+use crate::events::NewEvent;
+use crate::membership::peers::FORWARDED;
+use crate::membership::tls::TlsListener;
+use crate::sandbox::Sandbox;
+
+/// Names the caller of a request that a host passes on. Only a host's certificate may set it.
+const ACTOR: HeaderName = HeaderName::from_static("tidepool-actor");
+
+/// The other end of a connection.
+#[derive(Debug, Clone)]
+pub(super) struct Caller {
+    authority: Authority,
+    origin: Origin,
+}
+
+#[derive(Debug, Clone)]
+enum Origin {
+    /// The socket. The text is `root`, or `daemon` for its own gateway and its builds.
+    Local(&'static str),
+    Host(String),
+    Person(String),
+}
+
+impl Connected<IncomingStream<'_, UnixListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
+        let pid = stream.io().peer_cred().ok().and_then(|peer| peer.pid());
+        let is_own = pid == Some(std::process::id() as i32);
+        Self {
+            origin: Origin::Local(if is_own { "daemon" } else { "root" }),
+            authority: Authority::connect_info(stream),
+        }
+    }
+}
+
+impl Connected<IncomingStream<'_, TlsListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, TlsListener>) -> Self {
+        let holder = stream.io().holder().unwrap_or_else(|| "unknown".into());
+        Self {
+            origin: match stream.io().role() {
+                Some(Role::Host(_)) => Origin::Host(holder),
+                _ => Origin::Person(holder),
+            },
+            authority: Authority::connect_info(stream),
+        }
+    }
+}
+
+/// Gives a request the [`Authority`] and the [`Actor`] of its connection.
+pub(super) async fn identify_caller(
+    State(host_name): State<Arc<str>>,
+    mut request: Request,
+) -> Request {
+    let named = request.headers_mut().remove(ACTOR);
+    let Some(ConnectInfo(caller)) = request.extensions().get::<ConnectInfo<Caller>>().cloned()
+    else {
+        return request;
+    };
+    let is_forwarded = request.headers().contains_key(FORWARDED);
+    let (name, is_peer) = match (caller.origin, named) {
+        (Origin::Local(user), _) => (format!("{user}@{host_name}"), false),
+        (Origin::Host(_), Some(name)) => (String::from_utf8_lossy(name.as_bytes()).into(), false),
+        (Origin::Host(name), None) => (name, is_forwarded),
+        (Origin::Person(name), _) => (name, false),
+    };
+    if let Ok(value) = HeaderValue::from_bytes(name.as_bytes()) {
+        request.headers_mut().insert(ACTOR, value);
+    }
+    let actor = Actor {
+        name,
+        is_peer,
+        is_operator: caller.authority == Authority::Operator,
+    };
+    request.extensions_mut().insert(actor);
+    (request.extensions_mut()).insert(ConnectInfo(caller.authority));
+    request
+}
+
+/// An extractor for the one who asked for a request, at whichever host.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Actor {
+    name: String,
+    /// Another host asks for a part of a request, and logs that request itself.
+    pub(super) is_peer: bool,
+    pub(super) is_operator: bool,
+}
+
+impl<S: Sync> FromRequestParts<S> for Actor {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(request
+            .extensions
+            .get::<Self>()
+            .cloned()
+            .unwrap_or_default())
+    }
+}
+
+impl Actor {
+    pub(super) fn did(&self, kind: &str, message: impl Display) -> NewEvent {
+        NewEvent::new(kind, message).by(&self.name)
+    }
+
+    /// Describes a change of the store, its rules or its backups, which users do not see.
+    pub(super) fn managed(&self, kind: &str, message: impl Display) -> NewEvent {
+        self.did(kind, message).for_operators()
+    }
+
+    /// Makes the event `sandbox.VERB`.
+    pub(super) fn changed(&self, verb: &str, sandbox: &Sandbox) -> NewEvent {
+        let name = &sandbox.record.name;
+        let event = self.did(&format!("sandbox.{verb}"), format!("{verb} sandbox {name}"));
+        event.about(name, sandbox.id)
+    }
+
+    pub(super) fn created(&self, info: &SandboxInfo) -> NewEvent {
+        let message = format!(
+            "created sandbox {} from the image {}",
+            info.name, info.image
+        );
+        let event = self.did("sandbox.created", message);
+        (event.about(&info.name, info.id).with("image", &info.image)).once_for(info.id)
+    }
+
+    pub(super) fn forked(&self, parent: &Sandbox, made: &RestoreInfo) -> NewEvent {
+        let (fork, parent_name) = (&made.sandbox, &parent.record.name);
+        let message = format!("forked sandbox {} from {parent_name}", fork.name);
+        let event = (self
+            .did("sandbox.forked", message)
+            .about(&fork.name, fork.id))
+        .involving("parent", parent_name, parent.id)
+        .with_optional("processes_lost", made.processes_lost.as_ref())
+        .once_for(fork.id);
+        match &fork.host {
+            Some(host) => event.on_host(host),
+            None => event,
+        }
+    }
+
+    /// `kind` is that of a restore or of a rollback.
+    pub(super) fn restored(&self, kind: &str, restored: &RestoreInfo) -> NewEvent {
+        let (info, turn) = (&restored.sandbox, restored.turn);
+        let message = format!(
+            "restored sandbox {} from the checkpoint of turn {turn}",
+            info.name
+        );
+        (self.did(kind, message).about(&info.name, info.id))
+            .with("turn", turn)
+            .with("checkpoint", restored.checkpoint)
+            .with_optional("processes_lost", restored.processes_lost.as_ref())
+            .once_for(format!("{} {}", info.id, info.epoch))
+    }
+}

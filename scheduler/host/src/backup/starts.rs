@@ -1,0 +1,107 @@
+//! Starts the sandboxes that a restore has put into the store, spread over all hosts.
+
+use futures::{StreamExt, stream};
+use tidepool_host_client::calls;
+use tidepool_proto::api::backup::{BackupProblem, SandboxInBackup};
+use tidepool_proto::api::{RestoreRequest, SandboxInfo, SandboxState};
+use tidepool_proto::hosts::HostState;
+
+use crate::cluster::fleet::Fleet;
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::operations::lifecycle::set_paused;
+use crate::operations::restore::Restore;
+use crate::progress::Reporter;
+
+/// Sandboxes that start at the same time on each host.
+const STARTS_PER_HOST: usize = 2;
+
+/// Brings each sandbox into its `state`, and sets that to `Dead` if it does not start.
+pub(super) async fn start_sandboxes(
+    host: &Host,
+    sandboxes: &mut [SandboxInBackup],
+) -> Result<Vec<BackupProblem>> {
+    for sandbox in &*sandboxes {
+        // This host may know it from before its removal, or from the middle of the import.
+        let known = host.sandboxes.get(sandbox.id);
+        if known.is_some_and(|known| known.state() == SandboxState::Dead) {
+            host.sandboxes.remove(sandbox.id);
+        }
+        if let Some(stored) = host.store.client.sandbox(sandbox.id).await? {
+            host.sandboxes.learn_sandbox(&stored)?;
+        }
+    }
+    let targets = list_active_hosts(host).await?;
+    let mut starts = Vec::new();
+    for sandbox in sandboxes
+        .iter_mut()
+        .filter(|s| s.state != SandboxState::Dead)
+    {
+        let target = targets.get(starts.len() % targets.len().max(1));
+        starts.push(start_or_describe_failure(host, sandbox, target));
+    }
+    let starts = stream::iter(starts).buffer_unordered(STARTS_PER_HOST * targets.len().max(1));
+    let problems: Vec<_> = starts.collect().await;
+    Ok(problems.into_iter().flatten().collect())
+}
+
+/// Lists the ids of the hosts that take sandboxes. None if this host is alone.
+async fn list_active_hosts(host: &Host) -> Result<Vec<String>> {
+    if host.membership.is_none() {
+        return Ok(Vec::new());
+    }
+    let hosts = host.store.client.hosts().await?.into_iter();
+    let active = hosts.filter(|other| HostState::of(other.state) == Some(HostState::Active));
+    Ok(active.map(|other| hex::encode(&other.id)).collect())
+}
+
+async fn start_or_describe_failure(
+    host: &Host,
+    sandbox: &mut SandboxInBackup,
+    target: Option<&String>,
+) -> Option<BackupProblem> {
+    let name = sandbox.name.clone();
+    let reason = match start_sandbox(host, sandbox, target).await {
+        Ok(started) => format!("it runs without its processes: {}", started.processes_lost?),
+        Err(e) => {
+            sandbox.state = SandboxState::Dead;
+            format!("it is restored, but its start failed: {e}; see `tidepool sandbox show {name}`")
+        }
+    };
+    let subject = format!("sandbox {name}");
+    Some(BackupProblem { subject, reason })
+}
+
+async fn start_sandbox(
+    host: &Host,
+    sandbox: &SandboxInBackup,
+    target: Option<&String>,
+) -> Result<SandboxInfo> {
+    let (id, pauses) = (
+        sandbox.id.to_string(),
+        sandbox.state == SandboxState::Paused,
+    );
+    let Some(membership) = host.membership.as_deref() else {
+        let known = host.sandboxes.find_or_learn(&id).await?;
+        let restore = Restore::new(host, &known, Reporter::silent());
+        let restored = restore.run(RestoreRequest::default()).await?;
+        if pauses {
+            return set_paused(host, &id, true).await;
+        }
+        return Ok(restored.sandbox);
+    };
+    let fleet = Fleet {
+        host,
+        membership,
+        operator: &host.store.client,
+    };
+    let target = target.ok_or_else(|| HostError::conflict("no host takes sandboxes"))?;
+    let started = fleet.move_sandbox(&id, target).await?;
+    if pauses {
+        let holder = host.store.client.assignment(sandbox.id).await?.holder;
+        let addr = holder.and_then(|holder| holder.addr.parse().ok());
+        let addr = addr.ok_or_else(|| HostError::conflict("it has lost its host"))?;
+        return membership.peers.ask(addr, calls::pause_sandbox(&id)).await;
+    }
+    Ok(started)
+}

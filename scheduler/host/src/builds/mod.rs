@@ -1,0 +1,156 @@
+//! Image builds. The API calls this; `scheduler/builder` does the work, on a thread of its own.
+
+mod cache;
+mod store;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use futures::StreamExt;
+use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
+use tidepool_host_client::HostClient;
+use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds, PrunedBuilds};
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use self::cache::{Cache, Entry};
+use self::store::HostBuildStore;
+use crate::error::{Context, HostError, Result};
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::progress::{QUEUED_EVENTS, Reporter};
+use crate::store::image_records::normalize_name;
+
+/// The builds that a daemon runs at once. Others wait.
+static BUILD_SLOTS: Semaphore = Semaphore::const_new(32);
+/// When this daemon last looked for the sandboxes of dead builds.
+static LAST_SWEEP: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
+const SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
+/// The builder walks trees by recursion.
+const STACK_BYTES: usize = 32 << 20;
+const MAX_KEY: usize = 128;
+const MAX_CONTEXT_BYTES: u64 = 16 << 30;
+/// An upload claims disk space in steps of this size.
+const SPACE_STEP: u64 = 64 << 20;
+
+/// Starts a build, and returns its events. Dropping them ends the build.
+pub(crate) fn start_build(
+    host: Arc<Host>,
+    mut request: BuildImage,
+    describe: impl FnOnce(&ImageInfo) -> NewEvent + Send + 'static,
+) -> Result<mpsc::Receiver<BuildEvent>> {
+    if !request.name.is_empty() {
+        request.name = normalize_name(&request.name)?;
+    }
+    let (events, receiver) = mpsc::channel(QUEUED_EVENTS);
+    tokio::spawn(async move {
+        let _slot = BUILD_SLOTS.acquire().await;
+        sweep_if_due(&host);
+        let is_named = !request.name.is_empty();
+        let built = run_builder(host.clone(), request, events.clone()).await;
+        if is_named && let Ok(image) = &built {
+            host.events.record(describe(image)).await;
+        }
+        let last = match built {
+            Ok(image) => BuildEvent::Done {
+                result: Box::new(image),
+            },
+            Err(e) => e.into_event(),
+        };
+        let _ = events.send(last).await;
+    });
+    Ok(receiver)
+}
+
+async fn run_builder(
+    host: Arc<Host>,
+    request: BuildImage,
+    events: mpsc::Sender<BuildEvent>,
+) -> Result<ImageInfo, BuildError> {
+    let (runtime, (done, result)) = (Handle::current(), oneshot::channel());
+    let build = move || {
+        let _runtime = runtime.enter();
+        let progress = events.clone();
+        let report = Reporter::new(move |now| {
+            let _ = progress.try_send(BuildEvent::Progress(now));
+        });
+        let store = HostBuildStore::new(&host, report);
+        let client = HostClient::on_socket(&host.config.socket);
+        let _ = done.send(tidepool_builder::build_image(
+            &request, &store, &client, &events,
+        ));
+    };
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    let started = thread.name("build".into()).spawn(build);
+    started.context("starting a thread for the build")?;
+    let ended = |_| HostError::failed("the builder panicked; see the daemon's log");
+    result.await.map_err(ended)?
+}
+
+fn sweep_if_due(host: &Host) {
+    let mut last = LAST_SWEEP.lock();
+    if last.is_some_and(|at| at.elapsed() < SWEEP_PAUSE) {
+        return;
+    }
+    *last = Some(Instant::now());
+    tokio::spawn(sweep_sandboxes(HostClient::on_socket(&host.config.socket)));
+}
+
+async fn sweep_sandboxes(client: HostClient) {
+    if let Err(error) = remove_abandoned_sandboxes(&client).await {
+        tracing::warn!(%error, "cannot remove the sandboxes of dead builds");
+    }
+}
+
+fn check_key(key: &str) -> Result<()> {
+    // The builder's own keys have a space.
+    if key.is_empty() || key.len() > MAX_KEY || key.contains(' ') {
+        let text = format!("the key of a context has 1 to {MAX_KEY} bytes, and no space");
+        return Err(HostError::invalid(text));
+    }
+    Ok(())
+}
+
+pub(crate) async fn show_context(host: &Host, key: &str) -> Result<ImageInfo> {
+    check_key(key)?;
+    let found = Cache(host).find(Entry::Context(key)).await?;
+    found.ok_or_else(|| HostError::not_found(format!("there is no context {key:?}")))
+}
+
+/// Stores a tar as a context. One that has the key already stays.
+pub(crate) async fn upload_context(host: &Host, key: &str, archive: Body) -> Result<ImageInfo> {
+    check_key(key)?;
+    let staged = host.images.local.stage_import()?;
+    let path = staged.path().join("context");
+    let writing = "writing the context to disk";
+    let mut file = tokio::fs::File::create(&path).await.context(writing)?;
+    let (mut pieces, mut bytes) = (archive.into_data_stream(), 0);
+    while let Some(piece) = pieces.next().await {
+        let piece =
+            piece.map_err(|e| HostError::invalid(format!("the upload was cut off: {e}")))?;
+        let steps = bytes / SPACE_STEP;
+        bytes += piece.len() as u64;
+        if bytes > MAX_CONTEXT_BYTES {
+            return Err(HostError::invalid(format!(
+                "a context has at most {} GiB; list what is not needed in .dockerignore",
+                MAX_CONTEXT_BYTES >> 30
+            )));
+        }
+        if bytes / SPACE_STEP > steps {
+            drop(host.disk_space.promise(SPACE_STEP, "the context")?);
+        }
+        file.write_all(&piece).await.context(writing)?;
+    }
+    file.flush().await.context(writing)?;
+    Cache(host).import_context(key, &path).await
+}
+
+/// Removes old entries of the cache, and the sandboxes of dead builds.
+pub(crate) async fn prune_builds(host: &Host, request: &PruneBuilds) -> Result<PrunedBuilds> {
+    if request.apply {
+        sweep_sandboxes(HostClient::on_socket(&host.config.socket)).await;
+    }
+    Cache(host).prune(request).await
+}

@@ -1,0 +1,158 @@
+//! The conditions that a host finds on itself, without asking anybody. `health.rs` calls this.
+//!
+//! Store nodes pass them on to other hosts, so they name sandboxes and quote nothing of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::health::{Condition, ConditionKind};
+use tidepool_proto::api::{SandboxInfo, SandboxState};
+use tidepool_store_client::operator::health::format_time;
+
+use crate::backup::Backups;
+use crate::clock::now_ms;
+use crate::events::webhook::Webhook;
+use crate::host::Host;
+use crate::membership::certificate::HostCertificate;
+
+/// A response without a checkpoint is a condition for so long.
+const UNPROTECTED_MEMORY: Duration = Duration::from_secs(600);
+
+pub(super) struct OwnConditions {
+    pub(super) host: Arc<Host>,
+    pub(super) backups: Arc<Backups>,
+    pub(super) certificate: Arc<HostCertificate>,
+    pub(super) webhooks: Vec<Arc<Webhook>>,
+    /// The defects of this machine that the start found.
+    pub(super) defects: Vec<String>,
+    /// For each sandbox with unprotected responses: their number, and when it was first seen.
+    pub(super) unprotected: Mutex<BTreeMap<SandboxId, (u64, Instant)>>,
+}
+
+/// Describes the sandboxes that live on this host. Its cost does not depend on others.
+pub(super) fn list_local_sandboxes(host: &Host) -> Vec<SandboxInfo> {
+    let on_disk = host.sandboxes.list_on_disk();
+    let sandboxes = on_disk.unwrap_or_else(|_| host.sandboxes.list_living());
+    let infos = sandboxes.iter().map(|sandbox| sandbox.info());
+    infos
+        .filter(|info| info.state != SandboxState::Dead)
+        .collect()
+}
+
+impl OwnConditions {
+    pub(super) fn list(&self, name: &str) -> Vec<Condition> {
+        let host = &self.host;
+        let defects = self.defects.iter().cloned();
+        let describe_defect = |defect: String| {
+            let remedy = "`tidepool-host --check` on that machine tells more";
+            ConditionKind::HostDegraded.raise(name, format!("host {name}: {defect}"), remedy)
+        };
+        let mut conditions: Vec<Condition> = defects.map(describe_defect).collect();
+        if let Some(refusals) = host.store.unsealed.describe_refusals() {
+            let message = format!("host {name} {refusals}");
+            let remedy = "otherwise find out who wrote them";
+            conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
+        }
+        conditions.extend(self.describe_disk(name));
+        conditions.extend(self.describe_certificate(name));
+        conditions.extend(self.describe_sandboxes());
+        conditions.extend(self.describe_failed_comebacks());
+        conditions.extend(self.backups.list_conditions());
+        conditions.extend(host.events.queue.describe_delay(&format!("host {name}")));
+        conditions.extend(
+            self.webhooks
+                .iter()
+                .filter_map(|w| w.describe_failures(name)),
+        );
+        conditions
+    }
+
+    /// An embedded store node tells of this disk itself, with a forecast.
+    fn describe_disk(&self, name: &str) -> Option<Condition> {
+        if self.host.config.store.is_empty() {
+            return None;
+        }
+        let free_bytes = self.host.disk_space.read_free_bytes().ok()?;
+        let (kind, trouble) = match self.host.limits.kept_disk_bytes {
+            kept if free_bytes <= kept => (ConditionKind::DiskFull, "full"),
+            kept if free_bytes / 2 < kept => (ConditionKind::DiskFilling, "nearly full"),
+            _ => return None,
+        };
+        let free_mib = free_bytes >> 20;
+        let message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");
+        Some(kind.raise(name, message, "move or remove sandboxes, or add space"))
+    }
+
+    fn describe_certificate(&self, name: &str) -> Option<Condition> {
+        let validity = self.certificate.get().validity;
+        let end = format_time(validity.expires_ms);
+        let message = match self.certificate.failure() {
+            Some(why) => format!(
+                "the renewal of the certificate of host {name}, which is valid until {end}, \
+                 fails: {why}"
+            ),
+            None if validity.needs_warning(now_ms()) => {
+                format!("the certificate of host {name} expires at {end}")
+            }
+            None => return None,
+        };
+        let remedy = match self.host.config.store.is_empty() {
+            true => "restart its daemon, which takes a new one",
+            false => "put a new one into the directory of --store-identity, which needs no restart",
+        };
+        Some(ConditionKind::CertificateExpiring.raise(name, message, remedy))
+    }
+
+    /// In a cluster, the store's leader tells of stranded sandboxes.
+    fn describe_failed_comebacks(&self) -> Vec<Condition> {
+        let awaited = self.host.comebacks.list().into_iter();
+        let infos = awaited.filter_map(|id| Some(self.host.sandboxes.get(id)?.info()));
+        let describe = |SandboxInfo { name, .. }| {
+            ConditionKind::SandboxStranded.raise(
+                &name,
+                format!("sandbox {name} did not come back after a reboot"),
+                format!("`tidepool restore {name}` tries again, and tells why it fails"),
+            )
+        };
+        let dead = infos.filter(|info| info.state == SandboxState::Dead);
+        dead.map(describe).collect()
+    }
+
+    fn describe_sandboxes(&self) -> Vec<Condition> {
+        let sandboxes = list_local_sandboxes(&self.host);
+        let mut unprotected = self.unprotected.lock();
+        let (earlier, mut conditions) = (std::mem::take(&mut *unprotected), Vec::new());
+        for info in sandboxes {
+            let (name, count) = (&info.name, info.activity.unprotected_answers);
+            let same = earlier.get(&info.id).filter(|(seen, _)| *seen == count);
+            let since = same.map_or_else(Instant::now, |(_, since)| *since);
+            if count > 0 {
+                unprotected.insert(info.id, (count, since));
+            }
+            if info.capture_error.is_some() {
+                conditions.push(ConditionKind::TurnsUnprotected.raise(
+                    name,
+                    format!("the last capture of sandbox {name} failed"),
+                    format!("`tidepool sandbox show {name}` tells why; the next turn tries again"),
+                ));
+            } else if count > 0 && since.elapsed() < UNPROTECTED_MEMORY {
+                conditions.push(ConditionKind::TurnsUnprotected.raise(
+                    name,
+                    format!("the agent of sandbox {name} went on before its checkpoint was done"),
+                    "relieve its host, or let agents wait with `slow-checkpoint = \"block\"`",
+                ));
+            }
+            if info.lacks_processes.is_some() {
+                conditions.push(ConditionKind::ProcessesUnsaved.raise(
+                    name,
+                    format!("the newest checkpoint of sandbox {name} lacks its processes"),
+                    format!("`tidepool sandbox show {name}` names what prevents their dump"),
+                ));
+            }
+        }
+        conditions
+    }
+}

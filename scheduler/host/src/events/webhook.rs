@@ -1,0 +1,242 @@
+//! Sends the events to the URLs of `--webhook`, in their order and at least once, signed as the
+//! Standard Webhooks specification says. `daemon/startup.rs` starts them.
+//!
+//! The store keeps a cursor for each URL. Only the host that holds it sends.
+
+use std::mem::take;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use reqwest::Url;
+use ring::hmac;
+use tidepool_proto::HostId;
+use tidepool_proto::api::events::LoggedEvent;
+use tidepool_proto::api::health::{Condition, ConditionKind};
+use tidepool_proto::events::{ClaimCursor, matches_kind};
+
+use super::{EventLog, NewEvent, PageRequest};
+use crate::clock::now_ms;
+use crate::config::WebhookOptions;
+use crate::error::{Context, HostError, Result, chain};
+use crate::metrics::METRICS;
+
+const MAX_WEBHOOKS: usize = 8;
+/// No request begins later than this after a claim. With `REQUEST_TIME`, it is within the claim.
+const ROUND: Duration = Duration::from_secs(10);
+const REQUEST_TIME: Duration = Duration::from_secs(10);
+/// The pause while another host holds the cursor, or the store is away.
+const CLAIM_PAUSE: Duration = Duration::from_secs(5);
+/// The start of the daemon waits so long for the first claim.
+const FIRST_CLAIM_TIME: Duration = Duration::from_secs(2);
+const PAGE: u32 = 100;
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// So many failures in a row are a condition.
+const LASTING_FAILURES: u32 = 3;
+
+/// The failures since the last delivery.
+#[derive(Clone)]
+struct Failures {
+    count: u32,
+    last: String,
+    next_try: Instant,
+}
+
+pub(crate) struct Webhook {
+    url: Url,
+    /// The URL without its path and its password, which may be secret.
+    origin: String,
+    key: hmac::Key,
+    kinds: Vec<String>,
+    client: reqwest::Client,
+    failures: Mutex<Option<Failures>>,
+}
+
+fn read_secret(path: &Path) -> Result<hmac::Key> {
+    let text = std::fs::read_to_string(path);
+    let text = text.context(format!("reading --webhook-secret {}", path.display()))?;
+    let encoded = text.trim().strip_prefix("whsec_");
+    match encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) {
+        Some(key) if (24..=64).contains(&key.len()) => Ok(hmac::Key::new(hmac::HMAC_SHA256, &key)),
+        _ => Err(HostError::invalid(format!(
+            "{} must hold whsec_ and then 24 to 64 bytes in base64; make one with: echo \
+             whsec_$(openssl rand -base64 32)",
+            path.display()
+        ))),
+    }
+}
+
+fn build_client(url: &Url) -> Result<reqwest::Client> {
+    // reqwest takes the provider of the process. The call fails only if that is set already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut builder = reqwest::Client::builder()
+        .no_proxy()
+        .redirect(reqwest::redirect::Policy::none())
+        .timeout(REQUEST_TIME)
+        .user_agent(concat!("tidepool/", env!("CARGO_PKG_VERSION")));
+    if url.scheme() == "http" {
+        // The machine need not have root certificates then.
+        builder = builder.tls_certs_only([]);
+    }
+    let client = builder.build().map_err(HostError::caused_by);
+    client.map_err(|e| e.context("preparing a webhook"))
+}
+
+impl Webhook {
+    /// Checks the options, and reads the secret.
+    pub(crate) fn prepare_all(options: &WebhookOptions) -> Result<Vec<Arc<Self>>> {
+        let secret = options.webhook_secret.as_ref();
+        let Some(path) = secret.filter(|_| !options.webhook.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        if options.webhook.len() > MAX_WEBHOOKS {
+            let text = format!("a host has at most {MAX_WEBHOOKS} of --webhook");
+            return Err(HostError::invalid(text));
+        }
+        let (key, mut all) = (read_secret(path)?, Vec::<Arc<Self>>::new());
+        for (number, text) in (1..).zip(&options.webhook) {
+            let url = Url::parse(text).ok();
+            let Some(url) = url.filter(|url| matches!(url.scheme(), "http" | "https")) else {
+                let text = format!("--webhook number {number} is no http:// or https:// URL");
+                return Err(HostError::invalid(text));
+            };
+            if all.iter().all(|other| other.url != url) {
+                all.push(Arc::new(Self {
+                    origin: url.origin().ascii_serialization(),
+                    key: key.clone(),
+                    kinds: options.webhook_kind.clone(),
+                    client: build_client(&url)?,
+                    failures: Mutex::default(),
+                    url,
+                }));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Starts to send. A new URL gets the events from now on.
+    pub(crate) async fn start(self: Arc<Self>, log: Arc<EventLog>, host: HostId) {
+        let purpose = "tidepool v1 cursor of a webhook";
+        let name = log.store.key.derive(purpose, self.url.as_str().as_bytes());
+        let mut claim = ClaimCursor {
+            name: name[..16].to_vec().into(),
+            holder: host.0.to_vec().into(),
+            ..ClaimCursor::default()
+        };
+        let first = log.store.client.claim_cursor(claim.clone());
+        let _ = tokio::time::timeout(FIRST_CLAIM_TIME, first).await;
+        tokio::spawn(async move {
+            loop {
+                if let Err(e) = self.run_round(&log, &mut claim).await {
+                    tracing::debug!(webhook = self.origin, error = %e, "cannot read the events");
+                    tokio::time::sleep(CLAIM_PAUSE).await;
+                }
+            }
+        });
+    }
+
+    pub(crate) fn describe_failures(&self, host: &str) -> Option<Condition> {
+        let Failures { count, last, .. } = self.failures.lock().clone()?;
+        (count >= LASTING_FAILURES).then(|| {
+            ConditionKind::WebhookFailing.raise(
+                &self.origin,
+                format!(
+                    "host {host} cannot send to the webhook at {}: {last}",
+                    self.origin
+                ),
+                "repair the receiver; it then gets the events that it has missed",
+            )
+        })
+    }
+
+    /// Saves the progress in `claim` and renews it, then sends events for a while.
+    async fn run_round(&self, log: &EventLog, claim: &mut ClaimCursor) -> Result<()> {
+        let end = Instant::now() + ROUND;
+        let cursor = log.store.client.claim_cursor(claim.clone()).await?;
+        if cursor.holder != claim.holder {
+            *self.failures.lock() = None;
+            tokio::time::sleep(CLAIM_PAUSE).await;
+            return Ok(());
+        }
+        claim.after = cursor.after;
+        log.wait_for_news(claim.after, ROUND / 2).await;
+        let request = PageRequest {
+            after: Some(claim.after),
+            limit: PAGE,
+            for_operators: true,
+            ..PageRequest::default()
+        };
+        let page = log.read_page(&request).await?;
+        let mut missed = page.missed;
+        for event in &page.events {
+            let is_wanted = self.kinds.is_empty()
+                || (self.kinds.iter()).any(|wanted| matches_kind(&event.kind, wanted));
+            if is_wanted && !self.deliver(event, end).await {
+                return Ok(());
+            }
+            // Not earlier: in a full log each note pushes out an event, which is then missed too.
+            if missed > 0 {
+                let message = format!("events left the log before {} got them", self.origin);
+                let note = NewEvent::new("webhook.missed", message);
+                log.note(note.with("count", take(&mut missed)).for_operators());
+            }
+            claim.after = event.seq;
+        }
+        claim.after = page.next_after;
+        Ok(())
+    }
+
+    /// Tries to send an event until `end`. Returns whether the receiver has accepted it.
+    async fn deliver(&self, event: &LoggedEvent, end: Instant) -> bool {
+        loop {
+            let earlier = self.failures.lock().clone();
+            if let Some(earlier) = &earlier {
+                tokio::time::sleep_until(earlier.next_try.min(end).into()).await;
+            }
+            if Instant::now() >= end {
+                return false;
+            }
+            let sent = self.send(event).await;
+            METRICS.count_delivery(sent.is_ok());
+            let Err(last) = sent else {
+                *self.failures.lock() = None;
+                return true;
+            };
+            let before = earlier.map_or(0, |earlier| earlier.count);
+            if before == 0 {
+                tracing::warn!(
+                    webhook = self.origin,
+                    error = last,
+                    "cannot send an event yet"
+                );
+            }
+            let pause = (FIRST_PAUSE * (1 << before.min(8))).min(LONGEST_PAUSE);
+            *self.failures.lock() = Some(Failures {
+                count: before.saturating_add(1),
+                next_try: Instant::now() + pause,
+                last,
+            });
+        }
+    }
+
+    async fn send(&self, event: &LoggedEvent) -> Result<(), String> {
+        let body = serde_json::to_string(event).expect("an event has only text keys");
+        let (id, seconds) = (format!("evt_{}_{}", event.seq, event.id), now_ms() / 1000);
+        let tag = hmac::sign(&self.key, format!("{id}.{seconds}.{body}").as_bytes());
+        let request = (self.client.post(self.url.clone()))
+            .header("content-type", "application/json")
+            .header("webhook-id", id)
+            .header("webhook-timestamp", seconds)
+            .header("webhook-signature", format!("v1,{}", STANDARD.encode(tag)))
+            .body(body);
+        let response = request.send().await.map_err(|e| chain(&e.without_url()))?;
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(format!("it answered with status {status}")),
+        }
+    }
+}

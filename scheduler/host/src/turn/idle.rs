@@ -1,0 +1,136 @@
+//! Checkpoints of what a sandbox's processes do while no command runs. `host/launcher.rs` begins
+//! them for each instance. A sandbox whose processes rest gets no turn.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_inspector::TaskInfo;
+use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_scheduler_core::engine::Urgency;
+use tidepool_scheduler_core::turn::Occasion;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::context::HostContext;
+use crate::engine::Priority;
+use crate::key::generate_key;
+use crate::sandbox::guard::TurnGuard;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::command::FinishedCommand;
+
+/// After failures, the wait grows up to this many times the configured one.
+const MAX_BACKOFF: u32 = 16;
+/// How often a checkpoint under way looks for a request that waits for it.
+const WAITER_POLL: Duration = Duration::from_millis(50);
+
+/// Checkpoints a sandbox whenever its processes ran and it had no boundary for the configured time,
+/// until the returned value is dropped.
+pub(crate) fn begin_idle_checkpoints(host: &Arc<HostContext>, sandbox: &Arc<Sandbox>) -> DropGuard {
+    let ended = CancellationToken::new();
+    if !host.config.checkpoint_idle_after.is_zero() {
+        let (host, sandbox) = (host.clone(), sandbox.clone());
+        tokio::spawn(repeat_checkpoints(host, sandbox, ended.clone()));
+    }
+    ended.drop_guard()
+}
+
+async fn repeat_checkpoints(
+    host: Arc<HostContext>,
+    sandbox: Arc<Sandbox>,
+    ended: CancellationToken,
+) {
+    let mut backoff = 1;
+    loop {
+        let lull = host.config.checkpoint_idle_after.saturating_mul(backoff);
+        let due = wait_until_due(&host, &sandbox, lull);
+        let Some(guard) = ended.run_until_cancelled(due).await else {
+            return;
+        };
+        backoff = if take_checkpoint(&host, &sandbox, guard).await {
+            1
+        } else {
+            MAX_BACKOFF.min(backoff * 2)
+        };
+    }
+}
+
+async fn wait_until_due<'a>(
+    host: &HostContext,
+    sandbox: &'a Sandbox,
+    lull: Duration,
+) -> TurnGuard<'a> {
+    loop {
+        sandbox.order().wait_for_lull(lull).await;
+        // Asked without a boundary first, since a boundary holds up the answers of a model.
+        if !is_due(host, sandbox, &mut *sandbox.lock_turn_state().await).await {
+            continue;
+        }
+        let mut guard = sandbox.begin_turn_for(Occasion::Interval).await;
+        if is_due(host, sandbox, &mut guard).await {
+            return guard;
+        }
+    }
+}
+
+/// Returns whether a process may have run since the last turn, and no command looks after that.
+async fn is_due(host: &HostContext, sandbox: &Sandbox, state: &mut TurnState) -> bool {
+    // Processes that no checkpoint has may have written files and ended since.
+    let had_processes = has_process_image(state) || sandbox.info().lacks_processes.is_some();
+    let Ok(running) = sandbox.active_here(state) else {
+        return false;
+    };
+    if has_command(sandbox) {
+        return false;
+    }
+    let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
+    let Ok(Ok(now)) = tokio::task::spawn_blocking(move || inspector.tasks(slot)).await else {
+        return true;
+    };
+    // The file tool only reads, or ends with a turn of its own. One before that has half a file.
+    let (init, tools) = (running.init_pid, sandbox.file_tools());
+    let is_users = |task: &TaskInfo| task.tgid != init && !tools.contains(task.ns_tgid);
+    match &running.baseline.tasks {
+        Some(before) => now.ran_since(before).iter().any(|r| is_users(&r.task)),
+        None => had_processes || now.tasks.iter().any(is_users),
+    }
+}
+
+/// Returns whether a command runs, which has its own interval. Watchers of files have none.
+fn has_command(sandbox: &Sandbox) -> bool {
+    let commands = sandbox.running_commands().lock();
+    (commands.iter()).any(|running| !running.command.starts_with(FILE_TOOL[0]))
+}
+
+fn has_process_image(state: &TurnState) -> bool {
+    let previous = state.previous.as_ref();
+    previous.is_some_and(|(_, manifest)| manifest.processes.is_some())
+}
+
+/// Returns whether the turn is committed.
+async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: TurnGuard<'_>) -> bool {
+    let TurnGuard {
+        mut state,
+        boundary,
+    } = guard;
+    let priority = Priority::new(Urgency::Bulk);
+    let turn = FinishedCommand {
+        priority: priority.clone(),
+        // If the dump fails, files alone must not replace a checkpoint that has processes.
+        must_commit: !has_process_image(&state),
+        ..FinishedCommand::new(generate_key("idle"), "(idle)".into())
+    };
+    // A command cannot start before this turn has ended.
+    let hurry = async {
+        while !has_command(sandbox) {
+            tokio::time::sleep(WAITER_POLL).await;
+        }
+        priority.set_waiting();
+        std::future::pending().await
+    };
+    let committed = tokio::select! {
+        turn = sandbox.end_turn(host, &mut state, turn, Some(&boundary)) => turn.is_ok(),
+        never = hurry => never,
+    };
+    // The next turn must find the state free when the boundary ends.
+    drop(state);
+    committed
+}

@@ -1,0 +1,248 @@
+//! Makes a backup: copies the records of the store, and those of their chunks that no pack has.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use bytes::Bytes;
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::backup::{BackupInfo, BackupProblem};
+use tidepool_proto::history::{encode_rows, list_roots};
+use tidepool_proto::{ChunkName, DomainKey, ErrorKind, SandboxId, body};
+use tidepool_store_client::Client;
+
+use crate::error::{BackupError, Result};
+use crate::history::HistoryReader;
+use crate::index::Index;
+use crate::lock::Lock;
+use crate::pack_writer::PackWriter;
+use crate::repository::{DAMAGED, INDEXES, PACKS, Progress, Repository, Snapshots};
+use crate::snapshot::{
+    Catalog, ImageEntry, SandboxEntry, SavedSandbox, Snapshot, encode_json, open_image,
+};
+use crate::walk::Walk;
+
+/// The most chunks of one read from the store. Each may have 1 MiB.
+const BATCH_CHUNKS: usize = 64;
+/// Retention may remove a checkpoint while it is copied. Each try has less left to copy.
+const SANDBOX_TRIES: usize = 5;
+
+/// The cluster that a backup is made of.
+pub struct Source {
+    /// A host's client, which sees one domain.
+    pub store: Client,
+    pub cluster: String,
+    /// Sandboxes that are not listed count as running.
+    pub states: HashMap<SandboxId, SandboxState>,
+    pub now_ms: u64,
+    /// The limit of the upload.
+    pub bytes_per_s: Option<u64>,
+    pub progress: Progress,
+}
+
+/// Makes a backup. It lacks, and names, the sandboxes and images that are damaged in the store.
+pub async fn create_backup(
+    repository: &Repository,
+    lock: &Lock,
+    source: Source,
+) -> Result<BackupInfo> {
+    (source.progress)("reading the indexes", 0);
+    let earlier = repository.read_snapshots().await?;
+    repository.write_label(&earlier).await?;
+    let index = read_reusable_packs(repository, &earlier, &source.cluster).await?;
+    let progress = source.progress.clone();
+    let mut copier = Copier {
+        source: &source,
+        key: repository.key(),
+        packs: PackWriter::new(repository, index, source.bytes_per_s, progress),
+        missing: Vec::new(),
+    };
+    let catalog = copier.copy_all().await?;
+    let catalog_blob = copier.packs.add_blob(&encode_json(&catalog)).await?;
+    let written = copier.packs.finish().await?;
+    let numbers = earlier.readable.iter().map(|s| s.info.number);
+    let newest = numbers.chain(earlier.unreadable.iter().copied()).max();
+    let snapshot = Snapshot {
+        info: BackupInfo {
+            number: newest.unwrap_or(0) + 1,
+            created_ms: source.now_ms,
+            cluster: source.cluster.clone(),
+            sandboxes: catalog.sandboxes.len() as u64,
+            images: catalog.list_public_images().len() as u64,
+            bytes: written.bytes,
+            added_bytes: written.added_bytes,
+            missing: copier.missing,
+        },
+        catalog: catalog_blob,
+        packs: written.packs,
+    };
+    repository.write_snapshot(lock, &snapshot).await?;
+    Ok(snapshot.info)
+}
+
+/// Reads the indexes of the intact packs of each cluster's newest backup, and of backups that were
+/// cut short.
+async fn read_reusable_packs(
+    repository: &Repository,
+    earlier: &Snapshots,
+    cluster: &str,
+) -> Result<Index> {
+    let mut clusters = BTreeSet::new();
+    let mut newest: Vec<&Snapshot> = earlier.readable.iter().rev().collect();
+    newest.retain(|snapshot| clusters.insert(snapshot.info.cluster.clone()));
+    newest.sort_by_key(|snapshot| snapshot.info.cluster != cluster);
+    let mut unlisted = repository.list_packs(INDEXES).await?;
+    for id in earlier.readable.iter().flat_map(|s| &s.packs) {
+        unlisted.remove(id);
+    }
+    let mut packs: Vec<_> = newest.iter().flat_map(|s| s.packs.clone()).collect();
+    packs.extend(unlisted.keys());
+    let mut excluded: HashSet<_> = repository.list_packs(DAMAGED).await?.into_keys().collect();
+    packs.retain(|id| excluded.insert(*id));
+    let lens = repository.list_packs(PACKS).await?;
+    repository.read_index(packs, Some(&lens)).await
+}
+
+struct Copier<'a> {
+    source: &'a Source,
+    key: &'a DomainKey,
+    packs: PackWriter,
+    missing: Vec<BackupProblem>,
+}
+
+impl Copier<'_> {
+    async fn copy_all(&mut self) -> Result<Catalog> {
+        let mut all = self.source.store.take_inventory().await?;
+        if all.damaged > 0 {
+            self.missing.push(BackupProblem {
+                subject: format!("{} sandboxes or images", all.damaged),
+                reason: "their records in the store are damaged".into(),
+            });
+        }
+        let mut catalog = Catalog::default();
+        for (name, record) in all.images {
+            let copied = self.copy_image(&name, &record).await;
+            let copied = self.note_damage(format!("image {name}"), copied)?;
+            catalog.images.extend(copied);
+        }
+        all.sandboxes.sort();
+        for (name, id) in all.sandboxes {
+            let mut copied = self.copy_sandbox(id).await;
+            for _ in 1..SANDBOX_TRIES {
+                if copied.as_ref().is_err_and(BackupError::is_damage) {
+                    copied = self.copy_sandbox(id).await;
+                }
+            }
+            let copied = self.note_damage(format!("sandbox {name}"), copied)?;
+            catalog.sandboxes.extend(copied);
+        }
+        Ok(catalog)
+    }
+
+    /// The damage of one sandbox must not leave all others without a backup.
+    fn note_damage<T>(&mut self, subject: String, copied: Result<Option<T>>) -> Result<Option<T>> {
+        match copied {
+            Err(e) if e.is_damage() => {
+                let reason = e.to_string();
+                self.missing.push(BackupProblem { subject, reason });
+                Ok(None)
+            }
+            copied => copied,
+        }
+    }
+
+    /// Returns `None` if the image was removed meanwhile.
+    async fn copy_image(&mut self, name: &str, record: &[u8]) -> Result<Option<ImageEntry>> {
+        let tree = open_image(self.key, record)?.tree;
+        if let Err(e) = self.copy_chunks(&[ChunkName(tree.0)]).await {
+            let now = self.source.store.image(name).await?;
+            let is_removed = e.is_damage() && now.as_deref() != Some(record);
+            return if is_removed { Ok(None) } else { Err(e) };
+        }
+        Ok(Some(ImageEntry {
+            name: name.to_owned(),
+            tree,
+            record: self.packs.add_blob(record).await?,
+        }))
+    }
+
+    /// Returns `None` if the sandbox was removed meanwhile, or its creation is unfinished.
+    async fn copy_sandbox(&mut self, id: SandboxId) -> Result<Option<SandboxEntry>> {
+        let store = &self.source.store;
+        let Some(sandbox) = store.sandbox(id).await?.filter(|found| found.turns > 0) else {
+            return Ok(None);
+        };
+        // All records first: they are read quickly, and then describe one moment.
+        let mut history = HistoryReader::open(store, &sandbox).await?;
+        let (mut pages, mut roots) = (Vec::new(), Vec::new());
+        while let Some(rows) = history.read_page().await? {
+            roots.extend(list_roots(&rows)?);
+            pages.push(self.packs.add_blob(&encode_rows(&rows)).await?);
+        }
+        let image = history.finish()?;
+        self.copy_chunks(&roots).await?;
+        let saved = SavedSandbox {
+            epoch: sandbox.epoch,
+            turns: sandbox.turns,
+            image,
+            meta: sandbox.meta,
+            labels: sandbox.labels,
+            pages,
+        };
+        Ok(Some(SandboxEntry {
+            name: sandbox.name,
+            id,
+            state: *self
+                .source
+                .states
+                .get(&id)
+                .unwrap_or(&SandboxState::Running),
+            last_turn: sandbox.last_turn,
+            record: self.packs.add_blob(&encode_json(&saved)).await?,
+        }))
+    }
+
+    /// Follows all links, also below chunks that a pack has: a pack further down may be lost.
+    async fn copy_chunks(&mut self, roots: &[ChunkName]) -> Result<()> {
+        let mut walk = Walk::new(roots);
+        loop {
+            let mut names = Vec::new();
+            while names.len() < BATCH_CHUNKS
+                && let Some(name) = walk.take_next(&self.packs.needed)
+            {
+                if self.packs.find_place(&name).is_none_or(|at| at.is_linked) {
+                    names.push(name);
+                }
+            }
+            if names.is_empty() {
+                walk.finish(&mut self.packs.needed);
+                return Ok(());
+            }
+            let bodies = self.source.store.get(&names).await?;
+            let key = self.key.clone();
+            let seal_all = move || {
+                let chunks = names.into_iter().zip(bodies);
+                let sealed = chunks.map(|(name, body)| Ok((name, seal(&key, &name, body)?)));
+                sealed.collect::<Result<Vec<_>>>()
+            };
+            for (name, body) in tokio::task::spawn_blocking(seal_all).await?? {
+                walk.follow_links(&body)?;
+                if self.packs.find_place(&name).is_none() {
+                    self.packs.add_body(name, &body).await?;
+                }
+            }
+        }
+    }
+}
+
+/// Checks a body against its name. Seals it if an old release has stored it in clear.
+fn seal(key: &DomainKey, name: &ChunkName, body: Bytes) -> Result<Bytes> {
+    let plain = key.open_without_checksum(name, &body).map_err(|e| {
+        BackupError::caused_by(ErrorKind::Corruption, format!("opening chunk {name}"), e)
+    })?;
+    if body::is_sealed(&body) {
+        return Ok(body);
+    }
+    let links = body::links(&body)?;
+    Ok(key
+        .encode(name, &plain, &links, Some(rand::random()))
+        .into())
+}

@@ -1,0 +1,186 @@
+//! A survey of all store nodes and issued certificates. The leader of the meta group makes one for
+//! all hosts; a host makes its own for `tidepool status`, and if no leader answers.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use tidepool_proto::api::certificates::{CertificateInfo, CertificateState};
+use tidepool_proto::api::health::{Condition, ConditionKind};
+use tidepool_proto::api::store::{UpkeepReport, UpkeepStatus};
+use tidepool_proto::cluster::{FeaturesRequest, NodeState, Topology};
+use tidepool_proto::features::describe_release;
+use tidepool_proto::hosts::{Host, HostState};
+use tidepool_proto::wire::request;
+use tidepool_proto::{DomainId, ErrorKind, NodeId};
+use tokio::time::timeout;
+
+use super::certificates::list_certificates;
+use super::redundancy::describe_dangers;
+use crate::client::Client;
+use crate::futures::{BoxFuture, join_all};
+
+/// The limit of each question. A store without a majority must not delay the news of that.
+const TIME_LIMIT: Duration = Duration::from_secs(3);
+pub const UPGRADE_REMEDY: &str = "finish the upgrade: store nodes first, then the hosts";
+
+/// The state of a store. Parts that did not answer in time are missing.
+#[derive(Debug, Clone, Default)]
+pub struct StoreSurvey {
+    /// Absent if no node has sent a report.
+    pub upkeep: Option<UpkeepStatus>,
+    conditions: Vec<Condition>,
+    expiring: Vec<CertificateInfo>,
+}
+
+impl StoreSurvey {
+    /// Lists the conditions that concern a domain.
+    pub fn list_conditions(&self, domain: &DomainId, with_operators: bool) -> Vec<Condition> {
+        let is_shown = |c: &&CertificateInfo| {
+            c.domain == domain.as_str() || (with_operators && c.domain.is_empty())
+        };
+        let expiring = self.expiring.iter().filter(is_shown).map(describe_expiry);
+        self.conditions.iter().cloned().chain(expiring).collect()
+    }
+}
+
+/// Asks every node. It ends within seconds, whichever nodes respond.
+pub fn survey_store(store: &Client) -> BoxFuture<'_, StoreSurvey> {
+    Box::pin(async move {
+        let certificates = timeout(TIME_LIMIT, list_certificates(store));
+        let (mut survey, certificates) = tokio::join!(survey_nodes(store), certificates);
+        survey.expiring = certificates.ok().and_then(Result::ok).unwrap_or_default();
+        (survey.expiring).retain(|c| c.state == CertificateState::Expiring);
+        survey
+    })
+}
+
+async fn survey_nodes(store: &Client) -> StoreSurvey {
+    let Ok(Ok(topology)) = timeout(TIME_LIMIT, store.topology()).await else {
+        return StoreSurvey::default();
+    };
+    let upkeep = timeout(TIME_LIMIT, store.survey_upkeep());
+    let (upkeep, mut conditions, oldest) = tokio::join!(
+        upkeep,
+        find_dangers(store, &topology),
+        find_oldest_nodes(store, &topology)
+    );
+    let report: Option<UpkeepReport> = upkeep.ok().and_then(Result::ok).flatten();
+    let unreported = describe_unreported(&topology, report.as_ref(), &oldest, &conditions);
+    conditions.extend(unreported);
+    let own = describe_release();
+    let oldest = oldest
+        .into_iter()
+        .map(|id| (id.0, "an older release".to_owned()));
+    let reported = report.iter().flat_map(|report| report.releases.clone());
+    for (node, release) in oldest.chain(reported).filter(|(_, of)| *of != own) {
+        let subject = format!("store node {node}");
+        let message = format!("{subject} runs {release}, and others run {own}");
+        conditions.push(ConditionKind::MixedVersions.raise(subject, message, UPGRADE_REMEDY));
+    }
+    conditions.extend(report.iter().flat_map(|report| report.conditions.clone()));
+    StoreSurvey {
+        upkeep: report.map(|report| report.status),
+        conditions,
+        expiring: Vec::new(),
+    }
+}
+
+/// Describes the nodes that have sent no report, unless they are too old for one, or `known` tells.
+fn describe_unreported(
+    topology: &Topology,
+    report: Option<&UpkeepReport>,
+    oldest: &[NodeId],
+    known: &[Condition],
+) -> Vec<Condition> {
+    let describe = |id: u64| {
+        let subject = format!("store node {id}");
+        let is_known = report.is_some_and(|report| report.releases.contains_key(&id))
+            || oldest.contains(&NodeId(id))
+            || known.iter().any(|condition| condition.subject == subject);
+        let message = format!("{subject} sends no report, so its disk and its data are unknown");
+        let remedy = "if that lasts, read the node's log";
+        (!is_known).then(|| ConditionKind::UpkeepFailing.raise(subject, message, remedy))
+    };
+    let nodes = topology.nodes.iter();
+    let members = nodes.filter(|node| node.state != NodeState::Removed.code());
+    members.filter_map(|node| describe(node.id)).collect()
+}
+
+async fn find_dangers(store: &Client, topology: &Topology) -> Vec<Condition> {
+    if topology.nodes.len() < 2 {
+        return Vec::new();
+    }
+    let copies = timeout(TIME_LIMIT, store.count_copies());
+    let (silent, copies) = tokio::join!(store.find_silent_nodes(topology), copies);
+    describe_dangers(topology, &silent, copies.ok().and_then(Result::ok))
+}
+
+/// Finds the nodes of releases that cannot name themselves.
+async fn find_oldest_nodes(store: &Client, topology: &Topology) -> Vec<NodeId> {
+    let ask = |node: NodeId| async move {
+        let asked = store.call_node(node, request::Op::Features(FeaturesRequest {}));
+        let error = timeout(TIME_LIMIT / 2, asked).await.ok()?.err()?;
+        (error.kind() == ErrorKind::Invalid).then_some(node)
+    };
+    let nodes: Vec<NodeId> = topology.nodes.iter().map(|node| NodeId(node.id)).collect();
+    let oldest = join_all(nodes.into_iter().map(ask).collect()).await;
+    oldest.into_iter().flatten().collect()
+}
+
+fn describe_expiry(c: &CertificateInfo) -> Condition {
+    let (serial, end) = (c.serial.short(), format_time(c.expires_ms));
+    ConditionKind::CertificateExpiring.raise(
+        &c.name,
+        format!(
+            "the {} certificate {serial} of {:?} expires at {end}",
+            c.role, c.name
+        ),
+        "issue a new one, then revoke this one",
+    )
+}
+
+/// Returns a condition for each lost host.
+pub fn describe_lost_hosts(hosts: &[Host]) -> Vec<Condition> {
+    let lost = hosts.iter().filter(|h| h.state == HostState::Lost.code());
+    let describe = |Host { name, .. }: &Host| {
+        ConditionKind::HostLost.raise(
+            name,
+            format!("host {name} is lost"),
+            format!("start it again, or run `tidepool host replace {name}`"),
+        )
+    };
+    lost.map(describe).collect()
+}
+
+/// Formats a time for the message of a condition.
+pub fn format_time(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use tidepool_proto::cluster::NodeInfo;
+
+    use super::*;
+
+    #[test]
+    fn node_that_responds_without_a_report_is_a_condition() {
+        let node = |id| NodeInfo {
+            id,
+            state: NodeState::Active.code(),
+            ..NodeInfo::default()
+        };
+        let mut topology = Topology {
+            nodes: (1..=5).map(node).collect(),
+            ..Topology::default()
+        };
+        topology.nodes[4].state = NodeState::Removed.code();
+        let report = UpkeepReport {
+            releases: [(1, describe_release())].into(),
+            ..UpkeepReport::default()
+        };
+        let silent = [ConditionKind::NodeSilent.raise("store node 2", "", "")];
+        let found = describe_unreported(&topology, Some(&report), &[NodeId(3)], &silent);
+        let subjects: Vec<_> = found.iter().map(|found| &found.subject).collect();
+        assert_eq!(subjects, ["store node 4"]);
+    }
+}

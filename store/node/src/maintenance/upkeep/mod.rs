@@ -1,0 +1,113 @@
+//! The work that a node does by itself: it applies automatic retention rules, and starts
+//! collections and scrubs. See `docs/design/26-upkeep.md`.
+//!
+//! | task | runs on | file |
+//! |---|---|---|
+//! | removes checkpoints and images | the leader of the meta group | `retention`, `images` |
+//! | starts collections | the leader of the meta group | `collections` |
+//! | lets turns, sandboxes and tombstones expire | the leader of each shard | `expiry` |
+//! | watches the disk, and asks for collections | every node | `disk`, `forecast` |
+//! | starts scrubs | every node | `scrubs` |
+//!
+//! `Node::start` spawns the tasks. The API calls [`Upkeep::reclaim`] and [`Upkeep::report`].
+
+mod collections;
+mod disk;
+mod expiry;
+mod forecast;
+mod group;
+mod images;
+mod removal_tally;
+mod report;
+mod retention;
+mod scrubs;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::store::UpkeepReport;
+use tidepool_proto::wire::{request, response};
+use tokio::task::JoinSet;
+
+use crate::config::NodeConfig;
+use crate::context::NodeContext;
+use crate::maintenance::gc::Collector;
+use crate::maintenance::scrub::Scrubber;
+use crate::replication::driver::now_ms;
+use crate::request_error::RequestError;
+use collections::Collections;
+use disk::DiskWatch;
+use expiry::Expirer;
+use retention::Retainer;
+use scrubs::Scrubs;
+
+pub(crate) struct Upkeep {
+    context: Arc<NodeContext>,
+    retainer: Arc<Retainer>,
+    collections: Arc<Collections>,
+    expirer: Arc<Expirer>,
+    disk: Arc<DiskWatch>,
+    scrubs: Arc<Scrubs>,
+    collect_every: Duration,
+    started_ms: u64,
+}
+
+impl Upkeep {
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        collector: Arc<Collector>,
+        scrubber: Arc<Scrubber>,
+        config: &NodeConfig,
+    ) -> Arc<Self> {
+        let options = &config.upkeep;
+        let retainer = Arc::new(Retainer::new(context.clone(), options.retention.clone()));
+        let (own, every) = (context.clone(), options.collect_every);
+        let disk = Arc::new(DiskWatch::new(context.clone(), config));
+        Arc::new(Self {
+            collections: Arc::new(Collections::new(own, collector, retainer.clone(), every)),
+            expirer: Arc::new(Expirer::new(context.clone(), options.keep_tombstones)),
+            scrubs: Arc::new(Scrubs::new(scrubber, disk.clone(), config)),
+            context,
+            retainer,
+            disk,
+            collect_every: every,
+            started_ms: now_ms(),
+        })
+    }
+
+    pub(crate) fn spawn_tasks(&self, tasks: &mut JoinSet<()>) {
+        tasks.spawn(self.retainer.clone().run());
+        tasks.spawn(self.collections.clone().run());
+        tasks.spawn(self.expirer.clone().run());
+        tasks.spawn(self.disk.clone().run());
+        tasks.spawn(self.scrubs.clone().run());
+    }
+
+    /// Orders a collection, and waits a moment for its end.
+    pub(crate) async fn reclaim(&self, r: request::Reclaim) -> Result<response::Op, RequestError> {
+        Ok(response::Op::Reclaimed(self.collections.reclaim(r).await?))
+    }
+
+    /// Describes this node's disk and tasks, and its replica of the rules.
+    pub(crate) async fn build_report(&self) -> Result<UpkeepReport, RequestError> {
+        let failures = [self.retainer.read_failure(), self.expirer.read_failure()];
+        let observed = report::Observed {
+            disk: self.disk.read_state(),
+            scrub: self.scrubs.read_state(),
+            failures: failures.into_iter().flatten().collect(),
+            collect_every: self.collect_every,
+            started_ms: self.started_ms,
+        };
+        let build = |context: &NodeContext| report::build_report(context, observed);
+        self.context.run_blocking(build).await
+    }
+
+    /// Answers a request for the report.
+    pub(crate) async fn report(&self) -> Result<response::Op, RequestError> {
+        let json = serde_json::to_vec(&self.build_report().await?).map_err(|e| {
+            RequestError::new(ErrorKind::Failed, format!("cannot encode a report: {e}"))
+        })?;
+        Ok(response::Op::Record(json.into()))
+    }
+}

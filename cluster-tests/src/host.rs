@@ -205,7 +205,8 @@ impl TestHost {
         });
     }
 
-    fn find_condition(&self, kind: &str) -> Option<Condition> {
+    /// Returns the first listed condition of this kind.
+    pub fn find_condition(&self, kind: &str) -> Option<Condition> {
         let health = self.api().ask(calls::read_health());
         let conditions = health.expect("a running daemon answers").conditions;
         conditions.into_iter().find(|found| found.kind == kind)

@@ -266,7 +266,10 @@ fn turn_on_a_full_disk_fails_and_succeeds_after_space_is_freed() {
     assert_eq!(filled.code, EXIT_UNAVAILABLE, "{filled:?}");
     let shown = host.cli(["sandbox", "show", "a"]).json();
     assert_eq!(shown["state"], "running", "{shown}");
-    assert_eq!(host.wait_for_condition("disk_full").subject, "store node 1");
+    wait_until("the host tells of its refusals", || {
+        let full = host.find_condition("disk_full");
+        full.is_some_and(|full| full.message.contains("too full for large turns"))
+    });
     // With free space, turns are committed again, and earlier ones are complete.
     let freed = host.cli([
         "exec",

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tidepool_inspector::Inspector;
@@ -55,6 +55,8 @@ pub struct HostContext {
     pub(crate) disk_space: Arc<DiskSpace>,
     /// The end of the last wait for a collection that freed nothing.
     pub(crate) futile_wait: parking_lot::Mutex<Option<Instant>>,
+    /// The last large turn has failed for lack of space.
+    pub(crate) refuses_large_turns: AtomicBool,
     pub(crate) spare_disks: Arc<SpareDisks>,
     pub(crate) staged_disks: Arc<StagedDisks>,
     pub(crate) trash: Trash,

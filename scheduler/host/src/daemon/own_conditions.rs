@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -70,16 +71,23 @@ impl OwnConditions {
         conditions
     }
 
-    /// An embedded store node tells of this disk itself, with a forecast.
+    /// An embedded store node tells of this disk's level itself, with a forecast. It cannot know
+    /// of refused turns: once their chunks are collected, some space is free again.
     fn describe_disk(&self, name: &str) -> Option<Condition> {
-        if self.host.config.store.is_empty() {
+        let host = &self.host;
+        let free_bytes = host.disk_space.read_free_bytes().ok()?;
+        let kept = host.limits.kept_disk_bytes;
+        if free_bytes / 2 >= kept {
+            host.refuses_large_turns.store(false, Relaxed);
             return None;
         }
-        let free_bytes = self.host.disk_space.read_free_bytes().ok()?;
-        let (kind, trouble) = match self.host.limits.kept_disk_bytes {
-            kept if free_bytes <= kept => (ConditionKind::DiskFull, "full"),
-            kept if free_bytes / 2 < kept => (ConditionKind::DiskFilling, "nearly full"),
-            _ => return None,
+        let (kind, trouble) = if host.config.store.is_empty() {
+            let refusal = (ConditionKind::DiskFull, "too full for large turns");
+            host.refuses_large_turns.load(Relaxed).then_some(refusal)?
+        } else if free_bytes <= kept {
+            (ConditionKind::DiskFull, "full")
+        } else {
+            (ConditionKind::DiskFilling, "nearly full")
         };
         let free_mib = free_bytes >> 20;
         let message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");

@@ -188,6 +188,7 @@ async fn build_context(
         restored_packs: Default::default(),
         staged_disks: Arc::default(),
         futile_wait: Default::default(),
+        refuses_large_turns: Default::default(),
         trash,
         lease: None,
         store,

@@ -41,7 +41,7 @@ use crate::turn::command::FinishedCommand;
 use crate::turn::files::CaptureContext;
 use crate::turn::observe::{note_oom_kills, observe_turn};
 use crate::turn::record::{EndOfCommand, NewTurn};
-use crate::turn::space::{free_space_for_turn, slow_down_writer};
+use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
 
 /// How often a turn is captured again after it has met an [`Obstacle`].
 const SECOND_ATTEMPTS: usize = 3;
@@ -76,6 +76,7 @@ impl Sandbox {
             self.metrics().count_failed_turn();
             state.forget_observations();
         }
+        note_refusal(host, &ended);
         self.set_capture_error(ended.as_ref().err().map(|e| e.message.clone()));
         if let Ok(turn) = &ended {
             self.set_lacks_processes(turn.evidence.lacks_processes().map(String::from));

@@ -1,9 +1,13 @@
 //! Makes turns wait for the store to free space, so that sandboxes cannot write faster than
 //! retention and collections delete. `Sandbox::end_turn` calls this.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use tidepool_proto::api::TurnInfo;
+
 use crate::context::HostContext;
+use crate::error::{Obstacle, Result};
 
 /// The longest wait of a turn that was refused for lack of space.
 const REFUSED_WAIT: Duration = Duration::from_secs(30);
@@ -20,6 +24,16 @@ const RETURN_CHECK: Duration = Duration::from_millis(20);
 /// Frees space for a turn that was refused. Returns whether the store has deleted anything.
 pub(super) async fn free_space_for_turn(host: &HostContext) -> bool {
     reclaim_space(host, REFUSED_WAIT).await
+}
+
+/// Notes whether large turns fit on the disk, for the condition `disk_full`.
+pub(super) fn note_refusal(host: &HostContext, ended: &Result<TurnInfo>) {
+    let was_refused = match ended {
+        Ok(turn) if turn.stats.sent_bytes >= SMALL_TURN_BYTES => false,
+        Err(e) if e.obstacle == Some(Obstacle::DiskFull) => true,
+        _ => return,
+    };
+    host.refuses_large_turns.store(was_refused, Relaxed);
 }
 
 /// Holds back the result of a large turn while the disk is tight, until a collection has run. The

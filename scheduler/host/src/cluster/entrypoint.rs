@@ -74,6 +74,8 @@ pub(crate) async fn start_entrypoint(
 /// Returns once the start of the command is committed. Fails if it ends at once with an error.
 async fn wait_for_start(mut events: Receiver<ExecEvent>) -> Result<()> {
     let mut next = events.recv().await;
+    // Without a running program the end is certain to come, however slow the host is.
+    let has_ended = matches!(next, Some(ExecEvent::Started { pid: None, .. }));
     let (deadline, mut stderr) = (tokio::time::Instant::now() + EARLY_END, Vec::new());
     while let Some(event) = next {
         match event {
@@ -86,11 +88,14 @@ async fn wait_for_start(mut events: Receiver<ExecEvent>) -> Result<()> {
             ExecEvent::Stderr { data, .. } => stderr = STANDARD.decode(data).unwrap_or_default(),
             _ => {}
         }
-        if tokio::time::Instant::now() >= deadline && !events.is_closed() {
-            break;
-        }
-        let waited = tokio::time::timeout_at(deadline, events.recv()).await;
-        next = waited.ok().flatten();
+        next = if has_ended || events.is_closed() {
+            events.recv().await
+        } else if tokio::time::Instant::now() < deadline {
+            let waited = tokio::time::timeout_at(deadline, events.recv()).await;
+            waited.ok().flatten()
+        } else {
+            None
+        };
     }
     Ok(())
 }

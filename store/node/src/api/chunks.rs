@@ -378,8 +378,10 @@ pub(super) fn read_body(
     match body {
         Ok(Some(body)) => Ok(body),
         Ok(None) => {
-            // With a row, a missing body is damage.
-            if context.shard_map.has_chunk_row(&context.db, name)? {
+            // With a row, a missing body is damage. Only the chunk's present shard counts: a new
+            // replica of its old one may have the row, after its source has released the body.
+            let group = context.shard_map.of_chunk(name);
+            if context.db.get_state(group, &keys::chunk(name))?.is_some() {
                 bodies.damaged.add(*name);
                 return Err(RequestError::corruption(format!(
                     "the body of chunk {name} is missing"

@@ -8,14 +8,16 @@ use tidepool_cluster_tests::{TestHost, program, run_command, wait_until};
 use crate::operators::{run, run_as};
 use crate::{ADDR, issue, with_listening_host};
 
-/// Issues a certificate that lasts ten seconds.
+/// Issues a certificate that soon expires. A user's warns in its last third, which must outlast
+/// the age of the leader's survey.
 fn issue_short(host: &TestHost, role: &str, scratch: &Path) -> PathBuf {
+    let lifetime = if role == "user" { "21s" } else { "10s" };
     let (data, out) = (
         host.state().join("store"),
         scratch.join(format!("short-{role}")),
     );
     let line = format!(
-        "issue-client --role {role} --name short-{role} --lifetime 10s --data {} --out {}",
+        "issue-client --role {role} --name short-{role} --lifetime {lifetime} --data {} --out {}",
         data.display(),
         out.display()
     );

@@ -65,6 +65,7 @@ async fn join(dir: &Path, n: u64, through: &Node) -> Node {
 async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
     let began = Instant::now();
     let client = operator(nodes.values().next().unwrap()).await;
+    let mut rounds = 0;
     loop {
         let mut all = Vec::new();
         for node in nodes.keys() {
@@ -91,7 +92,9 @@ async fn wait_until_settled(nodes: &BTreeMap<u64, Node>, replicas: usize) {
                     .iter()
                     .all(|(_, g)| !g.changing && g.voters == targets && g.applied >= led.committed)
         };
-        if (0..=SHARDS).all(done) {
+        // Nodes publish their indexes once a tick: the first answers may lack the last commit.
+        rounds += 1;
+        if rounds > 1 && (0..=SHARDS).all(done) {
             return;
         }
         assert!(began.elapsed() < TIMEOUT, "not settled: {all:#?}");

@@ -51,7 +51,8 @@ async fn wait_for_shares(nodes: &BTreeMap<u64, Node>, chunks: Option<u64>) {
     loop {
         let mut shards = Vec::new();
         for node in admin.nodes().await.unwrap() {
-            let groups = node.answer.unwrap().1.groups;
+            // A node that has just joined may not respond yet. It counts with no shards.
+            let groups = node.answer.map(|a| a.1.groups).unwrap_or_default();
             let settled = groups
                 .iter()
                 .filter(|g| g.group > 0 && g.here && g.voters.len() == 3);

@@ -10,7 +10,7 @@ pub struct NodeStats {
     pub chunks: u64,
     /// Size of their bodies, in bytes.
     pub chunk_bytes: u64,
-    /// Every replica on this node knows a leader.
+    /// Every replica on this node knows a leader, or lacks one only for a moment.
     pub ready: bool,
     /// Writes are refused because the disk is full.
     pub full: bool,

@@ -8,6 +8,7 @@
 //! not: the core repeats the batch until there is space, see `docs/design/24-full-disk.md`.
 
 mod handle;
+mod readiness;
 mod snapshot_views;
 
 pub(crate) use handle::{DriverError, DriverHandle, DriverInputs, await_reply, now_ms};
@@ -33,6 +34,7 @@ use crate::replication::raft_storage::NodeDisk;
 use crate::stats::Counters;
 use crate::storage::db::{Db, DbError};
 use handle::{Answer, Input};
+use readiness::Readiness;
 use snapshot_views::SnapshotViews;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -64,6 +66,7 @@ pub(crate) struct Driver<T> {
     reads: HashMap<CallToken, Answer<()>>,
     last_token: CallToken,
     counters: Arc<Counters>,
+    readiness: Readiness,
     space: Arc<FreeSpace>,
     /// Whether this node has space to lead, as last reported to the core.
     may_lead: bool,
@@ -94,6 +97,7 @@ impl<T: Transport + 'static> Driver<T> {
             reads: HashMap::new(),
             last_token: CallToken::default(),
             counters,
+            readiness: Readiness::default(),
             space,
             may_lead: true,
             is_stalled: false,
@@ -322,7 +326,8 @@ impl<T: Transport + 'static> Driver<T> {
     fn publish_statuses(&mut self) {
         let groups = self.core.groups();
         let statuses: Vec<_> = groups.filter_map(|group| self.core.status(group)).collect();
-        let ready = statuses.iter().all(|s| s.leader.is_some());
+        let is_led = statuses.iter().all(|s| s.leader.is_some());
+        let ready = self.readiness.observe(is_led, Instant::now());
         self.counters.set_ready(ready);
         let published = &self.inputs.statuses;
         *published.write().unwrap_or_else(PoisonError::into_inner) = statuses;

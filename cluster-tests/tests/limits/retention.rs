@@ -1,7 +1,9 @@
 //! Retention as an operator uses it on a host: on a small disk, and on single checkpoints.
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of, stdout_of};
+use tidepool_cluster_tests::output::{
+    EXIT_INVALID, EXIT_NOT_FOUND, exit_code_of, stdout_of, verdict_of,
+};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
 fn run_cli(host: &TestHost, line: &str) -> CommandOutput {
@@ -112,5 +114,32 @@ fn paused_and_removed_sandboxes_expire_and_an_idle_one_stays() {
     host.create("removed");
     for name in ["idle", "removed"] {
         assert_eq!(exit_code_of(&host.exec(name, "true")), Some(0));
+    }
+}
+
+#[test]
+fn ignorable_changes_reach_the_next_checkpoint_after_a_collection() {
+    let host = TestHost::new();
+    run_cli(&host, "sandbox create web small --ignore __pycache__/").json();
+    let prepare = "mkdir -p /a/touched /a/rewritten /a/__pycache__ /b && \
+        seq 2000 > /a/touched/f && seq 3000 > /a/rewritten/f";
+    host.exec("web", prepare);
+    let describe = "find /a /b -type f | sort | xargs sha1sum";
+    for (change, work) in [
+        ("touch /a/touched/f", "echo 1 > /b/f"),
+        ("seq 3000 > /a/rewritten/f", "echo 2 > /b/f"),
+        ("seq 400000 > /a/__pycache__/m.pyc", "echo 3 > /b/f"),
+        ("touch /a/touched/f", "sleep 1000 > /dev/null 2>&1 &"),
+    ] {
+        // The second change builds on the index of the first.
+        for script in [change, "echo more >> /a/__pycache__/n.pyc", "true"] {
+            assert_eq!(verdict_of(&host.exec("web", script)), "clean", "{script}");
+        }
+        assert_ne!(run_cli(&host, "gc run").json()["swept"], 0);
+        host.exec("web", work);
+        let before = stdout_of(&host.exec("web", describe));
+        run_cli(&host, "gc run").json();
+        host.kill_and_restore("web");
+        assert_eq!(stdout_of(&host.exec("web", describe)), before, "{change}");
     }
 }

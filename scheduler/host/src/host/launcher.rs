@@ -286,6 +286,7 @@ impl Launcher {
             observed,
             index: None,
             committed_index: None,
+            ignored: None,
             baseline: Baseline::default(),
             pages: Default::default(),
         })

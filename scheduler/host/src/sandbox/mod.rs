@@ -11,6 +11,7 @@ pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
+pub(crate) mod ignored_changes;
 mod life;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
@@ -45,6 +46,7 @@ use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
+use crate::sandbox::ignored_changes::IgnoredChanges;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningProxy};
@@ -134,6 +136,7 @@ impl TurnState {
         if let Some(running) = &mut self.running {
             running.index = None;
             running.committed_index = None;
+            running.ignored = None;
             running.baseline = Baseline::default();
         }
     }
@@ -159,6 +162,8 @@ pub struct RunningSandbox {
     pub(crate) index: Option<Arc<TreeIndex>>,
     /// The upper as of the last checkpoint, to tell ignorable changes from others.
     pub(crate) committed_index: Option<Arc<TreeIndex>>,
+    /// Set while `index` is ahead of `committed_index`.
+    pub(crate) ignored: Option<IgnoredChanges>,
     /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
     pub(crate) pages: Arc<Mutex<crate::state::pages::SandboxPages>>,

@@ -189,6 +189,17 @@ impl Upload {
         pinned.round = pinned.round.lower(round);
     }
 
+    /// Pins chunks that pass through no sink, and returns the missing ones. If there are none, the
+    /// commit rests on all of them.
+    pub(crate) async fn pin(&self, names: &[ChunkName]) -> Result<Vec<ChunkName>> {
+        self.mark_used();
+        let pinned = self.client.pin(self.session, names).await?;
+        if pinned.missing.is_empty() {
+            self.rests_on(names, pinned.round);
+        }
+        Ok(pinned.missing)
+    }
+
     /// The names of the chunks passed to a sink so far.
     pub fn offered(&self) -> HashSet<ChunkName> {
         self.offered.lock().names.clone()

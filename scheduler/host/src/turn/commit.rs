@@ -22,8 +22,8 @@ pub(crate) struct CommittedTurn {
     pub(crate) info: TurnInfo,
     /// `None` if the previous checkpoint stays.
     pub(crate) checkpoint: Option<NewCheckpoint>,
-    /// Files changed, but only ignorable ones.
-    pub(crate) ignores_files: bool,
+    /// The chunks of the upload, if only ignorable files changed. No checkpoint keeps them.
+    pub(crate) ignored_chunks: Option<HashSet<ChunkName>>,
 }
 
 impl NewTurn<'_> {
@@ -70,7 +70,7 @@ impl NewTurn<'_> {
         Ok(CommittedTurn {
             info: StoredTurn { record, bytes }.info(),
             checkpoint,
-            ignores_files: change.ignorable.is_some(),
+            ignored_chunks: change.ignorable.is_some().then_some(uploaded.names),
         })
     }
 }

@@ -22,7 +22,6 @@ mod space;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tidepool_inspector::FileEffects;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::TurnInfo;
 use tidepool_proto::turn::ExecResult;
@@ -112,12 +111,10 @@ impl Sandbox {
         let index = running.index.take();
         let mut observation = observe_turn(host, running).await?;
         let observed_us = end.at.elapsed().as_micros() as u64;
-        if index.is_none() {
-            let reason = "the last look at the files is not known".into();
-            observation.files = FileEffects::Everything { reason };
-        }
 
         let upload = self.begin_upload(host, &command.priority);
+        let index = running.choose_index(index, &upload, &mut observation, previous);
+        let index = index.await?;
         let output = command.output.clone();
         let context = CaptureContext {
             host,
@@ -151,7 +148,7 @@ impl Sandbox {
         let committed = turn.commit(host, command, result, uploaded).await?;
 
         running
-            .remember(capture, index, committed.ignores_files)
+            .remember(capture, index, committed.ignored_chunks)
             .await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);

@@ -1,24 +1,59 @@
-//! The last step of a turn: keeping its observation for the next one.
+//! The last step of a turn: keeping its observation for the next one, and recalling it there.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tidepool_fs::TreeIndex;
-use tidepool_inspector::observation::Baseline;
+use tidepool_inspector::FileEffects;
+use tidepool_inspector::observation::{Baseline, Observation};
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{CheckpointId, ChunkName};
+use tidepool_scheduler_core::capture_policy::{ProcessPlan, decide};
 
 use crate::error::Result;
 use crate::sandbox::RunningSandbox;
+use crate::sandbox::ignored_changes::IgnoredChanges;
+use crate::store::transfer::Upload;
 use crate::turn::capture::Capture;
+use crate::turn::observe::{merge_file_effects, summarize_effects};
 
 impl RunningSandbox {
+    /// Returns the index on which a turn's capture may build: `last`, or that of the checkpoint.
+    /// Adds the files that the capture has to read again to the observation.
+    pub(crate) async fn choose_index(
+        &mut self,
+        last: Option<Arc<TreeIndex>>,
+        upload: &Upload,
+        observation: &mut Observation,
+        previous: Option<&(CheckpointId, Manifest)>,
+    ) -> Result<Option<Arc<TreeIndex>>> {
+        let Some(index) = last else {
+            let reason = "the last look at the files is not known".into();
+            observation.files = FileEffects::Everything { reason };
+            return Ok(None);
+        };
+        let Some(ignored) = &self.ignored else {
+            return Ok(Some(index));
+        };
+        let plan = decide(&summarize_effects(observation, self, previous));
+        let reads_files = plan.verdict.files() || plan.processes == ProcessPlan::Dump;
+        if !reads_files || ignored.pin_chunks(upload).await? {
+            return Ok(Some(index));
+        }
+        observation.files = merge_file_effects(&observation.files, ignored.effects.clone());
+        self.ignored = None;
+        Ok(self.committed_index.clone())
+    }
+
     /// Keeps what a committed turn saw, for the next one to compare with.
     ///
-    /// `index` is the tree index from before the turn. `checkpoint_stays` is set if only ignorable
-    /// files changed, so that the checkpoint keeps its old files.
+    /// `index` is the tree index from before the turn. `ignored_chunks` has the chunks of the
+    /// upload if only ignorable files changed, so that the checkpoint keeps its old files.
     pub(crate) async fn remember(
         &mut self,
         capture: Capture,
         index: Option<Arc<TreeIndex>>,
-        checkpoint_stays: bool,
+        ignored_chunks: Option<HashSet<ChunkName>>,
     ) -> Result<()> {
         if capture.dumped {
             self.jobs.mark_dumped();
@@ -29,7 +64,19 @@ impl RunningSandbox {
         self.index = match capture.files {
             Some(files) => {
                 let index = Arc::new(files.captured.index);
-                if !checkpoint_stays {
+                let (effects, captures) = match self.ignored.take() {
+                    Some(earlier) => (
+                        merge_file_effects(&earlier.effects, observation.files),
+                        earlier.captures + 1,
+                    ),
+                    None => (observation.files, 1),
+                };
+                self.ignored = ignored_chunks.map(|chunks| IgnoredChanges {
+                    effects,
+                    chunks,
+                    captures,
+                });
+                if self.ignored.is_none() {
                     self.committed_index = Some(index.clone());
                 }
                 // Without an index, the next turn scans the whole upper.

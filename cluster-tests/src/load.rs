@@ -12,7 +12,8 @@ use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{
-    CheckpointId, ChunkName, DomainKey, Epoch, ErrorKind, GcRound, SandboxId, SessionId, TurnNo,
+    CheckpointId, ChunkName, DomainKey, Epoch, ErrorKind, GcRound, SandboxId, SessionId, TreeId,
+    TurnNo,
 };
 use tidepool_store_client::{Client, ClientConfig, ClientError, Commit};
 use tidepool_store_testing::turns::{sample_manifest, sample_record};
@@ -48,7 +49,14 @@ fn sandbox_id(n: u64) -> SandboxId {
 }
 
 fn make_manifest(sandbox: u64, epoch: Epoch, turn: TurnNo) -> (CheckpointId, Vec<u8>) {
-    let bytes = sample_manifest(sandbox_id(sandbox), epoch, turn).encode();
+    // The store refuses a commit whose trees it lacks.
+    let tree = TreeId(make_chunks(sandbox, turn.0)[0].0.0);
+    let manifest = Manifest {
+        image: tree,
+        upper: tree,
+        ..sample_manifest(sandbox_id(sandbox), epoch, turn)
+    };
+    let bytes = manifest.encode();
     (Manifest::id_of(&bytes), bytes)
 }
 

@@ -85,7 +85,7 @@ fn pulled_layers_are_fetched_once_and_sandboxes_outlive_their_tag() {
     run(&host, &format!("image rm {name} {pinned}")).json();
     assert_eq!(run(&host, "image list").json(), json!([]));
     for _ in 0..2 {
-        run(&host, "gc run").json();
+        assert_eq!(run(&host, "gc run").json()["missing"], 0);
     }
     for sandbox in ["a", "b", "c", "new"] {
         run(&host, &format!("sandbox rm {sandbox}")).json();

@@ -138,7 +138,7 @@ fn ignorable_changes_reach_the_next_checkpoint_after_a_collection() {
         assert_ne!(run_cli(&host, "gc run").json()["swept"], 0);
         host.exec("web", work);
         let before = stdout_of(&host.exec("web", describe));
-        run_cli(&host, "gc run").json();
+        assert_eq!(run_cli(&host, "gc run").json()["missing"], 0);
         host.kill_and_restore("web");
         assert_eq!(stdout_of(&host.exec("web", describe)), before, "{change}");
     }

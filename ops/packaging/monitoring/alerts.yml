@@ -41,6 +41,25 @@ groups:
         annotations:
           summary: "A scrub found chunks without a good copy."
           description: "Bring silent nodes back, or restore from a backup."
+      - alert: TidepoolHostUnreachable
+        expr: max by (job) (tidepool_conditions{kind="host_unreachable"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A host cannot connect to the API of another one."
+          description: "Let TCP pass between them, or drain the host."
+      - alert: TidepoolCheckpointBroken
+        expr: max by (job) (tidepool_conditions{kind="checkpoint_broken"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest checkpoint of a sandbox lacks chunks."
+          description: "A running sandbox heals by itself; restore a stopped one with --salvage."
+      - alert: TidepoolHistoryBroken
+        expr: max by (job) (tidepool_conditions{kind="history_broken"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Older checkpoints of a sandbox lack chunks."
+          description: "`tidepool status` names them; remove them with `tidepool checkpoint rm`."
       - alert: TidepoolNodeSilent
         expr: max by (job) (tidepool_conditions{kind="node_silent"}) > 0
         for: 1m

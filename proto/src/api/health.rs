@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::ids::SandboxId;
+
 /// A list names so many conditions of one kind. One more entry stands for the rest.
 const MAX_NAMED: usize = 10;
 
@@ -95,7 +97,10 @@ pub enum ConditionKind {
     DiskFull,
     SandboxStranded,
     DataDamaged,
+    CheckpointBroken,
+    HistoryBroken,
     HostLost,
+    HostUnreachable,
     NodeSilent,
     TooFewReplicas,
     DiskFilling,
@@ -120,7 +125,10 @@ impl ConditionKind {
         Self::DiskFull,
         Self::SandboxStranded,
         Self::DataDamaged,
+        Self::CheckpointBroken,
+        Self::HistoryBroken,
         Self::HostLost,
+        Self::HostUnreachable,
         Self::NodeSilent,
         Self::TooFewReplicas,
         Self::DiskFilling,
@@ -146,7 +154,10 @@ impl ConditionKind {
             Self::DiskFull => "disk_full",
             Self::SandboxStranded => "sandbox_stranded",
             Self::DataDamaged => "data_damaged",
+            Self::CheckpointBroken => "checkpoint_broken",
+            Self::HistoryBroken => "history_broken",
             Self::HostLost => "host_lost",
+            Self::HostUnreachable => "host_unreachable",
             Self::NodeSilent => "node_silent",
             Self::TooFewReplicas => "too_few_replicas",
             Self::DiskFilling => "disk_filling",
@@ -172,6 +183,7 @@ impl ConditionKind {
             | Self::DiskFull
             | Self::SandboxStranded
             | Self::DataDamaged
+            | Self::CheckpointBroken
             | Self::HostLost => Severity::Critical,
             _ => Severity::Warning,
         }
@@ -252,4 +264,6 @@ pub struct FleetHealth {
     pub hosts: BTreeMap<String, u64>,
     /// The asking host is to give its sandboxes away.
     pub is_draining: bool,
+    /// The sandboxes of the domain whose newest checkpoint lacks chunks.
+    pub broken_heads: Vec<SandboxId>,
 }

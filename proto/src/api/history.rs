@@ -115,6 +115,9 @@ pub struct RestoreRequest {
     /// Takes the checkpoint's files without its processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub files_only: bool,
+    /// If the checkpoint lacks chunks, restores the files that remain. The sandbox must be dead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub salvage: bool,
     /// If set, repeating the request restores nothing again. The restore becomes a turn.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -132,11 +135,33 @@ pub struct RestoreInfo {
     /// Why processes that lived at the checkpoint are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes_lost: Option<String>,
+    /// Present if a checkpoint that lacks chunks was salvaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salvaged: Option<Salvaged>,
     pub fetched_bytes: u64,
     /// The part of `duration_ms` until everything was fetched and verified.
     #[serde(default)]
     pub fetch_ms: u64,
     pub duration_ms: u64,
+}
+
+/// The losses of a checkpoint that lacked chunks.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Salvaged {
+    pub lost: Vec<LostPath>,
+    /// A turn whose result was journaled, and whose effects are in no checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_turn: Option<TurnNo>,
+}
+
+/// A file that is lost, or a directory whose list of entries is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LostPath {
+    /// That of a directory ends with a slash.
+    pub path: String,
+    /// The directory has the contents that it had after this earlier turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_from: Option<TurnNo>,
 }
 
 /// Creates a new sandbox from a checkpoint.

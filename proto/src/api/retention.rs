@@ -152,7 +152,7 @@ pub struct KeptCheckpoint {
 #[serde(rename_all = "snake_case")]
 #[schema(as = RetentionReason)]
 pub enum Reason {
-    /// It is the head of the sandbox.
+    /// It is the head of the sandbox, or the head lacks chunks.
     Head,
     #[serde(rename = "kept")]
     KeptOnRequest,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::health::Condition;
-use crate::ids::{GcRound, NodeId};
+use crate::ids::{DomainId, GcRound, NodeId, SandboxId, TurnNo};
 
 /// The way from a host to its store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -145,6 +145,9 @@ pub struct GcReport {
     pub nodes: u64,
     /// Links that were followed. A chunk counts once for each link to it.
     pub links: u64,
+    /// Links to chunks that the store lacks. Absent until the marking has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<u64>,
     /// Chunks that nothing needs, and the size of their bodies.
     pub garbage: u64,
     pub garbage_bytes: u64,
@@ -193,6 +196,20 @@ pub struct UpkeepReport {
     pub conditions: Vec<Condition>,
     /// The release of each node in the report, by its id.
     pub releases: BTreeMap<u64, String>,
+    pub broken: Vec<BrokenSandbox>,
+}
+
+/// A sandbox with checkpoints that lack chunks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrokenSandbox {
+    pub id: SandboxId,
+    pub name: String,
+    pub domain: DomainId,
+    /// The checkpoint of its last turn is among them.
+    pub has_broken_head: bool,
+    pub checkpoints: u64,
+    /// The turns of the first few.
+    pub turns: Vec<TurnNo>,
 }
 
 impl UpkeepReport {
@@ -218,6 +235,9 @@ impl UpkeepReport {
             }
         }
         self.releases.extend(other.releases);
+        self.broken.extend(other.broken);
+        self.broken.sort_by_key(|sandbox| sandbox.id);
+        self.broken.dedup_by_key(|sandbox| sandbox.id);
         self
     }
 }
@@ -254,6 +274,8 @@ pub struct ScrubReport {
     pub quarantined: u64,
     /// The first few of them.
     pub quarantined_names: Vec<String>,
+    /// Checkpoints in this node's shards that lack chunks. Conditions name their sandboxes.
+    pub broken_checkpoints: u64,
     /// Bodies without a row, their size, and how many of them were deleted.
     pub orphans: u64,
     pub orphan_bytes: u64,

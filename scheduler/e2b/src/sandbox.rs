@@ -198,6 +198,7 @@ impl Sandbox {
             checkpoint: None,
             force: true,
             files_only: true,
+            salvage: false,
             key: generate_id(),
         };
         // Before the record changes: from then on, any request would restore the memory.

@@ -76,6 +76,7 @@ pub mod images;
 mod index;
 mod inode_map;
 pub mod restore;
+pub mod salvage;
 mod sys;
 
 pub use capture::{CaptureError, CaptureOptions, CapturedTree, DirtyInode, TreeKind};

@@ -5,12 +5,14 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use bytes::Bytes;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::{BackupInfo, BackupProblem};
-use tidepool_proto::history::{encode_rows, list_roots};
-use tidepool_proto::{ChunkName, DomainKey, ErrorKind, SandboxId, body};
+use tidepool_proto::history::{HistoryRow, encode_rows, list_roots};
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{ChunkName, DomainKey, ErrorKind, SandboxId, TurnNo, body};
 use tidepool_store_client::Client;
 
 use crate::error::{BackupError, Result};
-use crate::history::HistoryReader;
+use crate::history::{HistoryReader, find_broken_checkpoints};
+use crate::hold::hold_during;
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::pack_writer::PackWriter;
@@ -22,7 +24,7 @@ use crate::walk::Walk;
 
 /// The most chunks of one read from the store. Each may have 1 MiB.
 const BATCH_CHUNKS: usize = 64;
-/// Retention may remove a checkpoint while it is copied. Each try has less left to copy.
+/// A checkpoint may go before it is held, or a new leader may collect before it learns of the hold.
 const SANDBOX_TRIES: usize = 5;
 
 /// The cluster that a backup is made of.
@@ -125,16 +127,34 @@ impl Copier<'_> {
         }
         all.sandboxes.sort();
         for (name, id) in all.sandboxes {
-            let mut copied = self.copy_sandbox(id).await;
-            for _ in 1..SANDBOX_TRIES {
-                if copied.as_ref().is_err_and(BackupError::is_damage) {
-                    copied = self.copy_sandbox(id).await;
-                }
-            }
+            let copied = self.copy_whole_parts(&name, id).await;
             let copied = self.note_damage(format!("sandbox {name}"), copied)?;
             catalog.sandboxes.extend(copied);
         }
         Ok(catalog)
+    }
+
+    /// Copies a sandbox without those of its older checkpoints that lack chunks.
+    async fn copy_whole_parts(
+        &mut self,
+        name: &str,
+        id: SandboxId,
+    ) -> Result<Option<SandboxEntry>> {
+        let mut broken = BTreeSet::new();
+        let mut copied = self.copy_sandbox(id, &broken).await;
+        for _ in 1..SANDBOX_TRIES {
+            if copied.as_ref().is_err_and(BackupError::is_damage) {
+                broken = find_broken_checkpoints(&self.source.store, id).await?;
+                copied = self.copy_sandbox(id, &broken).await;
+            }
+        }
+        if copied.is_ok() && !broken.is_empty() {
+            self.missing.push(BackupProblem {
+                subject: format!("older checkpoints of sandbox {name} ({})", broken.len()),
+                reason: "the store lacks chunks of them; see `tidepool status`".into(),
+            });
+        }
+        copied
     }
 
     /// The damage of one sandbox must not leave all others without a backup.
@@ -165,20 +185,32 @@ impl Copier<'_> {
     }
 
     /// Returns `None` if the sandbox was removed meanwhile, or its creation is unfinished.
-    async fn copy_sandbox(&mut self, id: SandboxId) -> Result<Option<SandboxEntry>> {
+    async fn copy_sandbox(
+        &mut self,
+        id: SandboxId,
+        broken: &BTreeSet<TurnNo>,
+    ) -> Result<Option<SandboxEntry>> {
         let store = &self.source.store;
         let Some(sandbox) = store.sandbox(id).await?.filter(|found| found.turns > 0) else {
             return Ok(None);
         };
         // All records first: they are read quickly, and then describe one moment.
         let mut history = HistoryReader::open(store, &sandbox).await?;
+        let is_stopped = store.is_stopped(id).await?;
         let (mut pages, mut roots) = (Vec::new(), Vec::new());
-        while let Some(rows) = history.read_page().await? {
+        while let Some(mut rows) = history.read_page().await? {
+            // Without its head a sandbox cannot be imported, so a broken one fails the copy.
+            rows.retain(|row| match row {
+                HistoryRow::Checkpoint { turn, manifest, .. } if broken.contains(turn) => {
+                    Some(Manifest::id_of(manifest)) == sandbox.head
+                }
+                _ => true,
+            });
             roots.extend(list_roots(&rows)?);
             pages.push(self.packs.add_blob(&encode_rows(&rows)).await?);
         }
         let image = history.finish()?;
-        self.copy_chunks(&roots).await?;
+        hold_during(store, &roots, self.copy_chunks(&roots)).await?;
         let saved = SavedSandbox {
             epoch: sandbox.epoch,
             turns: sandbox.turns,
@@ -186,6 +218,7 @@ impl Copier<'_> {
             meta: sandbox.meta,
             labels: sandbox.labels,
             pages,
+            is_stopped,
         };
         Ok(Some(SandboxEntry {
             name: sandbox.name,

@@ -1,7 +1,7 @@
 //! Reads the turns and checkpoints of a sandbox from the store, in pages that stay equal from one
 //! backup to the next.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use bytes::Bytes;
 use tidepool_proto::history::HistoryRow;
@@ -115,4 +115,19 @@ impl<'a> HistoryReader<'a> {
             BackupError::new(ErrorKind::NotFound, text)
         })
     }
+}
+
+/// Returns the turns of a sandbox's checkpoints that lack chunks.
+pub(crate) async fn find_broken_checkpoints(
+    store: &Client,
+    id: SandboxId,
+) -> Result<BTreeSet<TurnNo>> {
+    let mut broken = BTreeSet::new();
+    for (turn, checkpoint, _) in store.manifests(id).await? {
+        match store.is_broken(id, checkpoint).await {
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            is_broken => broken.extend(is_broken?.then_some(turn)),
+        }
+    }
+    Ok(broken)
 }

@@ -16,6 +16,7 @@ use crate::chunk_upload::ChunkUpload;
 use crate::error::{BackupError, Result};
 use crate::pack_reader::PackReader;
 use crate::repository::{Progress, Repository};
+use crate::rule_warning::warn_about_rules;
 use crate::snapshot::{Catalog, ImageEntry, SandboxEntry, SavedSandbox, Snapshot, open_image};
 
 /// How long the collection before the return of a removed sandbox waits for uploads.
@@ -56,6 +57,7 @@ pub async fn restore_backup(
             sandboxes: Vec::new(),
             images: Vec::new(),
             existing: Vec::new(),
+            warnings: Vec::new(),
             stored_bytes: 0,
         },
         used_images: HashSet::new(),
@@ -197,7 +199,18 @@ impl Restorer<'_> {
             state: entry.state,
             turn: entry.last_turn,
         });
+        if saved.is_stopped
+            && let Err(e) = store.mark_stopped(entry.id, epoch).await
+        {
+            let reason = format!("it does not expire until `tidepool sandbox rm` stops it: {e}");
+            self.warn(entry, reason);
+        }
         Ok(())
+    }
+
+    fn warn(&mut self, entry: &SandboxEntry, reason: String) {
+        let subject = format!("sandbox {}", entry.name);
+        self.result.warnings.push(BackupProblem { subject, reason });
     }
 
     async fn begin_import(&mut self, entry: &SandboxEntry, saved: &SavedSandbox) -> Result<Epoch> {
@@ -259,6 +272,11 @@ impl Restorer<'_> {
                 }
                 self.upload.note_commit();
             }
+        }
+        // Rules apply from the end of the import on.
+        let operator = self.destination.operator.as_ref();
+        if let Some(reason) = warn_about_rules(store, operator, entry).await? {
+            self.warn(entry, reason);
         }
         let end = ImportHistory {
             turns: saved.turns,

@@ -84,6 +84,9 @@ pub(crate) struct SavedSandbox {
     pub(crate) labels: Vec<u8>,
     /// Each has the encoded history rows of a range of turns.
     pub(crate) pages: Vec<Blob>,
+    /// A user has stopped it, so a retention rule may let it expire.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_stopped: bool,
 }
 
 pub(crate) fn encode_json(record: &impl Serialize) -> Vec<u8> {

@@ -25,6 +25,7 @@ use crate::context::NodeContext;
 use crate::error::StoreError;
 use crate::maintenance::free_space::FreeSpace;
 use crate::maintenance::gc::Collector;
+use crate::maintenance::integrity::Auditor;
 use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
 use crate::maintenance::{departed_groups, expired_sessions, splits};
@@ -532,19 +533,22 @@ fn spawn_tasks(
     });
     let (collector, gc_orders) = Collector::new(context.clone(), cfg.upkeep.collection_memory);
     let collector = Arc::new(collector);
-    let scrubber = Arc::new(Scrubber::new(context.clone(), copies));
+    let auditor = Arc::new(Auditor::new(context.clone()));
+    let scrubber = Arc::new(Scrubber::new(context.clone(), copies, auditor.clone()));
     let upkeep = Upkeep::new(context.clone(), collector.clone(), scrubber.clone(), cfg);
     let api = Api::new(
         context.clone(),
         collector.clone(),
         scrubber.clone(),
         upkeep.clone(),
+        auditor.clone(),
     );
     let server = Arc::new(Server::new(api, context.clone()));
     let mut tasks = JoinSet::new();
     tasks.spawn(server.run(endpoint.clone()));
     tasks.spawn(collector.run(gc_orders));
     tasks.spawn(scrubber.run());
+    tasks.spawn(auditor.run());
     if cfg.runs_upkeep {
         upkeep.spawn_tasks(&mut tasks);
     }

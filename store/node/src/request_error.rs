@@ -55,6 +55,14 @@ impl RequestError {
         }
     }
 
+    /// Asks the client to upload its chunks again.
+    pub(crate) fn upload_again(text: impl Into<String>) -> Self {
+        Self {
+            upload_again: true,
+            ..Self::new(ErrorKind::Conflict, text)
+        }
+    }
+
     pub(crate) fn disk_full() -> Self {
         let text = "the store's disk is full; delete checkpoints or add space, then retry";
         Self {
@@ -138,6 +146,15 @@ impl From<Refusal> for RequestError {
 impl From<ReadError> for RequestError {
     fn from(e: ReadError) -> Self {
         Self::corruption(e.0)
+    }
+}
+
+impl From<tokio::task::JoinError> for RequestError {
+    fn from(e: tokio::task::JoinError) -> Self {
+        Self::new(
+            ErrorKind::Failed,
+            format!("a task of the store failed: {e}"),
+        )
     }
 }
 

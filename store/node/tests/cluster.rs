@@ -6,6 +6,8 @@ mod certificates;
 mod common;
 #[path = "cluster/growth.rs"]
 mod growth;
+#[path = "cluster/integrity.rs"]
+mod integrity;
 #[path = "cluster/refounding.rs"]
 mod refounding;
 

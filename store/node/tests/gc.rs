@@ -2,6 +2,8 @@
 //! commits that rest on a round before the GC fence.
 
 mod common;
+#[path = "gc/integrity.rs"]
+mod integrity;
 #[path = "gc/upkeep.rs"]
 mod upkeep;
 
@@ -93,6 +95,7 @@ async fn collect(client: &Client, dry: bool) -> GcReport {
     loop {
         let report: GcReport = serde_json::from_slice(&client.gc_status().await.unwrap()).unwrap();
         if report.ended_ms != 0 {
+            assert_eq!(report.missing, Some(0), "{report:?}");
             return report;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -192,38 +195,6 @@ async fn collection_sweeps_exactly_the_unneeded_chunks() {
     let report: GcReport = serde_json::from_slice(&client.gc_status().await.unwrap()).unwrap();
     assert_eq!(report, last);
     assert_eq!(node.stats().chunks, names.len() as u64);
-    node.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn collection_with_missing_chunk_fails_and_sweeps_nothing() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = start(dir.path()).await;
-    let operator = common::operator(&node).await;
-    let client = client(&node).await;
-    let id = sandbox_id(1);
-    client.create_sandbox(id, "a", vec![]).await.unwrap();
-    let (upper, mut chunks) = tree(&leaves(0..10), 1000);
-    let lost = chunks.remove(3).0;
-    let round = upload(&client, 1, chunks).await;
-    upload(&client, 2, leaves(50..60)).await;
-    let (_, commit) = commit(
-        &Turn {
-            sandbox: id,
-            turn: 1,
-            image: upper,
-            upper,
-            parent: None,
-        },
-        round,
-    );
-    client.commit(commit).await.unwrap();
-    let before = node.stats().chunks;
-    let report = collect(&operator, false).await;
-    assert_eq!((report.phase, report.swept), (Phase::Failed, 0));
-    let why = report.error.unwrap();
-    assert!(why.contains(&lost.to_string()), "{why}");
-    assert_eq!(node.stats().chunks, before);
     node.shutdown().await;
 }
 

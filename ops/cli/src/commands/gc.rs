@@ -56,6 +56,9 @@ pub(crate) async fn run(command: GcCommand, client: &Client, ui: Ui) -> Result<(
 }
 
 fn print_report(report: &GcReport, ui: Ui) -> Result<(), Failure> {
+    if report.missing.is_some_and(|links| links > 0) {
+        ui.warn("the store lacks chunks that are needed; `tidepool status` names the sandboxes");
+    }
     ui.print_result(report, || {
         if report.phase == Phase::Never {
             return "no collection has run".to_owned();

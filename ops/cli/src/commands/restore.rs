@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{
-    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, RestoreInfo, RestoreRequest,
+    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, RestoreInfo, RestoreRequest, Salvaged,
     SandboxInfo, SandboxState,
 };
 use tidepool_proto::error::ErrorKind;
@@ -33,6 +33,9 @@ pub(crate) struct RestoreArgs {
     force: bool,
     #[command(flatten)]
     parts: PartsArg,
+    /// If the checkpoint lacks chunks, restore the files that remain and list the lost ones
+    #[arg(long, conflicts_with_all = ["force", "dry_run"])]
+    salvage: bool,
     /// Show the effect without restoring anything
     #[arg(long)]
     dry_run: bool,
@@ -99,6 +102,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
     let request = RestoreRequest {
         checkpoint: args.checkpoint,
         force: args.force,
+        salvage: args.salvage,
         files_only: args.parts.files_only,
         key: args.key.choose(client)?,
     };
@@ -115,6 +119,7 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
     let request = RestoreRequest {
         checkpoint: Some(args.to),
         force: true,
+        salvage: false,
         files_only: args.parts.files_only,
         key: args.key.choose(client)?,
     };
@@ -201,9 +206,25 @@ fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
     }
 }
 
+fn warn_about_losses(salvaged: &Salvaged, ui: Ui) {
+    for lost in &salvaged.lost {
+        let path = human::escape(&lost.path);
+        ui.warn(&match lost.replaced_from {
+            Some(turn) => format!("lost: changes of {path} after turn {turn}"),
+            None => format!("lost: {path}"),
+        });
+    }
+    if let Some(turn) = salvaged.lost_turn {
+        ui.warn(&format!("lost: the effects of turn {turn}"));
+    }
+}
+
 fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
     warn_about_gaps(&info.sandbox, ui);
     warn_about_lost_processes(info, ui);
+    if let Some(salvaged) = &info.salvaged {
+        warn_about_losses(salvaged, ui);
+    }
     if !info.verified {
         ui.warn("the restored files were not compared with the checkpoint");
     }

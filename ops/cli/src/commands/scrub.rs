@@ -203,6 +203,11 @@ fn check_scrubs(scrubs: &[NodeScrub]) -> Result<(), Failure> {
         let failure = Failure::new(ErrorKind::Corruption, message).hint(hint);
         return Err(failure.already_reported());
     }
+    if scrubs.iter().any(|s| s.report.broken_checkpoints > 0) {
+        let failure = Failure::new(ErrorKind::Corruption, "some checkpoints lack chunks");
+        let hint = "`tidepool status` names their sandboxes and the remedy";
+        return Err(failure.hint(hint).already_reported());
+    }
     let errors = scrubs.iter().filter(|s| s.reachable);
     let mut errors = errors.filter_map(|s| Some((s.node, s.report.error.as_deref()?)));
     if let Some((node, error)) = errors.next() {

@@ -27,6 +27,7 @@ use super::own_conditions::{OwnConditions, list_local_sandboxes};
 use crate::clock::now_ms;
 use crate::host::Host;
 use crate::metrics::METRICS;
+use crate::operations::healing::Healer;
 
 /// The time between two reports to the leader.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -59,6 +60,7 @@ pub(crate) struct HealthMonitor {
     /// Held during a shared check.
     checking: tokio::sync::Mutex<()>,
     is_outdated: AtomicBool,
+    healer: Healer,
 }
 
 /// Returns the id of a member. A host that is alone gets one that outlasts its restarts.
@@ -85,6 +87,7 @@ impl HealthMonitor {
             last: Mutex::default(),
             checking: Default::default(),
             is_outdated: AtomicBool::new(false),
+            healer: Healer::default(),
         });
         tokio::spawn(monitor.clone().keep_checking());
         monitor
@@ -142,6 +145,7 @@ impl HealthMonitor {
         if let Some(survey) = &survey {
             fleet.store = survey.list_conditions(&host.store.domain, true);
         }
+        self.healer.heal_sandboxes(host, &fleet.broken_heads);
         let unavailable = ConditionKind::StoreUnavailable;
         if !has_store && fleet.store.iter().all(|c| c.kind != unavailable.name()) {
             let message = format!(

@@ -77,6 +77,7 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         processes_restored: 0,
         processes_lost: None,
         fetched_bytes: 0,
+        salvaged: None,
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::restore::{Renumbered, restore_numbered, verify_numbered};
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{SandboxId, TreeId};
+use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::HostContext;
@@ -68,6 +68,13 @@ fn describe_renumbered(renumbered: &Renumbered) -> Option<String> {
     Some(format!(
         "{cause} their inode numbers; restart programs that compare them"
     ))
+}
+
+fn offer_salvage(mut e: HostError) -> HostError {
+    if e.kind == ErrorKind::Corruption {
+        e.message += "; `tidepool restore --salvage` brings back the files that remain";
+    }
+    e
 }
 
 async fn clone_disk(from: Arc<StagedDisk>, to: &SandboxDir, limit: u64) -> Result<VerifiedFiles> {
@@ -192,7 +199,7 @@ impl HostContext {
             let goal = goal.context("finding the settings of the disk")?;
             report.progress("fetching files", 0, bytes);
             let renumbered = restore_numbered(tree, &files.upper(), &mut source, &goal)
-                .map_err(|e| restore_error(&e))
+                .map_err(|e| offer_salvage(restore_error(&e)))
                 .context("restoring files")?;
             report.progress("verifying files", 0, bytes);
             let verified = verify_numbered(&files.upper(), &key, tree, &renumbered)

@@ -19,6 +19,7 @@ pub(crate) mod output;
 pub(crate) mod packs;
 pub(crate) mod page_servers;
 pub(crate) mod records;
+mod remains;
 pub(crate) mod shared_images;
 pub mod transfer;
 pub(crate) mod unsealed;

@@ -102,7 +102,7 @@ pub(crate) async fn commit_turn(
                 return Ok(());
             }
             Err(e) if !e.upload_again() => return Err(e.into()),
-            Err(e) => tracing::info!(error = %e, "a collection began, pinning chunks again"),
+            Err(e) => tracing::info!(error = %e, "a commit was refused, pinning chunks again"),
         }
         host.store.end_session(commit.session);
         let (session, round) = host.store.pin_again(names).await?;
@@ -110,7 +110,7 @@ pub(crate) async fn commit_turn(
     }
     Err(HostError::new(
         ErrorKind::Unavailable,
-        format!("collections refused this commit {PIN_AGAIN} times; try again"),
+        format!("the store refused this commit {PIN_AGAIN} times for collected chunks; try again"),
     )
     .hindered_by(Obstacle::Collected))
 }

@@ -206,7 +206,8 @@ impl Cluster {
             grace_ms: Some(0),
             ..RunGc::default()
         };
-        assert_eq!(run_gc(&self.operator, &request).await.unwrap().error, None);
+        let report = run_gc(&self.operator, &request).await.unwrap();
+        assert_eq!((report.error, report.missing), (None, Some(0)));
     }
 
     /// Reads a sandbox, with every chunk and every idempotency key.
@@ -255,6 +256,10 @@ impl Cluster {
     }
 
     pub(crate) async fn back_up(&self, dir: &Path) -> BackupInfo {
+        self.back_up_with(dir, silent()).await
+    }
+
+    pub(crate) async fn back_up_with(&self, dir: &Path, progress: Progress) -> BackupInfo {
         let repository = open(dir).await;
         let lock = repository.lock("test").await.unwrap();
         let source = Source {
@@ -263,7 +268,7 @@ impl Cluster {
             states: Default::default(),
             now_ms: 0,
             bytes_per_s: None,
-            progress: silent(),
+            progress,
         };
         let backup = create_backup(&repository, &lock, source).await.unwrap();
         lock.release().await;

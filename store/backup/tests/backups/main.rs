@@ -1,6 +1,7 @@
 //! Backups from one real store node to a directory, and restores into another.
 
 mod cluster;
+mod retention;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use tidepool_proto::wire::{self, request, response};
-use tidepool_proto::{Epoch, ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{ChunkName, Epoch, ErrorKind, SandboxId, TurnNo};
 
 use super::Client;
 use super::requests::sandbox_id;
@@ -95,6 +95,27 @@ impl Client {
             records: records.collect(),
             next,
         })
+    }
+
+    /// Asks collections to spare `roots` and all chunks below them for a minute. Replaces the
+    /// earlier hold with this token.
+    pub async fn hold_chunks(
+        &self,
+        token: [u8; 16],
+        roots: &[ChunkName],
+    ) -> Result<(), ClientError> {
+        let op = request::Op::HoldChunks(request::HoldChunks {
+            token: Bytes::copy_from_slice(&token),
+            names: wire::join_names(roots),
+        });
+        self.call_for_ack(op).await
+    }
+
+    /// Returns whether the note of [`Client::mark_stopped`] holds for a sandbox.
+    pub async fn is_stopped(&self, sandbox: SandboxId) -> Result<bool, ClientError> {
+        let id = sandbox_id(sandbox);
+        self.call_for_flag(request::Op::IsStopped(request::Sandbox { id }))
+            .await
     }
 
     /// Begins the import of a sandbox, and returns the epoch for [`Client::import_history`].

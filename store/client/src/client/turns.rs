@@ -13,7 +13,7 @@ impl Client {
     /// Commits a turn. All puts of its chunks must have returned before.
     ///
     /// Repeating a commit is harmless. An old epoch is fenced, and another turn with the same
-    /// number is a conflict. If `commit.round` is older than the GC fence,
+    /// number is a conflict. If `commit.round` is older than the GC fence or a chunk is missing,
     /// [`ClientError::upload_again`] is true.
     pub async fn commit(&self, commit: Commit) -> Result<(), ClientError> {
         let (checkpoint, manifest) = match commit.manifest {
@@ -66,6 +66,20 @@ impl Client {
             verify_manifest(checkpoint, reply.record)?,
             GcRound(reply.round),
         ))
+    }
+
+    /// Returns whether the store lacks a chunk of a checkpoint's files or processes. A node of a
+    /// release that cannot tell counts as having all.
+    pub async fn is_broken(
+        &self,
+        sandbox: SandboxId,
+        checkpoint: CheckpointId,
+    ) -> Result<bool, ClientError> {
+        let op = request::Op::CheckCheckpoint(request::Manifest {
+            sandbox: sandbox_id(sandbox),
+            checkpoint: Bytes::copy_from_slice(&checkpoint.0),
+        });
+        self.call_for_flag(op).await
     }
 
     /// Returns the manifests of a sandbox by turn. Rows that the store finds damaged are logged and

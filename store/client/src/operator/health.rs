@@ -5,12 +5,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tidepool_proto::api::certificates::{CertificateInfo, CertificateState};
 use tidepool_proto::api::health::{Condition, ConditionKind};
-use tidepool_proto::api::store::{UpkeepReport, UpkeepStatus};
+use tidepool_proto::api::store::{BrokenSandbox, UpkeepReport, UpkeepStatus};
 use tidepool_proto::cluster::{FeaturesRequest, NodeState, Topology};
 use tidepool_proto::features::describe_release;
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::request;
-use tidepool_proto::{DomainId, ErrorKind, NodeId};
+use tidepool_proto::{DomainId, ErrorKind, NodeId, SandboxId};
 use tokio::time::timeout;
 
 use super::certificates::list_certificates;
@@ -29,6 +29,7 @@ pub struct StoreSurvey {
     pub upkeep: Option<UpkeepStatus>,
     conditions: Vec<Condition>,
     expiring: Vec<CertificateInfo>,
+    broken: Vec<BrokenSandbox>,
 }
 
 impl StoreSurvey {
@@ -38,7 +39,15 @@ impl StoreSurvey {
             c.domain == domain.as_str() || (with_operators && c.domain.is_empty())
         };
         let expiring = self.expiring.iter().filter(is_shown).map(describe_expiry);
-        self.conditions.iter().cloned().chain(expiring).collect()
+        let broken = self.broken.iter().filter(|s| s.domain == *domain);
+        let own = expiring.chain(broken.map(describe_broken));
+        self.conditions.iter().cloned().chain(own).collect()
+    }
+
+    /// Lists the sandboxes of a domain whose newest checkpoint lacks chunks.
+    pub fn list_broken_heads(&self, domain: &DomainId) -> Vec<SandboxId> {
+        let own = self.broken.iter().filter(|s| s.domain == *domain);
+        own.filter(|s| s.has_broken_head).map(|s| s.id).collect()
     }
 }
 
@@ -78,6 +87,7 @@ async fn survey_nodes(store: &Client) -> StoreSurvey {
     }
     conditions.extend(report.iter().flat_map(|report| report.conditions.clone()));
     StoreSurvey {
+        broken: report.iter().flat_map(|r| r.broken.clone()).collect(),
         upkeep: report.map(|report| report.status),
         conditions,
         expiring: Vec::new(),
@@ -124,6 +134,26 @@ async fn find_oldest_nodes(store: &Client, topology: &Topology) -> Vec<NodeId> {
     let nodes: Vec<NodeId> = topology.nodes.iter().map(|node| NodeId(node.id)).collect();
     let oldest = join_all(nodes.into_iter().map(ask).collect()).await;
     oldest.into_iter().flatten().collect()
+}
+
+fn describe_broken(sandbox: &BrokenSandbox) -> Condition {
+    let (name, count) = (&sandbox.name, sandbox.checkpoints);
+    if sandbox.has_broken_head {
+        return ConditionKind::CheckpointBroken.raise(
+            name,
+            format!("the newest checkpoint of sandbox {name} lacks chunks and cannot be restored"),
+            format!(
+                "if the sandbox runs, its host takes a whole one; otherwise `tidepool restore \
+                 {name} --salvage` brings back the files that remain"
+            ),
+        );
+    }
+    let turns: Vec<String> = sandbox.turns.iter().map(|t| format!("@{t}")).collect();
+    ConditionKind::HistoryBroken.raise(
+        name,
+        format!("older checkpoints of sandbox {name} ({count}) lack chunks and cannot be restored"),
+        format!("run `tidepool checkpoint rm {name} {}`", turns.join(" ")),
+    )
 }
 
 fn describe_expiry(c: &CertificateInfo) -> Condition {

@@ -1,12 +1,16 @@
 //! Reads the histories of sandboxes for retention, and removes checkpoints from them. Plans use
 //! this, and so does the store node that applies automatic rules.
 
+use std::time::UNIX_EPOCH;
+
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ErrorKind};
-use tidepool_store_state_machine::retention::{Checkpoint, SandboxHistory};
+use tidepool_store_state_machine::retention::{
+    Checkpoint, SandboxHistory, select_automatic_removals,
+};
 
 use super::Result;
-use super::retention::read_labels;
+use super::retention::{fetch_rules, read_labels};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::records::SandboxRecord;
@@ -67,6 +71,16 @@ pub async fn fetch_history(
     })
 }
 
+/// Counts the checkpoints of a sandbox that an automatic rule would remove now, forks aside.
+pub async fn count_automatic_removals(store: &Client, record: &SandboxRecord) -> Result<usize> {
+    let rules = fetch_rules(store).await?;
+    let history = fetch_history(store, record, u32::MAX).await?.history;
+    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |d| d.as_millis() as u64);
+    Ok(select_automatic_removals(&rules, &[history], now_ms, 0)
+        .concat()
+        .len())
+}
+
 /// Removes checkpoints in their order, as long as the history was not edited since it was read.
 /// `turns` is [`FetchedHistory::turns`]. Returns the number of removed ones.
 pub async fn remove_while_unedited(
@@ -88,7 +102,7 @@ pub async fn remove_while_unedited(
     Ok(removed)
 }
 
-/// Whether the history was edited, the sandbox is gone, or a rollback has changed its head.
+/// Whether the history was edited, the sandbox is gone, or its head has changed or lacks chunks.
 fn is_outdated(e: &ClientError) -> bool {
     use ErrorKind::{Conflict, Invalid, NotFound};
     matches!(e.kind(), Conflict | NotFound | Invalid)

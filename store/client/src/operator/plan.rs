@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tidepool_proto::api::retention::{
-    AppliedPlan, Decision, RetentionPlan, SandboxPlan, SparedCheckpoint,
+    AppliedPlan, Decision, Reason, RetentionPlan, SandboxPlan, SparedCheckpoint,
 };
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId};
 use tidepool_store_state_machine::retention::{RetentionRules, SandboxHistory, plan_retention};
@@ -28,6 +28,30 @@ async fn fetch_histories(store: &Client) -> Result<(Vec<SandboxHistory>, Vec<u64
     Ok((histories, turns))
 }
 
+/// Applies the rules. A sandbox whose head lacks chunks keeps all, as the store demands.
+async fn decide_all(
+    store: &Client,
+    rules: &RetentionRules,
+    histories: &[SandboxHistory],
+    now_ms: u64,
+) -> Result<Vec<SandboxPlan>> {
+    let mut plans = plan_retention(rules, histories, now_ms);
+    for (plan, history) in plans.iter_mut().zip(histories) {
+        let removes = plan.decisions.iter().any(|d| d.remove);
+        let Some(head) = history.head.filter(|_| removes) else {
+            continue;
+        };
+        let is_broken = match store.is_broken(history.id, head).await {
+            Err(e) if e.kind() == ErrorKind::NotFound => false,
+            checked => checked?,
+        };
+        for decision in plan.decisions.iter_mut().filter(|d| is_broken && d.remove) {
+            (decision.remove, decision.reason) = (false, Reason::Head);
+        }
+    }
+    Ok(plans)
+}
+
 /// Decides about every checkpoint of the store. Removes nothing.
 pub async fn make_plan(store: &Client) -> Result<RetentionPlan> {
     plan_with_rules(store, &fetch_rules(store).await?).await
@@ -42,7 +66,7 @@ pub(super) async fn plan_with_rules(
     let made_ms = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |d| d.as_millis() as u64);
-    let sandboxes = plan_retention(rules, &histories, made_ms);
+    let sandboxes = decide_all(store, rules, &histories, made_ms).await?;
     let removed: Vec<CheckpointId> = sandboxes
         .iter()
         .flat_map(SandboxPlan::checkpoints_to_remove)
@@ -86,7 +110,7 @@ pub async fn apply_plan(store: &Client, plan: &RetentionPlan) -> Result<AppliedP
         return Ok(AppliedPlan::default());
     }
     let (histories, turns) = fetch_histories(store).await?;
-    let present = plan_retention(&rules, &histories, plan.made_ms);
+    let present = decide_all(store, &rules, &histories, plan.made_ms).await?;
     let mut done = AppliedPlan::default();
     for ((history, turns), mut present) in histories.iter().zip(turns).zip(present) {
         if let Some(removals) = planned.get(&history.id) {

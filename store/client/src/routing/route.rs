@@ -30,7 +30,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::Commit(r) => sandbox(&r.sandbox),
         Op::ImportSandbox(r) => sandbox(&r.id),
         Op::ImportHistory(r) => sandbox(&r.sandbox),
-        Op::Manifest(r) => sandbox(&r.sandbox),
+        Op::Manifest(r) | Op::CheckCheckpoint(r) => sandbox(&r.sandbox),
         Op::Manifests(r) => sandbox(&r.sandbox),
         Op::TurnByKey(r) => sandbox(&r.sandbox),
         Op::TurnByNumber(r) => sandbox(&r.sandbox),
@@ -45,7 +45,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::LabelSandbox(r) => sandbox(&r.sandbox),
         Op::RemoveCheckpoint(r) => sandbox(&r.sandbox),
         Op::MarkStopped(r) => sandbox(&r.sandbox),
-        Op::Kept(r) => sandbox(&r.id),
+        Op::Kept(r) | Op::IsStopped(r) => sandbox(&r.id),
         Op::PutImage(_)
         | Op::SandboxByName(_)
         | Op::Image(_)
@@ -53,6 +53,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         | Op::RemoveImage(_)
         | Op::GcRun(_)
         | Op::GcStatus(_)
+        | Op::HoldChunks(_)
         | Op::Reclaim(_)
         | Op::SetRetentionRules(_)
         | Op::RetentionRules(_)

@@ -88,6 +88,7 @@ impl HealthBoard {
         let survey = self.find_survey(&context.client).await;
         let conditions = survey.list_conditions(&domain, scope == DomainScope::All);
         health.store = condense_conditions(conditions);
+        health.broken_heads = survey.list_broken_heads(&domain);
         let json = serde_json::to_vec(&health).expect("conditions have only text keys");
         Ok(response::Op::Record(json.into()))
     }

@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 
 use crate::context::NodeContext;
 use crate::maintenance::gc::{self, Collector};
+use crate::maintenance::integrity::{Auditor, CheckpointGuard};
 use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::upkeep::Upkeep;
 use crate::membership::pki::{Caller, Role};
@@ -67,6 +68,8 @@ pub(crate) struct Api {
     collector: Arc<Collector>,
     scrubber: Arc<Scrubber>,
     upkeep: Arc<Upkeep>,
+    auditor: Arc<Auditor>,
+    guard: CheckpointGuard,
     health: Arc<health::HealthBoard>,
     session_end_permits: Arc<Semaphore>,
 }
@@ -77,8 +80,11 @@ impl Api {
         collector: Arc<Collector>,
         scrubber: Arc<Scrubber>,
         upkeep: Arc<Upkeep>,
+        auditor: Arc<Auditor>,
     ) -> Self {
         Self {
+            guard: CheckpointGuard::new(context.clone(), auditor.clone()),
+            auditor,
             context,
             collector,
             scrubber,
@@ -169,7 +175,7 @@ impl Api {
             Op::RenewLease(r) => hosts::renew_lease(context, scope, r).await,
             Op::WatchAssignments(r) => hosts::watch_assignments(context, scope, r).await,
             Op::Hosts(_) => hosts::list_hosts(context, scope).await,
-            Op::ChangeHost(r) => hosts::change_host(context, r).await,
+            Op::ChangeHost(r) => hosts::change_host(context, scope, r).await,
             Op::Assignment(r) => hosts::get_assignment(context, scope, r).await,
             Op::AssignSandbox(r) => hosts::assign_sandbox(context, scope, r).await,
             Op::LeaveSandbox(r) => hosts::leave_sandbox(context, scope, r).await,
@@ -191,7 +197,8 @@ impl Api {
             Op::Sandbox(r) => sandboxes::get_sandbox(context, scope, r).await,
             Op::SandboxByName(r) => sandboxes::find_sandbox_by_name(context, scope, r).await,
             Op::Sandboxes(r) => sandboxes::list_sandboxes(context, scope, r).await,
-            Op::Commit(r) => sandboxes::commit_turn(context, scope, r).await,
+            Op::Commit(r) => sandboxes::commit_turn(context, &self.guard, scope, r).await,
+            Op::CheckCheckpoint(r) => sandboxes::check_checkpoint(&self.guard, scope, r).await,
             Op::ImportSandbox(r) => imports::import_sandbox(context, scope, r).await,
             Op::ImportHistory(r) => imports::import_history(context, scope, r).await,
             Op::Manifest(r) => sandboxes::get_manifest(context, scope, r).await,
@@ -208,15 +215,17 @@ impl Api {
             Op::GcOld(r) => gc::read_old_chunks(context, r).await,
             Op::GcRun(r) => self.collector.start(r).await,
             Op::GcStatus(_) => self.collector.report().await,
+            Op::HoldChunks(r) => self.collector.hold_chunks(r).await.map(|()| DONE),
             Op::ScrubStart(r) => self.scrubber.start(&r),
             Op::ScrubStatus(_) => self.scrubber.report(),
             Op::Reclaim(r) => self.upkeep.reclaim(r).await,
-            Op::Upkeep(_) => self.upkeep.report().await,
+            Op::Upkeep(_) => self.upkeep.report(self.auditor.list_broken(&scope)).await,
             Op::RemoveCheckpoint(r) => retention::remove_checkpoint(context, scope, r).await,
             Op::MarkStopped(r) => retention::mark_stopped(context, scope, r).await,
+            Op::IsStopped(r) => retention::find_stop(context, scope, r).await,
             Op::KeepCheckpoint(r) => retention::keep_checkpoint(context, r).await,
             Op::Kept(r) => retention::list_kept(context, scope, r).await,
-            Op::RemoveCheckpoints(r) => retention::remove_checkpoints(context, r).await,
+            Op::RemoveCheckpoints(r) => retention::remove_by_rule(context, &self.guard, r).await,
             Op::SetRetentionRules(r) => retention::set_retention_rules(context, r).await,
             Op::RetentionRules(_) => retention::get_retention_rules(context).await,
             Op::LabelSandbox(r) => retention::label_sandbox(context, r).await,

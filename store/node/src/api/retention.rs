@@ -9,6 +9,7 @@ use std::sync::Arc;
 use tidepool_proto::features::Feature;
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ErrorKind, GroupId};
+use tidepool_store_state_machine::expiry::Ages;
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::retention::RetentionRules;
 use tidepool_store_state_machine::{DomainScope, SandboxState, op};
@@ -16,6 +17,7 @@ use tidepool_store_state_machine::{DomainScope, SandboxState, op};
 use super::sandboxes::{propose_to_shard, sandbox_exists};
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
+use crate::maintenance::integrity::CheckpointGuard;
 use crate::membership::features;
 use crate::request_error::RequestError;
 
@@ -56,7 +58,18 @@ pub(super) async fn list_kept(
         .await
 }
 
-pub(super) async fn remove_checkpoints(
+/// Removes the checkpoints that a rule does not keep, if the sandbox's head is whole.
+pub(super) async fn remove_by_rule(
+    context: &Arc<NodeContext>,
+    guard: &CheckpointGuard,
+    r: request::RemoveCheckpoints,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.sandbox)?;
+    guard.require_whole_head(id).await?;
+    remove_checkpoints(context, r).await
+}
+
+async fn remove_checkpoints(
     context: &Arc<NodeContext>,
     mut r: request::RemoveCheckpoints,
 ) -> OperationResult {
@@ -112,6 +125,29 @@ pub(super) async fn mark_stopped(
     let id = parse_sandbox_id(&r.sandbox)?;
     features::require(context, Feature::Expiry).await?;
     propose_to_shard(context, &scope, id, op::Op::MarkStopped(r)).await
+}
+
+/// Returns a record that is empty unless the sandbox is marked as stopped.
+pub(super) async fn find_stop(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: request::Sandbox,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.id)?;
+    let group = context.shard_map.of_sandbox(&id);
+    let read = move |context: &NodeContext| {
+        let sandbox = context.db.get_state(group, &keys::sandbox(&id))?;
+        let ages = context.db.get_state(group, &keys::sandbox_ages(&id))?;
+        let Some((sandbox, ages)) = sandbox.zip(ages) else {
+            return Ok(false);
+        };
+        let (sandbox, ages) = (SandboxState::decode(&sandbox)?, Ages::decode(&ages)?);
+        Ok(scope.includes(&sandbox.domain) && ages.find_stop_time(&sandbox).is_some())
+    };
+    let is_stopped = context.read_group(group, read).await?;
+    Ok(response::Op::Record(
+        is_stopped.then_some(1).into_iter().collect(),
+    ))
 }
 
 pub(super) async fn label_sandbox(

@@ -32,6 +32,8 @@ fn permission_for(op: &Op) -> Permission {
         | Op::Sandboxes(_)
         | Op::Manifest(_)
         | Op::Manifests(_)
+        | Op::CheckCheckpoint(_)
+        | Op::IsStopped(_)
         | Op::TurnByKey(_)
         | Op::TurnByNumber(_)
         | Op::Turns(_)
@@ -46,6 +48,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::ExchangeHealth(_)
         | Op::ScrubStatus(_)
         | Op::Hosts(_)
+        | Op::ChangeHost(_)
         | Op::Assignment(_)
         | Op::AssignSandbox(_) => Permission::Everyone,
         Op::Pin(_)
@@ -57,6 +60,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::Commit(_)
         | Op::ImportSandbox(_)
         | Op::ImportHistory(_)
+        | Op::HoldChunks(_)
         | Op::RemoveCheckpoint(_)
         | Op::MarkStopped(_)
         | Op::Reclaim(_)
@@ -77,8 +81,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::RemoveCheckpoints(_)
         | Op::RetentionRules(_)
         | Op::SetRetentionRules(_)
-        | Op::LabelSandbox(_)
-        | Op::ChangeHost(_) => Permission::Operators,
+        | Op::LabelSandbox(_) => Permission::Operators,
         Op::Propose(_) | Op::GcRoots(_) | Op::GcLinks(_) | Op::GcOld(_) => Permission::StoreNodes,
         Op::Join(_) => Permission::JoiningNodes,
     }

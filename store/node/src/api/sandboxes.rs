@@ -8,11 +8,12 @@
 //! `Api::dispatch` calls these handlers.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::MAX_KEY;
-use tidepool_proto::wire::{ANSWER_BYTES, WireError, array, request, response};
+use tidepool_proto::wire::{ANSWER_BYTES, WireError, array, join_names, request, response};
 use tidepool_proto::{CheckpointId, ErrorKind, GroupId, SandboxId, TurnNo};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
@@ -22,6 +23,7 @@ use tidepool_store_state_machine::{
 
 use super::{DONE, OperationResult, parse_sandbox_id};
 use crate::context::NodeContext;
+use crate::maintenance::integrity::CheckpointGuard;
 use crate::request_error::RequestError;
 use crate::storage::db::Value;
 
@@ -123,15 +125,33 @@ pub(super) async fn update_sandbox_meta(
 
 pub(super) async fn commit_turn(
     context: &Arc<NodeContext>,
+    guard: &CheckpointGuard,
     scope: DomainScope,
-    r: request::Commit,
+    mut r: request::Commit,
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
     // An unreadable manifest would stop every garbage collection.
-    if !r.checkpoint.is_empty() {
-        Manifest::decode(&r.manifest).map_err(|e| RequestError::invalid(e.to_string()))?;
-    }
+    let manifest = (!r.checkpoint.is_empty()).then(|| Manifest::decode(&r.manifest));
+    let manifest = manifest
+        .transpose()
+        .map_err(|e| RequestError::invalid(e.to_string()))?;
+    let began = Instant::now();
+    let round = guard.check_commit(&scope, id, &r, manifest.as_ref());
+    r.round = round.await?.0;
+    tracing::debug!(us = began.elapsed().as_micros(), "checked a commit");
     propose_to_shard(context, &scope, id, op::Op::Commit(r)).await
+}
+
+/// Returns the name of a chunk that a checkpoint lacks, or an empty record.
+pub(super) async fn check_checkpoint(
+    guard: &CheckpointGuard,
+    scope: DomainScope,
+    r: request::Manifest,
+) -> OperationResult {
+    let id = parse_sandbox_id(&r.sandbox)?;
+    let checkpoint = CheckpointId(array(&r.checkpoint, "a checkpoint id has 32 bytes")?);
+    let missing = guard.find_missing_chunk(scope, id, checkpoint).await?;
+    Ok(response::Op::Record(join_names(missing.as_slice())))
 }
 
 pub(super) async fn remove_sandbox(

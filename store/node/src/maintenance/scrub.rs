@@ -7,6 +7,8 @@
 //! A pass also deletes old orphans, which are bodies without a row. See
 //! `docs/design/21-deleting-bodies.md`.
 //!
+//! Last, it audits the checkpoints for missing chunks.
+//!
 //! An operator starts a pass through the API, and `upkeep` when one is due. A chunk's *row* is its
 //! record in its shard's state.
 
@@ -22,6 +24,7 @@ use tidepool_store_state_machine::keys;
 use tokio::sync::Notify;
 
 use crate::context::NodeContext;
+use crate::maintenance::integrity::Auditor;
 use crate::replication::driver::now_ms;
 use crate::request_error::RequestError;
 use crate::storage::bodies::{BodyLocation, Page, PeerBodies};
@@ -46,16 +49,22 @@ const MAX_REPORTED_NAMES: usize = 32;
 pub(crate) struct Scrubber {
     context: Arc<NodeContext>,
     peers: Arc<dyn PeerBodies>,
+    auditor: Arc<Auditor>,
     report: Mutex<ScrubReport>,
     start_pass: Notify,
     orphans: Mutex<OrphanTracker>,
 }
 
 impl Scrubber {
-    pub(crate) fn new(context: Arc<NodeContext>, peers: Arc<dyn PeerBodies>) -> Self {
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        peers: Arc<dyn PeerBodies>,
+        auditor: Arc<Auditor>,
+    ) -> Self {
         Self {
             context,
             peers,
+            auditor,
             report: Mutex::default(),
             start_pass: Notify::new(),
             orphans: Mutex::new(OrphanTracker {
@@ -136,6 +145,8 @@ impl Scrubber {
         for group in self.context.shard_map.shard_groups() {
             self.check_rows(group).await?;
         }
+        let broken = self.auditor.audit_all().await?;
+        self.update_report(|report| report.broken_checkpoints = broken);
         Ok(())
     }
 

@@ -169,5 +169,6 @@ async fn check_kept_state(founder: &Node) {
         ..RunGc::default()
     };
     let collected = run_gc(&operator(founder).await, &at_once).await.unwrap();
+    assert_eq!(collected.missing, Some(0));
     assert_eq!(collected.phase, Phase::Done, "{collected:?}");
 }

@@ -197,6 +197,7 @@ async fn verify_backup(choice: Choice, client: &Client, ui: Ui) -> Result<(), Fa
 async fn restore_backup(request: &RestoreBackup, client: &Client, ui: Ui) -> Result<(), Failure> {
     let restored = client.ask(&calls::restore_backup(request)).await?;
     ui.print_result(&restored, || text::describe_restored(&restored))?;
+    warn_about("", &restored.warnings, ui);
     warn_about("", &restored.failed, ui);
     if !restored.failed.is_empty() {
         return Err(Failure::partial("the restore is incomplete").already_reported());

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidepool_proto::wire::{join_names, request, response};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId};
+use tidepool_store_state_machine::gc::SPLIT_UNDER_WAY;
 use tidepool_store_state_machine::{Reply, op};
 
+use super::held_roots::HeldRoots;
 use super::mark_set::{MarkPlan, MarkSet};
 use super::marker::{Marked, Marker};
 use super::pages::query_group;
@@ -30,6 +32,7 @@ pub(super) struct Collection {
     removed_checkpoints: Bytes,
     /// The memory for marks.
     mark_bytes: u64,
+    held: Arc<HeldRoots>,
 }
 
 impl Collection {
@@ -38,6 +41,7 @@ impl Collection {
         progress: Progress,
         order: &request::GcRun,
         mark_bytes: u64,
+        held: Arc<HeldRoots>,
     ) -> Self {
         let removed_checkpoints = if order.dry {
             order.without.clone()
@@ -49,6 +53,7 @@ impl Collection {
             progress,
             removed_checkpoints,
             mark_bytes,
+            held,
         }
     }
 
@@ -114,11 +119,17 @@ impl Collection {
         marks: MarkSet,
     ) -> Result<Option<Vec<(GroupId, op::Op)>>, RequestError> {
         self.progress.enter(Phase::Mark);
+        let map = self.context.shard_map.get();
         let removed = &self.removed_checkpoints;
         let marker = Marker::new(&self.context, &mut self.progress, removed, marks);
-        let Some(Marked { marks, purges }) = marker.mark_reachable().await? else {
+        let Some(Marked { marks, purges }) = marker.mark_reachable(&self.held).await? else {
             return Ok(None);
         };
+        // Chunks that have moved look missing. The shards would refuse the sweep too.
+        if map.is_splitting() || self.context.shard_map.get() != map {
+            self.progress.report.missing = None;
+            return Err(RequestError::new(ErrorKind::Conflict, SPLIT_UNDER_WAY));
+        }
         self.progress.enter(Phase::Sweep);
         for group in self.context.shard_map.shard_groups() {
             self.sweep_group(group, &marks).await?;

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidepool_proto::wire::{ABSENT, MAX_NAMES, join_names, request, response};
-use tidepool_proto::{ChunkName, ErrorKind, GroupId};
+use tidepool_proto::wire::{MAX_NAMES, request, response};
+use tidepool_proto::{ChunkName, GroupId};
 use tidepool_store_state_machine::{Command, op};
 use tokio::task::JoinSet;
 
+use super::held_roots::HeldRoots;
 use super::mark_set::MarkSet;
-use super::pages::query_group;
+use super::pages::{ChunkLinks, query_group, query_links};
 use super::report::Progress;
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
@@ -42,6 +43,8 @@ pub(super) struct Marker<'a> {
     visited_key: [u8; 32],
     /// Reached chunks whose links are not read yet.
     pending: Vec<ChunkName>,
+    /// Links that led to no chunk.
+    missing: u64,
 }
 
 impl<'a> Marker<'a> {
@@ -59,11 +62,15 @@ impl<'a> Marker<'a> {
             visited_key: rand::random(),
             visited: HashSet::new(),
             pending: Vec::new(),
+            missing: 0,
         }
     }
 
     /// Marks the chunks that any root needs. Returns `None` as soon as the set turns out too small.
-    pub(super) async fn mark_reachable(mut self) -> Result<Option<Marked>, RequestError> {
+    pub(super) async fn mark_reachable(
+        mut self,
+        held: &HeldRoots,
+    ) -> Result<Option<Marked>, RequestError> {
         (self.progress.report.roots, self.progress.report.links) = (0, 0);
         let mut purges = Vec::new();
         for group in self.context.shard_map.groups() {
@@ -94,6 +101,13 @@ impl<'a> Marker<'a> {
                 after = page.next;
             }
         }
+        self.progress.report.missing = Some(self.missing);
+        // Last, so that the holds that began meanwhile count too.
+        self.pending = held.list();
+        self.follow_links().await?;
+        if self.marks.is_overfull() {
+            return Ok(None);
+        }
         self.progress.report.nodes = self.visited.len() as u64;
         Ok(Some(Marked {
             marks: self.marks,
@@ -121,9 +135,7 @@ impl<'a> Marker<'a> {
                 {
                     reads.spawn(read_first_links(self.context.clone(), group, names));
                 } else if let Some(read) = reads.join_next().await {
-                    let failed = |e| format!("a read of links failed: {e}");
-                    let read = read.map_err(|e| RequestError::new(ErrorKind::Failed, failed(e)));
-                    self.mark_chunks(read??)?;
+                    self.mark_chunks(read??);
                 }
             }
         }
@@ -137,44 +149,25 @@ impl<'a> Marker<'a> {
 
     /// Marks the chunks whose links were read, and adds the chunks they link to. The other names
     /// are pending again.
-    fn mark_chunks(&mut self, read: ReadLinks) -> Result<(), RequestError> {
-        let unexpected = || RequestError::unexpected_answer(format!("group {}", read.group));
-        let (counts, _) = read.page.counts.as_chunks::<4>();
-        let (links, _) = read.page.links.as_chunks::<32>();
-        if counts.is_empty() || counts.len() > read.names.len() {
-            return Err(unexpected());
-        }
-        self.pending.extend(&read.names[counts.len()..]);
-        let mut links = links.iter();
-        for (name, count) in read.names.iter().zip(counts) {
-            let count = u32::from_le_bytes(*count);
-            if count == ABSENT {
-                return Err(RequestError::corruption(format!(
-                    "chunk {name} is needed but missing: \
-                     nothing is collected until it is uploaded again"
-                )));
-            }
-            self.marks.insert(name);
-            if count > 0 {
-                self.visited.insert(self.shorten_name(name));
-            }
-            self.progress.report.links += u64::from(count);
-            let before = self.pending.len();
-            let linked = links.by_ref().take(count as usize);
-            self.pending.extend(linked.map(|n| ChunkName(*n)));
-            if self.pending.len() - before != count as usize {
-                return Err(unexpected());
+    fn mark_chunks(&mut self, read: ReadLinks) {
+        self.pending.extend(&read.names[read.first.len()..]);
+        for (name, links) in read.first {
+            // A missing chunk is marked too: an upload may be bringing it back.
+            self.marks.insert(&name);
+            self.missing += u64::from(links.is_none());
+            if let Some(links) = links.filter(|links| !links.is_empty()) {
+                self.visited.insert(self.shorten_name(&name));
+                self.progress.report.links += links.len() as u64;
+                self.pending.extend(links);
             }
         }
-        Ok(())
     }
 }
 
 /// The links of the first of some chunks of one group.
 struct ReadLinks {
-    group: GroupId,
     names: Vec<ChunkName>,
-    page: response::GcLinks,
+    first: Vec<ChunkLinks>,
 }
 
 async fn read_first_links(
@@ -182,14 +175,8 @@ async fn read_first_links(
     group: GroupId,
     names: Vec<ChunkName>,
 ) -> Result<ReadLinks, RequestError> {
-    let query = request::Op::GcLinks(request::GcLinks {
-        group: group.0,
-        names: join_names(&names),
-    });
-    match query_group(&context, group, query).await? {
-        response::Op::GcLinks(page) => Ok(ReadLinks { group, names, page }),
-        _ => Err(RequestError::unexpected_answer(format!("group {group}"))),
-    }
+    let first = query_links(&context, group, &names).await?;
+    Ok(ReadLinks { names, first })
 }
 
 /// Decodes the purge command of a page of roots, if it has one.

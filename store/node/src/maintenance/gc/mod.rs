@@ -3,10 +3,11 @@
 //! [`tidepool_store_state_machine::gc`] explains why a collection is safe; this module walks the
 //! chunks. A collection may stop at any step, and the next one begins a new round.
 //!
-//! Nothing is swept unless every reachable chunk was found. If a group does not confirm a step, the
-//! collection ends. Each replica deletes the swept bodies when it applies the sweep.
+//! If a group does not confirm a step or answer a query, the collection ends. A chunk that its shard
+//! lacks is only counted. Each replica deletes the swept bodies when it applies the sweep.
 
 mod collection;
+mod held_roots;
 mod mark_set;
 mod marker;
 mod pages;
@@ -18,7 +19,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tidepool_proto::wire::{request, response};
+use tidepool_proto::wire::{array, request, response, split_names};
 use tidepool_proto::{ErrorKind, GcRound, GroupId};
 use tidepool_store_state_machine::gc::SPLIT_UNDER_WAY;
 use tidepool_store_state_machine::{keys, op};
@@ -27,10 +28,11 @@ use tokio::sync::{mpsc, oneshot};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 use collection::Collection;
+use held_roots::HeldRoots;
 use report::{LatestReport, Progress, start_report};
 use uploads::Patience;
 
-pub(crate) use pages::{read_links, read_old_chunks, read_roots};
+pub(crate) use pages::{ChunkLinks, query_links, read_links, read_old_chunks, read_roots};
 pub use report::{GcReport, Phase};
 
 /// Limit of the time that a collection waits for uploads, in milliseconds.
@@ -57,6 +59,7 @@ pub(crate) struct Collector {
     latest: Arc<LatestReport>,
     /// The memory for marks.
     mark_bytes: u64,
+    held: Arc<HeldRoots>,
     /// Held while an order is placed.
     operators: Mutex<OperatorTurn>,
 }
@@ -80,6 +83,7 @@ impl Collector {
             orders,
             latest: Arc::default(),
             mark_bytes,
+            held: Arc::default(),
             operators: Mutex::default(),
         };
         (collector, queue)
@@ -154,6 +158,13 @@ impl Collector {
         Ok(report.await.ok())
     }
 
+    /// Begins, renews or ends the hold of a backup.
+    pub(crate) async fn hold_chunks(&self, r: request::HoldChunks) -> Result<(), RequestError> {
+        let token = array(&r.token, "the token of a hold has 16 bytes")?;
+        self.context.driver.sync_read(GroupId::META).await?;
+        self.held.replace(token, split_names(&r.names)?)
+    }
+
     /// Fails unless this node leads the meta group: only that node collects.
     async fn read_newest_round(&self) -> Result<GcRound, RequestError> {
         let read_round = |context: &NodeContext| context.gc_round(GroupId::META);
@@ -185,7 +196,13 @@ impl Collector {
         while let Some(order) = orders.recv().await {
             let progress = Progress::start(self.latest.clone(), order.started);
             let context = self.context.clone();
-            let collection = Collection::new(context, progress, &order.request, self.mark_bytes);
+            let collection = Collection::new(
+                context,
+                progress,
+                &order.request,
+                self.mark_bytes,
+                self.held.clone(),
+            );
             let report = collection.run(&order.patience).await;
             {
                 let mut operators = self.operators.lock();

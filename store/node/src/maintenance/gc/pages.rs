@@ -13,7 +13,9 @@ use prost::Message as _;
 use tidepool_proto::body;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::TurnHeader;
-use tidepool_proto::wire::{ABSENT, ANSWER_BYTES, WireError, request, response, split_names};
+use tidepool_proto::wire::{
+    ABSENT, ANSWER_BYTES, WireError, join_names, request, response, split_names,
+};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, GroupId, SandboxId};
 use tidepool_store_state_machine::keys::{self, Table};
 use tidepool_store_state_machine::{
@@ -44,6 +46,42 @@ pub(super) async fn query_group(
         Err(e) if e.is_not_leader() => Ok(context.client.call_group(group, query).await?),
         answer => answer,
     }
+}
+
+/// A chunk with its links, or with `None` if it is missing.
+pub(crate) type ChunkLinks = (ChunkName, Option<Vec<ChunkName>>);
+
+/// Asks the leader of a group for the links of chunks. Returns the first ones, at least one.
+pub(crate) async fn query_links(
+    context: &Arc<NodeContext>,
+    group: GroupId,
+    names: &[ChunkName],
+) -> Result<Vec<ChunkLinks>, RequestError> {
+    let unexpected = || RequestError::unexpected_answer(format!("group {group}"));
+    let query = request::Op::GcLinks(request::GcLinks {
+        group: group.0,
+        names: join_names(names),
+    });
+    let response::Op::GcLinks(page) = query_group(context, group, query).await? else {
+        return Err(unexpected());
+    };
+    let (counts, _) = page.counts.as_chunks::<4>();
+    let (mut links, _) = page.links.as_chunks::<32>();
+    if counts.is_empty() || counts.len() > names.len() {
+        return Err(unexpected());
+    }
+    let mut chunks = Vec::with_capacity(counts.len());
+    for (name, count) in names.iter().zip(counts) {
+        let own = match u32::from_le_bytes(*count) {
+            ABSENT => None,
+            count => Some(links.split_off(..count as usize).ok_or_else(unexpected)?),
+        };
+        chunks.push((
+            *name,
+            own.map(|own| own.iter().map(|n| ChunkName(*n)).collect()),
+        ));
+    }
+    Ok(chunks)
 }
 
 fn check_group(context: &NodeContext, group: GroupId) -> Result<(), RequestError> {

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::store::UpkeepReport;
+use tidepool_proto::api::store::{BrokenSandbox, UpkeepReport};
 use tidepool_proto::wire::{request, response};
 use tokio::task::JoinSet;
 
@@ -103,9 +103,16 @@ impl Upkeep {
         self.context.run_blocking(build).await
     }
 
-    /// Answers a request for the report.
-    pub(crate) async fn report(&self) -> Result<response::Op, RequestError> {
-        let json = serde_json::to_vec(&self.build_report().await?).map_err(|e| {
+    /// Answers a request for the report, with the broken sandboxes that its sender may see.
+    pub(crate) async fn report(
+        &self,
+        broken: Vec<BrokenSandbox>,
+    ) -> Result<response::Op, RequestError> {
+        let report = UpkeepReport {
+            broken,
+            ..self.build_report().await?
+        };
+        let json = serde_json::to_vec(&report).map_err(|e| {
             RequestError::new(ErrorKind::Failed, format!("cannot encode a report: {e}"))
         })?;
         Ok(response::Op::Record(json.into()))

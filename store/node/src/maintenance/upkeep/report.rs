@@ -69,6 +69,7 @@ pub(super) fn build_report(
         warnings: conditions.iter().map(Condition::to_sentence).collect(),
         conditions,
         releases: [(context.node_id.0, describe_release())].into(),
+        broken: Vec::new(),
     })
 }
 

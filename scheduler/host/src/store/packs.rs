@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, mkfifoat};
-use tidepool_fs::{ChunkSource, SourceError};
+use tidepool_fs::{ChunkSink, ChunkSource, SourceError};
 use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN};
 use tidepool_runtime::PackDir;
 use tokio::io::AsyncReadExt;
@@ -19,7 +19,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::state::free_space::{DiskSpace, Promise};
 use crate::store::transfer::{Fetcher, Store, source_error};
 
@@ -223,6 +223,19 @@ impl PackClaim {
     /// Waits until the store is no longer needed for these packs.
     pub(crate) async fn wait_until_fetched(&self) {
         let _ = self.fetching.clone().changed().await;
+    }
+
+    /// Offers packs to an upload, as far as this host has them. Blocks.
+    pub(crate) fn offer_packs(&self, names: &[ChunkName], sink: &mut dyn ChunkSink) -> Result<()> {
+        for name in names {
+            if let Ok(plain) = std::fs::read(self.cache.dir.pack(&name.0))
+                && self.cache.store.key.name(&plain) == *name
+            {
+                sink.chunk(*name, &plain, &[])
+                    .map_err(HostError::caused_by)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn max_bytes(&self) -> u64 {

@@ -48,6 +48,10 @@ impl PageServers {
         self.claims.lock().insert(name, claim);
     }
 
+    pub(crate) fn find_claim(&self, name: &SandboxName) -> Option<Arc<PackClaim>> {
+        self.claims.lock().get(name).cloned()
+    }
+
     /// Forgets the servers that have ended, and kills the sandboxes that still needed theirs.
     pub(crate) async fn check_all(&self) {
         let mut failed = Vec::new();
@@ -92,7 +96,7 @@ impl PageServers {
     /// A checkpoint with processes names all packs that they lack, and so keeps them from the
     /// collection. One without processes waits until this host has those packs.
     pub(crate) async fn allow_commit(&self, name: &SandboxName, has_processes: bool) -> Result<()> {
-        let claim = self.claims.lock().get(name).cloned();
+        let claim = self.find_claim(name);
         match self.runtime.read_page_server_state(name)? {
             PageServerState::Failed(reason) => return Err(SandboxError::MemoryLost(reason).into()),
             PageServerState::Serving(_) if !has_processes => {

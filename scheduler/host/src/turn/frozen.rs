@@ -16,9 +16,10 @@ use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_runtime::{Dump, Reuse, SandboxError};
 
 use crate::engine::{Slot, Stage};
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Obstacle, Result, chain};
 use crate::sandbox::copy::is_killed;
 use crate::state::dumps::DumpDir;
+use crate::store::packs::PackClaim;
 use crate::turn::files::{CaptureContext, CapturedFiles};
 use crate::turn::observe::{merge_file_effects, observe_turn, take_file_effects};
 
@@ -45,6 +46,8 @@ pub(crate) struct ProcessDump {
     images: Dump,
     /// Processes besides init.
     alive: u64,
+    /// Keeps the packs of its page server on this host, even if the dump ends that server.
+    served: Option<Arc<PackClaim>>,
 }
 
 /// Yields the tasks as they rest after the thaw, or None if something ran, or may have.
@@ -138,8 +141,16 @@ impl CaptureContext<'_> {
             }
             let dir = self.host.dumps.ensure_size(dir, bytes).await?;
             let alive = observation.processes.alive;
+            let served = self.host.page_servers.find_claim(name);
             match runtime.dump(name, &dir.path(), reuse).await {
-                Ok(images) => process_dump = Some(ProcessDump { dir, images, alive }),
+                Ok(images) => {
+                    process_dump = Some(ProcessDump {
+                        dir,
+                        images,
+                        alive,
+                        served,
+                    })
+                }
                 Err(e) => dump_failure = Some(self.accept_dump_failure(e)?),
             }
             // CRIU works inside the sandbox's root: what it touched there is dirty too.
@@ -200,7 +211,14 @@ impl CaptureContext<'_> {
                 (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
             });
             let captured = captured.await??;
-            let missing = self.pin_shared_packs(&captured.packs).await?;
+            let mut missing = self.pin_shared_packs(&captured.packs).await?;
+            if let Some(served) = dump.served.clone().filter(|_| !missing.is_empty()) {
+                // A checkpoint without processes has left the owed packs to the collection.
+                let mut sink = self.upload.sink();
+                tokio::task::spawn_blocking(move || served.offer_packs(&missing, &mut sink))
+                    .await??;
+                missing = self.pin_shared_packs(&captured.packs).await?;
+            }
             let mut pages = self.running.pages.lock();
             if missing.is_empty() {
                 let image = ProcessImage {
@@ -219,7 +237,7 @@ impl CaptureContext<'_> {
         }
         self.running.pages.lock().note_lost_packs();
         let text = "the store lacks memory pages of an earlier dump; try again";
-        Err(HostError::new(ErrorKind::Unavailable, text))
+        Err(HostError::new(ErrorKind::Unavailable, text).hindered_by(Obstacle::Collected))
     }
 
     /// Pins the packs that these images reuse from earlier dumps and so did not offer. Returns the

@@ -6,7 +6,9 @@ use clap::Subcommand;
 use serde::Serialize;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::{ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts};
+use tidepool_proto::api::{
+    ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts, SandboxInfo,
+};
 
 use crate::client::Client;
 use crate::commands::status;
@@ -52,7 +54,7 @@ pub(crate) enum HostCommand {
         /// Let the host take sandboxes again
         #[arg(long)]
         undo: bool,
-        /// Only print the warnings about lowered redundancy
+        /// Only print the warnings about lowered redundancy and unsaved processes
         #[arg(long, conflicts_with = "undo")]
         dry_run: bool,
     },
@@ -194,19 +196,38 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
         )),
         _ => None,
     };
-    warning.iter().for_each(|warning| ui.warn(warning));
+    let mut warnings = Vec::from_iter(warning);
+    if let Some(drained) = meant.iter().find(|host| host.sandboxes > 0) {
+        let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
+        sandboxes.retain(|sandbox| sandbox.host.as_ref() == Some(&drained.name));
+        warnings.extend(sandboxes.iter().filter_map(describe_drain_risk));
+    }
+    warnings.iter().for_each(|warning| ui.warn(warning));
     if dry_run && meant.is_empty() {
         let text = format!("there is no host {name}; `tidepool host list` shows those there are");
         return Err(Failure::new(ErrorKind::NotFound, text));
     }
     if dry_run {
         let change = HostChange {
-            warnings: Vec::from_iter(warning),
+            warnings,
             ..HostChange::default()
         };
         return ui.print_result(&change, || format!("{name} is unchanged"));
     }
     change_host(client, ui, host, "draining").await
+}
+
+/// Warns of a sandbox whose last turn could not save its processes.
+fn describe_drain_risk(sandbox: &SandboxInfo) -> Option<String> {
+    let (risk, why) = match (&sandbox.capture_error, &sandbox.lacks_processes) {
+        (Some(why), _) => ("may lose its processes, or hold up the drain", why),
+        (None, Some(why)) => ("will keep its files, but may lose its processes", why),
+        (None, None) => return None,
+    };
+    Some(human::escape(&format!(
+        "sandbox {} {risk}: {why}",
+        sandbox.name
+    )))
 }
 
 async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Result<(), Failure> {
@@ -228,7 +249,16 @@ async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Resu
     }
     let mut changed = set_state(client, ui, host, "removed").await?;
     let request = InviteHosts { minutes, uses: 1 };
-    let token = client.ask(&calls::invite_hosts(&request)).await?.token;
+    let token = match client.ask(&calls::invite_hosts(&request)).await {
+        Err(e) if e.kind() == Some(ErrorKind::Denied) => {
+            ui.note(
+                "with a separate store there is no token: give the new host `store`, \
+                 `store-identity` and the domain key",
+            );
+            return ui.print_result(&changed, || format!("{} is removed", human::escape(host)));
+        }
+        invitation => invitation?.token,
+    };
     explain_joining(ui);
     changed.token = Some(token.clone());
     ui.print_result(&changed, || token)

@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidepool_host_client::calls;
 use tidepool_proto::api::Prefetch;
@@ -17,11 +17,14 @@ use tidepool_scheduler_core::turn::Occasion;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
+use crate::events::NewEvent;
 use crate::host::Host;
+use crate::key::generate_key;
 use crate::membership::Membership;
-use crate::operations::checkpoint::{take_checkpoint, take_last_checkpoint};
+use crate::operations::checkpoint::{take_checkpoint, take_last_checkpoint, take_last_turn};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::turn::command::FinishedCommand;
 
 /// How long this host waits for the new host to fetch a checkpoint.
 const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
@@ -29,6 +32,8 @@ const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
 const WAKE_TIME: Duration = Duration::from_secs(2);
 /// The time between two tries of a step that must succeed.
 const RETRY: Duration = Duration::from_millis(500);
+/// The wait of a drain for a sandbox that cannot be saved doubles up to this.
+const LONGEST_RETRY: Duration = Duration::from_secs(30);
 
 /// The most checkpoints that are taken ahead of the last one.
 const MAX_ROUNDS: usize = 3;
@@ -49,6 +54,14 @@ fn is_round_useful(sent: &[u64]) -> bool {
     }
 }
 
+/// The result of one try to move a sandbox.
+enum Attempt {
+    /// It has left, or is this host's again.
+    Settled,
+    /// It has to leave, but its last turn has failed.
+    Blocked(HostError),
+}
+
 /// A sandbox that is to leave this host.
 pub(super) struct Departure<'a> {
     pub(super) host: &'a Host,
@@ -59,7 +72,8 @@ pub(super) struct Departure<'a> {
 
 impl Departure<'_> {
     /// Checkpoints the sandbox and ends it here. Its commands go on elsewhere. If the new host
-    /// cannot take it, or the checkpoint fails, the sandbox stays if it may.
+    /// cannot take it, or the checkpoint fails, the sandbox stays if it may. A drain waits until
+    /// at least its files are saved.
     pub(super) async fn move_sandbox(&self) -> Result<()> {
         let (host, reason) = (self.host, &self.assignment.reason);
         let Some(sandbox) = host.sandboxes.get(self.id) else {
@@ -67,8 +81,36 @@ impl Departure<'_> {
             return Ok(());
         };
         self.copy_ahead(&sandbox).await;
+        let mut wait = RETRY;
+        while let Attempt::Blocked(e) = self.try_move(&sandbox).await? {
+            if wait == RETRY {
+                let what = "stays on its draining host until it can be checkpointed";
+                self.note_trouble(&sandbox, "sandbox.blocked", what, &e.message);
+            }
+            wait = LONGEST_RETRY.min(wait * 2);
+            if !self.wait_for_retry(wait).await {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false as soon as the assignment has changed.
+    async fn wait_for_retry(&self, wait: Duration) -> bool {
+        let until = Instant::now() + wait;
+        while Instant::now() < until && !self.must_leave() {
+            tokio::time::sleep(RETRY).await;
+            if self.membership.list_assignments().get(&self.id) != Some(self.assignment) {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn try_move(&self, sandbox: &Sandbox) -> Result<Attempt> {
+        let (host, reason) = (self.host, &self.assignment.reason);
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
-        let _boundary = self.wait_for_calm(&sandbox).await;
+        let _boundary = self.wait_for_calm(sandbox).await;
         let mut state = sandbox.lock_turn_state().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
@@ -76,22 +118,27 @@ impl Departure<'_> {
             Ok(()) => None,
         };
         if let Some(why) = reason_to_stay
-            && self.take_back(&sandbox, &mut state, &why).await
+            && self.take_back(sandbox, &mut state, &why).await
         {
-            return Ok(());
+            return Ok(Attempt::Settled);
         }
         if sandbox.running_here(&mut state).is_ok()
-            && let Err(e) = take_last_checkpoint(host, &sandbox, &mut state).await
+            && let Err(e) = take_last_checkpoint(host, sandbox, &mut state).await
         {
             let why = format!("cannot be checkpointed: {}", e.message);
-            if self.take_back(&sandbox, &mut state, &why).await {
-                return Ok(());
+            if self.take_back(sandbox, &mut state, &why).await {
+                return Ok(Attempt::Settled);
             }
-            // The turns before are safe, and the host may be about to end.
-            tracing::warn!(
-                sandbox = %sandbox.record.name, error = %e,
-                "cannot checkpoint a sandbox that moves"
-            );
+            if let Err(e) = self.save_files(sandbox, &mut state, e).await {
+                if !self.must_leave() && sandbox.running_here(&mut state).is_ok() {
+                    return Ok(Attempt::Blocked(e));
+                }
+                let what = format!(
+                    "leaves its host without its changes since turn {}",
+                    state.turn
+                );
+                self.note_trouble(sandbox, "sandbox.unsaved", &what, &e.message);
+            }
         }
         // The new host fetches the last checkpoint while the processes end here, and need not wait
         // for the rest of the cleanup.
@@ -102,9 +149,48 @@ impl Departure<'_> {
             state.running = None;
             host.runtime.kill(&sandbox.runtime_name()?).await?;
             self.report_left(reason).await;
-            host.launcher.tear_down(&sandbox, &mut state).await
+            host.launcher.tear_down(sandbox, &mut state).await
         };
-        tokio::join!(prepared, ended).1
+        tokio::join!(prepared, ended).1.map(|()| Attempt::Settled)
+    }
+
+    /// Commits at least the files of a sandbox whose last checkpoint has failed with `error`.
+    async fn save_files(
+        &self,
+        sandbox: &Sandbox,
+        state: &mut TurnState,
+        error: HostError,
+    ) -> Result<()> {
+        if sandbox.record.require_processes {
+            return Err(error);
+        }
+        let turn = FinishedCommand {
+            // Another dump may take longer than this machine has.
+            drops_memory: self.membership.last_call.is_announced(),
+            ..FinishedCommand::of_work(generate_key("drain"), "(drain)".into())
+        };
+        take_last_turn(self.host, sandbox, state, turn).await?;
+        if sandbox.info().lacks_processes.is_some() {
+            let what = "leaves its host with all its files, but without its processes";
+            self.note_trouble(sandbox, "sandbox.unsaved", what, &error.message);
+        }
+        Ok(())
+    }
+
+    fn note_trouble(&self, sandbox: &Sandbox, kind: &str, what: &str, error: &str) {
+        let name = &sandbox.record.name;
+        tracing::warn!(sandbox = %name, error, "a sandbox {what}");
+        let event = NewEvent::new(kind, format!("sandbox {name} {what}")).about(name, self.id);
+        let event = event.with("turn", sandbox.info().turn).with("error", error);
+        self.host.events.note(event);
+    }
+
+    /// A machine that will be taken away leaves no choice. Nor does a new registration: it may need
+    /// our lock to end this copy, and no claim succeeds until it is done.
+    fn must_leave(&self) -> bool {
+        let membership = self.membership;
+        membership.last_call.is_announced()
+            || membership.lease.is_registering.load(Ordering::Acquire)
     }
 
     /// Sends what the sandbox has changed since its last checkpoint, while it goes on working. The
@@ -180,13 +266,9 @@ impl Departure<'_> {
         let Ok(running) = sandbox.running_here(state) else {
             return false;
         };
-        let (membership, reason) = (self.membership, shorten(reason, MAX_REASON));
+        let reason = shorten(reason, MAX_REASON);
         let version = loop {
-            // A machine that will be taken away leaves no choice. Nor does a new registration: it
-            // may need our lock to end this copy, and no claim succeeds until it is done.
-            if membership.last_call.is_announced()
-                || membership.lease.is_registering.load(Ordering::Acquire)
-            {
+            if self.must_leave() {
                 return false;
             }
             match self.host.claims.claim_sandbox(self.id, &reason).await {

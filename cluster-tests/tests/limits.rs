@@ -4,6 +4,8 @@
 
 #[path = "limits/computing.rs"]
 mod computing;
+#[path = "limits/restores.rs"]
+mod restores;
 #[path = "limits/retention.rs"]
 mod retention;
 

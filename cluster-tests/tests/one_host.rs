@@ -366,11 +366,19 @@ fn paused_sandbox_stays_paused_over_a_daemon_restart_and_resumes() {
     wait_until("the loop writes again", || read_time() != first);
     host.cli(["sandbox", "pause", "a"]).json();
     assert_eq!(host.cli(["exec", "a", "--", "true"]).code, EXIT_CONFLICT);
-    let taken = host.cli(["checkpoint", "create", "a"]).json();
+    let turns = host.cli(["turn", "list", "a"]).json();
+    let taken = turns.as_array().and_then(|all| all.last()).expect("a turn");
+    assert_eq!(taken["command"], "(pause)", "{taken}");
     assert_eq!(taken["verdict"], "full", "{taken}");
+    let paused_at = read_time();
     host.kill();
     host.start();
+    host.cli(["checkpoint", "create", "a"]).json();
     assert_eq!(host.cli(["sandbox", "show", "a"]).json()["state"], "paused");
+    assert_eq!(
+        std::fs::read(host.upper_dir(&id).join("root/now")).ok(),
+        paused_at
+    );
     host.cli(["sandbox", "resume", "a"]).json();
     let moved = host.exec(
         "a",

@@ -254,3 +254,51 @@ fn forks_share_one_staging_and_need_no_shortcut() {
     assert_eq!(host.find_page_server(&id, "tidepool-pages"), None);
     run_checks(&host, "plain", "rest");
 }
+
+#[test]
+fn workers_of_a_lazy_process_share_its_memory() {
+    let host = TestHost::with_options(["--keep-disk=1G".into(), "--sandbox-memory=160M".into()]);
+    host.create("parent");
+    let program = include_str!("workers.py");
+    let start = format!(
+        "cat > /workers.py <<'END'\n{program}END\n\
+         mkfifo /tmp/in /tmp/out; python3 /workers.py > /dev/null 2>&1 &"
+    );
+    host.exec("parent", &start);
+    run_checks(&host, "parent", "direct");
+    for way in ["direct", "nested"] {
+        let fork = Fork::make(&host, way);
+        assert!(read_resident_kib(fork.heap) < HEAP_KIB / 2);
+        run_checks(&host, way, way);
+    }
+}
+
+#[test]
+fn dump_sends_owed_pages_again_that_were_collected() {
+    let mut host = start_heap();
+    let fork = Fork::make(&host, "fork");
+    host.cli(["sandbox", "rm", "--forget", "parent"]).json();
+    let trace = "(python3 -c 'import ctypes, os; ctypes.CDLL(None).ptrace(0, 0, 0, 0); \
+                 os.mkfifo(\"/end\"); open(\"/end\")'; rm /end) > /dev/null 2>&1 &\n\
+                 until [ -p /end ]; do sleep 0.02; done";
+    host.exec("fork", trace);
+    let shown = host.cli(["sandbox", "show", "fork"]).json();
+    assert!(shown["lacks_processes"].is_string(), "{shown}");
+    host.cli(["checkpoint", "rm", "fork", "@1"]).json();
+    host.cli(["gc", "run"]).json();
+
+    let turn = host.exec("fork", ": > /end; while [ -p /end ]; do sleep 0.02; done");
+    assert!(
+        turn["turn"]["stats"]["sent_bytes"].as_u64() > Some(1 << 20),
+        "{turn}"
+    );
+    assert!(read_resident_kib(fork.heap) < HEAP_KIB / 2);
+    run_checks(&host, "fork", "changed_mappings write");
+    host.cli(["gc", "run"]).json();
+    host.cli(["sandbox", "rm", "fork"]).json();
+    // The next daemon has no packs.
+    host.stop();
+    host.start();
+    host.cli(["restore", "fork"]).json();
+    run_checks(&host, "fork", "written rest");
+}

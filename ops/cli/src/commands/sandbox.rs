@@ -43,7 +43,7 @@ pub(crate) enum SandboxCommand {
     /// Stop sandboxes and delete their files on this host; checkpoints are kept
     #[command(long_about = help::SANDBOX_RM, after_help = help::SANDBOX_RM_AFTER)]
     Rm(RmArgs),
-    /// Freeze all processes of a sandbox
+    /// Freeze all processes of a sandbox, and take a checkpoint
     #[command(after_help = help::SANDBOX_PAUSE_AFTER)]
     Pause {
         #[command(flatten)]
@@ -490,6 +490,16 @@ fn describe_limits(limits: SandboxLimits) -> String {
 
 async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Result<(), Failure> {
     let info = client.ask(&call).await?;
+    if info.state == SandboxState::Paused {
+        if let Some(why) = &info.capture_error {
+            ui.warn(&format!("its checkpoint failed: {}", human::escape(why)));
+        } else if let Some(why) = &info.lacks_processes {
+            let why = human::escape(why);
+            ui.warn(&format!(
+                "its files are saved, but not its processes: {why}"
+            ));
+        }
+    }
     ui.print_result(&info, || {
         format!(
             "{} is {}",

@@ -26,8 +26,9 @@ use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::restore::Restore;
+use crate::operations::salvage::salvage_sandbox;
 use crate::operations::{
-    annotations, checkpoint, commands, create, exec, fork, history, lifecycle, merge,
+    annotations, checkpoint, commands, create, exec, fork, history, lifecycle, merge, pause,
 };
 use crate::progress::QUEUED_EVENTS;
 
@@ -240,7 +241,9 @@ async fn remove_sandbox(
     tokio::spawn(removal).await?
 }
 
-/// Freezes the processes of a sandbox.
+/// Freezes the processes of a sandbox, and takes a checkpoint.
+///
+/// It stays paused on every host. If the checkpoint fails, `capture_error` has the reason.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/pause", tag = "sandboxes",
     responses((status = 200, body = SandboxInfo)),
@@ -277,8 +280,11 @@ async fn set_paused(
     paused: bool,
 ) -> Result<SandboxInfo> {
     let sandbox = host.sandboxes.find(&name)?;
-    let info = lifecycle::set_paused(&host, &name, paused).await?;
-    let verb = if paused { "paused" } else { "resumed" };
+    let (info, verb) = if paused {
+        (pause::pause_sandbox(&host, &name).await?, "paused")
+    } else {
+        (pause::resume_sandbox(&host, &name).await?, "resumed")
+    };
     host.events.record(actor.changed(verb, &sandbox)).await;
     Ok(info)
 }
@@ -473,7 +479,11 @@ async fn restore_sandbox(
 ) -> Response {
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
-        let restored = Restore::new(&host, &sandbox, report).run(request).await?;
+        let restored = if request.salvage {
+            salvage_sandbox(&host, &sandbox, request, report).await?
+        } else {
+            Restore::new(&host, &sandbox, report).run(request).await?
+        };
         let event = actor.restored("sandbox.restored", &restored);
         host.events.record(event).await;
         Ok(restored)

@@ -6,12 +6,11 @@ use tidepool_proto::api::backup::{BackupProblem, SandboxInBackup};
 use tidepool_proto::api::{RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::hosts::HostState;
 
+use crate::clock::now_ms;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::operations::lifecycle::set_paused;
 use crate::operations::restore::Restore;
-use crate::progress::Reporter;
 
 /// Sandboxes that start at the same time on each host.
 const STARTS_PER_HOST: usize = 2;
@@ -81,13 +80,16 @@ async fn start_sandbox(
         sandbox.id.to_string(),
         sandbox.state == SandboxState::Paused,
     );
+    let known = host.sandboxes.find_or_learn(&id).await?;
+    if pauses && let Some(stored) = host.store.client.sandbox(sandbox.id).await? {
+        let since_ms = Some(now_ms());
+        known
+            .write_pause(&host.store, stored.epoch, since_ms)
+            .await?;
+    }
     let Some(membership) = host.membership.as_deref() else {
-        let known = host.sandboxes.find_or_learn(&id).await?;
-        let restore = Restore::new(host, &known, Reporter::silent());
+        let restore = Restore::unattended(host, &known);
         let restored = restore.run(RestoreRequest::default()).await?;
-        if pauses {
-            return set_paused(host, &id, true).await;
-        }
         return Ok(restored.sandbox);
     };
     let fleet = Fleet {
@@ -97,7 +99,8 @@ async fn start_sandbox(
     };
     let target = target.ok_or_else(|| HostError::conflict("no host takes sandboxes"))?;
     let started = fleet.move_sandbox(&id, target).await?;
-    if pauses {
+    // A host of an older release does not read the pause from the store.
+    if pauses && started.state != SandboxState::Paused {
         let holder = host.store.client.assignment(sandbox.id).await?.holder;
         let addr = holder.and_then(|holder| holder.addr.parse().ok());
         let addr = addr.ok_or_else(|| HostError::conflict("it has lost its host"))?;

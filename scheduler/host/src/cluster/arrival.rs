@@ -19,7 +19,6 @@ use crate::host::Host;
 use crate::operations::fallback::revive_or_keep_files;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::restore::Restore;
-use crate::progress::Reporter;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 
 /// The most turns that a sandbox may lose.
@@ -79,7 +78,7 @@ async fn restore_assigned(
     let revived = if is_last {
         revive_or_keep_files(host, sandbox, state).await
     } else {
-        let restore = Restore::new(host, sandbox, Reporter::silent());
+        let restore = Restore::unattended(host, sandbox);
         restore.revive(state, &RestoreRequest::default()).await
     };
     if let Err(e) = &revived {
@@ -133,7 +132,7 @@ async fn restore_older(
     sandbox: &Arc<Sandbox>,
     state: &mut TurnState,
 ) -> Result<Option<RestoreInfo>> {
-    let restore = Restore::new(host, sandbox, Reporter::silent());
+    let restore = Restore::unattended(host, sandbox);
     for checkpoint in list_older_checkpoints(host, sandbox).await? {
         let older = RestoreRequest {
             checkpoint: Some(checkpoint.to_string()),

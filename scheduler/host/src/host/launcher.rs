@@ -67,6 +67,17 @@ impl Launcher {
         epoch: Epoch,
         report: &Reporter,
     ) -> Result<RunningSandbox> {
+        let running = self.start_init(sandbox, epoch, report).await?;
+        complete_start(sandbox, &running).await?;
+        Ok(running)
+    }
+
+    async fn start_init(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        epoch: Epoch,
+        report: &Reporter,
+    ) -> Result<RunningSandbox> {
         report.progress("starting", 0, None);
         let runtime = &self.context.runtime;
         let _container = sandbox.lock_container().await;
@@ -78,28 +89,28 @@ impl Launcher {
             ..sandbox.record.spec.clone()
         };
         let local = self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec);
-        sandbox.dir.save(&local)?;
         let key = self.derive_init_key(&local);
         let created = runtime.create(&name, &local.spec, &layers, &key).await?;
         add_boot_id(&self.context, sandbox, &name, &created).await;
         let observed = self.observe_container(sandbox, &created)?;
         runtime.start(&name).await?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
+        running.init.ping().await?;
         let pid = running.init_pid;
         let memory = tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?;
         running.local.pristine = Some(memory);
-        sandbox.dir.save(&running.local)?;
         Ok(running)
     }
 
-    /// Starts a sandbox, whose directory is absent, from a staged checkpoint.
+    /// Starts a sandbox, whose directory is absent, from a staged checkpoint. With `paused_ms`,
+    /// none of its programs runs.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn start_staged(
         &self,
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
         manifest: &Manifest,
-        staged: StagedCheckpoint,
+        (staged, paused_ms): (StagedCheckpoint, Option<u64>),
         report: &Reporter,
     ) -> Result<RunningSandbox> {
         staged.files.move_to(&sandbox.dir)?;
@@ -108,7 +119,7 @@ impl Launcher {
                 let restored = self.restore_processes(sandbox, epoch, manifest, images, report);
                 restored.await.map_err(offer_files_only)?
             }
-            None => self.start_fresh(sandbox, epoch, report).await?,
+            None => self.start_init(sandbox, epoch, report).await?,
         };
         let lost = self.context.runtime.describe_lost_identities(&running.name);
         let lost = lost.or(staged.files.lost_numbers);
@@ -122,22 +133,48 @@ impl Launcher {
         if is_new_fork && let Err(e) = runtime.renew_identity(&running.name, name).await {
             tracing::warn!(fork = %name, error = %e, "a fork keeps its parent's identity");
         }
+        if let Some(since_ms) = paused_ms {
+            let local = &mut running.local;
+            (local.paused, local.paused_ms) = (true, since_ms);
+            (local.is_pause_saved, local.is_restore_hook_due) = (true, true);
+            running.update_pause_mark(&self.context);
+        }
+        complete_start(sandbox, &running).await?;
+        if running.local.paused {
+            let _freezer = self.context.lock_freezer(&sandbox.dir.0).await?;
+            runtime.pause(&running.name).await?;
+            self.assume_jobs(&mut running, Some(manifest))?;
+        } else if staged.images.is_some() {
+            let freezer = self.context.lock_freezer(&sandbox.dir.0).await?;
+            runtime.resume(&running.name).await?;
+            drop(freezer);
+            // The jobs in a fork's first checkpoint belong to its parent.
+            let taken = self.take_over_jobs(sandbox, &mut running, is_new_fork);
+            taken.await.map_err(offer_files_only)?;
+            running.jobs.mark_dumped();
+        }
         Ok(running)
     }
 
-    /// Takes over a container that an earlier daemon started. Its init must not be frozen.
+    /// Takes over a container that an earlier daemon started. It is frozen only if it is paused.
     pub(crate) async fn adopt_container(
         &self,
         sandbox: &Arc<Sandbox>,
         created: Created,
         local: LocalRecord,
+        newest: Option<&Manifest>,
     ) -> Result<RunningSandbox> {
         let observed = self.observe_container(sandbox, &created)?;
         let mut running = self.connect_init(sandbox, created, observed, local).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.mark_adopted();
         }
-        self.take_over_jobs(sandbox, &mut running, false).await?;
+        if running.local.paused {
+            running.update_pause_mark(&self.context);
+            self.assume_jobs(&mut running, newest)?;
+        } else {
+            self.take_over_jobs(sandbox, &mut running, false).await?;
+        }
         Ok(running)
     }
 
@@ -158,7 +195,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Restores the processes of a checkpoint on files that are in place.
+    /// Restores the processes of a checkpoint on files that are in place, and leaves them frozen.
     async fn restore_processes(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -180,23 +217,17 @@ impl Launcher {
         let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
         let is_fork = sandbox.record.is_inherited(manifest);
         let lazy = images.lazy.as_ref();
-        let lazy = lazy.map(|lazy| context.describe_lazy_restore(lazy, is_fork));
+        let lazy = lazy.map(|lazy| context.describe_lazy_restore(lazy, &local.spec, is_fork));
         let created = context
             .runtime
-            .restore_lazily(&name, &local.spec, &layers, &images.dir.path(), lazy)
+            .restore_frozen(&name, &local.spec, &layers, &images.dir.path(), lazy)
             .await
             .map_err(|e| explain_differences(e.into(), manifest, &context.compat))?;
         if let Some(lazy) = &images.lazy {
             context.page_servers.add(name.clone(), lazy.packs.clone());
         }
-        // Saved only now, or a later daemon would mistake half a restore for a running sandbox.
-        sandbox.dir.save(&local)?;
         let observed = self.observe_container(sandbox, &created)?;
-        let mut running = self.connect_init(sandbox, created, observed, local).await?;
-        // The jobs in a fork's first checkpoint belong to its parent.
-        self.take_over_jobs(sandbox, &mut running, is_fork).await?;
-        running.jobs.mark_dumped();
-        Ok(running)
+        self.connect_init(sandbox, created, observed, local).await
     }
 
     /// Fetches the sandbox's image and makes the directories of its overlay.
@@ -234,6 +265,8 @@ impl Launcher {
             assignment: sandbox.assignment(),
             paused: false,
             paused_ms: 0,
+            is_pause_saved: false,
+            is_restore_hook_due: false,
             init_nonce,
             spec: self.context.limits.complete(spec, 0),
             pristine: None,
@@ -262,7 +295,7 @@ impl Launcher {
         Ok(ObservedSandbox { inspector, slot })
     }
 
-    /// Connects to the init of a started container, and starts its model proxy and its death watch.
+    /// Makes the client of a container's init, and starts its model proxy and its death watch.
     async fn connect_init(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -271,13 +304,15 @@ impl Launcher {
         local: LocalRecord,
     ) -> Result<RunningSandbox> {
         let (name, key) = (sandbox.runtime_name()?, self.derive_init_key(&local));
-        let init = self.context.runtime.connect(&name, &key).await?;
+        let init = self.context.runtime.build_init_client(&name, &key)?;
         let init_pid = created.init_pid as u32;
         Ok(RunningSandbox {
             proxy: RunningProxy::start(&self.context, sandbox, &name, init_pid).await?,
             _envd_port: open_envd_port(&self.context, sandbox, &name).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
             jobs: OpenJobs::default(),
+            are_jobs_unlisted: false,
+            _pause_mark: None,
             name,
             init_pid,
             init,
@@ -292,9 +327,21 @@ impl Launcher {
         })
     }
 
+    /// Opens the jobs that a checkpoint names, in place of those of a frozen init.
+    fn assume_jobs(&self, running: &mut RunningSandbox, newest: Option<&Manifest>) -> Result<()> {
+        running.are_jobs_unlisted = true;
+        // A restore has ended the jobs of a checkpoint without processes.
+        if let Some(manifest) = newest.filter(|manifest| manifest.processes.is_some()) {
+            for key in self.context.store.open_notes(manifest)?.open_jobs {
+                running.jobs.insert(key, None);
+            }
+        }
+        Ok(())
+    }
+
     /// Goes through the jobs of a restored or adopted init. A job without a committed turn is
     /// opened again, so that a repeated exec finds it. File jobs are killed: their request is gone.
-    async fn take_over_jobs(
+    pub(crate) async fn take_over_jobs(
         &self,
         sandbox: &Arc<Sandbox>,
         running: &mut RunningSandbox,
@@ -303,19 +350,29 @@ impl Launcher {
         let store = &self.context.store;
         // `None` lets the host choose the interval. These checkpoints stop if no job keeps a clone.
         let checkpoints = Arc::new(begin_checkpoints(&self.context, sandbox, None));
+        let mut jobs = OpenJobs::default();
         for job in running.init.list().await? {
             let has_ended = job.status.is_some();
             let ended_in_parent = is_fork && has_ended;
             if is_file_job(&job.job) {
                 tokio::spawn(discard_job(running.init.clone(), job.job));
             } else if !ended_in_parent && store.find_turn(sandbox.id, &job.job).await?.is_none() {
-                running.jobs.insert_unfollowed(job.job, checkpoints.clone());
+                jobs.insert_unfollowed(job.job, checkpoints.clone());
             } else if has_ended {
                 running.init.forget(&job.job).await?;
             }
         }
+        (running.jobs, running.are_jobs_unlisted) = (jobs, false);
         Ok(())
     }
+}
+
+/// Takes the last steps before the programs of a new instance may run.
+async fn complete_start(sandbox: &Sandbox, running: &RunningSandbox) -> Result<()> {
+    let disk = sandbox.dir.disk();
+    tokio::task::spawn_blocking(move || disk.reserve_inodes()).await??;
+    // Saved only now, or a later daemon would mistake half a start for a running sandbox.
+    sandbox.dir.save(&running.local)
 }
 
 /// Adds to the error of a process restore how this host differs from that of the dump.

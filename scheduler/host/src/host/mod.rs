@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
-use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::context::HostContext;
@@ -86,7 +85,7 @@ impl Host {
 
     /// Opens a started sandbox to commands, and limits its disk to its share of the free space.
     pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
-        sandbox.advance(state, LifeEvent::Started);
+        sandbox.finish_start(state);
         self.comebacks.remove(sandbox.id);
         if let Err(e) = self.share_disk_space().await {
             tracing::debug!(error = %e, "cannot share the disk space yet");

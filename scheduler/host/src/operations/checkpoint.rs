@@ -53,8 +53,14 @@ pub(crate) async fn take_last_turn(
     state: &mut TurnState,
     turn: FinishedCommand,
 ) -> Result<()> {
+    sandbox.announce_pause(host, state).await?;
     let running = sandbox.running_here(state)?;
-    if running.local.paused || running.jobs.is_empty() {
+    let is_saved = running.local.is_pause_saved && sandbox.info().lacks_processes.is_none();
+    if is_saved && !turn.drops_memory {
+        return Ok(());
+    }
+    // Without its processes, the next instance would not repeat their further writes.
+    if running.local.paused || (running.jobs.is_empty() && !turn.must_commit) {
         return sandbox.end_turn(host, state, turn, None).await.map(drop);
     }
     sandbox

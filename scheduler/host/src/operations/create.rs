@@ -133,6 +133,7 @@ fn build_record(
         lineage: Vec::new(),
         forked_from: None,
         unsealed_turns: None,
+        pause: None,
     })
 }
 

@@ -8,7 +8,6 @@ use tidepool_proto::api::{RestoreInfo, RestoreRequest};
 use crate::error::Result;
 use crate::host::Host;
 use crate::operations::restore::Restore;
-use crate::progress::Reporter;
 use crate::sandbox::restore_plan::FILES_ONLY_OFFER;
 use crate::sandbox::{Sandbox, TurnState};
 
@@ -19,7 +18,7 @@ pub(crate) async fn revive_or_keep_files(
     sandbox: &Arc<Sandbox>,
     state: &mut TurnState,
 ) -> Result<RestoreInfo> {
-    let restore = Restore::new(host, sandbox, Reporter::silent());
+    let restore = Restore::unattended(host, sandbox);
     let mut request = RestoreRequest::default();
     let mut reason = String::new();
     for _ in 0..2 {

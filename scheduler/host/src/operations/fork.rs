@@ -110,6 +110,7 @@ pub(crate) async fn fork_sandbox(
         processes_restored,
         processes_lost: notes.lacks_processes,
         fetched_bytes,
+        salvaged: None,
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
@@ -151,6 +152,7 @@ fn build_record(
         lineage: extend_lineage(parent, manifest.turn),
         forked_from: None,
         unsealed_turns: None,
+        pause: None,
     })
 }
 
@@ -222,7 +224,7 @@ async fn start_fork(
     let fetched = staged.fetched;
     let running = host
         .launcher
-        .start_staged(fork, state.epoch, &manifest, staged, report);
+        .start_staged(fork, state.epoch, &manifest, (staged, None), report);
     let running = running.await?;
     fork.run_hook(&running.init, Hook::OnRestore).await;
     state.running = Some(running);

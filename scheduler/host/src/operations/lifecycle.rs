@@ -1,9 +1,7 @@
-//! Pause, stop and removal of sandboxes. The API calls them; failed creations and forks end here
-//! too.
+//! Stop and removal of sandboxes. The API calls them; failed creations and forks end here too.
 
 use std::time::Duration;
 
-use tidepool_proto::api::*;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::clock::now_ms;
@@ -16,40 +14,6 @@ use crate::turn::command::FinishedCommand;
 
 /// The time in which the store has to note a stop.
 const MARK_TIME: Duration = Duration::from_secs(5);
-
-/// Pauses or resumes a sandbox with everything that runs in it.
-pub(crate) async fn set_paused(host: &Host, which: &str, paused: bool) -> Result<SandboxInfo> {
-    let sandbox = host.sandboxes.find(which)?;
-    // Do not pause an agent in the middle of an answer: checkpoints would hold half of it.
-    let boundary = sandbox.order().add_boundary();
-    if paused {
-        boundary.begin_capture().await;
-    }
-    let mut state = sandbox.lock_turn_state().await;
-    let running = sandbox.running_here(&mut state)?;
-    let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
-    let was_paused = std::mem::replace(&mut running.local.paused, paused);
-    if !was_paused {
-        running.local.paused_ms = now_ms();
-    }
-    // Saved first: after a crash, the daemon resumes a frozen sandbox unless this is set.
-    if let Err(e) = sandbox.dir.save(&running.local) {
-        running.local.paused = was_paused;
-        return Err(e);
-    }
-    let changed = if paused {
-        host.runtime.pause(&running.name).await
-    } else {
-        host.runtime.resume(&running.name).await
-    };
-    if let Err(e) = changed {
-        running.local.paused = was_paused;
-        sandbox.dir.save(&running.local)?;
-        return Err(e.into());
-    }
-    sandbox.note(LifeEvent::SetPaused(paused));
-    Ok(sandbox.info())
-}
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
@@ -97,8 +61,14 @@ async fn checkpoint_and_stop(host: &Host, sandbox: &Sandbox, state: &mut TurnSta
 
 /// Ends a sandbox that keeps its checkpoints. From now on, a retention rule can let it expire.
 async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+    let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
     host.claims.stop_assignment(sandbox.id).await?;
+    if was_paused {
+        // After a failure, `restore` ends the pause all the same.
+        let ended = sandbox.write_pause(&host.store, state.epoch, None);
+        let _ = tokio::time::timeout(MARK_TIME, ended).await;
+    }
     // Without the mark the sandbox only stays, so a store that is away must not hold up its end.
     let mark = host.store.client.mark_stopped(sandbox.id, state.epoch);
     let marked = tokio::time::timeout(MARK_TIME, mark).await;

@@ -18,7 +18,6 @@ use crate::host::Host;
 use crate::key::generate_key;
 use crate::operations::checkpoint::take_last_turn;
 use crate::operations::fallback::revive_or_keep_files;
-use crate::operations::lifecycle::set_paused;
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
@@ -137,7 +136,17 @@ async fn bring_back(
     sandbox.advance(&state, LifeEvent::BeginStart);
     drop(is_locked);
     let _start = starts.acquire().await;
-    if let Err(e) = revive_or_keep_files(host, sandbox, &mut state).await {
+    let revived = async {
+        if comeback.paused {
+            // The machine may have ended before the store knew.
+            let since_ms = Some(now_ms());
+            sandbox
+                .write_pause(&host.store, state.epoch, since_ms)
+                .await?;
+        }
+        revive_or_keep_files(host, sandbox, &mut state).await
+    };
+    if let Err(e) = revived.await {
         sandbox.advance(&state, LifeEvent::Ended);
         // The failed restore may have taken an epoch. The next start tries again.
         let epoch = state.epoch;
@@ -146,8 +155,5 @@ async fn bring_back(
     }
     drop(state);
     tracing::info!(sandbox = %sandbox.record.name, "restored after a reboot");
-    if comeback.paused {
-        set_paused(host, &sandbox.id.to_string(), true).await?;
-    }
     Ok(())
 }

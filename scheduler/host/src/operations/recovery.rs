@@ -133,14 +133,18 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
     };
     let paused = local.paused;
     if paused {
-        // Init answers only while it runs.
-        host.runtime.resume(&name).await?;
-    }
-    let running = host.launcher.adopt_container(sandbox, created, local).await;
-    if paused {
+        // The last daemon may have died before the freeze, or during a dump.
         host.runtime.pause(&name).await?;
+        host.runtime.undo_interrupted_dump(&name).await?;
     }
-    state.running = Some(running?);
+    let newest = state.previous.as_ref().map(|(_, manifest)| manifest);
+    let running = host
+        .launcher
+        .adopt_container(sandbox, created, local, newest);
+    state.running = Some(running.await?);
+    if let Err(e) = sandbox.announce_pause(host, state).await {
+        tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note a pause");
+    }
     sandbox.advance(state, LifeEvent::Adopted { paused });
     Ok(true)
 }

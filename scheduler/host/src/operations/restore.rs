@@ -22,6 +22,7 @@ use crate::key::check_key;
 use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::exec::rerun::rerun_command;
+use crate::operations::pause::pause_instance;
 use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
@@ -45,6 +46,8 @@ struct Target {
     is_newest: bool,
     /// A journaled command ran again, so `checkpoint` is one that this restore has taken.
     has_rerun: bool,
+    /// The start of the pause in which the sandbox stays.
+    paused_ms: Option<u64>,
     /// The idempotency key of the request, or empty.
     key: String,
     /// The start of the restore.
@@ -58,14 +61,25 @@ pub(crate) struct Restore<'a> {
     host: &'a Host,
     sandbox: &'a Arc<Sandbox>,
     report: Reporter,
+    keeps_pause: bool,
 }
 
 impl<'a> Restore<'a> {
+    /// Prepares a user's restore, which also ends a pause.
     pub(crate) fn new(host: &'a Host, sandbox: &'a Arc<Sandbox>, report: Reporter) -> Self {
         Self {
             host,
             sandbox,
             report,
+            keeps_pause: false,
+        }
+    }
+
+    /// Prepares a restore that no user has asked for. A paused sandbox stays paused.
+    pub(crate) fn unattended(host: &'a Host, sandbox: &'a Arc<Sandbox>) -> Self {
+        Self {
+            keeps_pause: true,
+            ..Self::new(host, sandbox, Reporter::silent())
         }
     }
 
@@ -245,6 +259,7 @@ impl<'a> Restore<'a> {
             files_only: request.files_only,
             is_newest: which.is_none(),
             has_rerun: false,
+            paused_ms: None,
             key: request.key.clone(),
             since,
             fetch_time: Duration::ZERO,
@@ -285,6 +300,12 @@ impl<'a> Restore<'a> {
             // The next restore must not try the processes again. `capture_error` shows a failure.
             let _ = take_checkpoint(host, sandbox, state).await;
         }
+        if target.has_rerun
+            && target.paused_ms.is_some()
+            && let Err(e) = pause_instance(host, sandbox, state).await
+        {
+            tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot pause again");
+        }
         let processes = target.plan.manifest.processes.as_ref();
         Ok(RestoreInfo {
             sandbox: sandbox.info(),
@@ -294,6 +315,7 @@ impl<'a> Restore<'a> {
             processes_restored: processes.map_or(0, |p| p.count),
             processes_lost: target.plan.notes.lacks_processes,
             fetched_bytes,
+            salvaged: None,
             fetch_ms: target.fetch_time.as_millis() as u64,
             duration_ms: target.since.elapsed().as_millis() as u64,
         })
@@ -323,29 +345,39 @@ impl<'a> Restore<'a> {
         }
         let fetched = staged.fetched;
         target.fetch_time = target.since.elapsed();
+        if let Some((_, newest, _)) = head.as_ref().filter(|_| self.keeps_pause) {
+            target.paused_ms = sandbox.read_pause(&host.store, newest).await?;
+        }
+        let newest_turn = sandbox.load_newest_if_journaled(host).await?;
+        // An acknowledged command without a checkpoint has to run again, even in a pause.
+        let must_run =
+            target.is_newest && newest_turn.as_ref().is_some_and(|t| t.rerun().is_some());
         let running = host.launcher.start_staged(
             sandbox,
             state.epoch,
             &target.plan.manifest,
-            staged,
+            (staged, target.paused_ms.filter(|_| !must_run)),
             &self.report,
         );
         state.running = Some(running.await?);
         state.turn = head.as_ref().map_or(TurnNo(0), |(_, _, turn)| *turn);
         state.previous = Some((target.checkpoint, target.stored.clone()));
         let goes_back = head.is_none_or(|(id, _, _)| id != target.checkpoint);
-        let drops_command = self.settle_unsaved_turn(state, target).await?;
+        let drops_command = self.settle_unsaved_turn(state, target, newest_turn).await?;
         if goes_back || drops_command || !target.key.is_empty() {
             self.record_restore(state, target).await?;
         }
         if target.plan.notes.lacks_processes.is_some() {
             self.journal_lost_jobs(state, target).await?;
         }
+        if !self.keeps_pause {
+            sandbox.write_pause(&host.store, state.epoch, None).await?;
+        }
         Ok(fetched)
     }
 
     async fn run_restore_hook(&self, state: &TurnState) {
-        if let Some(running) = &state.running {
+        if let Some(running) = state.running.as_ref().filter(|r| !r.local.paused) {
             self.sandbox.run_hook(&running.init, Hook::OnRestore).await;
         }
     }
@@ -356,9 +388,9 @@ impl<'a> Restore<'a> {
         &self,
         state: &mut TurnState,
         target: &mut Target,
+        newest: Option<TurnRecord>,
     ) -> Result<bool> {
         let (host, sandbox) = (self.host, self.sandbox);
-        let newest = sandbox.load_newest_if_journaled(host).await?;
         state.inherit_divergence(newest.as_ref().filter(|_| target.is_newest));
         let Some(turn) = newest else {
             return Ok(false);

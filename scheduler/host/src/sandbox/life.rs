@@ -22,6 +22,15 @@ impl Sandbox {
         self.handle_event(&mut public, event);
     }
 
+    /// Reports the end of a start. Readers never see a paused instance as running.
+    pub(crate) fn finish_start(&self, state: &TurnState) {
+        let paused = state.running.as_ref().is_some_and(|r| r.local.paused);
+        let mut public = self.public.lock();
+        Self::copy_to_public(state, &mut public);
+        self.handle_event(&mut public, LifeEvent::Started);
+        self.handle_event(&mut public, LifeEvent::SetPaused(paused));
+    }
+
     fn handle_event(&self, public: &mut Public, event: LifeEvent) {
         if let Err(refused) = public.life.handle(event) {
             tracing::error!(sandbox = %self.record.name, ?refused, "invalid step of a life cycle");

@@ -16,6 +16,7 @@ mod life;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
 pub(crate) mod origin;
+mod pause;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
@@ -53,6 +54,7 @@ use crate::sandbox::proxy::{Proxy, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::staging::StagedAhead;
+use crate::state::lease::PauseMark;
 
 /// A sandbox that the store knows, whether it runs here or not.
 pub struct Sandbox {
@@ -148,6 +150,8 @@ pub struct RunningSandbox {
     pub(crate) init_pid: u32,
     pub(crate) init: InitClient,
     pub(crate) jobs: OpenJobs,
+    /// Init has been frozen since this daemon has it, so `jobs` are those of the checkpoint.
+    pub(crate) are_jobs_unlisted: bool,
     /// None for a sandbox without an agent.
     pub(crate) proxy: Option<RunningProxy>,
     pub(crate) _death_watch: DeathWatch,
@@ -157,6 +161,7 @@ pub struct RunningSandbox {
     pub(crate) _envd_port: Option<AbortOnDropHandle<()>>,
     /// The record in its directory.
     pub(crate) local: LocalRecord,
+    pub(crate) _pause_mark: Option<PauseMark>,
     pub(crate) observed: ObservedSandbox,
     /// The upper as of the last capture. Without it the next capture walks all files.
     pub(crate) index: Option<Arc<TreeIndex>>,
@@ -182,6 +187,12 @@ impl Drop for ObservedSandbox {
 }
 
 impl RunningSandbox {
+    /// Tells the host's lease whether this instance is paused.
+    pub(crate) fn update_pause_mark(&mut self, host: &HostContext) {
+        let lease = host.lease.as_ref().filter(|_| self.local.paused);
+        self._pause_mark = lease.map(|lease| lease.mark_paused(self.name.as_str()));
+    }
+
     /// Returns the first journaled answer that a checkpoint taken now has not seen.
     pub(crate) async fn find_unseen_answer(&self, host: &HostContext) -> Result<Option<TurnNo>> {
         match &self.proxy {

@@ -72,6 +72,17 @@ pub struct SandboxRecord {
     /// Vouches for the turns that a release before sealing wrote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsealed_turns: Option<TurnsDigest>,
+    /// Set while it is paused. Like the annotation, it is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Pause>,
+}
+
+/// A user's pause of a sandbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pause {
+    pub since_ms: u64,
+    /// The newest turn when the store learned of the pause.
+    pub turn: TurnNo,
 }
 
 impl SandboxRecord {
@@ -111,6 +122,12 @@ pub struct LocalRecord {
     /// The time of that pause; 0 if it is not known.
     #[serde(default)]
     pub paused_ms: u64,
+    /// It is paused, the store knows that, and the newest checkpoint has its state.
+    #[serde(default)]
+    pub is_pause_saved: bool,
+    /// It was restored as paused, so its hook `on-restore` has yet to run.
+    #[serde(default)]
+    pub is_restore_hook_due: bool,
     /// The nonce of the running init. A fork with processes has that of its parent.
     #[serde(with = "hex::serde")]
     pub init_nonce: [u8; 32],

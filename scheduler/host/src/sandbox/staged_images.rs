@@ -14,7 +14,7 @@ use tidepool_fs::restore::RestoreError;
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{DomainKey, TreeId};
-use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, Shortcut, StoredImages};
+use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, SandboxSpec, Shortcut, StoredImages};
 
 use crate::context::HostContext;
 use crate::error::{Context, HostError, Result};
@@ -27,6 +27,8 @@ use crate::store::shared_images::{StagedImages, StagedMemory};
 /// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
 const FIXED_IMAGES: u64 = 1 << 20;
 const IMAGE_ROUNDING: u64 = 128 << 10;
+/// Two copies of lazy memory must leave a quarter of the limit free, or this much.
+const MAX_LAZY_MARGIN: u64 = 256 << 20;
 /// The time after which a restored sandbox gets its remaining pages. A fork never does: it shares
 /// them with its siblings.
 const FILL_AFTER: Duration = Duration::from_secs(60);
@@ -64,13 +66,19 @@ impl HostContext {
     }
 
     /// Describes the memory that a sandbox gets from a page server.
-    pub(crate) fn describe_lazy_restore(&self, lazy: &StagedMemory, is_fork: bool) -> LazyRestore {
+    pub(crate) fn describe_lazy_restore(
+        &self,
+        lazy: &StagedMemory,
+        spec: &SandboxSpec,
+        is_fork: bool,
+    ) -> LazyRestore {
         LazyRestore {
             memory: lazy.memory.clone(),
             packs: self.page_servers.packs.dir.clone(),
             // This very build, even if an upgrade has replaced its file.
             server_program: "/proc/self/exe".into(),
             fill_after: (!is_fork).then_some(FILL_AFTER),
+            max_copied_bytes: spec.memory_bytes.unwrap_or(u64::MAX) / 8,
         }
     }
 
@@ -94,11 +102,12 @@ impl HostContext {
 
     fn may_be_lazy(&self, manifest: &Manifest, processes: &ProcessImage) -> Result<bool> {
         let spec = self.limits.complete(self.store.open_spec(manifest)?, 0);
-        // Only CRIU lets a parent and its children share pages again.
-        let fits_unshared = processes.bytes <= spec.memory_bytes.unwrap_or(u64::MAX) / 4 * 3;
+        // Lazy processes share no pages, neither with each other nor with their next child.
+        let limit = spec.memory_bytes.unwrap_or(u64::MAX);
+        let fits_twice = processes.bytes <= (limit - MAX_LAZY_MARGIN.min(limit / 4)) / 2;
         Ok(self.runtime.shortcuts().is_on(Shortcut::LazyMemory)
             && processes.bytes >= self.config.lazy_memory_from
-            && (fits_unshared || processes.count <= 1))
+            && fits_twice)
     }
 
     /// Fetches the images without their large memory. Returns nothing if that is not worth it.

@@ -17,6 +17,9 @@ use crate::state::sparse_copy::copy_sparse;
 /// The block size of disks.
 pub(super) const BLOCK: u64 = 4096;
 const BYTES_PER_INODE: u64 = 8192;
+/// The bytes of a block group, and the inodes in one block of its table.
+const GROUP_BYTES: u64 = 128 << 20;
+const INODES_PER_BLOCK: u64 = 16;
 /// The most sizes that are remembered. One of 20 GiB takes about 320 KiB.
 const MAX_TEMPLATES: usize = 8;
 
@@ -45,6 +48,11 @@ fn find_template(size: u64) -> Result<Arc<File>> {
     Ok(template)
 }
 
+/// Counts the inodes of a disk. At least 64 are spare, however `mkfs.ext4` rounds its tables.
+fn count_inodes(size: u64) -> u64 {
+    size / BYTES_PER_INODE + size.div_ceil(GROUP_BYTES).max(8) * INODES_PER_BLOCK
+}
+
 fn make_template(size: u64) -> Result<File> {
     let memory = memfd_create("empty-disk", MemfdFlags::CLOEXEC);
     let template = File::from(memory.context("making a file in memory")?);
@@ -52,7 +60,12 @@ fn make_template(size: u64) -> Result<File> {
     run_program(
         Command::new("mkfs.ext4")
             .args(["-q", "-F", "-m", "0"])
-            .args(["-b", &BLOCK.to_string(), "-i", &BYTES_PER_INODE.to_string()])
+            .args([
+                "-b",
+                &BLOCK.to_string(),
+                "-N",
+                &count_inodes(size).to_string(),
+            ])
             .args(["-O", "^has_journal,^resize_inode,metadata_csum"])
             .args(["-E", "lazy_itable_init=1,nodiscard"])
             .arg(name_descriptor(&template)),

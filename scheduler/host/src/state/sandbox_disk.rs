@@ -23,6 +23,8 @@ use crate::state::sparse_copy::copy_sparse;
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
 /// tables, and lets the files of a full disk fit on a new disk.
 const SPARE_BYTES: u64 = 32 << 20;
+/// The inodes that programs leave to the next restore, for the overlay and for repairs.
+const RESERVED_INODES: usize = 32;
 /// `FS_IOC_SHUTDOWN` and its argument: what was not written yet is dropped.
 const SHUTDOWN: u32 = 0x8004_587D;
 const NO_FLUSH: u32 = 2;
@@ -208,6 +210,16 @@ impl Disk {
         let reserved = stat.f_bfree.saturating_sub(room / BLOCK);
         let setting = self.find_settings()?.join("reserved_clusters");
         fs::write(setting, reserved.to_string())
+    }
+
+    /// Takes spare inodes away from programs, by empty files beside the upper. Call it after the
+    /// start of a sandbox, and before its programs run.
+    pub(crate) fn reserve_inodes(&self) -> Result<()> {
+        let create = |n| File::create(self.root.join(format!("reserved-{n}"))).map(drop);
+        match (0..RESERVED_INODES).try_for_each(create) {
+            Err(e) if e.kind() == io::ErrorKind::StorageFull => Ok(()),
+            created => created.context(format!("reserving inodes on {}", self.root.display())),
+        }
     }
 
     /// Finds the setting that chooses the number of the next new inode.

@@ -25,6 +25,9 @@ pub(crate) struct CheckpointNotes {
     /// The keys of commands that had begun and had no turn yet. The files hold part of their work.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) open_jobs: Vec<String>,
+    /// A user had paused the sandbox.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) paused: bool,
 }
 
 #[derive(Serialize)]

@@ -73,6 +73,9 @@ async fn wait_until_due<'a>(
 
 /// Returns whether a process may have run since the last turn, and no command looks after that.
 async fn is_due(host: &HostContext, sandbox: &Sandbox, state: &mut TurnState) -> bool {
+    if state.find_unsaved_pause().is_some() {
+        return true;
+    }
     // Processes that no checkpoint has may have written files and ended since.
     let had_processes = has_process_image(state) || sandbox.info().lacks_processes.is_some();
     let Ok(running) = sandbox.active_here(state) else {
@@ -111,6 +114,11 @@ async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: Turn
         mut state,
         boundary,
     } = guard;
+    if state.find_unsaved_pause().is_some() {
+        let saved = sandbox.save_pause(host, &mut state).await;
+        drop(state);
+        return saved.unwrap_or(false);
+    }
     let priority = Priority::new(Urgency::Bulk);
     let turn = FinishedCommand {
         priority: priority.clone(),

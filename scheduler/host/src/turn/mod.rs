@@ -15,6 +15,7 @@ pub(crate) mod frozen;
 pub(crate) mod idle;
 pub(crate) mod interval;
 pub(crate) mod observe;
+mod pause;
 pub(crate) mod record;
 mod remember;
 mod space;
@@ -130,6 +131,7 @@ impl Sandbox {
         let has_processes = capture.processes.is_some();
         let allowed = host.page_servers.allow_commit(&running.name, has_processes);
         allowed.await?;
+        host.runtime.retry_memory_limit(&running.name).await;
         let oom_kills = note_oom_kills(host, self, running);
         capture.observation.happened.splice(..0, oom_kills);
 

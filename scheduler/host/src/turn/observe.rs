@@ -106,7 +106,9 @@ pub(crate) fn summarize_effects(
     // `pristine` describes the memory-backed files of a sandbox that starts without such an image.
     let pristine = running.local.pristine.as_ref();
     let holds_memory = observation.ipc || !pristine.is_some_and(|m| m.same_as(&observation.memory));
-    if holds_memory && processes.alive == Some(0) {
+    // A frozen init cannot tell whether it keeps the result of a command.
+    let may_hold_jobs = running.are_jobs_unlisted && !running.local.is_pause_saved;
+    if (holds_memory || may_hold_jobs) && processes.alive == Some(0) {
         // The count omits init. Count it here, or the policy would drop the process image.
         processes.alive = Some(1);
     }

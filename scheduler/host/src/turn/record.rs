@@ -189,6 +189,7 @@ impl NewTurn<'_> {
             xsave_bytes: capture.processes.as_ref().and(host.xsave_bytes),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),
+            paused: self.running.local.paused,
         }
     }
 

@@ -34,14 +34,9 @@ impl DirectRestore {
         Ok(Some(Self { worker, mounts }))
     }
 
-    /// Restores into the cgroups, which must exist. Returns the pid of init.
-    pub(super) fn run(
-        mut self,
-        target: &CriuTarget,
-        images: &Path,
-        work: &Path,
-        freezes: bool,
-    ) -> Result<i32> {
+    /// Restores into the cgroups, which must exist. Returns the pid of init. The processes are
+    /// frozen before they run.
+    pub(super) fn run(mut self, target: &CriuTarget, images: &Path, work: &Path) -> Result<i32> {
         let (record, cgroups) = (&target.record, &target.cgroups);
         let open =
             |dir: &Path| File::open(dir).context(|| format!("cannot open {}", dir.display()));
@@ -63,7 +58,7 @@ impl DirectRestore {
                 init = Some(stage.pid());
                 cgroups.add_process(&record.cgroup, stage.pid())
             }
-            "pre-resume" if freezes => cgroups.request_freeze(&record.cgroup, true),
+            "pre-resume" => cgroups.request_freeze(&record.cgroup, true),
             _ => Ok(()),
         };
         let restored = self

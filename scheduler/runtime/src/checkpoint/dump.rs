@@ -6,7 +6,7 @@ use super::criu_log::{CriuFailure, DumpObstacle, read_obstacle};
 use super::criu_rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, encode_path};
 use super::external_mounts::ContainerMounts;
 use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
-use super::lazy::ServedMemory;
+use super::lazy::{ServedMemory, wait_for_held_processes};
 use super::mapped_images::give_images_to;
 use super::memory::{DumpedPages, Reuse};
 use super::survey::Survey;
@@ -267,6 +267,7 @@ fn clear_work_dir(work: &Path) -> Result<()> {
 #[tracing::instrument(name = "survey", level = "debug", skip_all)]
 fn prepare_dump(target: &CriuTarget) -> Result<(Survey, Option<CriuFreezer>)> {
     clear_work_dir(&target.bundle.join(WORK_DIR))?;
+    wait_for_held_processes(target);
     let pids = target.cgroups.list_processes(&target.record.cgroup)?;
     vfork::refuse_waiting_thread(&pids)?;
     list_threads(&pids)

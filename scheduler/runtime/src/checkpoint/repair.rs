@@ -66,7 +66,7 @@ impl PendingRepairs {
         self.tree.edit_images(images)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.repairs.is_empty() && !self.tree.needs_repair()
     }
 

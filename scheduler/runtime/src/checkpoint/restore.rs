@@ -28,7 +28,8 @@ struct Completion {
     handovers: Option<Handovers>,
 }
 
-/// Creates the container of a sandbox from process images and returns the pid of its init.
+/// Creates the container of a sandbox from process images and returns the pid of its init. Its
+/// processes are frozen, and have not run.
 ///
 /// With [`Shortcut::DirectRestore`], its cgroups must exist.
 #[tracing::instrument(name = "processes", level = "debug", skip_all)]
@@ -59,7 +60,6 @@ pub(crate) async fn restore_processes(
         Ok((completion, edited))
     })
     .await?;
-    let freezes_first = !conflicts.is_empty() || !completion.is_empty();
     if !conflicts.is_empty() {
         names_aside::move_names_aside(&target.bundle, conflicts).await?;
     }
@@ -69,31 +69,27 @@ pub(crate) async fn restore_processes(
     let mount = move || MappedImages::mount(&own.images, edited.edits(), &own.record);
     let images = blocking(mount).await?;
     let direct = direct.await.map_err(|e| fail_restore(e.into()))??;
-    let init_pid = run_criu(target, direct, &images, freezes_first).await?;
-    if freezes_first {
-        names_aside::move_names_back(&target.bundle).await?;
-        let target = target.clone();
-        // A thread of its own: only the end of their tracer releases threads that were killed.
-        let complete = move || Ok(completion.run_and_thaw(&target, init_pid));
-        blocking(move || run_on_own_thread(complete).map_err(fail_restore)?).await?;
-    }
+    let init_pid = run_criu(target, direct, &images).await?;
+    names_aside::move_names_back(&target.bundle).await?;
+    let target = target.clone();
+    // A thread of its own: only the end of their tracer releases threads that were killed.
+    let complete = move || Ok(completion.run(&target, init_pid));
+    blocking(move || run_on_own_thread(complete).map_err(fail_restore)?).await?;
     Ok(init_pid)
 }
 
-/// With `freezes`, the processes are frozen before they run.
 #[tracing::instrument(name = "criu", level = "debug", skip_all)]
 async fn run_criu(
     target: &CriuTarget,
     direct: Option<DirectRestore>,
     images: &MappedImages,
-    freezes: bool,
 ) -> Result<i32> {
     let work = target.bundle.join("restore");
     recreate_dir(&work)?;
     let restored = match direct {
         Some(direct) => {
             let (target, images, work) = (target.clone(), images.path().to_owned(), work.clone());
-            blocking(move || direct.run(&target, &images, &work, freezes)).await
+            blocking(move || direct.run(&target, &images, &work)).await
         }
         None => {
             let criu = CriuRun {
@@ -101,7 +97,7 @@ async fn run_criu(
                 work: &work,
                 time_limit: target.record.criu_timeout,
             };
-            run_oci_runtime(target, criu, freezes).await
+            run_oci_runtime(target, criu).await
         }
     };
     restored.or_else(|e| {
@@ -113,16 +109,14 @@ async fn run_criu(
     })
 }
 
-async fn run_oci_runtime(target: &CriuTarget, criu: CriuRun<'_>, freezes: bool) -> Result<i32> {
-    if freezes {
-        freeze_before_resume(target)?;
-    }
+async fn run_oci_runtime(target: &CriuTarget, criu: CriuRun<'_>) -> Result<i32> {
+    freeze_before_resume(target)?;
     let init_pid = target
         .runc
         .restore(&target.record, &target.bundle, criu)
         .await?;
     // CRIU ignores the failure of that script.
-    if freezes && !target.bundle.join(FROZEN_FILE).exists() {
+    if !target.bundle.join(FROZEN_FILE).exists() {
         return Err(fail_restore(io::Error::other(
             "CRIU let them run too early",
         )));
@@ -150,17 +144,9 @@ fn fail_handover(error: io::Error) -> SandboxError {
 }
 
 impl Completion {
-    fn is_empty(&self) -> bool {
-        self.repairs.is_empty()
-            && self.locks.is_empty()
-            && self.databases.is_empty()
-            && self.handovers.is_none()
-    }
-
-    /// Thaws the processes. None runs before all have a source for their memory, are repaired and
-    /// hold their file locks again.
+    /// Gives the frozen processes a source for their memory, their repairs and their file locks.
     #[tracing::instrument(name = "complete", level = "debug", skip_all)]
-    fn run_and_thaw(mut self, target: &CriuTarget, init_pid: i32) -> Result<()> {
+    fn run(mut self, target: &CriuTarget, init_pid: i32) -> Result<()> {
         let (cgroup, repairs) = (&target.record.cgroup, &self.repairs);
         // The freeze was only requested so far. This waits for it.
         target.cgroups.set_frozen(cgroup, true)?;
@@ -175,8 +161,7 @@ impl Completion {
         let missing = record_locks::find_missing(&self.locks, &pids)?;
         let thaw = || target.cgroups.set_frozen(cgroup, false);
         if missing.is_empty() && !repairs.needs_calls() && self.handovers.is_none() {
-            repairs.apply(target, &pids, None)?;
-            return thaw();
+            return repairs.apply(target, &pids, None);
         }
         let mut stopped = StoppedThreads::stop_incomplete(&pids, thaw)?;
         if let Some(handovers) = self.handovers {
@@ -187,6 +172,7 @@ impl Completion {
         take_locks(&stopped, &missing)?;
         repairs.end_main_threads(&pids, &mut stopped)?;
         require_locks(&self.locks, &pids)?;
+        target.cgroups.set_frozen(cgroup, true)?;
         stopped.release();
         Ok(())
     }

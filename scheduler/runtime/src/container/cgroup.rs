@@ -266,6 +266,38 @@ impl Cgroups {
             ("memory.swap.max", "0"),
             ("pids.max", &pids),
         ];
+        self.write_settings(cgroup, &settings)
+    }
+
+    pub(crate) fn set_pid_limit(&self, cgroup: &str, pids: u32) -> Result<()> {
+        self.write_settings(cgroup, &[("pids.max", &pids.to_string())])
+    }
+
+    /// Lowers the memory limit of a cgroup, and kills nothing. Returns false if it needs more.
+    pub(crate) fn lower_memory_limit(&self, cgroup: &str, bytes: u64) -> Result<bool> {
+        let limit = bytes.to_string();
+        // Version 2 kills for a new `memory.max`, but only reclaims for a new `memory.high`.
+        self.write_settings(cgroup, &[("memory.high", &limit), ("memory.high", "max")])?;
+        if self.read_number(cgroup, "memory.current", "") > Some(bytes) {
+            return Ok(false);
+        }
+        let files = [
+            "memory.limit_in_bytes",
+            "memory.memsw.limit_in_bytes",
+            "memory.max",
+        ];
+        match self.write_settings(cgroup, &files.map(|file| (file, limit.as_str()))) {
+            Err(SandboxError::Io { source, .. })
+                if source.kind() == io::ErrorKind::ResourceBusy =>
+            {
+                Ok(false)
+            }
+            written => written.map(|()| true),
+        }
+    }
+
+    /// Writes values to files of a cgroup, in order. Skips the files that this kernel lacks.
+    fn write_settings(&self, cgroup: &str, settings: &[(&str, &str)]) -> Result<()> {
         for dir in self.find_dirs(cgroup) {
             for (file, value) in settings {
                 let file = dir.join(file);

@@ -1,6 +1,7 @@
 //! One address space as the page server sees it: it follows its changes and places its pages.
 
 use super::PAGE;
+use super::forks::Hold;
 use super::job::LazyProcess;
 use super::ledger::{Ledger, UnknownOrder};
 use super::packs::PackReader;
@@ -29,6 +30,10 @@ pub(super) struct AddressSpace {
     /// The report of a fork has no pid. The next listing finds it.
     pub(super) host_pid: Option<i32>,
     pub(super) is_forked: bool,
+    /// The bytes that it was owed at its fork, and so cannot share with its parent.
+    pub(super) copied_bytes: u64,
+    /// Keeps its process from further forks until it has all its pages.
+    pub(super) hold: Option<Hold>,
     pub(super) is_gone: bool,
     /// The last listing said that it has all its pages.
     pub(super) is_listed_complete: bool,
@@ -69,6 +74,8 @@ impl AddressSpace {
             origin,
             host_pid: None,
             is_forked: false,
+            copied_bytes: 0,
+            hold: None,
             is_gone: false,
             is_listed_complete: false,
             faults: Vec::new(),
@@ -79,6 +86,15 @@ impl AddressSpace {
     /// Returns whether work waits that no event will announce.
     pub(super) fn is_busy(&self) -> bool {
         !self.is_gone && (!self.faults.is_empty() || !self.ledger.is_settled())
+    }
+
+    pub(super) fn count_owed_bytes(&self) -> u64 {
+        self.ledger.owed().iter().map(|run| run.len).sum()
+    }
+
+    /// Returns whether it needs no more stored pages.
+    pub(super) fn is_filled(&self) -> bool {
+        self.is_gone || (self.ledger.is_settled() && self.ledger.owed().is_empty())
     }
 
     /// Reads events up to the next fork, and returns its child.
@@ -95,6 +111,7 @@ impl AddressSpace {
                 Some(Event::Fork(userfault)) => {
                     let mut child = Self::new(userfault, self.ledger.fork(), self.origin.clone());
                     child.is_forked = true;
+                    child.copied_bytes = child.count_owed_bytes();
                     return Ok(Some(child));
                 }
             }

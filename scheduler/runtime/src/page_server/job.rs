@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The server's working directory, in the bundle.
 pub(crate) const DIR: &str = "page-server";
-/// A [`Job`].
+/// A [`Job`]. The server locks it while it traces processes.
 pub(crate) const JOB_FILE: &str = "job";
 /// The names of the packs. It exists as long as the sandbox needs its server, which locks it.
 pub(crate) const NEEDED_FILE: &str = "needed";
@@ -60,6 +60,8 @@ pub(crate) struct Job {
     pub(crate) procs_file: PathBuf,
     /// The time after which the restored processes get their remaining pages unasked.
     pub(crate) fill_after: Option<Duration>,
+    /// See [`crate::LazyRestore::max_copied_bytes`].
+    pub(crate) max_copied_bytes: u64,
 }
 
 /// The message on standard input, once the processes are restored. The server answers `()`.

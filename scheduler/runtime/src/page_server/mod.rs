@@ -6,6 +6,7 @@
 
 mod address_space;
 mod areas;
+mod forks;
 pub(crate) mod job;
 mod ledger;
 pub(crate) mod packs;

@@ -102,6 +102,7 @@ fn start() -> io::Result<(Server, KillSwitch)> {
         listener,
         procs_file: job.procs_file,
         fill_at: job.fill_after.map(|time| Instant::now() + time),
+        max_copied_bytes: job.max_copied_bytes,
     };
     // A daemon that has died takes the stopped processes along.
     let _ = job::send(&daemon, &());

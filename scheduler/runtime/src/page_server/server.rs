@@ -6,6 +6,7 @@
 use super::PAGE;
 use super::address_space::{AddressSpace, PageSource, Placed};
 use super::areas::{Areas, list_processes};
+use super::forks::{Hold, refuse_forks};
 use super::job::{self, ListedProcess, Listing, Request};
 use super::packs::locate_run;
 use super::userfault::list_present;
@@ -42,6 +43,8 @@ pub(super) struct Server {
     pub(super) listener: UnixListener,
     pub(super) procs_file: PathBuf,
     pub(super) fill_at: Option<Instant>,
+    /// Limit of the sum of [`AddressSpace::copied_bytes`].
+    pub(super) max_copied_bytes: u64,
 }
 
 /// Waits until some of the descriptors are readable, and returns for each whether it is.
@@ -72,7 +75,7 @@ impl Server {
     pub(super) fn run(&mut self) -> io::Result<Option<UnixStream>> {
         let (mut swept_at, mut swept_count) = (Instant::now(), 0);
         while !self.spaces.is_empty() {
-            let is_filling = self.fill_some()?;
+            let is_filling = self.fill_held()? || self.fill_some()?;
             let time = match self.spaces.iter().any(AddressSpace::is_busy) {
                 false if !is_filling => SWEEP_TIME,
                 _ => RETRY_TIME,
@@ -100,13 +103,55 @@ impl Server {
         let mut ready = self.companions.wait(&fds, time)?;
         let has_request = ready.pop() == Some(true);
         for (index, has_events) in ready.into_iter().enumerate() {
-            if has_events && let Some(child) = self.spaces[index].read_events()? {
+            if has_events && let Some(child) = self.read_events(index)? {
                 self.spaces.push(child);
                 self.drop_private_areas(index)?;
             }
             self.spaces[index].serve_faults(&mut self.source)?;
         }
         Ok(has_request)
+    }
+
+    /// Reads the events of an address space up to the next fork, and returns its child.
+    fn read_events(&mut self, index: usize) -> io::Result<Option<AddressSpace>> {
+        match refuse_forks(|| self.spaces[index].read_events()) {
+            Err(e) if Errno::from_io_error(&e) == Some(Errno::MFILE) => {}
+            read => return read,
+        }
+        if self.needs_hold(index)? {
+            let space = &mut self.spaces[index];
+            let pids = match space.host_pid {
+                Some(pid) => vec![pid],
+                None => list_processes(&self.procs_file)?,
+            };
+            space.hold = Some(Hold::begin(&pids)?);
+        }
+        self.spaces[index].read_events()
+    }
+
+    /// Returns whether a further fork after the present one would allow too many copies.
+    fn needs_hold(&mut self, parent: usize) -> io::Result<bool> {
+        let parent = &self.spaces[parent];
+        if parent.is_filled() || parent.hold.is_some() {
+            return Ok(false);
+        }
+        let mut bytes = 2 * parent.count_owed_bytes();
+        for child in self.spaces.iter_mut().filter(|s| s.copied_bytes > 0) {
+            child.is_quiet()?;
+            bytes += if child.is_gone { 0 } else { child.copied_bytes };
+        }
+        Ok(bytes > self.max_copied_bytes)
+    }
+
+    /// Places some pages of each held process, or releases it. Returns whether any stays held.
+    fn fill_held(&mut self) -> io::Result<bool> {
+        for space in self.spaces.iter_mut().filter(|s| s.hold.is_some()) {
+            space.place_owed(&mut self.source)?;
+            if space.is_filled() {
+                space.hold = None;
+            }
+        }
+        Ok(self.spaces.iter().any(|space| space.hold.is_some()))
     }
 
     /// Takes the areas with `MADV_WIPEONFORK` or `MADV_DONTFORK` from the newest child's ledger.
@@ -200,7 +245,10 @@ impl Server {
             if stays {
                 index += 1;
             } else {
-                self.spaces.remove(index);
+                // A child that lives on without the server keeps its copies.
+                let space = self.spaces.remove(index);
+                let kept = if space.is_gone { 0 } else { space.copied_bytes };
+                self.max_copied_bytes = self.max_copied_bytes.saturating_sub(kept);
             }
         }
         Ok(Some((daemon, listing)))
@@ -220,7 +268,7 @@ impl Server {
     fn fill_space(&mut self, index: usize) -> io::Result<()> {
         loop {
             let space = &mut self.spaces[index];
-            if space.is_gone || (space.ledger.is_settled() && space.ledger.owed().is_empty()) {
+            if space.is_filled() {
                 return Ok(());
             }
             if space.place_owed(&mut self.source)? == Placed::Later {

@@ -6,6 +6,7 @@ mod destroy;
 pub(crate) mod dumps;
 mod interrupted;
 pub(crate) mod processors;
+mod restore_limits;
 mod restores;
 
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
@@ -257,9 +258,14 @@ impl Runtime {
 
     /// Thaws a frozen sandbox.
     pub async fn resume(&self, name: &SandboxName) -> Result<()> {
-        let (bundle, cgroup) = (self.records.dir(name), self.records.get(name)?.cgroup);
-        checkpoint::undo_interrupted_dump(&bundle, &self.cgroups, &cgroup).await?;
+        self.undo_interrupted_dump(name).await?;
         self.set_frozen(name, false).await
+    }
+
+    /// Repairs a frozen sandbox whose daemon died during a dump.
+    pub async fn undo_interrupted_dump(&self, name: &SandboxName) -> Result<()> {
+        let (bundle, cgroup) = (self.records.dir(name), self.records.get(name)?.cgroup);
+        checkpoint::undo_interrupted_dump(&bundle, &self.cgroups, &cgroup).await
     }
 
     /// Returns the state of a sandbox.
@@ -336,9 +342,14 @@ impl Runtime {
 
     /// Connects to the init of a sandbox and checks that it holds the key.
     pub async fn connect(&self, name: &SandboxName, key: &Key) -> Result<InitClient> {
-        let client = InitClient::new(self.records.get(name)?.netns, *key);
+        let client = self.build_init_client(name, key)?;
         client.ping().await?;
         Ok(client)
+    }
+
+    /// Builds a client for the init of a sandbox, which may be frozen.
+    pub fn build_init_client(&self, name: &SandboxName, key: &Key) -> Result<InitClient> {
+        Ok(InitClient::new(self.records.get(name)?.netns, *key))
     }
 
     /// Listens on the loopback of a sandbox's network, for services that the host offers it.

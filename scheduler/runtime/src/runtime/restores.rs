@@ -1,5 +1,6 @@
 //! The methods of [`Runtime`] that create a sandbox from process images.
 
+use super::restore_limits::widen_limits;
 use super::{Created, Runtime, find_created};
 use crate::checkpoint::{self, LazyRestore, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
@@ -28,12 +29,17 @@ impl Runtime {
         layers: &Layers,
         images: &Path,
     ) -> Result<Created> {
-        self.restore_lazily(name, spec, layers, images, None).await
+        let created = self
+            .restore_frozen(name, spec, layers, images, None)
+            .await?;
+        let resumed = self.resume(name).await;
+        self.clean_up_failure(name, resumed.map(|()| created)).await
     }
 
-    /// As [`Self::restore`], from images that lack the memory in `lazy`.
+    /// As [`Self::restore`], but no process runs before [`Self::resume`]. The images may lack the
+    /// memory in `lazy`.
     #[tracing::instrument(name = "restore", level = "debug", skip_all)]
-    pub async fn restore_lazily(
+    pub async fn restore_frozen(
         &self,
         name: &SandboxName,
         spec: &SandboxSpec,
@@ -48,13 +54,15 @@ impl Runtime {
                 images.display()
             )));
         }
+        spec.validate()?;
         let restore = async {
+            let widened = widen_limits(spec);
             let record = self
-                .create_resources(name, spec, layers, UserNamespace::Criu)
+                .create_resources(name, &widened, layers, UserNamespace::Criu)
                 .await?;
             let _creating = self.creating_cgroups.read().await;
-            let (this, own_record, own_spec) = (self.clone(), record.clone(), spec.clone());
-            blocking(move || this.create_cgroups(&own_record, &own_spec)).await?;
+            let (this, own_record) = (self.clone(), record.clone());
+            blocking(move || this.create_cgroups(&own_record, &widened)).await?;
             let target = self.criu_target(record, images);
             if let Err(e) = identity::renew_random_numbers() {
                 tracing::warn!(
@@ -63,7 +71,8 @@ impl Runtime {
                 );
             }
             let init_pid = checkpoint::restore_processes(&target, lazy).await?;
-            self.limit_resources(&target.record, spec)?;
+            let (this, spec) = (self.clone(), spec.clone());
+            blocking(move || this.narrow_limits(&target.record, &spec)).await?;
             find_created(init_pid)
         };
         let restored = restore.await;

@@ -13,6 +13,9 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const HOLD_POLL: Duration = Duration::from_millis(2);
 
 /// Whether a sandbox depends on a page server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +47,20 @@ pub(crate) fn read_state(bundle: &Path) -> Result<PageServerState> {
     };
     // Last: a server that has failed removes the other file after the sandbox's end.
     Ok(fs::read_to_string(dir.join(FAILURE_FILE)).map_or(state, PageServerState::Failed))
+}
+
+/// Waits until the page server traces no process of a frozen sandbox, at most as long as for CRIU.
+pub(in crate::checkpoint) fn wait_for_held_processes(target: &CriuTarget) {
+    let Ok(job) = File::open(target.bundle.join(job::DIR).join(job::JOB_FILE)) else {
+        return;
+    };
+    let until = Instant::now() + target.record.criu_timeout;
+    while flock(&job, FlockOperation::NonBlockingLockExclusive).is_err()
+        && matches!(read_state(&target.bundle), Ok(PageServerState::Serving(_)))
+        && Instant::now() < until
+    {
+        std::thread::sleep(HOLD_POLL);
+    }
 }
 
 /// The memory of a frozen sandbox that its page server knows.

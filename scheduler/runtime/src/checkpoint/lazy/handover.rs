@@ -35,6 +35,9 @@ pub struct LazyRestore {
     pub server_program: PathBuf,
     /// The time after which the restored processes get their remaining pages unasked.
     pub fill_after: Option<Duration>,
+    /// The memory that forked children may take for copies of pages. Beyond it, a process that
+    /// forks gets all its pages.
+    pub max_copied_bytes: u64,
 }
 
 /// A page server that waits for its processes. Dropping this before [`Self::finish`] kills it.
@@ -58,6 +61,7 @@ impl Handovers {
             pack_dir: lazy.packs.0.clone(),
             procs_file: freezer.map_err(io::Error::other)?.join("cgroup.procs"),
             fill_after: lazy.fill_after,
+            max_copied_bytes: lazy.max_copied_bytes,
         };
         job::send(File::create(dir.join(job::JOB_FILE))?, &job)?;
         // It gets its name when it is locked. The server inherits the lock as its output.

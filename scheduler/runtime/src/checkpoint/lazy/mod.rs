@@ -9,8 +9,8 @@ mod plan;
 mod trial;
 
 pub use client::PageServerState;
-pub(super) use client::ServedMemory;
 pub(crate) use client::read_state;
+pub(super) use client::{ServedMemory, wait_for_held_processes};
 pub(super) use handover::Handovers;
 pub use handover::LazyRestore;
 pub use plan::{LazyPlan, StoredImages};

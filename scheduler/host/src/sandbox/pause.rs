@@ -1,0 +1,63 @@
+//! The pause of a sandbox in the store, where its next host finds it. Pauses, resumes and restores
+//! call this: see `docs/design/67-pauses.md`.
+
+use std::time::Duration;
+
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{Epoch, ErrorKind};
+use tidepool_store_client::SandboxRecord as StoredSandbox;
+
+use crate::error::{HostError, Result};
+use crate::sandbox::Sandbox;
+use crate::sandbox::record::{Pause, SandboxRecord};
+use crate::store::transfer::Store;
+
+/// The time in which the store has to note a pause or its end.
+const WRITE_TIME: Duration = Duration::from_secs(30);
+
+impl Sandbox {
+    /// Reads since when the sandbox is paused. `newest` is its newest checkpoint.
+    pub(crate) async fn read_pause(&self, store: &Store, newest: &Manifest) -> Result<Option<u64>> {
+        let Some(pause) = self.load_record(store).await?.1.pause else {
+            return Ok(None);
+        };
+        // A host of an older release runs a sandbox without ending its pause.
+        let has_run_since = newest.turn > pause.turn && !store.open_notes(newest)?.paused;
+        Ok((!has_run_since).then_some(pause.since_ms))
+    }
+
+    /// Notes since when the sandbox is paused, or that it is not. Fails if `epoch` is outdated.
+    pub(crate) async fn write_pause(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        since_ms: Option<u64>,
+    ) -> Result<()> {
+        let write = async {
+            loop {
+                let (mut stored, mut record) = self.load_record(store).await?;
+                let turn = stored.last_turn;
+                let pause = since_ms.map(|since_ms| Pause { since_ms, turn });
+                if record.pause == pause {
+                    return Ok(());
+                }
+                (stored.epoch, record.pause) = (epoch, pause);
+                let meta = store.seal_record(&record);
+                match store.client.swap_sandbox_meta(&stored, meta).await {
+                    // A client has replaced the annotation meanwhile.
+                    Err(e) if e.kind() == ErrorKind::Conflict => {}
+                    swapped => return swapped.map_err(HostError::from),
+                }
+            }
+        };
+        let written = tokio::time::timeout(WRITE_TIME, write).await;
+        written.map_err(|_| HostError::new(ErrorKind::Unavailable, "the store does not respond"))?
+    }
+
+    async fn load_record(&self, store: &Store) -> Result<(StoredSandbox, SandboxRecord)> {
+        let absent = || HostError::not_found(format!("{} was removed", self.record.name));
+        let stored = store.client.sandbox(self.id).await?.ok_or_else(absent)?;
+        let record = SandboxRecord::open(store, &stored)?.ok_or_else(absent)?;
+        Ok((stored, record))
+    }
+}

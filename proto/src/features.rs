@@ -16,6 +16,8 @@ pub enum Feature {
     Events,
     /// The replacement of an image's record in one step.
     MovingTags,
+    /// The drain of a host outlasts the loss of its lease.
+    LastingDrains,
 }
 
 impl Feature {
@@ -28,6 +30,7 @@ impl Feature {
         Feature::Expiry,
         Feature::Events,
         Feature::MovingTags,
+        Feature::LastingDrains,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -39,6 +42,7 @@ impl Feature {
             Feature::Expiry => "expiry",
             Feature::Events => "events",
             Feature::MovingTags => "moving-tags",
+            Feature::LastingDrains => "lasting-drains",
         }
     }
 

@@ -45,6 +45,10 @@ impl From<tidepool_store_raft::MultiRaftError> for StoreError {
             MultiRaftError::Disk(DiskError::Corruption(_)) | MultiRaftError::Damaged { .. } => {
                 StoreError::Damaged(e.to_string())
             }
+            MultiRaftError::Outdated { .. } => StoreError::Damaged(format!(
+                "{e}; put its newest data back, or run `tidepool host replace` on another host \
+                 (`tidepool node replace` for a separate store) and join with an empty directory"
+            )),
             MultiRaftError::Disk(_) | MultiRaftError::Raft { .. } => {
                 StoreError::Stopped(e.to_string())
             }

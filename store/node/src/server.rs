@@ -170,7 +170,8 @@ impl Server {
         let _ = send.finish();
     }
 
-    /// Reads a request and answers it. Returns `None` if no complete request arrives.
+    /// Reads a request and answers it. Returns `None` if no complete request arrives, or if the
+    /// client has to ask another node.
     async fn answer_next(
         &self,
         peer: SocketAddr,
@@ -200,6 +201,11 @@ impl Server {
             && !roles::is_allowed(&caller.role, op)
         {
             return Some((self.refuse_role(peer, caller), None));
+        }
+        // A stuck node would name itself as leader and look healthy. Only its chunks stay valid.
+        let is_for_chunks = matches!(request.op, Some(wire::request::Op::Get(_)));
+        if !is_for_chunks && self.context.driver.is_stuck() {
+            return None;
         }
         let permit = if api::has_long_answer(&request) {
             self.long_answer_permits.acquire().await.ok()

@@ -8,7 +8,7 @@ use std::slice;
 
 use bytes::Bytes;
 use common::{DAY, commit, connect, operator, sandbox_id, start};
-use tidepool_proto::hosts::Host;
+use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::request;
 use tidepool_proto::{Epoch, ErrorKind, GcRound, HostId, HostRun, SandboxId, TurnNo};
 use tidepool_store_client::{Client, ClientError};
@@ -149,6 +149,11 @@ async fn host_neither_takes_sandboxes_nor_leases_of_another_domain() {
     assert_eq!(kind(renewed), ErrorKind::Fenced);
     let registered = stranger.register_host(host_record(1)).await;
     assert_eq!(kind(registered), ErrorKind::Conflict);
+    for state in [HostState::Draining, HostState::Removed] {
+        let changed = stranger.change_host(own, state).await;
+        assert_eq!(kind(changed), ErrorKind::NotFound);
+        stranger.change_host(strange, state).await.unwrap();
+    }
 
     let lease = owner.renew_lease(own, HostRun(own.0), 0).await.unwrap();
     assert_eq!(lease.assignments, [assignment]);

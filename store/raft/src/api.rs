@@ -168,6 +168,17 @@ pub enum MultiRaftError {
     /// Stored records contradict each other.
     #[error("group {group}: {what}")]
     Damaged { group: GroupId, what: String },
+    /// The node lacks entries that it once had. It may also have forgotten its votes.
+    #[error(
+        "this node's data is older than the cluster knows it, as after a return to a snapshot of \
+         its disk: its log of group {group} ends at entry {last}, but it has acknowledged entry \
+         {acknowledged}"
+    )]
+    Outdated {
+        group: GroupId,
+        last: LogIndex,
+        acknowledged: LogIndex,
+    },
     #[error("raft failed in group {group}: {source}")]
     Raft { group: GroupId, source: raft::Error },
 }
@@ -192,6 +203,9 @@ pub struct GroupStatus {
     /// On the leader of the meta group, if it is known: every read that an earlier leader confirmed
     /// began before this uptime.
     pub earlier_leaders_end: Option<std::time::Duration>,
+    /// In the meta group: the uptime at which this node helped to elect the first leader since its
+    /// start. `None` if it found a leader at work.
+    pub cold_start: Option<std::time::Duration>,
     pub conf: ConfState,
     pub applied: LogIndex,
     pub commit: LogIndex,

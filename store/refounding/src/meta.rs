@@ -55,6 +55,7 @@ pub(crate) fn remove_other_nodes(
 pub(crate) fn end_hosts(
     meta: &mut GroupState<'_>,
     removed_nodes: &[Member],
+    keeps_drains: bool,
 ) -> Result<Vec<String>, ReadError> {
     let mut removed = Vec::new();
     for host in meta.list(Table::Host, |_, row| decode_host(row))? {
@@ -65,6 +66,10 @@ pub(crate) fn end_hosts(
         if removed_nodes.iter().any(|node| node.addr == host.addr) {
             state = HostState::Removed;
             removed.push(host.name);
+        } else if keeps_drains {
+            let (host, run) = (host.id, host.run);
+            meta.execute(op::Op::LoseHost(op::LoseHost { host, run }))?;
+            continue;
         }
         meta.execute(op::Op::SetHostState(op::SetHostState {
             host: host.id,

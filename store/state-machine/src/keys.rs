@@ -38,6 +38,8 @@ pub enum Table {
     Session = b'e',
     /// Host → its [record](tidepool_proto::hosts::Host).
     Host = b'f',
+    /// Lost host that was draining → empty.
+    HostDrain = b'F',
     /// Image name → [`crate::ImageState`].
     Image = b'g',
     /// Removal round and hash of a removed image → [`crate::ImageState`].
@@ -141,6 +143,10 @@ pub fn of_sandbox(table: Table, id: &SandboxId) -> Vec<u8> {
 
 pub fn host(id: &HostId) -> Vec<u8> {
     key(Table::Host, &[&id.0])
+}
+
+pub fn host_drain(id: &HostId) -> Vec<u8> {
+    key(Table::HostDrain, &[&id.0])
 }
 
 pub fn host_list(id: &HostId) -> Vec<u8> {

@@ -29,6 +29,11 @@ const MIN_GRACE: Duration = Duration::from_millis(1500);
 const SILENCE: Duration = Duration::from_millis(1300);
 /// Under a new leader, no host counts as silent for this long.
 const SILENCE_GRACE: Duration = Duration::from_millis(700);
+/// After an outage of the store or of all hosts, each host has this long to come back for its
+/// sandboxes.
+const RETURN_GRACE: Duration = Duration::from_secs(15);
+/// A leader whose passes are further apart than this was held up, and so were the renewals.
+const MAX_PASS_GAP: Duration = Duration::from_millis(600);
 /// How long a sandbox that every host refused waits until the first of them tries again.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
@@ -49,6 +54,10 @@ pub struct Leases {
     silent: BTreeSet<HostId>,
     /// Sandboxes that no host takes: the version of the assignment, and since when.
     stranded: BTreeMap<Bytes, (u64, Duration)>,
+    /// The last time at which no host of a domain had a lease.
+    outages: BTreeMap<String, Duration>,
+    cold_start: Option<Duration>,
+    last_pass: Option<Duration>,
 }
 
 /// The step from the leases of earlier leaders to those of this one.
@@ -85,8 +94,25 @@ impl Leases {
                     earlier_leaders_end,
                 },
                 renewed_before,
+                outages: std::mem::take(&mut self.outages),
                 ..Self::default()
             };
+        }
+    }
+
+    /// Notes when the store began to work after a start of its nodes, if it did. Hosts may have
+    /// started with them. Call it after [`Self::lead`].
+    pub fn note_cold_start(&mut self, at: Option<Duration>) {
+        self.cold_start = at;
+    }
+
+    /// Call it before each [`plan`], several times a second. Leases do not run out during a longer
+    /// gap: a leader that waits for its disk renews none.
+    pub fn excuse_own_stall(&mut self, now: Duration) {
+        let last = self.last_pass.replace(now).unwrap_or(now);
+        let stall = now.saturating_sub(last + MAX_PASS_GAP);
+        for (_, at) in self.renewed.values_mut() {
+            *at += stall.min(now.saturating_sub(*at));
         }
     }
 
@@ -107,6 +133,7 @@ impl Leases {
             // After a long time without a leader, hosts are slow to find the new one.
             _ => now,
         };
+        let begin = (self.cold_start).map_or(begin, |at| begin.max(at + RETURN_GRACE - LEASE));
         for host in &fleet.hosts {
             if let (Some(id), Ok(run)) = (read_id(&host.id), host.run.as_ref().try_into()) {
                 let own = self.renewed_before.remove(&id).unwrap_or(begin);
@@ -166,6 +193,23 @@ impl Leases {
         silent
     }
 
+    /// Returns whether a host has renewed its lease lately. During the grace of a cold start, the
+    /// time of a host that has not renewed yet lies in the future.
+    fn is_heard(&self, host: HostId, now: Duration) -> bool {
+        let renewed = self.renewed.get(&host);
+        renewed.is_some_and(|(_, at)| (*at..=*at + SILENCE).contains(&now))
+    }
+
+    /// Notes the domains in which no host has a lease, and forgets old outages.
+    fn note_outages(&mut self, fleet: &Fleet, now: Duration) {
+        self.outages.retain(|_, at| now < *at + RETURN_GRACE);
+        let living = (fleet.hosts.iter()).filter(|host| host_state(Some(host)).has_lease());
+        let served: BTreeSet<&String> = living.map(|host| &host.domain).collect();
+        for host in fleet.hosts.iter().filter(|h| !served.contains(&h.domain)) {
+            self.outages.insert(host.domain.clone(), now);
+        }
+    }
+
     /// Returns whether hosts that refused a sandbox shall try again.
     fn may_retry(&mut self, assignment: &Assignment, now: Duration) -> bool {
         let stranded = self.stranded.entry(assignment.sandbox.clone());
@@ -200,6 +244,7 @@ pub struct Fleet {
 pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
     leases.take_over(fleet, now);
     leases.forget_obsolete(fleet);
+    leases.note_outages(fleet, now);
     let mut commands = Vec::new();
     for host in &fleet.hosts {
         if host_state(Some(host)).has_lease() && leases.end_if_expired(host, now) {
@@ -280,6 +325,10 @@ fn reassign_sandbox(
     let holder = find_host(fleet, &assignment.holder);
     let reason = match holder.map(|host| (host_state(Some(host)), &host.name)) {
         Some((HostState::Active, _)) => return None,
+        // The first host that is back must not get all sandboxes.
+        Some((HostState::Lost, _)) if leases.outages.contains_key(&assignment.domain) => {
+            return None;
+        }
         Some((state, name)) => Assignment::describe_displacement(name, state),
         None => assignment.reason.clone(),
     };
@@ -291,6 +340,10 @@ fn reassign_sandbox(
         let may_retry = leases.may_retry(assignment, now);
         may_retry.then(|| find_first_refusal(&candidates, assignment))?
     })?;
+    // The target may be lost next. A new assignment would then end an intact instance in vain.
+    if !leases.is_heard(target, now) {
+        return None;
+    }
     let command = Op::AssignSandbox(op::AssignSandbox {
         sandbox: assignment.sandbox.clone(),
         host: Bytes::copy_from_slice(&target.0),
@@ -456,6 +509,8 @@ mod tests {
         fleet.displaced = vec![assignment(1)];
         let foreseen = foresee_successors(&fleet);
         assert_eq!(foreseen, [(HostId([2; 16]), assignment(1).sandbox)]);
+        assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), None);
+        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), SECOND * 4));
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), Some(2));
     }
 
@@ -558,6 +613,8 @@ mod tests {
         leases.lead(1, None);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND)), None);
         fleet.hosts.push(in_domain(host(3, HostState::Active)));
-        assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND)), Some(3));
+        let later = SECOND + RETURN_GRACE;
+        assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), later));
+        assert_eq!(target_of(&plan(&fleet, &mut leases, later)), Some(3));
     }
 }

@@ -9,7 +9,7 @@ use tidepool_proto::hosts::{
     HostState, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
 };
 use tidepool_proto::wire::{request, response};
-use tidepool_proto::{HostId, HostRun, SandboxId};
+use tidepool_proto::{GroupId, HostId, HostRun, SandboxId};
 
 use super::Client;
 use super::requests::sandbox_id;
@@ -19,8 +19,8 @@ impl Client {
     /// Registers a new run of a host, and returns its first lease.
     pub async fn register_host(&self, host: Host) -> Result<Lease, ClientError> {
         let host = Some(host);
-        self.call_for_lease(request::Op::RegisterHost(RegisterHost { host }))
-            .await
+        let op = request::Op::RegisterHost(RegisterHost { host });
+        expect_lease(self.router.call(op).await?)
     }
 
     /// Renews the lease of a host. `seen` is the `list` number of its last lease, or 0 for none.
@@ -38,7 +38,7 @@ impl Client {
             run: Bytes::copy_from_slice(&run.0),
             seen,
         });
-        self.call_for_lease(op).await
+        expect_lease(self.router.call_hedged(GroupId::META, op).await?)
     }
 
     /// Waits up to a second until a host's list of assignments has another number than `seen`, or
@@ -52,13 +52,6 @@ impl Client {
         let op = request::Op::WatchAssignments(WatchAssignments { host, seen });
         match self.router.call(op).await? {
             response::Op::AssignmentNews(news) => Ok(news),
-            _ => Err(ClientError::unexpected_reply()),
-        }
-    }
-
-    async fn call_for_lease(&self, op: request::Op) -> Result<Lease, ClientError> {
-        match self.router.call(op).await? {
-            response::Op::Lease(lease) => Ok(lease),
             _ => Err(ClientError::unexpected_reply()),
         }
     }
@@ -158,5 +151,12 @@ impl Client {
             ..LeaveSandbox::default()
         });
         self.call_for_ack(op).await
+    }
+}
+
+fn expect_lease(reply: response::Op) -> Result<Lease, ClientError> {
+    match reply {
+        response::Op::Lease(lease) => Ok(lease),
+        _ => Err(ClientError::unexpected_reply()),
     }
 }

@@ -2,10 +2,12 @@
 //!
 //! - `dispatch`: finds the route of a request; sends pins and puts to several shards at once
 //! - `router`: sends one request along one route, with retries; keeps the cluster map fresh
+//! - `hedging`: sends an urgent request to further nodes while its leader is late
 //! - `known_nodes`: chooses the next node from the map and from recent failures
 //! - `split`, `route`, `topology`, `unreachable_nodes`: the data these three work with
 
 mod dispatch;
+mod hedging;
 mod known_nodes;
 mod route;
 mod router;

@@ -312,6 +312,25 @@ impl Router {
         }
     }
 
+    /// Asks a node once, in case it leads a group. Only a leader's reply changes the map.
+    pub(super) async fn try_as_leader(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        frame: Bytes,
+    ) -> Option<response::Op> {
+        let addr = self.map()?.addr(node)?;
+        // Without a permit: requests that wait for a stalled leader may hold them all.
+        let reply = self.pool.exchange(addr, frame, self.nodes.patience(addr));
+        match reply.await.ok()? {
+            response::Op::NotLeader(_) => None,
+            reply => {
+                self.nodes.update_map(|m| m.set_leader(group, Some(node)));
+                Some(reply)
+            }
+        }
+    }
+
     fn choose_lane(&self, request: &Request) -> &Semaphore {
         match request.op {
             Some(

@@ -122,11 +122,7 @@ pub(super) async fn watch_assignments(
     let id = HostId(array(&r.host, "a host id has 16 bytes")?);
     let until = tokio::time::Instant::now() + WATCH_TIME;
     let mut changes = context.host_news.subscribe();
-    let load = move |context: &NodeContext| Ok(load_host_within(&context.meta(), id, &scope)?);
-    if context.read_group(GroupId::META, load).await?.is_none() {
-        let text = format!("host {id} is not registered");
-        return Err(RequestError::new(ErrorKind::NotFound, text));
-    }
+    require_host(context, scope, id).await?;
     loop {
         // News are hints, so this node need not confirm again that it leads.
         let load = move |context: &NodeContext| Ok(load_list_number(&context.meta(), id)?);
@@ -140,6 +136,20 @@ pub(super) async fn watch_assignments(
     }
 }
 
+/// Fails unless a host is registered in a domain of `scope`.
+async fn require_host(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    id: HostId,
+) -> Result<(), RequestError> {
+    let load = move |context: &NodeContext| Ok(load_host_within(&context.meta(), id, &scope)?);
+    if context.read_group(GroupId::META, load).await?.is_none() {
+        let text = format!("host {id} is not registered");
+        return Err(RequestError::new(ErrorKind::NotFound, text));
+    }
+    Ok(())
+}
+
 pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -> OperationResult {
     let read = move |context: &NodeContext| {
         let mut hosts = load_hosts(context)?;
@@ -150,14 +160,19 @@ pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -
 }
 
 /// Drains a host, makes it active again, or removes it.
-/// Hosts may not request this (see `permission_for`), so it takes no scope.
-pub(super) async fn change_host(context: &Arc<NodeContext>, r: ChangeHost) -> OperationResult {
+pub(super) async fn change_host(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: ChangeHost,
+) -> OperationResult {
     if HostState::of(r.state) == Some(HostState::Lost) {
         return Err(RequestError::invalid("only the store declares a host lost"));
     }
+    // A host never changes its domain, so the command need not check it again.
+    let id = HostId(array(&r.host, "a host id has 16 bytes")?);
+    require_host(context, scope, id).await?;
     let empty_list = match HostState::of(r.state) {
         Some(HostState::Removed) => {
-            let id = HostId(array(&r.host, "a host id has 16 bytes")?);
             let read = move |context: &NodeContext| read_empty_list_number(context, id);
             Some(context.read_group(GroupId::META, read).await?)
         }

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::{GroupId, HostId};
 use tidepool_store_client::event_queue::NewEvent;
+use tidepool_store_raft::GroupStatus;
 use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
 use tidepool_store_state_machine::supervisor::{self, Fleet};
 use tidepool_store_state_machine::{Command, op, read_domain};
@@ -36,29 +38,34 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 
 /// Makes one pass. Returns the time until the next one.
 async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, RequestError> {
-    let Some((term, earlier_leaders_end)) = find_own_term(context) else {
+    let Some(meta) = find_led_meta(context) else {
         return Ok(INTERVAL);
     };
-    context.leases.lock().lead(term, earlier_leaders_end);
+    {
+        let mut leases = context.leases.lock();
+        leases.lead(meta.term, meta.earlier_leaders_end);
+        leases.note_cold_start(meta.cold_start);
+    }
     // A store without hosts skips the quorum read. A stale answer only delays it to a later pass.
     if context.run_blocking(load_hosts).await?.is_empty() {
         return Ok(INTERVAL);
     }
     // A new leader must not judge by a state that lacks the last commands of the old one.
     let fleet = context.read_group(GroupId::META, load_fleet).await?;
-    if find_own_term(context).is_none_or(|(now, _)| now != term) {
+    if find_led_meta(context).is_none_or(|now| now.term != meta.term) {
         // Another node may have renewed leases meanwhile, so those in memory here are outdated.
         return Ok(INTERVAL);
     }
     let (commands, silent) = {
         let (mut leases, now) = (context.leases.lock(), context.clock.now());
+        leases.excuse_own_stall(now);
         let commands = supervisor::plan(&fleet, &mut leases, now);
         (commands, leases.take_newly_silent(&fleet, now))
     };
     for op in commands {
         tracing::info!(?op, "looking after the hosts");
         // The next pass plans refused or lost commands again.
-        let command = Command::from(op.clone());
+        let command = Command::from(keep_drain(context, op.clone()));
         context.propose_here(GroupId::META, command).await?;
         if let op::Op::SetHostState(lost) = op {
             log_loss(context, &fleet, &lost.host);
@@ -73,6 +80,17 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
     let expiry = context.leases.lock().find_next_expiry(&fleet);
     let left = expiry.map_or(INTERVAL, |at| at.saturating_sub(context.clock.now()));
     Ok(left.min(INTERVAL))
+}
+
+/// Turns the loss of a host into the command that keeps its drain, once all nodes know that.
+fn keep_drain(context: &NodeContext, planned: op::Op) -> op::Op {
+    match planned {
+        op::Op::SetHostState(lost) if context.features.is_agreed(Feature::LastingDrains) => {
+            let (host, run) = (lost.host, lost.run);
+            op::Op::LoseHost(op::LoseHost { host, run })
+        }
+        other => other,
+    }
 }
 
 fn log_loss(context: &NodeContext, fleet: &Fleet, id: &[u8]) {
@@ -98,11 +116,10 @@ fn announce_successors(context: &NodeContext, silent: &[HostId]) -> Result<(), R
     Ok(())
 }
 
-/// Returns the term of the meta group, if this node leads it, and the end of earlier leaders.
-fn find_own_term(context: &NodeContext) -> Option<(u64, Option<Duration>)> {
-    let statuses = context.driver.statuses();
-    let meta = statuses.iter().find(|s| s.group == GroupId::META)?;
-    meta.leads.then_some((meta.term, meta.earlier_leaders_end))
+/// Returns the status of the meta group, if this node leads it.
+fn find_led_meta(context: &NodeContext) -> Option<GroupStatus> {
+    let mut statuses = context.driver.statuses().into_iter();
+    statuses.find(|s| s.group == GroupId::META && s.leads)
 }
 
 fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {

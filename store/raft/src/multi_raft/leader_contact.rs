@@ -17,6 +17,9 @@ pub(crate) struct LeaderContact {
     last: Option<Duration>,
     /// The last term in which this node led, and `last` at its election.
     election: Option<(u64, Duration)>,
+    has_known_leader: bool,
+    /// The last time at which this node took part in an election before it knew any leader.
+    cold_start: Option<Duration>,
 }
 
 impl LeaderContact {
@@ -30,11 +33,27 @@ impl LeaderContact {
                 self.election = Some((term, *last));
             }
             *last = now;
+            self.note_election();
+            self.has_known_leader = true;
         }
     }
 
+    fn note_election(&mut self) {
+        if !self.has_known_leader {
+            self.cold_start = Some(self.now);
+        }
+    }
+
+    pub(crate) fn cold_start(&self) -> Option<Duration> {
+        self.cold_start
+    }
+
     pub(crate) fn note_received(&mut self, message: &Message) {
+        if message.msg_type() == MessageType::MsgRequestVote {
+            self.note_election();
+        }
         let silence = if is_from_leader(message) {
+            self.has_known_leader = true;
             Duration::ZERO
         } else if is_vote(message) {
             // The vote of an older node tells nothing.

@@ -87,6 +87,10 @@ impl<D: Disk> MultiRaft<D> {
                     replica.install = Some(SnapshotInstall::new(group, from, message));
                 }
             }
+            MessageType::MsgHeartbeat => {
+                replica.raft.check_heartbeat(&message)?;
+                replica.raft.step(message);
+            }
             _ => replica.raft.step(message),
         }
         self.resume_fetches(group)

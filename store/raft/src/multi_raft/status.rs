@@ -28,6 +28,7 @@ impl<D: Disk> MultiRaft<D> {
             leads: raft.can_serve() && !is_mute,
             earlier_leaders_end: (self.meta_contact.find_end_of_earlier_leaders(raft.term()))
                 .filter(|_| group == GroupId::META),
+            cold_start: (self.meta_contact.cold_start()).filter(|_| group == GroupId::META),
             conf: raft.members().clone(),
             applied: raft.applied_position().index,
             commit: raft.commit(),

@@ -408,6 +408,20 @@ impl RaftGroup {
         }
     }
 
+    /// Fails if the log has lost entries, at which raft would panic. A heartbeat commits only
+    /// entries that its receiver has acknowledged.
+    pub(crate) fn check_heartbeat(&self, heartbeat: &Message) -> Result<(), MultiRaftError> {
+        let last = self.raw.raft.raft_log.last_index();
+        if heartbeat.term < self.term() || heartbeat.commit <= last {
+            return Ok(());
+        }
+        Err(MultiRaftError::Outdated {
+            group: self.config.group,
+            last: LogIndex(last),
+            acknowledged: LogIndex(heartbeat.commit),
+        })
+    }
+
     /// Processes a message of another member. Raft tolerates lost messages, so one that cannot be
     /// processed now is dropped.
     pub(crate) fn step(&mut self, message: Message) {

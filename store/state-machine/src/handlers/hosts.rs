@@ -10,7 +10,8 @@ use super::{HandlerResult, accept, accept_unchanged, check_len, check_name, refu
 use crate::command::op;
 use crate::domain_scope::{DomainScope, write_domain};
 use crate::hosts::{host_state, load_host, load_host_within, load_list_number, save_host};
-use crate::kv::KvRead;
+use crate::keys;
+use crate::kv::{KvRead, Write};
 use crate::refusal::Refusal;
 use crate::reply::Reply;
 
@@ -25,7 +26,7 @@ pub(super) fn parse_host_id(bytes: &[u8]) -> Result<HostId, Refusal> {
     Ok(HostId(id))
 }
 
-/// Registers a new run of a host. A draining host keeps draining; a lost host becomes active.
+/// Registers a new run of a host. It becomes active, unless it is draining or was lost so.
 pub(crate) fn register_host(
     state: &dyn KvRead,
     c: &RegisterHost,
@@ -45,6 +46,8 @@ pub(crate) fn register_host(
     }
     let old_state = old.as_ref().map(|old| host_state(Some(old)));
     let same_run = old.as_ref().is_some_and(|old| old.run == new.run);
+    let key = keys::host_drain(&id);
+    let was_draining = state.get(&key)?.is_some();
     let new_state = match old_state {
         Some(HostState::Removed) => {
             return refuse(
@@ -62,6 +65,7 @@ pub(crate) fn register_host(
             );
         }
         Some(HostState::Draining) => HostState::Draining,
+        _ if was_draining => HostState::Draining,
         _ => HostState::Active,
     };
     let host = Host {
@@ -72,7 +76,9 @@ pub(crate) fn register_host(
     if old.as_ref() == Some(&host) {
         return accept_unchanged(Reply::Done);
     }
-    accept(Reply::Done, vec![save_host(id, &host)])
+    let mut writes = vec![save_host(id, &host)];
+    writes.extend(was_draining.then_some(Write::Delete { key }));
+    accept(Reply::Done, writes)
 }
 
 fn check_host(host: &Host) -> Result<(), Refusal> {
@@ -140,6 +146,23 @@ pub(crate) fn set_host_state(state: &dyn KvRead, c: &op::SetHostState) -> Handle
     }
     host.state = new.code();
     accept(Reply::Done, vec![save_host(id, &host)])
+}
+
+/// Declares a run of a host lost, and notes a drain for the host's next registration.
+pub(crate) fn lose_host(state: &dyn KvRead, c: &op::LoseHost) -> HandlerResult {
+    let id = parse_host_id(&c.host)?;
+    let lose = op::SetHostState {
+        host: c.host.clone(),
+        state: HostState::Lost.code(),
+        run: c.run.clone(),
+        empty_list: None,
+    };
+    let mut accepted = set_host_state(state, &lose)?;
+    if host_state(load_host(state, id)?.as_ref()) == HostState::Draining {
+        let (key, value) = (keys::host_drain(&id), Vec::new());
+        accepted.writes.push(Write::Put { key, value });
+    }
+    Ok(accepted)
 }
 
 /// Refuses to remove a live host with sandboxes: other hosts would start them a second time.

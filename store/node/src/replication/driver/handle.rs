@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{
     Envelope, FetchId, GroupStatus, Input as RaftInput, Order, Page, PageRequest, Rejection,
@@ -15,6 +16,9 @@ use tidepool_store_state_machine::{Command, Refusal, Reply};
 use tokio::sync::oneshot;
 
 use crate::storage::db::DbError;
+
+/// After so long without a tick, the other members have elected other leaders.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The error of a proposal or a read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -83,12 +87,14 @@ pub(super) enum Input {
 pub(crate) struct DriverHandle {
     inputs: Sender<Input>,
     statuses: Arc<RwLock<Vec<GroupStatus>>>,
+    published_at: Arc<Mutex<Instant>>,
 }
 
 /// The driver's end of the channel.
 pub(crate) struct DriverInputs {
     pub(super) inputs: Receiver<Input>,
     pub(super) statuses: Arc<RwLock<Vec<GroupStatus>>>,
+    pub(super) published_at: Arc<Mutex<Instant>>,
 }
 
 impl DriverHandle {
@@ -99,9 +105,11 @@ impl DriverHandle {
         let handle = DriverHandle {
             inputs: sender,
             statuses: statuses.clone(),
+            published_at: Arc::new(Mutex::new(Instant::now())),
         };
         let inputs = DriverInputs {
             inputs: receiver,
+            published_at: handle.published_at.clone(),
             statuses,
         };
         (handle, inputs)
@@ -188,6 +196,12 @@ impl DriverHandle {
     /// Returns the last published status of each replica on this node.
     pub(crate) fn statuses(&self) -> Vec<GroupStatus> {
         self.lock_statuses().clone()
+    }
+
+    /// Whether the driver stands still, as on a hung disk, while other nodes can take its place.
+    pub(crate) fn is_stuck(&self) -> bool {
+        let is_late = self.published_at.lock().elapsed() > STUCK_AFTER;
+        is_late && self.lock_statuses().iter().any(|s| s.conf.voters.len() > 2)
     }
 
     /// Whether this node has a replica of the group.

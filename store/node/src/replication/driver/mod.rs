@@ -331,5 +331,6 @@ impl<T: Transport + 'static> Driver<T> {
         self.counters.set_ready(ready);
         let published = &self.inputs.statuses;
         *published.write().unwrap_or_else(PoisonError::into_inner) = statuses;
+        *self.inputs.published_at.lock() = Instant::now();
     }
 }

@@ -1,0 +1,54 @@
+//! Hedged requests, for the renewal of leases.
+//!
+//! A leader that waits for its disk still acknowledges packets, so the router stays with it for
+//! longer than a lease. See `docs/design/30-silent-nodes.md`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::GroupId;
+use tidepool_proto::wire::{self, Request, request, response};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::router::Router;
+use crate::error::ClientError;
+
+/// The other members are asked after each of these delays. Then the host sends a new renewal.
+const DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(550)];
+
+impl Router {
+    /// Like [`Router::call`]. If the leader of `group` is late, also asks the other members, one of
+    /// which may lead by now. The request must be harmless if it is carried out twice.
+    pub(crate) async fn call_hedged(
+        self: &Arc<Self>,
+        group: GroupId,
+        op: request::Op,
+    ) -> Result<response::Op, ClientError> {
+        let frame = wire::frame(&Request::from(op.clone()))?;
+        let mut hedges = JoinSet::new();
+        if let Some(map) = self.map() {
+            let members = map.members(group).iter().copied();
+            for node in members.filter(|node| Some(*node) != map.leader(group)) {
+                for delay in DELAYS {
+                    let (router, frame) = (self.clone(), frame.clone());
+                    hedges.spawn(async move {
+                        sleep(delay).await;
+                        router.try_as_leader(group, node, frame).await
+                    });
+                }
+            }
+        }
+        let mut call = self.call(op);
+        loop {
+            tokio::select! {
+                reply = &mut call => return reply,
+                Some(hedge) = hedges.join_next() => {
+                    if let Ok(Some(reply)) = hedge {
+                        return Ok(reply);
+                    }
+                }
+            }
+        }
+    }
+}

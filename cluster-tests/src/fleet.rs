@@ -127,6 +127,11 @@ impl Fleet {
         self.hosts.push(host);
     }
 
+    /// Ends the last host, which was removed from the cluster and so cannot start again.
+    pub fn drop_removed_host(&mut self) {
+        self.hosts.pop().expect("a host").stop_for_good();
+    }
+
     /// Starts a host without options on the spare machine, as the package does. It is no member.
     pub fn add_lone_host(&mut self) {
         let netns = self.network.open(network_number(self.hosts.len()));
@@ -178,6 +183,16 @@ impl Fleet {
     /// Lets no packet pass between two hosts, until [`Self::heal`].
     pub fn separate(&self, a: usize, b: usize) {
         self.network.separate(network_number(a), network_number(b));
+    }
+
+    /// Lets no TCP packet reach the API of a host, until [`Self::heal`].
+    pub fn close_api_port(&self, i: usize) {
+        self.network.close_tcp_port(network_number(i), PORT);
+    }
+
+    /// Returns the pids of a host's lease guard.
+    pub fn list_guards(&self, i: usize) -> Vec<u32> {
+        find_lease_guards(&self.hosts[i].state().to_string_lossy())
     }
 
     pub fn heal(&self) {

@@ -86,6 +86,11 @@ impl TestNetwork {
         self.run_nft(to, &rule);
     }
 
+    /// Drops all packets to a TCP port of `n`.
+    pub fn close_tcp_port(&self, n: u64, port: u16) {
+        self.run_nft(n, &format!("add rule inet tp in tcp dport {port} drop"));
+    }
+
     /// Drops all packets between two hosts.
     pub fn separate(&self, a: u64, b: u64) {
         self.drop_packets(a, b);

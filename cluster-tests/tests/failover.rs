@@ -1,5 +1,11 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
+#[path = "failover/departures.rs"]
+mod departures;
+#[path = "failover/leases.rs"]
+mod leases;
+#[path = "failover/links.rs"]
+mod links;
 #[path = "failover/repair.rs"]
 mod repair;
 
@@ -373,7 +379,7 @@ fn lease_that_lapses_during_a_dump_harms_neither_the_sandbox_nor_its_neighbour()
     let fleet = Fleet::with_options(1, |_| vec!["--without-shortcut=write-tracking".into()]);
     let host = fleet.host(0);
     let id = id_of(&host.create("a"));
-    host.create("neighbour");
+    let neighbour = id_of(&host.create("neighbour"));
     start_counter(host, "a");
     let large = "python3 -c 'import os, time; x = b\"x\" * (400 << 20); os.fork() or time.sleep(999)' \
         >/dev/null 2>&1";
@@ -388,8 +394,7 @@ fn lease_that_lapses_during_a_dump_harms_neither_the_sandbox_nor_its_neighbour()
     send_signal("-STOP", criu);
     send_signal("-STOP", host.daemon_pid());
     wait_until("the guard has frozen the host", || {
-        let lease = std::fs::read(host.state().join("lease")).expect("a lease file");
-        lease.get(8) == Some(&1)
+        leases::is_frozen(host, &neighbour)
     });
     send_signal("-CONT", host.daemon_pid());
     let answered = host.exec("neighbour", "echo here");

@@ -68,6 +68,10 @@ pub fn change_host(host: &str, request: &ChangeHost) -> Call<HostChange> {
     post(&["hosts", host, "state"]).json(request).document()
 }
 
+pub(crate) fn open_detour(host: &str) -> Call<Tunnel> {
+    get(&["hosts", host, "detour"]).tunnel()
+}
+
 pub fn evacuate_host(host: &str, request: &EvacuateHost) -> Call<Evacuation> {
     post(&["hosts", host, "evacuate"]).json(request).work()
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{Stream, TryStreamExt};
 use http_body_util::{Full, StreamBody};
 use hyper::Response;
@@ -18,8 +19,9 @@ use tidepool_proto::api::{Event, Progress};
 use tidepool_startup::address::Address;
 
 use crate::call::Call;
+use crate::calls;
 use crate::connection::{Connection, RequestBody, box_body};
-use crate::endpoint::{Certificate, Endpoint};
+use crate::endpoint::{Certificate, Detour, Endpoint, begin_tls};
 use crate::error::{ClientError, Result};
 use crate::response::{Events, check_status, stream_bytes};
 
@@ -42,6 +44,7 @@ pub struct HostClient {
     current: Arc<AtomicUsize>,
     certificate: Certificate,
     is_peer: bool,
+    detour: Option<Detour>,
     observer: Option<Observer>,
 }
 
@@ -53,6 +56,7 @@ impl HostClient {
             current: Arc::default(),
             certificate,
             is_peer: false,
+            detour: None,
             observer: None,
         }
     }
@@ -67,6 +71,11 @@ impl HostClient {
             is_peer: true,
             ..Self::new(vec![Endpoint::Host(Address::Ip(addr))], certificate)
         }
+    }
+
+    /// Lets the client of a peer connect through a third host.
+    pub fn with_detour(self, detour: Option<Detour>) -> Self {
+        Self { detour, ..self }
     }
 
     pub fn with_certificate(self, certificate: Certificate) -> Self {
@@ -136,7 +145,11 @@ impl HostClient {
         };
         let mut failure = ClientError::Unsendable("no host is given".into());
         for i in (0..count).map(|i| (first + i) % count) {
-            match self.endpoints[i].connect(&self.certificate, limit).await {
+            let connected = match self.detour {
+                Some(detour) => self.connect_by_detour(detour, limit).await,
+                None => self.endpoints[i].connect(&self.certificate, limit).await,
+            };
+            match connected {
                 Ok(mut connection) => {
                     self.current.store(i, Ordering::Relaxed);
                     if self.is_peer {
@@ -150,6 +163,30 @@ impl HostClient {
             }
         }
         Err(failure)
+    }
+
+    // Boxed, because it connects to the third host by way of its own caller.
+    fn connect_by_detour(
+        &self,
+        detour: Detour,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Connection>> {
+        let describe = move |source| ClientError::NoHost {
+            addr: format!("the end of a detour through {}", detour.through),
+            source,
+        };
+        Box::pin(async move {
+            let tls = self.certificate.load()?;
+            let third = Self::of_peer(detour.through, self.certificate.clone());
+            let call = calls::open_detour(&detour.to.to_string());
+            let connect = async {
+                let tunnel = third.ask(&call).await.map_err(io::Error::other)?;
+                begin_tls(tunnel, tls).await
+            };
+            let stream = tokio::time::timeout(limit, connect).await;
+            let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            Connection::over(stream.map_err(describe)?).await
+        })
     }
 
     async fn send_whole<T>(&self, call: &Call<T>) -> Result<Response<Incoming>> {

@@ -1,15 +1,18 @@
 //! The places at which daemons listen, and the certificate that a client shows there.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_proto::HostId;
 use tidepool_proto::wire::HOST_SERVER_NAME;
 use tidepool_startup::address::Address;
 use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::host_tls::{client_config, notice_lost_machine};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -25,6 +28,13 @@ pub enum Endpoint {
     Socket(PathBuf),
     /// TCP with TLS.
     Host(Address),
+}
+
+/// The way of a host to another one through a third.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Detour {
+    pub through: SocketAddr,
+    pub to: HostId,
 }
 
 impl FromStr for Endpoint {
@@ -79,6 +89,13 @@ async fn connect_tls(addr: &Address, tls: Arc<ClientConfig>) -> io::Result<TlsSt
     let stream = TcpStream::connect(&*addrs).await?;
     stream.set_nodelay(true)?;
     notice_lost_machine(&stream)?;
+    begin_tls(stream, tls).await
+}
+
+pub(crate) async fn begin_tls<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    tls: Arc<ClientConfig>,
+) -> io::Result<TlsStream<S>> {
     let name = ServerName::try_from(HOST_SERVER_NAME).map_err(io::Error::other)?;
     TlsConnector::from(tls).connect(name, stream).await
 }
@@ -98,7 +115,7 @@ impl Certificate {
         config.map_err(|reason| describe_unusable(String::new(), reason))
     }
 
-    fn load(&self) -> Result<Arc<ClientConfig>> {
+    pub(crate) fn load(&self) -> Result<Arc<ClientConfig>> {
         match self {
             Self::None => Err(describe_unusable(String::new(), "none is given".into())),
             Self::InDirectory(dir) => ClientIdentity::load(dir)

@@ -35,6 +35,6 @@ mod response;
 pub use call::Call;
 pub use client::{FORWARDED, HostClient};
 pub use connection::{Connection, Tunnel};
-pub use endpoint::{Certificate, Endpoint};
+pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;
 pub use response::{Download, Events, MAX_DOCUMENT};

@@ -18,7 +18,7 @@ use crate::models::ModelAccess;
 use crate::state::comebacks::Comebacks;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
-use crate::state::lease::{FreezerLock, LeaseFile};
+use crate::state::lease::{FreezerLock, HostLease};
 use crate::state::limits::Limits;
 use crate::state::pages::RestoredPacks;
 use crate::state::spare_disks::SpareDisks;
@@ -62,7 +62,7 @@ pub struct HostContext {
     pub(crate) trash: Trash,
     pub(crate) images: Images,
     /// None if this host is alone.
-    pub(crate) lease: Option<Arc<LeaseFile>>,
+    pub(crate) lease: Option<Arc<HostLease>>,
 }
 
 impl HostContext {
@@ -77,7 +77,7 @@ impl HostContext {
             return Ok(None);
         };
         tokio::select! {
-            lock = lease.keep_thawed(sandbox_dir) => lock.map(Some),
+            lock = lease.keep_thawed(sandbox_dir) => Ok(Some(lock)),
             lost = self.wait_for_lost_lease() => Err(lost),
         }
     }

@@ -306,7 +306,7 @@ fn is_plain_path(path: &Path) -> bool {
 }
 
 /// The directories that make a sandbox's root. `upper` and `work` must be on one filesystem.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layers {
     /// Read-only layers, the topmost first. Each is a directory, or a block device with an EROFS.
     pub lower: Vec<PathBuf>,

@@ -53,6 +53,17 @@ impl Record {
         spec: &SandboxSpec,
         ids: IdRange,
     ) -> Self {
+        Self {
+            layers: layers.clone(),
+            ids,
+            network: spec.network,
+            criu_timeout: spec.criu_timeout(),
+            ..Self::of_name(config, name)
+        }
+    }
+
+    /// Makes the part of a record that follows from the sandbox's name.
+    pub(crate) fn of_name(config: &RuntimeConfig, name: &SandboxName) -> Self {
         let mut hash = blake3::Hasher::new();
         hash.update(config.run_dir.as_os_str().as_encoded_bytes());
         let host_hash = hash.finalize().to_hex();
@@ -63,13 +74,13 @@ impl Record {
         let id = format!("tp-{}", &sandbox_hash[..12]);
         Self {
             name: name.clone(),
-            layers: layers.clone(),
+            layers: Layers::default(),
             netns: Path::new(NETNS_DIR).join(&id),
             stage: Path::new(STAGES_DIR).join(&id),
-            ids,
+            ids: IdRange::of_host(),
             cgroup: format!("{}/{name}-{}", config.cgroup_parent, &host_hash[..8]),
-            network: spec.network,
-            criu_timeout: spec.criu_timeout(),
+            network: Network::None,
+            criu_timeout: Duration::ZERO,
         }
     }
 }

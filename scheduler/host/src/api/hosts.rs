@@ -4,18 +4,19 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
-use super::responses::{LINES, stream_work};
+use super::responses::{LINES, stream_work, upgrade_to_tunnel};
 use crate::cluster::evacuation::leave_machine;
 use crate::daemon::Daemon;
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::membership::peers::FORWARDED;
 
 type WithDaemon = State<Arc<Daemon>>;
@@ -26,6 +27,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .routes(routes!(list_hosts))
         .routes(routes!(invite_hosts))
         .routes(routes!(give_key))
+        .routes(routes!(open_detour))
         .routes(routes!(change_host))
         .routes(routes!(evacuate_host))
         .routes(routes!(move_sandbox))
@@ -82,6 +84,37 @@ async fn give_key(State(daemon): WithDaemon, secret: String) -> Result<String> {
     daemon.fleet()?.give_key(&secret)
 }
 
+/// Connects a host to the API of another one, which it cannot reach itself.
+///
+/// The request needs `Connection: upgrade` and `Upgrade: tcp`. The two hosts then speak TLS.
+#[utoipa::path(
+    get, path = "/v1/hosts/{host}/detour", tag = "between hosts",
+    responses((status = 101, description = "The connection carries the TCP stream.")),
+)]
+async fn open_detour(
+    State(daemon): WithDaemon,
+    actor: Actor,
+    Path(which): Path<String>,
+    request: Request,
+) -> Result<Response> {
+    if !actor.is_peer {
+        let text = "only hosts take detours; any host answers a client for every sandbox";
+        return Err(HostError::new(ErrorKind::Denied, text));
+    }
+    let stream = daemon.fleet()?.dial_host(&which).await?;
+    Ok(upgrade_to_tunnel(request, stream))
+}
+
+/// Through a host without a store node, only operators and root change hosts.
+fn check_right_to_change(daemon: &Daemon, actor: &Actor) -> Result<()> {
+    if actor.is_operator || daemon.require_operator().is_ok() {
+        return Ok(());
+    }
+    let text = "with a separate store, a change of hosts needs an operator's certificate, or the \
+                socket of a host; `tidepool-store issue-client --role operator` makes one";
+    Err(HostError::new(ErrorKind::Denied, text))
+}
+
 /// Drains a host, makes it active again, or removes it.
 ///
 /// The removal of a lost host also removes its store node, unless that responds.
@@ -95,6 +128,7 @@ async fn change_host(
     Path(which): Path<String>,
     Json(request): Json<ChangeHost>,
 ) -> Result<Json<HostChange>> {
+    check_right_to_change(&daemon, &actor)?;
     let change = daemon.fleet()?.change_host(&which, &request).await?;
     daemon.health.forget_check();
     let event = actor.did(
@@ -125,6 +159,7 @@ async fn evacuate_host(
         if is_leaving {
             return leave_machine(&daemon.host, &request).await;
         }
+        check_right_to_change(&daemon, &actor)?;
         let evacuation = daemon.fleet()?.evacuate_host(&which, &request).await?;
         let event = actor.did("host.evacuated", format!("evacuated host {which}"));
         let event = event.on_host(&which).with("moved", evacuation.moved);

@@ -8,7 +8,6 @@ use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use hyper_util::rt::TokioIo;
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::{
     EmptyResult, JobInfo, Resize, SandboxState, SandboxUsage, SendInput, StopQuery,
@@ -19,7 +18,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
-use super::responses::{BYTES, Done, LINES};
+use super::responses::{BYTES, Done, LINES, upgrade_to_tunnel};
 use crate::error::{Context, HostError, Result, chain};
 use crate::host::Host;
 use crate::operations::files::Files;
@@ -190,7 +189,7 @@ async fn open_port(
     if sandbox.info().state != SandboxState::Running {
         sandbox.find_copy().await?;
     }
-    let mut server = match host
+    let server = match host
         .runtime
         .connect_inside(&sandbox.runtime_name()?, port)
         .await
@@ -202,13 +201,7 @@ async fn open_port(
             return Err(HostError::not_found(chain(&e)).with_source(e));
         }
     };
-    tokio::spawn(async move {
-        if let Ok(client) = hyper::upgrade::on(request).await {
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
-        }
-    });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+    Ok(upgrade_to_tunnel(request, server))
 }
 
 /// Lists the running commands with their requests and positions.

@@ -4,11 +4,14 @@ use std::convert::Infallible;
 
 use axum::Json;
 use axum::body::Body;
+use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use tidepool_proto::api::{EmptyResult, Event};
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use crate::error::{HostError, Result};
@@ -94,4 +97,15 @@ fn encode_line(event: &impl Serialize) -> Bytes {
     let mut json = serde_json::to_vec(event).expect("API types have only text keys");
     json.push(b'\n');
     json.into()
+}
+
+/// Accepts a request with `Upgrade: tcp`, and joins its connection to `server`.
+pub(super) fn upgrade_to_tunnel(request: Request, mut server: TcpStream) -> Response {
+    tokio::spawn(async move {
+        if let Ok(client) = hyper::upgrade::on(request).await {
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
+        }
+    });
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")];
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }

@@ -133,9 +133,17 @@ impl ExecRelay {
         remote: &RemoteSandbox,
     ) -> Result<Attempt> {
         let call = calls::run_exec(&remote.id.to_string(), &self.request);
-        let mut events = match membership.peers.ask(remote.addr, call).await {
+        let response = tokio::select! {
+            response = membership.peers.ask(remote.addr, call) => response,
+            // A host whose disk hangs may take the request and never respond.
+            moved = wait_for_departure(&self.host, remote) => Err(moved),
+        };
+        let mut events = match response {
             // The host does not answer, or has not started the sandbox yet.
-            Err(e) if e.kind == ErrorKind::Unavailable => return Ok(Attempt::Refused(e)),
+            Err(e) if e.kind == ErrorKind::Unavailable => {
+                membership.peers.links.check_hope(remote.addr)?;
+                return Ok(Attempt::Refused(e));
+            }
             events => events?,
         };
         let mut started = false;
@@ -203,6 +211,16 @@ impl ExecRelay {
             (true, true) if is_interactive => Err(error.context("input cannot be sent twice")),
             (true, true) => Ok(Attempt::Lost(error)),
             (true, false) => Ok(Attempt::Refused(error)),
+        }
+    }
+}
+
+/// Waits until a sandbox has left the host at which it was found.
+async fn wait_for_departure(host: &Host, remote: &RemoteSandbox) -> HostError {
+    loop {
+        tokio::time::sleep(SILENCE).await;
+        if let Ok(false) = host.locator().is_still_there(remote).await {
+            return HostError::unavailable(ErrorReason::Moved, "its host did not respond");
         }
     }
 }

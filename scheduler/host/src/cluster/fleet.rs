@@ -1,6 +1,7 @@
 //! The hosts of the cluster, for operators: list, invite, drain, evacuate, remove, and move
 //! sandboxes. The API calls this.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tidepool_host_client::calls;
@@ -11,6 +12,8 @@ use tidepool_proto::api::{
 use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState};
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_client::Client;
+use tidepool_store_client::host_tls::notice_lost_machine;
+use tokio::net::TcpStream;
 
 use crate::cluster::evacuation::leave_machine;
 use crate::cluster::removal::remove_host;
@@ -22,6 +25,8 @@ use crate::membership::invitation::Invitation;
 
 /// The time between two looks at a sandbox that moves.
 const MOVE_POLL: Duration = Duration::from_millis(50);
+/// The host that asks for a detour waits no longer.
+const DIAL_TIME: Duration = Duration::from_secs(2);
 /// The longest lifetime of an invitation.
 const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -119,12 +124,30 @@ impl Fleet<'_> {
         if id == self.membership.id {
             return leave_machine(self.host, request).await;
         }
-        let hosts = self.host.store.client.hosts().await?;
-        let leaving = hosts.iter().find(|host| host.id == id.0[..]);
-        let addr = leaving.and_then(|host| host.addr.parse().ok());
-        let addr = addr.ok_or_else(|| HostError::failed(format!("{which} has no address")))?;
+        let addr = self.find_address(id).await?;
         let call = calls::evacuate_host(&id.to_string(), request);
         self.membership.peers.ask(addr, call).await
+    }
+
+    /// Opens a TCP connection to the API of a host, for the detour of another one.
+    pub(crate) async fn dial_host(&self, which: &str) -> Result<TcpStream> {
+        let addr = self.find_address(self.find_host(which).await?).await?;
+        let dial = async {
+            let stream = tokio::time::timeout(DIAL_TIME, TcpStream::connect(addr)).await??;
+            stream.set_nodelay(true)?;
+            notice_lost_machine(&stream).map(|()| stream)
+        };
+        dial.await.map_err(|e| {
+            let text = format!("cannot connect to the host at {addr}: {e}");
+            HostError::new(ErrorKind::Unavailable, text).with_source(e)
+        })
+    }
+
+    async fn find_address(&self, id: HostId) -> Result<SocketAddr> {
+        let hosts = self.host.store.client.hosts().await?;
+        let found = hosts.iter().find(|host| host.id == id.0[..]);
+        let addr = found.and_then(|host| host.addr.parse().ok());
+        addr.ok_or_else(|| HostError::failed(format!("host {id} has no address")))
     }
 
     /// Finds a host by its name, or by at least 4 leading digits of its id.
@@ -180,6 +203,7 @@ impl Fleet<'_> {
                 let text = format!("{to} did not start {which}: {why}");
                 return Err(HostError::failed(text));
             }
+            self.membership.peers.links.check_hope(addr)?;
             tokio::time::sleep(MOVE_POLL).await;
         }
     }

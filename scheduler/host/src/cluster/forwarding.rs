@@ -74,7 +74,10 @@ pub(crate) async fn forward_to_running(
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
                 Ok(connection) => return connection.send(request).await,
-                Err(e) => e,
+                Err(e) => {
+                    membership.peers.links.check_hope(remote.addr)?;
+                    e
+                }
             },
             Ok(pending @ Location::Pending(_)) => pending.describe(which),
             Ok(stranded @ Location::Stranded(_)) => return Err(stranded.describe(which)),

@@ -16,11 +16,12 @@ use crate::cluster::reconciler::Reconciler;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::membership::Membership;
+use crate::state::disk_probe::DiskProbe;
 use crate::state::lease;
 
 /// The host ends its lease this much early, to allow for freezing and for clock drift.
 const MARGIN: Duration = Duration::from_millis(500);
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// A renewal without an answer is sent again after this, perhaps to another leader.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(800);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,6 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct LeaseKeeper {
     pub(crate) host: Arc<Host>,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) disk: DiskProbe,
 }
 
 impl LeaseKeeper {
@@ -77,6 +79,7 @@ impl LeaseKeeper {
     }
 
     async fn renew_or_register(&self) -> Result<()> {
+        self.disk.check()?;
         match tokio::time::timeout(RENEWAL_TIMEOUT, self.renew_lease()).await {
             Ok(Err(e)) if e.kind == ErrorKind::Fenced => {
                 tracing::warn!("this host lost its lease, registering again");

@@ -9,6 +9,7 @@
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
 //! | [`forwarding`], [`exec`] | pass requests and commands on to a sandbox's host |
+//! | [`link_monitor`] | finds broken links to other hosts, and detours around them |
 //! | [`entrypoint`] | starts the entrypoint of a new sandbox, on whichever host has that |
 //! | [`fleet`], [`evacuation`], [`forks`] | requests of operators and users for several hosts |
 
@@ -23,6 +24,7 @@ pub(crate) mod forks;
 pub(crate) mod forwarding;
 pub(crate) mod founding;
 pub(crate) mod lease_keeper;
+pub(crate) mod link_monitor;
 pub(crate) mod prefetch;
 pub(crate) mod readiness;
 pub(crate) mod reconciler;

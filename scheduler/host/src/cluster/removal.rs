@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidepool_proto::api::HostChange;
 use tidepool_proto::cluster::{NodeInfo, NodeState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
-use tidepool_proto::{HostId, NodeId};
+use tidepool_proto::{ErrorKind, HostId, NodeId};
 use tidepool_store_client::Client;
 
 use crate::error::{HostError, Result};
@@ -39,7 +39,16 @@ pub(super) async fn remove_host(store: &Client, id: HostId) -> Result<HostChange
     // The host goes first: the store refuses that if it has come back and runs sandboxes.
     store.change_host(id, HostState::Removed).await?;
     if let Some(node) = change.removed_node {
-        store.change_node(node, NodeState::Removed, true).await?;
+        match store.change_node(node, NodeState::Removed, true).await {
+            Err(e) if e.kind() == ErrorKind::Denied => {
+                change.removed_node = None;
+                change.warnings.push(format!(
+                    "its store node {node} stays in the cluster, since the asked host has none; \
+                     run `tidepool node remove {node} --dead`"
+                ));
+            }
+            removed => removed?,
+        }
     }
     Ok(change)
 }

@@ -11,6 +11,7 @@ mod renewal;
 pub mod startup;
 pub mod stop;
 mod store_connection;
+mod succession;
 mod unused_store;
 mod upgrade;
 mod upkeep;

@@ -59,6 +59,9 @@ impl OwnConditions {
         }
         conditions.extend(self.describe_disk(name));
         conditions.extend(self.describe_certificate(name));
+        if let Some(membership) = &host.membership {
+            conditions.extend(membership.peers.links.list_conditions(name));
+        }
         conditions.extend(self.describe_sandboxes());
         conditions.extend(self.describe_failed_comebacks());
         conditions.extend(self.backups.list_conditions());

@@ -22,11 +22,13 @@ use super::images::{open_images, resume_images};
 use super::imported_key::adopt_imported_key;
 use super::own_conditions::OwnConditions;
 use super::store_connection::StoreConnection;
+use super::succession::Succession;
 use super::upgrade::upgrade_state;
 use crate::backup::Backups;
 use crate::backup::schedule::keep_making_backups;
 use crate::cluster::founding::claim_lone_sandboxes;
 use crate::cluster::lease_keeper::LeaseKeeper;
+use crate::cluster::link_monitor::monitor_links;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
@@ -38,6 +40,7 @@ use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
 use crate::membership::certificate::HostCertificate;
+use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::revocations::Revocations;
 use crate::membership::tls::{Admission, TlsListener};
 use crate::membership::{self, Member, Membership};
@@ -47,6 +50,7 @@ use crate::operations::reboot::bring_back_sandboxes;
 use crate::operations::recovery::{recover_sandboxes, remove_unknown_sandboxes};
 use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
+use crate::state::disk_probe::DiskProbe;
 use crate::state::dumps::Dumps;
 use crate::state::free_space::DiskSpace;
 use crate::state::limits::{Limits, Machine};
@@ -69,7 +73,9 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
+    let succession = Succession::begin(state.root(), cgroup_parent(&state), listener.is_some())?;
     let (store, key) = StoreConnection::open(&config, &domain, &state, listener.as_ref()).await?;
+    succession.announce_start(state.root(), &store.client);
 
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
@@ -87,7 +93,8 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let mut membership = None;
     if let Some(listener) = &listener {
         let addr = listener.local_addr().context("reading the API's address")?;
-        let opened = open_membership(&context, addr, store.certificate.clone())?;
+        let guard = succession.guard.clone();
+        let opened = open_membership(&context, addr, store.certificate.clone(), guard)?;
         context.lease = Some(opened.lease.clone());
         membership = Some(Arc::new(opened));
     }
@@ -95,7 +102,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let (deaths, reported_deaths) = unbounded_channel();
     let host = Arc::new(Host::new(Arc::new(context), membership, deaths));
     tokio::spawn(resume_images(host.clone()));
-    take_over_sandboxes(&host).await?;
+    take_over_sandboxes(&host, succession).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
     let backups = Arc::new(Backups::new(host.clone(), store.operator.clone()));
     tokio::spawn(keep_making_backups(backups.clone()));
@@ -206,6 +213,7 @@ fn open_membership(
     context: &HostContext,
     addr: SocketAddr,
     certificate: Arc<HostCertificate>,
+    guard: Arc<LeaseGuard>,
 ) -> Result<Membership> {
     let member = Member {
         name: context.config.choose_host_name(),
@@ -214,17 +222,18 @@ fn open_membership(
         memory_bytes: context.limits.total.memory_bytes,
         certificate,
     };
-    Membership::open(context.state.root(), &cgroup_parent(&context.state), member)
+    Membership::open(context.state.root(), guard, member)
 }
 
 /// Learns all sandboxes of the store, adopts those that run here and removes the rest from here.
-async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
+async fn take_over_sandboxes(host: &Arc<Host>, succession: Succession) -> Result<()> {
     let topology = host.store.client.topology().await?;
     check_domain(host.state.root(), &host.store.domain)?;
     check_store(host.state.root(), &topology.cluster)?;
     upgrade_state(host).await?;
     host.sandboxes.learn_all().await?;
     remove_unknown_sandboxes(host).await?;
+    succession.clear_remains(host).await?;
     let mut sandboxes = host.sandboxes.list();
     let mut reconciler = None;
     if let Some(membership) = &host.membership {
@@ -233,6 +242,7 @@ async fn take_over_sandboxes(host: &Arc<Host>) -> Result<()> {
         sandboxes.retain(|sandbox| membership.may_run(sandbox));
     }
     recover_sandboxes(host, sandboxes).await?;
+    succession.finish(host.state.root());
     if let Some(reconciler) = reconciler {
         // It restores this host's sandboxes that could not be adopted.
         reconciler.begin();
@@ -246,6 +256,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     let keeper = LeaseKeeper {
         host: host.clone(),
         membership: membership.clone(),
+        disk: DiskProbe::start(host.state.root())?,
     };
     claim_lone_sandboxes(host, membership).await?;
     keeper.register_first().await?;
@@ -253,6 +264,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     tokio::spawn(keeper.run(reconciler.clone()));
     tokio::spawn(watch_assignments(host.clone(), membership.clone()));
     tokio::spawn(probe_store(host.clone(), membership.clone()));
+    tokio::spawn(monitor_links(host.clone(), membership.clone()));
     tokio::spawn(fetch_images(host.clone()));
     // The lease guard may keep sandboxes frozen until the lease is valid.
     membership.wait_for_lease().await;

@@ -2,19 +2,23 @@
 //!
 //! The store knows which sandboxes exist. Only its host knows the state of a running one.
 
-use std::collections::HashMap;
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use tidepool_host_client::calls;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{SandboxInfo, SandboxRange, SandboxState};
-use tidepool_proto::hosts::HostState;
+use tidepool_proto::hosts::{Host as HostRecord, HostState};
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::membership::peers::Peers;
+use crate::sandbox::record::SandboxRecord;
 
 /// The time in which a host has to list its sandboxes.
 const LIST_TIME: Duration = Duration::from_secs(2);
+/// Assignments that are read at the same time.
+const LOOKUPS: usize = 16;
 /// The default and the largest `limit` of a page.
 const MAX_PAGE: u32 = 1000;
 
@@ -93,24 +97,101 @@ async fn select_range(
     })
 }
 
-/// Asks all other hosts for their living sandboxes. Skips hosts that do not answer.
+/// Lists the living sandboxes of all other hosts.
 async fn ask_other_hosts(host: &Host, range: &SandboxRange) -> Result<Vec<SandboxInfo>> {
     let Some(membership) = &host.membership else {
         return Ok(Vec::new());
     };
-    let hosts = host.store.client.hosts().await?;
-    let others = hosts.iter().filter(|host| {
+    let mut others = host.store.client.hosts().await?;
+    others.retain(|host| {
         host.id != membership.id.0[..] && HostState::of(host.state).is_some_and(|s| s.has_lease())
     });
-    let addrs = others.filter_map(|host| host.addr.parse().ok());
-    let lists = addrs.map(|addr| {
-        let list = membership.peers.ask(addr, calls::list_sandbox_range(range));
-        tokio::time::timeout(LIST_TIME, list)
-    });
+    let lists = (others.iter()).map(|other| ask_host(&membership.peers, other, range));
     let lists = futures::future::join_all(lists).await;
-    let listed = lists.into_iter().flatten().flatten().flatten();
+    let (mut living, mut silent) = (Vec::new(), Vec::new());
+    for (other, list) in others.into_iter().zip(lists) {
+        match list {
+            Some(list) => living.extend(list),
+            None => silent.push(other),
+        }
+    }
     // A host of an older release lists all sandboxes that it knows.
-    Ok(listed.filter(|s| s.state != SandboxState::Dead).collect())
+    living.retain(|sandbox| sandbox.state != SandboxState::Dead);
+    if !silent.is_empty() {
+        let assigned = list_assigned(host, range, &silent, &living).await?;
+        living.extend(assigned);
+    }
+    Ok(living)
+}
+
+/// Asks a host for its sandboxes. Returns `None` if it does not respond, but may well run some.
+async fn ask_host(
+    peers: &Peers,
+    other: &HostRecord,
+    range: &SandboxRange,
+) -> Option<Vec<SandboxInfo>> {
+    let (addr, since) = (other.addr.parse().ok()?, Instant::now());
+    let list = peers.ask(addr, calls::list_sandbox_range(range));
+    if let Ok(Ok(list)) = tokio::time::timeout(LIST_TIME, list).await {
+        return Some(list);
+    }
+    peers.links.suspect(addr);
+    // A prompt refusal means that its daemon has ended, unless its lease goes on.
+    let has_ended = since.elapsed() < LIST_TIME && !peers.links.stays_broken(addr);
+    has_ended.then(Vec::new)
+}
+
+/// Lists as living the sandboxes that the store assigns to `silent` hosts, unless they are
+/// `listed`. It costs a request for each sandbox that no other host runs.
+async fn list_assigned(
+    host: &Host,
+    range: &SandboxRange,
+    silent: &[HostRecord],
+    listed: &[SandboxInfo],
+) -> Result<Vec<SandboxInfo>> {
+    host.sandboxes.learn_all_if_due().await?;
+    let is_in_range = select_range(host, range).await?;
+    let listed: HashSet<SandboxId> = listed.iter().map(|sandbox| sandbox.id).collect();
+    let mut open = host.sandboxes.describe_all();
+    open.retain(|s| s.state == SandboxState::Dead && is_in_range(s.id) && !listed.contains(&s.id));
+    let mut assigned = Vec::new();
+    for batch in open.chunks(LOOKUPS) {
+        let lookups = batch.iter().map(|s| describe_if_assigned(host, s, silent));
+        let found = futures::future::try_join_all(lookups).await?;
+        assigned.extend(found.into_iter().flatten());
+    }
+    Ok(assigned)
+}
+
+async fn describe_if_assigned(
+    host: &Host,
+    known: &SandboxInfo,
+    silent: &[HostRecord],
+) -> Result<Option<SandboxInfo>> {
+    let client = &host.store.client;
+    let assignment = client.assignment(known.id).await?.assignment;
+    let holder = assignment.filter(|a| a.wanted).and_then(|a| {
+        let at = if a.leaving.is_empty() {
+            a.holder
+        } else {
+            a.leaving
+        };
+        silent.iter().find(|other| other.id == at)
+    });
+    let Some(holder) = holder else {
+        return Ok(None);
+    };
+    let Some(stored) = client.sandbox(known.id).await? else {
+        return Ok(None);
+    };
+    let record = SandboxRecord::open(&host.store, &stored)?;
+    Ok(record.map(|record| SandboxInfo {
+        state: SandboxState::of_running(record.pause.is_some()),
+        host: Some(holder.name.clone()),
+        epoch: stored.epoch,
+        turn: stored.last_turn,
+        ..known.clone()
+    }))
 }
 
 /// Replaces the description of each sandbox that lives elsewhere with that of its host.

@@ -9,13 +9,14 @@ pub(crate) mod claims;
 pub(crate) mod invitation;
 pub(crate) mod last_call;
 pub mod lease_guard;
+pub(crate) mod links;
 pub(crate) mod peers;
 pub mod revocations;
 pub mod tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,9 +30,10 @@ use crate::error::{Context, HostError, Result};
 use crate::membership::certificate::HostCertificate;
 use crate::membership::invitation::OpenInvitations;
 use crate::membership::last_call::LastCall;
+use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::peers::Peers;
 use crate::sandbox::Sandbox;
-use crate::state::lease::LeaseFile;
+use crate::state::lease::HostLease;
 use crate::state::synced_file::write_synced;
 
 const ID_FILE: &str = "host.id";
@@ -45,10 +47,8 @@ pub(crate) struct Membership {
     pub(crate) addr: SocketAddr,
     /// This host's record in the store. Its `run` is an id that changes with each registration.
     record: Mutex<HostRecord>,
-    /// The directory of the lease and of its guard.
-    dir: PathBuf,
-    cgroup_parent: String,
-    pub(crate) lease: Arc<LeaseFile>,
+    guard: Arc<LeaseGuard>,
+    pub(crate) lease: Arc<HostLease>,
     assignments: Mutex<AssignmentList>,
     /// Sandboxes that a task is creating, starting or leaving.
     busy: Mutex<BTreeSet<SandboxId>>,
@@ -84,13 +84,8 @@ pub(crate) struct Member<'a> {
 
 impl Membership {
     /// Prepares a member whose state lies in `dir`. It has no lease yet.
-    pub(crate) fn open(dir: &Path, cgroup_parent: &str, member: Member<'_>) -> Result<Self> {
-        let id = load_or_create_id(&dir.join(ID_FILE))?;
-        let lease = LeaseFile::open(dir)?;
-        if !lease_guard::is_running(dir)? {
-            // The lease may be from before a reboot, which resets the lease's clock.
-            lease.set_end(Duration::ZERO)?;
-        }
+    pub(crate) fn open(dir: &Path, guard: Arc<LeaseGuard>, member: Member<'_>) -> Result<Self> {
+        let id = load_id(dir)?.map_or_else(|| create_id(dir), Ok)?;
         let record = HostRecord {
             id: id.0.to_vec().into(),
             name: member.name,
@@ -104,9 +99,8 @@ impl Membership {
         Ok(Self {
             id,
             record: Mutex::new(record),
-            dir: dir.to_owned(),
-            cgroup_parent: cgroup_parent.to_owned(),
-            lease: Arc::new(lease),
+            lease: guard.lease.clone(),
+            guard,
             assignments: Mutex::default(),
             busy: Mutex::default(),
             prefetches: Semaphore::new(MAX_PREFETCHES),
@@ -145,9 +139,7 @@ impl Membership {
 
     /// Sets the end of the lease, after making sure that a guard will freeze the sandboxes then.
     pub(crate) fn extend_lease(&self, end: Duration) -> Result<()> {
-        let guard = lease_guard::ensure_guard(&self.dir, &self.cgroup_parent);
-        guard.context("starting the lease guard")?;
-        self.lease.set_end(end)
+        self.guard.extend_lease(end)
     }
 
     /// Asks for a renewal of the lease now, since there may be new assignments.
@@ -226,20 +218,21 @@ impl Drop for Work<'_> {
     }
 }
 
-/// Reads this host's id, or chooses one.
-fn load_or_create_id(path: &Path) -> Result<HostId> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => text
-            .trim()
-            .parse()
+/// Reads the id of the host whose state lies in `dir`. Returns `None` if it never was a member.
+pub(crate) fn load_id(dir: &Path) -> Result<Option<HostId>> {
+    let path = dir.join(ID_FILE);
+    match std::fs::read_to_string(&path) {
+        Ok(text) => (text.trim().parse().map(Some))
             .map_err(|e| HostError::invalid(format!("{} is damaged: {e}", path.display()))),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            let id = HostId(rand::random());
-            write_synced(path, id.to_string().as_bytes(), 0o600)?;
-            Ok(id)
-        }
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e).context(format!("reading {}", path.display())),
     }
+}
+
+fn create_id(dir: &Path) -> Result<HostId> {
+    let id = HostId(rand::random());
+    write_synced(&dir.join(ID_FILE), id.to_string().as_bytes(), 0o600)?;
+    Ok(id)
 }
 
 /// Binds the address at which other hosts reach this one.

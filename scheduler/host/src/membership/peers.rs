@@ -7,29 +7,54 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 pub(crate) use tidepool_host_client::FORWARDED;
-use tidepool_host_client::{Call, ClientError, Connection, HostClient};
+use tidepool_host_client::{Call, ClientError, Connection, Detour, HostClient};
 use tidepool_proto::ErrorReason;
 
 use crate::error::{HostError, Result};
 use crate::membership::certificate::HostCertificate;
+use crate::membership::links::Links;
 
 /// Connects to other hosts. They answer each request themselves, and forward none.
 pub(crate) struct Peers {
     certificate: Arc<HostCertificate>,
+    pub(crate) links: Links,
 }
 
 impl Peers {
     pub(crate) fn new(certificate: Arc<HostCertificate>) -> Self {
-        Self { certificate }
+        Self {
+            certificate,
+            links: Links::default(),
+        }
     }
 
     pub(crate) async fn ask<T>(&self, addr: SocketAddr, call: Call<T>) -> Result<T> {
-        Ok(self.choose_host(addr).ask(&call).await?)
+        let response = self.choose_way(addr).ask(&call).await;
+        response.map_err(|e| self.note_failure(addr, e))
     }
 
     /// Connects to a host, to pass a client's request on.
     pub(crate) async fn connect(&self, addr: SocketAddr) -> Result<PeerConnection> {
-        Ok(PeerConnection(self.choose_host(addr).connect().await?))
+        let connection = self.choose_way(addr).connect().await.map(PeerConnection);
+        connection.map_err(|e| self.note_failure(addr, e))
+    }
+
+    /// Returns whether a host takes a connection, directly or by this detour.
+    pub(crate) async fn probe(&self, addr: SocketAddr, detour: Option<Detour>) -> bool {
+        let client = self.choose_host(addr).with_detour(detour);
+        client.connect().await.is_ok()
+    }
+
+    fn note_failure(&self, addr: SocketAddr, error: ClientError) -> HostError {
+        if matches!(error, ClientError::NoHost { .. }) {
+            self.links.suspect(addr);
+        }
+        error.into()
+    }
+
+    fn choose_way(&self, addr: SocketAddr) -> HostClient {
+        let detour = self.links.find_broken(addr).and_then(|link| link.detour);
+        self.choose_host(addr).with_detour(detour)
     }
 
     fn choose_host(&self, addr: SocketAddr) -> HostClient {

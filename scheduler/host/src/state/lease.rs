@@ -1,24 +1,20 @@
-//! The end of this host's lease, which the daemon writes and the lease guard reads.
-//!
-//! The file `lease` holds two numbers: the lease's end, and whether the guard keeps sandboxes
-//! frozen. The daemon takes a shared lock on a sandbox's directory to freeze it; the guard an
-//! exclusive one to thaw it.
+//! This host's lease as the daemon sees it: its end, and the sandboxes that are frozen for want of
+//! it. `membership/lease_guard/` freezes them, and thaws them through [`HostLease::release_held`].
 
-use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::error::{Context, Result};
+use crate::state::lease_memory::LeaseMemory;
 
-const FILE: &str = "lease";
-const END_OFFSET: u64 = 0;
-const HELD_OFFSET: u64 = 8;
-/// The time between two reads of the file while a task waits for the lease.
+/// The time between two looks while a task waits for the lease.
 const POLL: Duration = Duration::from_millis(10);
 
 /// The time since the machine started, sleep included.
@@ -27,108 +23,111 @@ pub(crate) fn now() -> Duration {
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// The lease of the host whose state lies in one directory.
 #[derive(Debug)]
-pub(crate) struct LeaseFile {
-    path: PathBuf,
-    file: File,
+pub(crate) struct HostLease {
+    pub(crate) memory: LeaseMemory,
+    freezes: Mutex<Freezes>,
     /// Set while the daemon ends sandboxes that other hosts took over. Its tasks must not wait for
     /// a lease meanwhile.
     pub(crate) is_registering: AtomicBool,
 }
 
-impl LeaseFile {
-    /// Opens the lease file in a directory. A new file counts as an ended lease.
-    pub(crate) fn open(dir: &Path) -> Result<Self> {
-        let path = dir.join(FILE);
-        let file = open(&path)?;
+#[derive(Debug, Default)]
+struct Freezes {
+    /// The cgroups that the guard froze, and that are not thawed yet.
+    held: BTreeSet<String>,
+    taken_note_bytes: u64,
+    /// The [`FreezerLock`] of each sandbox, by its id.
+    locks: BTreeMap<OsString, Weak<()>>,
+    /// The [`PauseMark`] of each paused instance, by its name in the runtime.
+    pauses: BTreeMap<String, Weak<()>>,
+}
+
+/// Keeps a new lease from thawing an instance that both the guard and a user have frozen.
+pub(crate) type PauseMark = Arc<()>;
+
+/// The right to freeze and thaw one sandbox.
+#[derive(Debug)]
+pub(crate) struct FreezerLock(Arc<()>);
+
+impl HostLease {
+    /// Makes a lease that has ended.
+    pub(crate) fn new() -> Result<Self> {
         Ok(Self {
-            path,
-            file,
+            memory: LeaseMemory::create().context("making the memory of the lease")?,
+            freezes: Mutex::default(),
             is_registering: AtomicBool::new(false),
         })
     }
 
-    fn read(&self, at: u64) -> u64 {
-        let mut number = [0; 8];
-        // An unreadable number counts as 0: the lease has ended, or the guard has frozen nothing.
-        match self.file.read_exact_at(&mut number, at) {
-            Ok(()) => u64::from_le_bytes(number),
-            Err(_) => 0,
-        }
-    }
-
-    fn write(&self, at: u64, number: u64) -> Result<()> {
-        let written = self.file.write_all_at(&number.to_le_bytes(), at);
-        written.context(format!("writing {}", self.path.display()))
-    }
-
-    /// Returns when the lease ends, on the clock of [`now`].
-    pub(crate) fn end(&self) -> Duration {
-        Duration::from_nanos(self.read(END_OFFSET))
-    }
-
-    pub(crate) fn set_end(&self, end: Duration) -> Result<()> {
-        self.write(END_OFFSET, end.as_nanos() as u64)
-    }
-
     pub(crate) fn is_valid(&self) -> bool {
-        now() < self.end()
+        now() < self.memory.end()
     }
 
-    /// Notes whether the guard keeps sandboxes frozen.
-    pub(crate) fn set_held(&self, held: bool) -> Result<()> {
-        self.write(HELD_OFFSET, u64::from(held))
+    /// Locks the freezes, and brings them up to date.
+    fn lock_freezes(&self) -> MutexGuard<'_, Freezes> {
+        let mut freezes = self.freezes.lock();
+        // After an error, the next call reads the same notes.
+        let notes = self.memory.take_notes(&mut freezes.taken_note_bytes);
+        freezes.held.extend(notes.unwrap_or_default());
+        freezes.locks.retain(|_, lock| lock.strong_count() > 0);
+        freezes.pauses.retain(|_, mark| mark.strong_count() > 0);
+        freezes
     }
 
-    /// Returns whether the guard keeps sandboxes frozen. This says nothing about the lease's end.
-    pub(crate) fn is_held(&self) -> bool {
-        self.read(HELD_OFFSET) != 0
+    pub(crate) fn mark_paused(&self, instance: &str) -> PauseMark {
+        let (mark, pauses) = (PauseMark::default(), &mut self.lock_freezes().pauses);
+        pauses.insert(instance.into(), Arc::downgrade(&mark));
+        mark
     }
 
-    /// Waits until the lease is valid and the guard has thawed everything.
+    /// While the lease is valid, calls `thaw` for each cgroup that the guard froze. Leaves out
+    /// sandboxes with a [`FreezerLock`]. Returns whether none is left.
+    pub(crate) fn release_held(&self, thaw: impl Fn(&str)) -> bool {
+        let Freezes {
+            held,
+            locks,
+            pauses,
+            ..
+        } = &mut *self.lock_freezes();
+        held.retain(|cgroup| {
+            // The name of a sandbox's cgroup begins with its id.
+            let name = cgroup.rsplit('/').next().unwrap_or_default();
+            let id = name.split('-').next();
+            let stays = !self.is_valid() || id.is_some_and(|id| locks.contains_key(OsStr::new(id)));
+            let instance = name
+                .rsplit_once('-')
+                .map_or(name, |(instance, _host)| instance);
+            if !stays && !pauses.contains_key(instance) {
+                thaw(cgroup);
+            }
+            stays
+        });
+        held.is_empty()
+    }
+
+    /// Waits until the lease is valid, and all that the guard froze is thawed.
     pub(crate) async fn wait_until_valid(&self) {
-        while !self.is_valid() || self.is_held() {
+        while !self.is_valid() || !self.lock_freezes().held.is_empty() {
             tokio::time::sleep(POLL).await;
         }
     }
 
     /// Like [`Self::wait_until_valid`], then takes the freezer lock of a sandbox. While that lives,
-    /// the guard can still freeze the sandbox, but cannot thaw it after the caller has frozen it.
-    pub(crate) async fn keep_thawed(&self, sandbox_dir: &Path) -> Result<FreezerLock> {
+    /// the guard can still freeze the sandbox, but a new lease does not thaw it.
+    pub(crate) async fn keep_thawed(&self, sandbox_dir: &Path) -> FreezerLock {
+        let id = sandbox_dir.file_name().unwrap_or_default();
         loop {
             self.wait_until_valid().await;
-            let dir = File::open(sandbox_dir);
-            let dir = dir.context(format!("opening {}", sandbox_dir.display()))?;
-            // A guard of an older release outlives an upgrade, and locks the lease file instead.
-            let files = vec![dir, open(&self.path)?];
-            let lock = |file| flock(file, FlockOperation::NonBlockingLockShared).is_ok();
-            if files.iter().all(lock) && !self.is_held() {
-                return Ok(FreezerLock(files));
+            let mut freezes = self.lock_freezes();
+            if freezes.held.is_empty() {
+                let shared = freezes.locks.entry(id.to_owned()).or_default();
+                let lock = FreezerLock(shared.upgrade().unwrap_or_default());
+                *shared = Arc::downgrade(&lock.0);
+                return lock;
             }
         }
     }
-}
-
-/// The right to freeze and thaw one sandbox.
-#[derive(Debug)]
-pub(crate) struct FreezerLock(#[expect(dead_code, reason = "their locks end with it")] Vec<File>);
-
-impl FreezerLock {
-    /// Takes the lock of a sandbox exclusively. Returns `None` if it is in use.
-    pub(crate) fn try_lock_alone(sandbox_dir: &Path) -> Option<Self> {
-        // Without a directory, the daemon cannot have the lock either.
-        let dirs = Vec::from_iter(File::open(sandbox_dir));
-        let lock = |dir| flock(dir, FlockOperation::NonBlockingLockExclusive).is_ok();
-        dirs.iter().all(lock).then_some(Self(dirs))
-    }
-}
-
-fn open(path: &Path) -> Result<File> {
-    let mut options = OpenOptions::new();
-    let options = options.read(true).write(true).create(true).truncate(false);
-    let file = options.mode(0o600).open(path);
-    file.context(format!("opening {}", path.display()))
 }
 
 #[cfg(test)]
@@ -136,20 +135,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn new_lease_has_ended_and_is_waited_for() {
-        let dir = tempfile::tempdir().unwrap();
-        let lease = LeaseFile::open(dir.path()).unwrap();
-        assert!(!lease.is_valid());
-        lease.set_end(now() + Duration::from_secs(60)).unwrap();
-        lease.set_held(true).unwrap();
-        let other = LeaseFile::open(dir.path()).unwrap();
-        assert!(other.is_valid() && other.is_held());
-        let wait = lease.keep_thawed(dir.path());
+    async fn held_sandbox_is_thawed_only_with_a_lease_and_without_a_lock() {
+        let (lease, dir) = (HostLease::new().unwrap(), Path::new("sandboxes/a"));
+        let expect = |name: &'static str| move |cgroup: &str| assert_eq!(cgroup, name);
+        lease.memory.note_frozen("host-1/a-1").unwrap();
+        assert!(!lease.release_held(expect("none")));
+        lease
+            .memory
+            .set_end(now() + Duration::from_secs(600))
+            .unwrap();
+        let wait = lease.keep_thawed(dir);
         assert!(tokio::time::timeout(POLL * 3, wait).await.is_err());
-        other.set_held(false).unwrap();
-        let _locked = lease.keep_thawed(dir.path()).await.unwrap();
-        assert!(FreezerLock::try_lock_alone(dir.path()).is_none());
-        let other = tempfile::tempdir().unwrap();
-        assert!(FreezerLock::try_lock_alone(other.path()).is_some());
+        assert!(lease.release_held(expect("host-1/a-1")));
+
+        let lock = lease.keep_thawed(dir).await;
+        lease.memory.note_frozen("host-1/a-1").unwrap();
+        lease.memory.note_frozen("host-1/b-1").unwrap();
+        assert!(!lease.release_held(expect("host-1/b-1")));
+        drop(lock);
+        assert!(lease.release_held(expect("host-1/a-1")));
+
+        let _mark = lease.mark_paused("a");
+        lease.memory.note_frozen("host-1/a-1").unwrap();
+        assert!(lease.release_held(expect("none")));
     }
 }

@@ -61,6 +61,38 @@ impl Runtime {
         .await
     }
 
+    /// Destroys the sandboxes of an earlier run directory at the same path, which was moved or
+    /// deleted. They hold memory, and the names of kernel objects. Their layers stay mounted.
+    pub async fn destroy_orphans(&self) -> Result<()> {
+        let known = self.records.names()?;
+        for cgroup in self.cgroups.list_children(&self.config.cgroup_parent)? {
+            let name = cgroup.rsplit('/').next().and_then(|n| n.rsplit_once('-'));
+            let name = name.and_then(|(name, _)| SandboxName::new(name).ok());
+            let record = name.map(|name| Record::of_name(&self.config, &name));
+            if let Some(record) = record.filter(|r| r.cgroup == cgroup && !known.contains(&r.name))
+            {
+                self.destroy_orphan(record).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn destroy_orphan(&self, record: Record) -> Result<()> {
+        tracing::warn!(sandbox = %record.name, "ending an instance of an earlier state directory");
+        // It may have no route, and this machine no `nft`.
+        if let Err(e) = nat::disconnect(&record).await {
+            tracing::debug!(sandbox = %record.name, error = %e, "cannot remove a route");
+        }
+        let this = self.clone();
+        blocking(move || {
+            this.kill_processes(&record)?;
+            Stage(&record.stage).remove()?;
+            IdRange::release(&this.records.dir(&record.name));
+            netns::remove(&record.netns)
+        })
+        .await
+    }
+
     /// Kills every process in the cgroup, and removes the cgroup.
     pub(super) fn kill_processes(&self, record: &Record) -> Result<()> {
         let pids = self

@@ -1,0 +1,92 @@
+//! The time between the last lease of an earlier daemon and the first of this one. `startup.rs`
+//! calls these steps in their order here.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::hosts::HostState;
+use tidepool_proto::{HostId, HostRun};
+use tidepool_store_client::Client;
+
+use crate::cluster::lease_keeper::RENEWAL_INTERVAL;
+use crate::error::{HostError, Result};
+use crate::host::Host;
+use crate::membership::lease_guard::LeaseGuard;
+use crate::membership::load_id;
+
+/// Exists from the start of a member's daemon until it has adopted its sandboxes.
+const STARTING_FILE: &str = "starting";
+/// After this, the sandboxes of a daemon that still starts are better off elsewhere.
+const START_TIME: Duration = Duration::from_secs(30);
+
+pub(super) struct Succession {
+    pub(super) guard: Arc<LeaseGuard>,
+    /// The id of this host, if it was a member before and is one again.
+    member: Option<HostId>,
+}
+
+impl Succession {
+    /// Freezes the sandboxes of a member at once, if their guard has ended with their daemon.
+    pub(super) fn begin(dir: &Path, cgroup_parent: String, is_member: bool) -> Result<Self> {
+        let guard = Arc::new(LeaseGuard::open(dir, cgroup_parent)?);
+        let member = if is_member { load_id(dir)? } else { None };
+        if member.is_some() && !guard.has_earlier_guards() {
+            guard.extend_lease(Duration::ZERO)?;
+        }
+        Ok(Self { guard, member })
+    }
+
+    /// Keeps the store from declaring this host lost until it registers. That thaws nothing.
+    pub(super) fn announce_start(&self, dir: &Path, client: &Client) {
+        // A daemon whose starts keep failing must not keep its sandboxes from other hosts.
+        if let Some(id) = self.member
+            && File::create_new(dir.join(STARTING_FILE)).is_ok()
+        {
+            let renewals = renew_earlier_run(client.clone(), id);
+            tokio::spawn(tokio::time::timeout(START_TIME, renewals));
+        }
+    }
+
+    /// Ends the instances of an earlier state directory at this path. A host that is alone also
+    /// ends the earlier guards, which would freeze all its sandboxes.
+    pub(super) async fn clear_remains(&self, host: &Host) -> Result<()> {
+        if host.membership.is_some() {
+            return Ok(host.runtime.destroy_orphans().await?);
+        }
+        if self.guard.has_earlier_guards() {
+            require_no_rivals(host).await?;
+            host.runtime.destroy_orphans().await?;
+        }
+        self.guard.end_earlier_guards()
+    }
+
+    pub(super) fn finish(self, dir: &Path) {
+        let _ = std::fs::remove_file(dir.join(STARTING_FILE));
+    }
+}
+
+/// Renews the lease of the host's last run, until the store refuses because there is a new one.
+async fn renew_earlier_run(client: Client, id: HostId) -> Option<()> {
+    let hosts = client.hosts().await.ok()?;
+    let own = hosts.into_iter().find(|host| host.id == id.0[..])?;
+    let (run, mut seen) = (HostRun(own.run.as_ref().try_into().ok()?), 0);
+    loop {
+        seen = client.renew_lease(id, run, seen).await.ok()?.list;
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+    }
+}
+
+/// Fails if other hosts may take over the instances here, which therefore need a lease.
+async fn require_no_rivals(host: &Host) -> Result<()> {
+    let mut hosts = host.store.client.hosts().await?;
+    hosts.retain(|record| record.state != HostState::Removed.code());
+    if hosts.len() < 2 || host.runtime.names()?.is_empty() {
+        return Ok(());
+    }
+    Err(HostError::conflict(
+        "this host has sandboxes of a cluster, which could run twice without its lease; start it \
+         with --listen, and drain it before it leaves",
+    ))
+}

@@ -34,10 +34,12 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # Removes what another checkout has built in the shared target directory; dependencies stay. Cargo compares the times
 # of files, not their places, so it would take that checkout's newer programs for ours.
 claim_target_dir() {
-    local owner="$CARGO_TARGET_DIR/tidepool-checkout" manifest="--manifest-path=$TIDEPOOL_ROOT/Cargo.toml"
+    local profile owner="$CARGO_TARGET_DIR/tidepool-checkout" manifest="--manifest-path=$TIDEPOOL_ROOT/Cargo.toml"
     if [ -f "$owner" ] && [ "$(<"$owner")" = "$TIDEPOOL_ROOT" ]; then return 0; fi
-    cargo tree --quiet "$manifest" --workspace --depth 0 --prefix none | awk 'NF {print "--package=" $1}' |
-        xargs --no-run-if-empty cargo clean --quiet "$manifest" || return 1
+    for profile in dev release; do
+        cargo tree --quiet "$manifest" --workspace --depth 0 --prefix none | awk 'NF {print "--package=" $1}' |
+            xargs --no-run-if-empty cargo clean --quiet --profile "$profile" "$manifest" || return 1
+    done
     mkdir -p "$CARGO_TARGET_DIR" && printf '%s\n' "$TIDEPOOL_ROOT" >"$owner"
 }
 

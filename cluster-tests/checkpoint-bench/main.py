@@ -94,8 +94,8 @@ def ask_script(script: str, argument: str) -> Path:
 
 def build_binaries() -> Path:
     script = """. "$0/lib.sh"; cd "$TIDEPOOL_ROOT"; claim_target_dir
-        cargo build --quiet --workspace --bin tidepool-host --bin tidepool-store >&2
-        echo "$CARGO_TARGET_DIR/debug" """
+        cargo build --quiet --release --workspace --bin tidepool-host --bin tidepool-store >&2
+        echo "$CARGO_TARGET_DIR/release" """
     return Path(subprocess.check_output(["bash", "-ec", script, OPS], text=True).strip())
 
 

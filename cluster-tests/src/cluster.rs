@@ -22,7 +22,8 @@ use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 use tokio::runtime::Runtime;
 
 use crate::network::{TestNetwork, ip};
-use crate::{mount_disk, program, run_command};
+use crate::release::{Release, find_program};
+use crate::{mount_disk, run_command};
 
 const PORT: u16 = 7480;
 /// The maximum number of log entries that a settled member may lag behind under load.
@@ -45,11 +46,17 @@ pub struct TestCluster {
     network: TestNetwork,
     hosts: BTreeMap<u64, Host>,
     shards: u32,
+    program: PathBuf,
 }
 
 impl TestCluster {
     /// Creates hosts `1..=hosts` and starts a new cluster on the first.
     pub fn new(hosts: u64, shards: u32) -> Self {
+        Self::of_release(hosts, shards, None)
+    }
+
+    /// Like [`Self::new`], with the nodes of a release if one is given.
+    pub fn of_release(hosts: u64, shards: u32, release: Option<&Release>) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("tp-cluster-")
             .tempdir_in("/var/tmp")
@@ -59,13 +66,14 @@ impl TestCluster {
             network: TestNetwork::new((1..=hosts).chain([CLIENT_HOST])),
             hosts: (1..=hosts).map(|n| (n, Host::default())).collect(),
             shards,
+            program: find_program(release, "tidepool-store"),
         };
         let shards = cluster.shards.to_string();
         let data = cluster.data(1);
         let args = ["init", "--zone", "z1", "--shards", &shards, "--data"];
         let mut args: Vec<&OsStr> = args.iter().map(OsStr::new).collect();
         args.push(data.as_os_str());
-        run_command(program("tidepool-store"), &args);
+        run_command(&cluster.program, &args);
         cluster.start(1);
         cluster
     }
@@ -75,7 +83,7 @@ impl TestCluster {
         self.dir.path().join(format!("node{n}"))
     }
 
-    fn log_path(&self, n: u64) -> PathBuf {
+    pub fn log_path(&self, n: u64) -> PathBuf {
         self.dir.path().join(format!("node{n}.log"))
     }
 
@@ -96,9 +104,8 @@ impl TestCluster {
         let member = self.running().next().expect("a node runs");
         let (data, store) = (self.data(member), node_address(member).to_string());
         let netns = self.network.name(member);
-        let store_program = program("tidepool-store");
         let mut args: Vec<&OsStr> = ["netns", "exec", &netns].map(OsStr::new).to_vec();
-        args.push(store_program.as_os_str());
+        args.push(self.program.as_os_str());
         args.extend(["token", "--store", &store, "--data"].map(OsStr::new));
         args.push(data.as_os_str());
         let token = run_command("ip", &args);
@@ -124,11 +131,12 @@ impl TestCluster {
             .open(self.log_path(n))
             .expect("a log file");
         let (data, netns) = (self.data(n), self.network.name(n));
+        let program = self.program.clone();
         let host = self.host_mut(n);
         assert!(host.child.is_none(), "node {n} is already running");
         let mut child = Command::new("ip")
             .args(["netns", "exec", &netns])
-            .arg(program("tidepool-store"))
+            .arg(program)
             .arg(verb)
             .arg("--data")
             .arg(data)
@@ -250,7 +258,7 @@ impl TestCluster {
             .map(OsStr::new)
             .to_vec();
         args.extend([data.as_os_str(), "--out".as_ref(), out.as_os_str()]);
-        run_command(program("tidepool-store"), &args);
+        run_command(&self.program, &args);
         ClientIdentity::load(&out).expect("the certificate that was written")
     }
 

@@ -93,12 +93,13 @@ impl TestHost {
         host
     }
 
-    pub(crate) fn use_release(&mut self, release: Option<&Release>) {
+    /// Chooses the programs of a release, or with `None` those of this checkout.
+    pub fn use_release(&mut self, release: Option<&Release>) {
         (self.daemon_release, self.client_release) = (release.cloned(), release.cloned());
     }
 
     /// Prepares a host in a network namespace. Its daemon does not run yet.
-    pub(crate) fn in_network(netns: File, options: Vec<OsString>) -> Self {
+    pub fn in_network(netns: File, options: Vec<OsString>) -> Self {
         let mut host = Self::prepare();
         (host.netns, host.options) = (Some(netns), options);
         host
@@ -114,7 +115,7 @@ impl TestHost {
     }
 
     /// Puts the state of a host that has not started yet on a separate ext4 of `mib` MiB.
-    pub(crate) fn use_own_disk(&mut self, mib: u64) {
+    pub fn use_own_disk(&mut self, mib: u64) {
         mount_disk(&self.dir.path().join("disk.img"), mib, &self.state());
         self.has_disk = true;
     }
@@ -387,7 +388,7 @@ impl TestHost {
         let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         // The cgroup of a sandbox is named after it, and lies in that of its host.
-        let cgroup = format!("/tidepool-{}/{id}-", &self.hash_state_path()[..8]);
+        let cgroup = format!("/{}/{id}-", self.cgroup_name());
         let is_inside = |pid: &u32| {
             let cgroups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"));
             // A zombie has no `exe` link.
@@ -432,6 +433,11 @@ impl TestHost {
     pub fn expose_init(&self, id: &str) {
         let init = self.find_init(id);
         std::fs::write(format!("/proc/{init}/oom_score_adj"), "1000").expect("written");
+    }
+
+    /// Returns the name of the cgroup above all its sandboxes.
+    pub fn cgroup_name(&self) -> String {
+        format!("tidepool-{}", &self.hash_state_path()[..8])
     }
 
     /// Returns the directory of process images.
@@ -517,7 +523,7 @@ fn prepare_program(release: &Option<Release>, name: &str) -> Command {
 }
 
 /// Returns whether a process has pid 1 in its own pid namespace.
-fn is_init(pid: &u32) -> bool {
+pub fn is_init(pid: &u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pids = status.lines().find(|l| l.starts_with("NSpid:"));
     pids.is_some_and(|l| l.ends_with("\t1"))

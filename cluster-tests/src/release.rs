@@ -23,7 +23,7 @@ impl Release {
 
     /// Prepares a run of one of its programs.
     pub fn command(&self, name: &str) -> Command {
-        let mut command = Command::new(self.dir.join("bin").join(name));
+        let mut command = Command::new(find_program(Some(self), name));
         // The first release looks for runc, and runc for CRIU, only in the search path.
         let installed = ["runc", "criu"].map(|program| find_cache().join(program));
         let system = std::env::var_os("PATH").unwrap_or_default();
@@ -36,6 +36,14 @@ impl Release {
     /// Returns the directory with its Python package, if it has one.
     pub fn find_python_client(&self) -> Option<PathBuf> {
         Some(self.dir.join("python")).filter(|dir| dir.join("tidepool").exists())
+    }
+}
+
+/// Finds a program of a release, or with `None` of this checkout.
+pub fn find_program(release: Option<&Release>, name: &str) -> PathBuf {
+    match release {
+        Some(release) => release.dir.join("bin").join(name),
+        None => crate::program(name),
     }
 }
 

@@ -19,6 +19,7 @@ RUNNER_ARGUMENT = "--run"
 # Patterns of PACKAGE_DIRECTORY:TARGET.
 PRIVILEGED = [
     "cluster-tests:*",
+    "cluster-tests/chaos-bench:*",
     "cluster-tests/effect-fuzz:*",
     "cluster-tests/hostile-fuzz:*",
     "inspector:*",

@@ -35,7 +35,12 @@ impl ScriptedModel {
     /// Also listens on the loopback of a process in another network namespace.
     pub fn listen_beside(&self, pid: u32, port: u16) {
         let netns = File::open(format!("/proc/{pid}/ns/net")).expect("the process lives");
-        let listener = run_in(&netns, || TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
+        self.listen_in(&netns, port);
+    }
+
+    /// Also listens on the loopback of another network namespace.
+    pub fn listen_in(&self, netns: &File, port: u16) {
+        let listener = run_in(netns, || TcpListener::bind((Ipv4Addr::LOCALHOST, port)));
         self.serve_listener(listener.expect("a free port"));
     }
 

@@ -1,0 +1,214 @@
+//! Draws the script of a seed. Each seed switches on a random half of all operations, options and
+//! faults: some faults show only while other operations do not cover them up.
+
+use tidepool_cluster_tests::random::Random;
+
+use super::script::{Action, Fault, Operation, SANDBOXES, Script, Setup, Step};
+
+/// Operations with their weights. Every seed has these.
+const BASICS: &[(Operation, u64)] = &[
+    (Operation::Turn(Action::Write), 200),
+    (Operation::Turn(Action::Read), 100),
+    (Operation::Wake, 80),
+    (Operation::Collect, 15),
+];
+
+const TURNS: &[(Action, u64)] = &[
+    (Action::Rewrite, 100),
+    (Action::Touch, 100),
+    (Action::Rename, 60),
+    (Action::Delete, 40),
+    (Action::Append, 100),
+    (Action::Ignored, 100),
+    (Action::Memory, 50),
+    (Action::Check, 10),
+    (Action::Shm, 10),
+    (Action::Slow, 5),
+    (Action::Agent, 10),
+    (Action::FillBytes, 6),
+    (Action::FillInodes, 6),
+    (Action::FillMemory, 6),
+    (Action::FillPids, 6),
+    (Action::Trace, 2),
+];
+
+const OTHERS: &[(Operation, u64)] = &[
+    (Operation::Replay, 30),
+    (Operation::Upload, 30),
+    (Operation::Checkpoint, 10),
+    (Operation::Pause, 12),
+    (Operation::Stop, 5),
+    (Operation::Restore, 5),
+    (Operation::Rollback, 8),
+    (Operation::Fork, 6),
+    (Operation::Merge, 3),
+    (Operation::Move, 6),
+    (Operation::Forget, 5),
+    (Operation::RemoveCheckpoint, 30),
+    (Operation::KeepCheckpoint, 4),
+    (Operation::ReplaceImage, 3),
+    (Operation::Retention, 8),
+    (Operation::Scrub, 2),
+    (Operation::Backup, 3),
+    (Operation::RestoreBackup, 4),
+    (Operation::Drain, 3),
+    (Operation::Grow, 1),
+    (Operation::ReplaceHost, 1),
+    (Operation::Audit, 1),
+];
+
+const FAULTS: &[Fault] = &[
+    Fault::KillDaemon,
+    Fault::RestartDaemon,
+    Fault::StopDaemon,
+    Fault::KillMachine,
+    Fault::KillAllMachines,
+    Fault::Reboot,
+    Fault::KillHelper,
+    Fault::StopHelper,
+    Fault::KillInit,
+    Fault::FreezeDisk,
+    Fault::FillDisk,
+    Fault::Isolate,
+    Fault::BreakLink,
+    Fault::ClosePort,
+    Fault::LosePackets,
+    Fault::KillStore,
+    Fault::StopStore,
+    Fault::FreezeStoreDisk,
+    Fault::StarvePages,
+];
+
+/// Options, each with the number of seeds among which one has it.
+const HOST_OPTIONS: &[(&str, u64)] = &[
+    ("--checkpoint-idle-after=1s", 3),
+    ("--chunk-cache=4MiB", 3),
+    ("--keep-images=1s", 3),
+    ("--slow-checkpoint=block", 3),
+    ("--durability=captured", 4),
+    ("--probes=ctime", 8),
+    ("--without-shortcut=erofs-images", 10),
+    ("--without-shortcut=shared-contents", 10),
+    ("--without-shortcut=lazy-images", 10),
+    ("--without-shortcut=waiting-criu", 10),
+    ("--without-shortcut=tmpfs-archives", 10),
+    ("--without-shortcut=write-tracking", 10),
+    ("--without-shortcut=direct-restore", 10),
+    ("--without-shortcut=lazy-memory", 10),
+];
+
+const EMBEDDED_STORE_OPTIONS: &[(&str, u64)] = &[
+    ("--retention=keep-last=2", 4),
+    ("--collect-every=5s", 3),
+    ("--scrub-every=20s", 4),
+    ("--certificate-lifetime=3m", 6),
+];
+
+const SANDBOX_OPTIONS: &[(&str, u64)] = &[
+    ("--durability=journaled", 3),
+    ("--ignore=/w/ignored/", 2),
+    ("--agent=other", 3),
+    ("--disk=64M", 2),
+    ("--memory=32M", 2),
+    ("--pids=16", 2),
+    ("--cpus=1", 4),
+    ("--network", 8),
+    ("--nested-namespaces", 6),
+    ("--require-processes", 6),
+    ("--if-unrestorable=wait", 4),
+];
+
+/// Operations that start a sandbox from its checkpoint.
+const RECOVERIES: &[Operation] = &[
+    Operation::Restore,
+    Operation::Fork,
+    Operation::Move,
+    Operation::Drain,
+];
+
+pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64) -> Script {
+    let random = &mut Random::new(seed);
+    let (setup, menu) = (draw_setup(random), draw_menu(fault_weight, random));
+    let (mut steps, mut place) = (Vec::new(), 0);
+    while steps.len() < length {
+        if random.one_in(4) {
+            place = random.below(SANDBOXES as u64) as usize;
+        }
+        for operation in surround(*random.pick(&menu), random) {
+            let seed = random.number() as u32;
+            steps.push(Step {
+                operation,
+                place,
+                seed,
+            });
+        }
+    }
+    Script { setup, steps }
+}
+
+fn draw_setup(random: &mut Random) -> Setup {
+    let (hosts, store_nodes) = *random.pick(&[(1, 0), (1, 0), (3, 0), (3, 0), (2, 1), (2, 3)]);
+    let mut host_options = draw_options(HOST_OPTIONS, random);
+    if store_nodes == 0 {
+        host_options.extend(draw_options(EMBEDDED_STORE_OPTIONS, random));
+    }
+    let sandbox_options = std::array::from_fn(|_| draw_options(SANDBOX_OPTIONS, random));
+    Setup {
+        hosts,
+        store_nodes,
+        host_options,
+        sandbox_options,
+    }
+}
+
+fn draw_options(all: &[(&str, u64)], random: &mut Random) -> Vec<String> {
+    let drawn = all.iter().filter(|(_, rarity)| random.one_in(*rarity));
+    drawn.map(|(option, _)| (*option).to_owned()).collect()
+}
+
+/// Lists each operation of this seed as often as its weight says.
+fn draw_menu(fault_weight: u64, random: &mut Random) -> Vec<Operation> {
+    let turns = TURNS
+        .iter()
+        .map(|&(action, weight)| (Operation::Turn(action), weight));
+    let faults = FAULTS
+        .iter()
+        .map(|&fault| (Operation::Fault(fault), fault_weight));
+    let optional = turns.chain(OTHERS.iter().copied()).chain(faults);
+    let chosen = optional
+        .filter(|_| random.one_in(2))
+        .chain(BASICS.iter().copied());
+    chosen
+        .flat_map(|(operation, weight)| vec![operation; weight as usize])
+        .collect()
+}
+
+/// Adds the steps without which a rare state or a fault would seldom meet anything.
+fn surround(operation: Operation, random: &mut Random) -> Vec<Operation> {
+    use Action::{Check, FillBytes, FillInodes, FillMemory, FillPids, Memory, Tick, Trace};
+    use Operation::{Pause, Settle, Turn};
+    let recovery = *random.pick(RECOVERIES);
+    match (operation, random.below(4)) {
+        (Turn(FillBytes | FillInodes | FillMemory | FillPids | Trace), 1..) | (Pause, 0) => {
+            vec![operation, recovery]
+        }
+        (Pause, 1) => vec![Turn(Tick), Pause, recovery],
+        (Operation::Fault(Fault::StarvePages | Fault::KillHelper | Fault::StopHelper), _)
+        | (Operation::Fault(_), 0) => vec![Turn(Memory), operation, recovery, Turn(Check)],
+        (Operation::Fault(_), 1 | 2) => vec![Turn(Tick), operation, Settle, Turn(Check)],
+        _ => vec![operation],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn printed_script_reads_back_as_that_of_its_seed() {
+        for seed in 0..20 {
+            let printed = draw_script(seed, 500, 9).to_string();
+            assert_eq!(Script::parse(&printed).unwrap(), draw_script(seed, 500, 9));
+        }
+    }
+}

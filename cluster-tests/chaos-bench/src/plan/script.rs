@@ -1,0 +1,156 @@
+//! A script: the shape of a cluster, and the steps to take on it.
+//!
+//! A step that does not apply is skipped, so any part of a script is a script too.
+
+use std::fmt;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+/// The most sandboxes at one time.
+pub(crate) const SANDBOXES: usize = 3;
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Script {
+    pub(crate) setup: Setup,
+    pub(crate) steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Setup {
+    /// A single host is no member of a cluster.
+    pub(crate) hosts: usize,
+    /// The nodes of a separate store, or 0 for an embedded one.
+    pub(crate) store_nodes: u64,
+    pub(crate) host_options: Vec<String>,
+    /// The options of `sandbox create` for each place.
+    pub(crate) sandbox_options: [Vec<String>; SANDBOXES],
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Step {
+    #[serde(rename = "do")]
+    pub(crate) operation: Operation,
+    /// The place of the sandbox that it concerns. An empty place gets a new sandbox first.
+    pub(crate) place: usize,
+    /// Seeds all further choices of the step: file, content, checkpoint, host, moment.
+    pub(crate) seed: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Operation {
+    Replay,
+    Upload,
+    Checkpoint,
+    Pause,
+    Stop,
+    /// Resumes a paused sandbox, or restores a stopped one.
+    Wake,
+    Restore,
+    Rollback,
+    Fork,
+    Merge,
+    Move,
+    Forget,
+    RemoveCheckpoint,
+    KeepCheckpoint,
+    ReplaceImage,
+    Retention,
+    Collect,
+    Scrub,
+    Backup,
+    RestoreBackup,
+    Drain,
+    Grow,
+    ReplaceHost,
+    /// Waits for the end of the fault under way.
+    Settle,
+    Audit,
+    #[serde(untagged)]
+    Turn(Action),
+    /// Begins a fault. The next steps run during it.
+    #[serde(untagged)]
+    Fault(Fault),
+}
+
+/// An action of `workload.c`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Action {
+    Read,
+    Write,
+    Rewrite,
+    Touch,
+    Rename,
+    Delete,
+    Append,
+    Ignored,
+    Shm,
+    Slow,
+    Agent,
+    Memory,
+    Tick,
+    Check,
+    FillBytes,
+    FillInodes,
+    FillMemory,
+    FillPids,
+    Trace,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Fault {
+    KillDaemon,
+    RestartDaemon,
+    StopDaemon,
+    KillMachine,
+    KillAllMachines,
+    Reboot,
+    KillHelper,
+    StopHelper,
+    KillInit,
+    FreezeDisk,
+    FillDisk,
+    Isolate,
+    BreakLink,
+    ClosePort,
+    LosePackets,
+    KillStore,
+    StopStore,
+    FreezeStoreDisk,
+    /// Cuts a host off from the store when a page server starts there.
+    StarvePages,
+}
+
+/// Returns the name that a variant has in scripts and reports.
+pub(crate) fn name_variant(variant: impl Serialize) -> String {
+    let name = serde_json::json!(variant);
+    name.as_str().expect("a variant without fields").to_owned()
+}
+
+impl Script {
+    /// Reads lines of JSON: the setup, then the steps.
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+        let setup = serde_json::from_str(lines.next().context("the script is empty")?);
+        let parse_step = |line| {
+            let step: Step = serde_json::from_str(line).with_context(|| format!("in {line}"))?;
+            anyhow::ensure!(step.place < SANDBOXES, "no such place in {line}");
+            Ok(step)
+        };
+        Ok(Self {
+            setup: setup.context("in the first line")?,
+            steps: lines.map(parse_step).collect::<Result<_>>()?,
+        })
+    }
+}
+
+impl fmt::Display for Script {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", serde_json::json!(self.setup))?;
+        let mut steps = self.steps.iter();
+        steps.try_for_each(|step| writeln!(f, "{}", serde_json::json!(step)))
+    }
+}

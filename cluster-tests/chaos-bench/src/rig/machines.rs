@@ -1,0 +1,150 @@
+//! All machines of one run, on a network of their own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tidepool_cluster_tests::agents::ScriptedModel;
+use tidepool_cluster_tests::cluster::TestCluster;
+use tidepool_cluster_tests::issue_certificate;
+use tidepool_cluster_tests::network::{TestNetwork, ip};
+use tidepool_cluster_tests::release::Release;
+use tidepool_model_server::server::Behavior;
+
+use super::machine::Machine;
+use crate::plan::script::Setup;
+
+pub(crate) const HOST_PORT: u16 = 7440;
+const STORE_PORT: u16 = 7480;
+/// Numbers in the network. The nodes of a separate store come first, then the hosts.
+pub(crate) const LAST_HOST: u64 = 6;
+const AUDITOR: u64 = 7;
+pub(crate) const CLIENT: u64 = 100;
+
+enum Store {
+    Embedded(TestNetwork),
+    Separate(TestCluster),
+}
+
+pub(crate) struct Machines {
+    pub(crate) hosts: Vec<Machine>,
+    /// A new host outside the cluster, while an audit runs.
+    pub(crate) auditor: Option<Machine>,
+    pub(crate) setup: Setup,
+    pub(crate) model: ScriptedModel,
+    release: Option<Release>,
+    store: Store,
+}
+
+impl Machines {
+    /// Starts the store and the first host.
+    pub(crate) fn start(setup: &Setup, release: Option<&Release>) -> Self {
+        let store = if setup.store_nodes == 0 {
+            Store::Embedded(TestNetwork::new((1..=AUDITOR).chain([CLIENT])))
+        } else {
+            let mut nodes = TestCluster::of_release(AUDITOR, 2, release);
+            for number in 2..=setup.store_nodes {
+                nodes.add_disk(number, 1024);
+                nodes.join(number);
+            }
+            Store::Separate(nodes)
+        };
+        let latency = Duration::ZERO..=Duration::from_millis(200);
+        let mut machines = Self {
+            hosts: Vec::new(),
+            auditor: None,
+            setup: setup.clone(),
+            model: ScriptedModel::start(Behavior::new(Default::default(), latency)),
+            release: release.cloned(),
+            store,
+        };
+        for number in 1..=AUDITOR {
+            let netns = machines.network().open(number).expect("a namespace");
+            machines.model.listen_in(&netns, machines.model.port);
+        }
+        machines.add_host(setup.store_nodes + 1, None);
+        machines
+    }
+
+    pub(crate) fn network(&self) -> &TestNetwork {
+        match &self.store {
+            Store::Embedded(network) => network,
+            Store::Separate(nodes) => nodes.network(),
+        }
+    }
+
+    pub(crate) fn store_nodes(&mut self) -> &mut TestCluster {
+        match &mut self.store {
+            Store::Embedded(_) => panic!("the store is embedded"),
+            Store::Separate(nodes) => nodes,
+        }
+    }
+
+    pub(crate) fn issue_certificate(&self, role: &str, out: &Path) -> PathBuf {
+        let data = match &self.store {
+            Store::Embedded(_) => self.hosts[0].host.state().join("store"),
+            Store::Separate(nodes) => nodes.data(1),
+        };
+        issue_certificate(&data, role, out)
+    }
+
+    /// Starts a host. It needs a token to join an embedded store.
+    pub(crate) fn add_host(&mut self, number: u64, token: Option<&str>) {
+        let listen = if self.setup.hosts > 1 {
+            "--listen"
+        } else {
+            "--store-listen"
+        };
+        let mut options = self.setup.host_options.clone();
+        options.push(format!("{listen}={}:{HOST_PORT}", ip(number)));
+        options.extend(token.map(|token| format!("--join={token}")));
+        let machine = self.start_machine(number, options, self.setup.store_nodes > 0);
+        self.hosts.push(machine);
+    }
+
+    /// Starts a host that has nothing but the store and the domain key. Returns its socket.
+    pub(crate) fn start_auditor(&mut self) -> PathBuf {
+        let machine = self.start_machine(AUDITOR, vec!["--chunk-cache=0".into()], true);
+        self.auditor.insert(machine).host.socket()
+    }
+
+    fn start_machine(&self, number: u64, options: Vec<String>, lacks_store: bool) -> Machine {
+        let netns = self.network().open(number).expect("a namespace");
+        let mut machine = Machine::new(number, netns, options);
+        let (name, host) = (machine.name(), &mut machine.host);
+        host.use_release(self.release.as_ref());
+        host.add_option("--host-name", name);
+        host.add_option("--lazy-memory-from", "1MiB");
+        if lacks_store {
+            let identity = self.issue_certificate("host", &host.state().join("identity"));
+            host.add_option("--store-identity", identity);
+            for number in 1..=self.setup.store_nodes {
+                host.add_option("--store", format!("{}:{STORE_PORT}", ip(number)));
+            }
+            for other in self.hosts.iter().filter(|_| self.setup.store_nodes == 0) {
+                host.add_option("--store", format!("{}:{HOST_PORT}", ip(other.number)));
+            }
+            if let Some(first) = self.hosts.first() {
+                let [from, to] = [&first.host, host].map(|host| host.state().join("domain.key"));
+                fs::copy(from, to).expect("the key can be copied");
+            }
+        }
+        host.start();
+        machine
+    }
+
+    /// Returns the name and the log of each host and store node.
+    pub(crate) fn read_logs(&self) -> Vec<(String, String)> {
+        let hosts = self.hosts.iter().chain(&self.auditor);
+        let mut logs: Vec<_> = hosts
+            .map(|machine| (machine.name(), machine.host.log()))
+            .collect();
+        if let Store::Separate(nodes) = &self.store {
+            for number in 1..=self.setup.store_nodes {
+                let log = fs::read_to_string(nodes.log_path(number)).unwrap_or_default();
+                logs.push((format!("node-{number}"), log));
+            }
+        }
+        logs
+    }
+}

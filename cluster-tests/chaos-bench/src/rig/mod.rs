@@ -1,0 +1,8 @@
+//! The real side: machines, their faults, and a user's way to them. It knows nothing of the model.
+
+pub(crate) mod client;
+pub(crate) mod faults;
+pub(crate) mod image;
+pub(crate) mod machine;
+pub(crate) mod machines;
+pub(crate) mod ticks;

@@ -1,0 +1,105 @@
+//! Changes of the fleet: moves, drains, new hosts and replaced ones.
+
+use tidepool_cluster_tests::api::calls;
+use tidepool_proto::api::MoveSandbox;
+use tidepool_proto::api::health::HealthState;
+
+use super::turns::save_memory;
+use crate::plan::model::Sandbox;
+use crate::rig::client::Failure;
+use crate::rig::machines::LAST_HOST;
+use crate::violation::{Checked, Kind};
+use crate::world::World;
+
+pub(super) fn move_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    let hosts = &world.client.entrances;
+    let distance = 1 + world.random.below(hosts.len() as u64 - 1) as usize;
+    let host = hosts[(world.find_holder(sandbox)? + distance) % hosts.len()]
+        .name
+        .clone();
+    let request = MoveSandbox { host };
+    world
+        .ask_about(sandbox, |api| {
+            api.ask(calls::move_sandbox(&sandbox.name, &request))
+        })
+        .map(drop)
+}
+
+/// Drains or evacuates the host of a sandbox until it is empty, and takes that back.
+pub(super) fn drain_holder(world: &mut World, place: usize) -> Checked {
+    let client = &world.client;
+    let name = &client.entrances[world.find_holder(&world.sandboxes[&place])?].name;
+    let verb = world.random.pick(&["drain", "evacuate --deadline=60s"]);
+    client.run_cli(&format!("host {verb} {name}"))?;
+    client.retry(|entrance| {
+        let hosts = entrance.api.ask(calls::list_hosts())?;
+        match hosts
+            .iter()
+            .find(|host| host.name == *name && host.sandboxes > 0)
+        {
+            Some(host) => Err(Failure::not_yet(format!("a drain has left {host:?}"))),
+            None => Ok(()),
+        }
+    })?;
+    client
+        .run_cli(&format!("host drain {name} --undo"))
+        .map(drop)
+}
+
+pub(super) fn find_free_number(world: &World) -> Option<u64> {
+    let taken = world.setup.store_nodes + world.client.entrances.len() as u64;
+    (taken < LAST_HOST).then_some(taken + 1)
+}
+
+pub(crate) fn add_host(world: &mut World) -> Checked {
+    let number = find_free_number(world).expect("the network has a free machine");
+    start_host(world, number)
+}
+
+fn start_host(world: &mut World, number: u64) -> Checked {
+    let is_embedded = world.setup.store_nodes == 0;
+    let invitation = is_embedded
+        .then(|| world.client.run_cli("host invite"))
+        .transpose()?;
+    let token = invitation
+        .as_ref()
+        .and_then(|invitation| invitation["token"].as_str());
+    world.machines.lock().add_host(number, token);
+    world.learn_hosts();
+    let nodes = if is_embedded {
+        world.client.entrances.len() as u64
+    } else {
+        world.setup.store_nodes
+    };
+    world.client.retry(|entrance| {
+        let copies = entrance.api.ask(calls::read_status())?.store.copies;
+        if nodes >= 3 && copies.is_some_and(|copies| copies < 3) {
+            return Err(Failure::not_yet(format!("the store has {copies:?} copies")));
+        }
+        Ok(())
+    })
+}
+
+/// Destroys the machine of a sandbox with its disk, and lets an empty one take its place.
+pub(super) fn replace_holder(world: &mut World, place: usize) -> Checked {
+    let index = world.find_holder(&world.sandboxes[&place])?;
+    let machine = world.machines.lock().hosts.remove(index);
+    let (name, number) = (machine.name(), machine.number);
+    drop(machine);
+    world.learn_hosts();
+    world.client.is_disturbed = true;
+    let noticed =
+        world.client.retry(
+            |entrance| match entrance.api.ask(calls::read_health())?.state {
+                HealthState::Critical => Ok(()),
+                state => Err(Failure::not_yet(format!(
+                    "{name} is destroyed, and the health is {state:?}"
+                ))),
+            },
+        );
+    noticed.map_err(|violation| Kind::WrongHealth.with(violation.message))?;
+    world.client.run_cli(&format!("host remove {name}"))?;
+    start_host(world, number)?;
+    world.settle()
+}

@@ -1,0 +1,100 @@
+//! The life cycle of a sandbox: creation, pause, stop, restore and removal.
+
+use tidepool_cluster_tests::api::calls;
+use tidepool_proto::api::{RestoreRequest, SandboxState};
+
+use super::turns::{acknowledge_key, save_memory};
+use crate::plan::model::{Sandbox, State};
+use crate::rig::client::unless_gone;
+use crate::rig::image::IMAGE;
+use crate::violation::Checked;
+use crate::world::World;
+
+pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
+    let (name, options) = (
+        world.make_name("box-"),
+        world.setup.sandbox_options[place].clone(),
+    );
+    let mut sandbox = Sandbox::new(name.clone(), options, State::default());
+    if sandbox.has_option("--agent") {
+        sandbox
+            .options
+            .extend(world.machines.lock().model.options());
+    }
+    let (out, options) = (world.ticks.dir.display(), sandbox.options.join(" "));
+    let line = format!("sandbox create {name} {IMAGE} --key={name} --mount={out}:/out {options}");
+    world.client.run_cli(&line)?;
+    world.sandboxes.insert(place, sandbox);
+    Ok(())
+}
+
+pub(super) fn pause_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    world.ask_about(sandbox, |api| api.ask(calls::pause_sandbox(&sandbox.name)))?;
+    sandbox.phase = SandboxState::Paused;
+    world.ticks.check(&sandbox.name, true)
+}
+
+pub(super) fn stop_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    if world.random.one_in(2) {
+        world.client.ask(|| calls::stop_sandbox(&sandbox.name))?;
+    } else {
+        world
+            .client
+            .ask(|| calls::remove_sandbox(&sandbox.name, false))?;
+    }
+    sandbox.phase = SandboxState::Dead;
+    world.ticks.check(&sandbox.name, true)
+}
+
+pub(super) fn wake_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    if world.wait_for_phase(sandbox)?.state == SandboxState::Dead {
+        return restore_sandbox(world, sandbox);
+    }
+    world.client.ask(|| calls::resume_sandbox(&sandbox.name))?;
+    sandbox.phase = SandboxState::Running;
+    Ok(())
+}
+
+/// Restores the newest checkpoint, whether the sandbox runs or not.
+pub(super) fn restore_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    let request = RestoreRequest {
+        force: true,
+        files_only: world.random.one_in(6),
+        salvage: world.random.one_in(4),
+        key: world.make_name("restore-"),
+        ..Default::default()
+    };
+    world
+        .client
+        .ask(|| calls::restore_sandbox(&sandbox.name, &request))?;
+    note_restore(world, sandbox, &request, sandbox.state.clone())
+}
+
+pub(super) fn note_restore(
+    world: &World,
+    sandbox: &mut Sandbox,
+    request: &RestoreRequest,
+    state: State,
+) -> Checked {
+    sandbox.state = if request.files_only {
+        state.without_memory()
+    } else {
+        state
+    };
+    sandbox.phase = SandboxState::Running;
+    acknowledge_key(world, sandbox, &request.key)
+}
+
+pub(super) fn clear_place(world: &mut World, place: usize) -> Checked {
+    let sandbox = world.sandboxes.remove(&place);
+    sandbox.map_or(Ok(()), |sandbox| forget_sandbox(world, &sandbox.name))
+}
+
+pub(super) fn forget_sandbox(world: &World, name: &str) -> Checked {
+    let client = &world.client;
+    client
+        .retry(|entrance| unless_gone(entrance.api.ask(calls::remove_sandbox(name, true))))
+        .map(drop)
+}

@@ -1,0 +1,143 @@
+//! Takes one step: sends its requests, compares the responses with the model, and updates that.
+
+pub(crate) mod audit;
+mod history;
+pub(crate) mod hosts;
+mod life;
+pub(crate) mod store;
+mod turns;
+
+use tidepool_cluster_tests::random::Random;
+use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
+
+use crate::plan::model::Sandbox;
+use crate::plan::script::{Action, Fault, Operation, SANDBOXES, Step};
+use crate::rig::faults;
+use crate::violation::Checked;
+use crate::world::World;
+
+/// Returns false if the step does not apply.
+pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
+    world.random = Random::new(step.seed.into());
+    world.client.choice.set(step.seed as usize);
+    if !world.sandboxes.contains_key(&step.place) {
+        life::create_sandbox(world, step.place)?;
+    }
+    if !applies(world, step) {
+        return Ok(false);
+    }
+    let needs_calm = matches!(
+        step.operation,
+        Operation::Fault(_)
+            | Operation::Settle
+            | Operation::Audit
+            | Operation::Grow
+            | Operation::ReplaceHost
+    );
+    // A killed sandbox is neither paused nor running, and a backup would keep that.
+    let needs_life = matches!(
+        step.operation,
+        Operation::Pause | Operation::Backup | Operation::Drain
+    );
+    if needs_calm || world.has_fault_ended() || (needs_life && world.may_have_killed) {
+        world.settle()?;
+    }
+    let done = dispatch(world, step);
+    for sandbox in world.sandboxes.values() {
+        world
+            .ticks
+            .check(&sandbox.name, sandbox.phase == Running || done.is_err())?;
+    }
+    done.map(|()| true)
+}
+
+fn applies(world: &World, step: Step) -> bool {
+    let sandbox = &world.sandboxes[&step.place];
+    let (runs, is_cluster) = (sandbox.phase == Running, world.setup.hosts > 1);
+    match step.operation {
+        Operation::Turn(Action::Agent) => runs && sandbox.has_option("--agent"),
+        Operation::Turn(Action::FillBytes | Action::FillInodes) => {
+            runs && sandbox.has_option("--disk")
+        }
+        Operation::Turn(Action::FillMemory) => runs && sandbox.has_option("--memory"),
+        Operation::Turn(Action::FillPids) => runs && sandbox.has_option("--pids"),
+        Operation::Turn(Action::Trace) => runs && !sandbox.has_option("--require-processes"),
+        Operation::Turn(_)
+        | Operation::Upload
+        | Operation::Checkpoint
+        | Operation::Pause
+        | Operation::Restore
+        | Operation::Merge => runs,
+        Operation::Replay => runs && sandbox.last_command.is_some(),
+        Operation::Wake => !runs,
+        Operation::Stop => sandbox.phase != Dead,
+        Operation::Rollback => sandbox.phase != Paused,
+        Operation::Move | Operation::Drain => is_cluster && sandbox.phase != Dead,
+        Operation::ReplaceHost => is_cluster,
+        Operation::Grow => is_cluster && hosts::find_free_number(world).is_some(),
+        Operation::RestoreBackup => world.backup.contains_key(&step.place),
+        Operation::Fault(Fault::KillInit | Fault::KillHelper) => world
+            .sandboxes
+            .values()
+            .all(|sandbox| sandbox.phase != Paused),
+        Operation::Fault(fault) => faults::is_possible(fault, &world.setup),
+        _ => true,
+    }
+}
+
+fn dispatch(
+    world: &mut World,
+    Step {
+        operation, place, ..
+    }: Step,
+) -> Checked {
+    match operation {
+        Operation::Turn(action) => lend(world, place, |world, sandbox| {
+            turns::take_turn(world, sandbox, action)
+        }),
+        Operation::Replay => lend(world, place, turns::replay_command),
+        Operation::Upload => lend(world, place, turns::upload_file),
+        Operation::Checkpoint => lend(world, place, turns::take_checkpoint),
+        Operation::Pause => lend(world, place, life::pause_sandbox),
+        Operation::Stop => lend(world, place, life::stop_sandbox),
+        Operation::Wake => lend(world, place, life::wake_sandbox),
+        Operation::Restore => lend(world, place, life::restore_sandbox),
+        Operation::Forget => life::clear_place(world, place),
+        Operation::Rollback => lend(world, place, history::roll_back),
+        Operation::Fork => {
+            let next = (place + 1) % SANDBOXES;
+            life::clear_place(world, next)?;
+            let fork = lend(world, place, history::fork_anywhere)?;
+            world.sandboxes.extend(fork.map(|fork| (next, fork)));
+            Ok(())
+        }
+        Operation::Merge => lend(world, place, history::merge_fork),
+        Operation::RemoveCheckpoint => lend(world, place, history::remove_any_checkpoint),
+        Operation::KeepCheckpoint => lend(world, place, history::keep_checkpoint),
+        Operation::ReplaceImage => store::replace_image(world),
+        Operation::Retention => store::set_rule(world, place),
+        Operation::Collect => store::collect_garbage(world),
+        Operation::Scrub => store::scrub_store(world),
+        Operation::Backup => store::back_up(world),
+        Operation::RestoreBackup => store::restore_backup(world, place),
+        Operation::Move => lend(world, place, hosts::move_sandbox),
+        Operation::Drain => hosts::drain_holder(world, place),
+        Operation::Grow => hosts::add_host(world),
+        Operation::ReplaceHost => hosts::replace_holder(world, place),
+        Operation::Settle => Ok(()),
+        Operation::Audit => audit::audit_checkpoints(world),
+        Operation::Fault(fault) => {
+            let target = world.find_holder(&world.sandboxes[&place])?;
+            world.begin_fault(fault, target);
+            Ok(())
+        }
+    }
+}
+
+/// Takes the model of a sandbox out of the world while `work` changes both.
+fn lend<T>(world: &mut World, place: usize, work: impl FnOnce(&mut World, &mut Sandbox) -> T) -> T {
+    let mut sandbox = world.sandboxes.remove(&place).expect("the place is taken");
+    let result = work(world, &mut sandbox);
+    world.sandboxes.insert(place, sandbox);
+    result
+}

@@ -1,0 +1,134 @@
+//! Turns: commands, their replays, uploads and checkpoints.
+
+use tidepool_cluster_tests::api::{ExecAnswer, calls};
+use tidepool_proto::api::files::FileQuery;
+use tidepool_proto::api::{ExecRequest, SandboxState};
+
+use crate::plan::model::{Command, SLOTS, Sandbox};
+use crate::plan::script::{Action, name_variant};
+use crate::violation::{Checked, Kind};
+use crate::world::World;
+
+/// Few enough that contents return after a collection has taken them.
+const VERSIONS: u64 = 200;
+
+pub(super) fn draw_command(world: &mut World, action: Action) -> Command {
+    Command {
+        action,
+        slot: world.random.below(SLOTS),
+        version: 1 + world.random.below(VERSIONS),
+    }
+}
+
+pub(super) fn build_request(world: &mut World, command: Command) -> ExecRequest {
+    let Command {
+        action,
+        slot,
+        version,
+    } = command;
+    ExecRequest {
+        argv: vec![
+            "/chaos".into(),
+            name_variant(action),
+            slot.to_string(),
+            version.to_string(),
+        ],
+        checkpoint_every_ms: (action == Action::Slow).then_some(200),
+        key: world.make_name("turn-"),
+        ..Default::default()
+    }
+}
+
+/// Returns the output of a command, which must have succeeded.
+pub(super) fn read_report(name: &str, answer: &ExecAnswer) -> Checked<String> {
+    Kind::WrongState.unless(answer.status.shell_code() == 0, || {
+        let said = String::from_utf8_lossy(&answer.stderr);
+        format!("a command in {name} ended with {:?}: {said}", answer.status)
+    })?;
+    Ok(String::from_utf8_lossy(&answer.stdout).into_owned())
+}
+
+pub(super) fn take_turn(world: &mut World, sandbox: &mut Sandbox, action: Action) -> Checked {
+    let command = draw_command(world, action);
+    save_memory(world, sandbox)?;
+    run_command(world, sandbox, command)
+}
+
+pub(super) fn run_command(world: &mut World, sandbox: &mut Sandbox, command: Command) -> Checked {
+    let (name, request) = (sandbox.name.clone(), build_request(world, command));
+    let answer = world.ask_about(sandbox, |api| api.exec(&name, &request))?;
+    let report = read_report(&name, &answer)?;
+    let found = sandbox.state.match_report(&report);
+    let turn = answer.turn.turn;
+    sandbox.state =
+        found.map_err(|wrong| Kind::WrongState.with(format!("{name} at turn {turn}: {wrong}")))?;
+    sandbox.state.apply(command);
+    if let Some(why) = answer.turn.evidence.lacks_processes() {
+        let has_cause = command.action == Action::Trace || world.client.is_disturbed;
+        Kind::Refused.unless(has_cause, || {
+            format!("the processes of {name} were not saved: {why}")
+        })?;
+    }
+    sandbox.acknowledge(&answer.turn);
+    sandbox.last_command = Some((request, report));
+    Ok(())
+}
+
+/// After a checkpoint without processes: finds out whether they live, and ends their debugger.
+pub(super) fn save_memory(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    while sandbox.state.may_lack_memory && sandbox.phase == SandboxState::Running {
+        if world.has_fault_ended() {
+            world.settle()?;
+        }
+        let check = draw_command(world, Action::Check);
+        run_command(world, sandbox, check)?;
+    }
+    Ok(())
+}
+
+pub(super) fn replay_command(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    let (request, first) = sandbox.last_command.as_ref().expect("the step applies");
+    let answer = world.ask_about(sandbox, |api| api.exec(&sandbox.name, request))?;
+    let is_same = answer.replayed && read_report(&sandbox.name, &answer)? == *first;
+    Kind::WrongState.unless(is_same, || {
+        format!("{} was not replayed: {answer:?}", request.key)
+    })
+}
+
+pub(super) fn upload_file(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    if sandbox.state.has_ballast {
+        take_turn(world, sandbox, Action::Read)?;
+    }
+    let content = vec![b'u'; world.random.below(50_000) as usize];
+    let query = FileQuery {
+        path: "/w/upload".into(),
+        key: world.make_name("upload-"),
+        ..Default::default()
+    };
+    let name = sandbox.name.clone();
+    world.ask_about(sandbox, |api| {
+        api.ask(calls::write_file(&name, &query, content.clone().into()))
+    })?;
+    sandbox.state.set("upload", content.len() as u64);
+    acknowledge_key(world, sandbox, &query.key)
+}
+
+/// Looks up the turn of a request whose response does not name it.
+pub(super) fn acknowledge_key(world: &World, sandbox: &mut Sandbox, key: &str) -> Checked {
+    let from = sandbox.history.keys().next_back().map_or(1, |turn| turn.0);
+    let turns = world
+        .client
+        .ask(|| calls::list_turns(&sandbox.name, from, 1000))?;
+    let turn = turns.iter().find(|turn| turn.key == key);
+    sandbox.acknowledge(turn.ok_or_else(|| Kind::WrongState.with(format!("{key} has no turn")))?);
+    Ok(())
+}
+
+pub(super) fn take_checkpoint(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    let turn = world.ask_about(sandbox, |api| {
+        api.ask(calls::take_checkpoint(&sandbox.name))
+    })?;
+    sandbox.acknowledge(&turn);
+    Ok(())
+}

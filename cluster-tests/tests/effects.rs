@@ -281,7 +281,7 @@ fn mounted_host_directory_is_named_as_not_covered() {
 }
 
 #[test]
-fn change_of_ignored_paths_or_equal_contents_alone_creates_no_checkpoint() {
+fn change_of_ignored_paths_alone_creates_no_checkpoint() {
     let host = TestHost::with_options(["--ignore".into(), "*.pyc".into()]);
     let args = [
         "sandbox",
@@ -334,13 +334,16 @@ fn change_of_ignored_paths_or_equal_contents_alone_creates_no_checkpoint() {
     );
     run_turn(&host, "echo 2 > /root/.claude/settings.json", &["files"]);
 
-    // Rewriting equal contents is no change. Setting a modification time explicitly is a change,
-    // and so is touching an empty file.
-    let rewritten = run_turn(&host, "sleep 0.02; echo one > /root/f", &["clean"]);
-    assert!(
-        evidence(&rewritten, "reasons").contains("same contents"),
-        "{rewritten}"
-    );
+    // A new modification time is a change: make depends on it.
+    for change in ["echo one > /root/f", "touch /root/f"] {
+        let show = "stat -c %y /root/f";
+        let changed = run_turn(&host, &format!("{change}; {show}"), &["files"]);
+        host.kill_and_restore("a");
+        assert_eq!(
+            host.exec("a", show)["stdout_base64"],
+            changed["stdout_base64"]
+        );
+    }
     run_turn(&host, "touch -d 2001-02-03T04:05:06 /root/f", &["files"]);
     run_turn(&host, ": > /root/stamp", &["files"]);
     run_turn(&host, "sleep 0.02; touch /root/stamp", &["files"]);

@@ -120,7 +120,11 @@ fn paused_and_removed_sandboxes_expire_and_an_idle_one_stays() {
 #[test]
 fn ignorable_changes_reach_the_next_checkpoint_after_a_collection() {
     let host = TestHost::new();
-    run_cli(&host, "sandbox create web small --ignore __pycache__/").json();
+    run_cli(
+        &host,
+        "sandbox create web small --ignore __pycache__/ --ignore /a/*/f",
+    )
+    .json();
     let prepare = "mkdir -p /a/touched /a/rewritten /a/__pycache__ /b && \
         seq 2000 > /a/touched/f && seq 3000 > /a/rewritten/f";
     host.exec("web", prepare);

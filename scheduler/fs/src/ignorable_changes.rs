@@ -1,21 +1,16 @@
 //! Tells whether the changes between two captures of a directory are worth a checkpoint.
 //!
-//! Two kinds of change are not worth one by themselves: changes of paths that the caller ignores,
-//! and files rewritten with the same contents. The next checkpoint made for another reason still
-//! contains them. The rules in full: `docs/design/52-capture-policy.md`.
+//! Changes of paths that the caller ignores are not worth one by themselves. The next checkpoint
+//! made for another reason still contains them. See `docs/design/52-capture-policy.md`.
 //!
 //! The host daemon asks after it has captured the files of a turn.
 
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, BorrowedFd};
-use std::path::Path;
 use std::sync::Arc;
 
-use tidepool_proto::tree::{Kind, Meta};
 use tidepool_scheduler_core::diff::printable;
 
 use crate::index::{Child, Leaf, TreeIndex, join};
-use crate::sys;
 
 /// Changes that are not worth a checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,26 +19,20 @@ pub struct IgnorableChanges {
     /// everything in it.
     pub ignored: Vec<String>,
     pub ignored_total: u64,
-    /// Files rewritten with the same contents.
-    pub rewritten: u64,
 }
 
 const MAX_SAMPLES: usize = 8;
 
-/// Compares two captures of the directory `root`.
+/// Compares two captures of a directory.
 ///
 /// Returns `None` if any change is, or may be, worth a checkpoint. Without any change, the result
-/// is empty. `root` is read for the change times of files, which captures do not contain. `ignores`
-/// is called with a path relative to the root, and whether it is a directory.
+/// is empty. `ignores` is called with a path relative to the root, and whether it is a directory.
 pub fn find_ignorable_changes(
-    root: &Path,
     before: &TreeIndex,
     after: &TreeIndex,
     ignores: &dyn Fn(&[u8], bool) -> bool,
 ) -> Option<IgnorableChanges> {
-    let root = sys::open_root(root).ok()?;
     let mut classifier = ChangeClassifier {
-        root: root.as_fd(),
         ignores,
         changes: IgnorableChanges::default(),
     };
@@ -87,7 +76,6 @@ pub fn find_ignorable_changes(
 
 /// Collects ignorable changes. Its methods return `None` for a change that is worth a checkpoint.
 struct ChangeClassifier<'a> {
-    root: BorrowedFd<'a>,
     ignores: &'a dyn Fn(&[u8], bool) -> bool,
     changes: IgnorableChanges,
 }
@@ -110,28 +98,6 @@ impl ChangeClassifier<'_> {
         if Arc::ptr_eq(old, new) || old.meta == new.meta && old.kind == new.kind {
             return Some(());
         }
-        if self.ignore(path, &[false]).is_some() {
-            return Some(());
-        }
-        let Kind::File { content, .. } = &new.kind else {
-            return None;
-        };
-        let same = old.kind == new.kind && old.meta.equals_except_mtime(&new.meta);
-        // Empty files often serve as time stamps, so their mtime counts.
-        if !same || content.is_empty() || !self.has_mtime_of_last_change(path, &new.meta) {
-            return None;
-        }
-        self.changes.rewritten += 1;
-        Some(())
-    }
-
-    /// Returns whether the file's mtime is the time of its last change, as after a write. A plain
-    /// `touch` looks the same, `touch -d` does not.
-    fn has_mtime_of_last_change(&self, path: &[u8], meta: &Meta) -> bool {
-        let Some((mtime, ctime)) = sys::times_beneath(self.root, path) else {
-            return false;
-        };
-        // The file may have changed since the capture.
-        mtime == ctime && mtime == (meta.mtime_s, meta.mtime_ns)
+        self.ignore(path, &[false])
     }
 }

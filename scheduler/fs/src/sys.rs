@@ -198,14 +198,6 @@ pub(crate) fn open_beneath(root: BorrowedFd<'_>, path: &[u8]) -> Result<OwnedFd,
     Ok(at)
 }
 
-/// Returns the mtime and ctime of the entry at `path`, relative to `root`, or `None` on any error.
-pub(crate) fn times_beneath(root: BorrowedFd<'_>, path: &[u8]) -> Option<((i64, u32), (i64, u32))> {
-    let (dir, name) = split_path(path);
-    let dir = open_beneath(root, dir).ok()?;
-    let stat = stat_at(dir.as_fd(), name).ok()?;
-    Some((stat.mtime, stat.ctime))
-}
-
 /// Splits a path into its directory, empty for the root, and its last name.
 pub(crate) fn split_path(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|b| *b == b'/') {

@@ -183,8 +183,7 @@ impl UpperReader {
         let ignores = |path: &[u8], dir: bool| self.rules.ignores(path, dir);
         CapturedFiles {
             changes: changes.filter(|c| !c.truncated).map(|c| c.changes),
-            ignorable: committed
-                .and_then(|c| find_ignorable_changes(&self.upper, c, &captured.index, &ignores)),
+            ignorable: committed.and_then(|c| find_ignorable_changes(c, &captured.index, &ignores)),
             captured,
             rearm_failed,
         }

@@ -301,11 +301,5 @@ fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
         let total = ignorable.ignored_total;
         reasons.push(format!("{total} changes are ignored: {paths}"));
     }
-    if ignorable.rewritten > 0 {
-        let rewritten = ignorable.rewritten;
-        reasons.push(format!(
-            "{rewritten} files were written anew with the same contents"
-        ));
-    }
     reasons
 }

@@ -124,10 +124,10 @@ fn restore_names_an_open_file_that_lost_its_number() {
 }
 
 #[test]
-fn git_is_told_once_to_ignore_the_numbers_of_files() {
+fn git_is_told_once_to_ignore_change_times() {
     let host = TestHost::new();
     host.create("a");
-    let count = "grep -c 'checkStat = minimal' /etc/gitconfig";
+    let count = "grep -c 'trustctime = false' /etc/gitconfig";
     host.kill_and_restore("a");
     assert_eq!(stdout_of(&host.exec("a", count)), "1\n");
     host.exec("a", "rm /etc/gitconfig");

@@ -4,6 +4,7 @@
 //! does the checks, unless they concern something new.
 
 mod agent;
+mod healing;
 mod operator;
 mod rolling;
 mod state;
@@ -19,8 +20,10 @@ use crate::state::WrittenState;
 
 /// The release without user namespaces and sealed records, with init protocol 1.
 const FIRST: &str = "1415aa3";
+/// The release without events, whose checkpoints lack their init.
+const SECOND: &str = "b337477";
 /// The newest release.
-const LAST: &str = "b337477";
+const LAST: &str = "38169c27";
 
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
@@ -43,9 +46,9 @@ fn delete_old_inits(host: &mut TestHost) {
     host.start();
 }
 
-#[test]
-fn state_of_the_last_release_opens_whole_and_its_clients_work() {
-    let release = Release::find(LAST);
+/// `hidden_images` is the number of init programs that the upgrade has to put into the store.
+fn check_state_and_clients(commit: &str, hidden_images: usize) {
+    let release = Release::find(commit);
     let mut host = TestHost::of_release(&release);
     let written = WrittenState::write(&host, &release);
     upgrade_daemon(&mut host);
@@ -55,7 +58,7 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
         host.cli(["sandbox", "rm", name]).json();
     }
 
-    // These checkpoints lack their init. The upgrade has put it into the store.
+    // Their init is in the store: in the checkpoints, or else in a hidden image.
     delete_old_inits(&mut host);
     for (name, next) in [("stopped", 3), ("fork", 4)] {
         host.cli(["restore", name]).json();
@@ -64,12 +67,47 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
     }
 
     // New checkpoints carry it, also those of an adopted sandbox.
-    assert_eq!(Operator::connect(&host, &release).remove_hidden_images(), 1);
+    let removed = Operator::connect(&host, &release).remove_hidden_images();
+    assert_eq!(removed, hidden_images);
     for (name, next) in [("running", 3), ("stopped", 4)] {
         delete_old_inits(&mut host);
         host.cli(["restore", name]).json();
         assert_eq!(ask_counter(&host, name), Some(next), "{name}");
         host.cli(["sandbox", "rm", name]).json();
+    }
+}
+
+#[test]
+fn state_of_the_last_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(LAST, 0);
+}
+
+#[test]
+#[ignore = "builds another release: ops/test --long"]
+fn state_of_the_second_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(SECOND, 1);
+}
+
+#[test]
+fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
+    let mut host = TestHost::of_release(&Release::find("38169c27"));
+    let names = ["running", "stopped"];
+    for name in names {
+        host.create(name);
+        host.exec(
+            name,
+            r"printf '[core]\n\tcheckStat = minimal\n' >> /etc/gitconfig",
+        );
+    }
+    host.cli(["sandbox", "rm", "stopped"]).json();
+    upgrade_daemon(&mut host);
+    host.cli(["restore", "stopped"]).json();
+    for name in names {
+        let settings = stdout_of(&host.exec(name, "grep = /etc/gitconfig | xargs"));
+        assert_eq!(
+            settings, "trustctime = false checkStat = minimal\n",
+            "{name}"
+        );
     }
 }
 

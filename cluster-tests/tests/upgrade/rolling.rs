@@ -9,7 +9,7 @@ use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, Fleet, wait_until};
 
-use crate::{LAST, upgrade_daemon};
+use crate::{LAST, SECOND, upgrade_daemon};
 
 const HOSTS: usize = 3;
 /// The turns that each client takes between two steps of the upgrade.
@@ -114,7 +114,7 @@ fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
 #[test]
 #[ignore = "restarts three hosts: ops/test --long"]
 fn mixed_releases_are_a_condition_and_events_wait_for_the_last_old_node() {
-    let mut fleet = Fleet::of_release(HOSTS, &Release::find(LAST));
+    let mut fleet = Fleet::of_release(HOSTS, &Release::find(SECOND));
     let is_mixed = |fleet: &Fleet| {
         let health = fleet.host(0).api().ask(calls::read_health()).unwrap();
         health.conditions.iter().any(|c| c.kind == "mixed_versions")

@@ -78,6 +78,7 @@ pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
 pub use container::cgroup::Usage;
+pub use container::new_files::update_git_config;
 pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};

@@ -12,7 +12,7 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{Epoch, ErrorReason, SandboxId};
-use tidepool_runtime::{Created, SandboxSpec};
+use tidepool_runtime::{Created, SandboxSpec, update_git_config};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -306,6 +306,10 @@ impl Launcher {
         let (name, key) = (sandbox.runtime_name()?, self.derive_init_key(&local));
         let init = self.context.runtime.build_init_client(&name, &key)?;
         let init_pid = created.init_pid as u32;
+        let updated = (self.context.runtime).edit_files(&name, |root, _| update_git_config(root));
+        if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
+            tracing::warn!(sandbox = %sandbox.record.name, ?failed, "cannot update /etc/gitconfig");
+        }
         Ok(RunningSandbox {
             proxy: RunningProxy::start(&self.context, sandbox, &name, init_pid).await?,
             _envd_port: open_envd_port(&self.context, sandbox, &name).await,

@@ -3,38 +3,62 @@
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::fs::{File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 
-const GIT_SETTINGS: &str = "
-# Restores of this sandbox give files new change times.
-[core]
-\tcheckStat = minimal
-";
+const GIT_CONFIG: &str = "etc/gitconfig";
+const GIT_HEADING: &str = "\n# Restores of this sandbox give files new change times.\n[core]\n";
+/// Both have one length, since CRIU refuses an open file whose size has changed.
+const GIT_SETTING: &str = "\ttrustctime = false \n";
+/// With this setting of release 38169c27, git misses a file that another of its size replaces.
+const RELEASED_GIT_SETTING: &str = "\tcheckStat = minimal\n";
+const MAX_GIT_CONFIG_BYTES: u64 = 1 << 20;
 
 /// Adds the setting to the system's configuration of git, which every other one overrides.
 pub(crate) fn write_git_config(root: &Path) -> io::Result<()> {
-    append_inside(root, "etc/gitconfig", GIT_SETTINGS)
+    append_inside(root, GIT_CONFIG, &[GIT_HEADING, GIT_SETTING].concat())
+}
+
+/// Replaces the setting that a release has given git. A user's own lacks our heading, and stays.
+pub fn update_git_config(root: &Path) -> io::Result<()> {
+    let Some(file) = open_inside(root, GIT_CONFIG, OFlags::RDONLY)? else {
+        return Ok(());
+    };
+    let mut text = Vec::new();
+    file.take(MAX_GIT_CONFIG_BYTES).read_to_end(&mut text)?;
+    let released = [GIT_HEADING, RELEASED_GIT_SETTING].concat();
+    for (at, part) in text.windows(released.len()).enumerate() {
+        if part == released.as_bytes() {
+            let file = open_inside(root, GIT_CONFIG, OFlags::WRONLY)?;
+            let file = file.ok_or_else(|| io::Error::other("it cannot be opened for writing"))?;
+            file.write_all_at(GIT_SETTING.as_bytes(), (at + GIT_HEADING.len()) as u64)?;
+        }
+    }
+    Ok(())
 }
 
 /// Appends text to a file of a sandbox, which is made if it is missing.
 pub(super) fn append_inside(root: &Path, path: &str, text: &str) -> io::Result<()> {
-    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE | OFlags::NONBLOCK;
-    let flags = flags | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE;
+    let Some(mut file) = open_inside(root, path, flags)? else {
+        return Ok(());
+    };
+    // The daemon's umask must not hide a new file from the sandbox's users.
+    if file.metadata()?.len() == 0 {
+        file.set_permissions(Permissions::from_mode(0o644))?;
+    }
+    file.write_all(text.as_bytes())
+}
+
+/// Opens a regular file. The image may have a dangling link, a directory or a fifo there instead.
+fn open_inside(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
+    let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     // A link in the image must not lead to a file of the host.
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    let mode = Mode::from_raw_mode(0o644);
-    let opened = rustix::fs::openat2(File::open(root)?, path, flags, mode, resolve);
-    // The image may have a dangling link, a directory or a fifo there.
+    let opened = rustix::fs::openat2(File::open(root)?, path, flags, Mode::empty(), resolve);
     match opened.map(File::from) {
-        Ok(mut file) if file.metadata()?.is_file() => {
-            // The daemon's umask must not hide a new file from the sandbox's users.
-            if file.metadata()?.len() == 0 {
-                file.set_permissions(Permissions::from_mode(0o644))?;
-            }
-            file.write_all(text.as_bytes())
-        }
-        _ => Ok(()),
+        Ok(file) if file.metadata()?.is_file() => Ok(Some(file)),
+        _ => Ok(None),
     }
 }

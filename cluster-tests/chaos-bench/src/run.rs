@@ -13,6 +13,7 @@ use tidepool_proto::api::health::HealthState;
 
 use crate::plan::script::{Operation, Script, name_variant};
 use crate::rig::client::STOP;
+use crate::rig::mounts::with_own_mounts;
 use crate::steps::{audit, hosts, store, take_step};
 use crate::violation::{Checked, Kind, Violation};
 use crate::world::World;
@@ -68,6 +69,10 @@ pub(crate) struct Outcome {
 
 impl Runner {
     pub(crate) fn run(&self, script: &Script) -> Outcome {
+        with_own_mounts(|| self.run_here(script))
+    }
+
+    fn run_here(&self, script: &Script) -> Outcome {
         let (mut outcome, mut world) = (Outcome::default(), None);
         // The harness panics if a daemon does not start.
         let ended = catch_unwind(AssertUnwindSafe(|| {

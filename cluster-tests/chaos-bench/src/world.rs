@@ -181,7 +181,12 @@ impl World {
                 let hosts = is_member
                     .then(|| entrance.api.ask(calls::list_hosts()))
                     .transpose()?;
-                if is_ready && hosts.iter().flatten().all(|host| host.state == "active") {
+                if is_ready
+                    && hosts
+                        .iter()
+                        .flatten()
+                        .all(|host| matches!(&*host.state, "active" | "removed"))
+                {
                     return Ok(());
                 }
                 Err(Failure::not_yet(format!(

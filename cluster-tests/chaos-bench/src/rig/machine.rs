@@ -87,7 +87,7 @@ impl Machine {
     }
 }
 
-/// Needs no daemon, since a violation may have left none that works.
+/// Needs no daemon, since a violation may have left none that works. Its mounts end with the run.
 impl Drop for Machine {
     fn drop(&mut self) {
         let state = self.host.state();
@@ -101,16 +101,11 @@ impl Drop for Machine {
                 .iter()
                 .all(|cgroup| fs::remove_dir(cgroup).is_ok())
         });
-        for claim in list_dir("/run/tidepool-ids").chain(list_dir("/run/tidepool-nat")) {
+        for claim in list_dir("/run/tidepool-ids") {
             if fs::read_to_string(&claim).is_ok_and(|owner| Path::new(&owner).starts_with(&state)) {
                 let _ = fs::remove_file(claim);
             }
         }
-        let _ = Command::new("umount")
-            .arg("--lazy")
-            .arg(self.host.dump_dir())
-            .output();
-        let _ = fs::remove_dir_all(self.host.dump_dir());
         self.host.stop_for_good();
     }
 }

@@ -5,4 +5,5 @@ pub(crate) mod faults;
 pub(crate) mod image;
 pub(crate) mod machine;
 pub(crate) mod machines;
+pub(crate) mod mounts;
 pub(crate) mod ticks;

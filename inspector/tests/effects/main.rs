@@ -85,13 +85,18 @@ fn main() -> ExitCode {
     if arguments.first().is_some_and(|a| a == child::HOLD) {
         return child::hold(&arguments[1..]);
     }
-    if arguments.iter().any(|a| a == "--list") {
+    let has_flag = |flag: &str| arguments.iter().any(|a| a == flag);
+    if has_flag("--ignored") {
+        return ExitCode::SUCCESS;
+    }
+    if has_flag("--list") {
         TESTS.iter().for_each(|(name, _)| println!("{name}: test"));
         return ExitCode::SUCCESS;
     }
     let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
-    let chosen =
-        |name: &str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
+    let fits =
+        |name: &str, filter: &str| name == filter || !has_flag("--exact") && name.contains(filter);
+    let chosen = |name: &str| filters.is_empty() || filters.iter().any(|f| fits(name, f));
 
     let mut failed = Vec::new();
     let mut errors = Vec::new();

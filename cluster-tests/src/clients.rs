@@ -36,10 +36,17 @@ pub fn run_client(command: &mut Command) -> ExitStatus {
             .into()
     };
     let mut cluster = FaultyCluster {
-        fleet: Fleet::with_options(HOSTS, options),
+        fleet: Fleet::start_empty(HOSTS, None, options, |_| {}),
         dead: None,
     };
     let fleet = &cluster.fleet;
+    // The suites of others expect a whole Debian.
+    let root = crate::build_rootfs("small").display().to_string();
+    fleet
+        .host(0)
+        .cli(["image", "import", "small", &root])
+        .json();
+    fleet.wait_for_replicas(HOSTS as u64);
     let dir = tempfile::tempdir().expect("a directory");
     let (faults, identity) = (dir.path().join("faults"), dir.path().join("identity"));
     issue_certificate(&fleet.host(0).state().join("store"), "user", &identity);

@@ -67,7 +67,7 @@ pub fn rootfs() -> &'static Path {
         if let Some(path) = std::env::var_os("TIDEPOOL_TEST_ROOTFS") {
             return path.into();
         }
-        build_rootfs("small")
+        build_rootfs("lean")
     })
 }
 

@@ -440,3 +440,21 @@ fn stranger_gets_neither_answers_nor_the_domain_key() {
     let log = fleet.refuse(&altered);
     assert!(log.contains("this invitation has ended"), "{log}");
 }
+
+#[test]
+fn stopped_sandbox_stays_stopped_after_a_failed_rollback() {
+    let (fleet, dir) = (Fleet::new(1), tempfile::tempdir_in("/var/tmp").unwrap());
+    let (host, mount) = (fleet.host(0), format!("{}:/mnt", dir.path().display()));
+    host.cli(["sandbox", "create", "a", "small", "--mount", &mount])
+        .json();
+    host.exec("a", "touch /root/unwanted");
+    host.cli(["sandbox", "rm", "a"]).json();
+    let refusal = host.exec("a", "true")["error"]["message"].clone();
+    assert!(refusal.is_string());
+    std::fs::remove_dir(&dir).unwrap();
+    assert_ne!(host.cli(["rollback", "a", "--to", "@1"]).code, 0);
+    std::fs::create_dir(&dir).unwrap();
+    assert_eq!(host.exec("a", "true")["error"]["message"], refusal);
+    host.cli(["rollback", "a", "--to", "@1"]).json();
+    assert_eq!(stdout_of(&host.exec("a", "ls /root")), "");
+}

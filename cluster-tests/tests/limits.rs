@@ -105,7 +105,7 @@ fn sandboxes_cannot_fill_the_disk_of_the_store() {
 
 #[test]
 fn garbage_of_removed_sandboxes_is_collected_when_the_disk_runs_short() {
-    let host = TestHost::with_disk(700);
+    let host = TestHost::with_disk(630);
     host.create("neighbour");
     run(&host, "neighbour", "echo kept > /root/kept");
     host.create("hog");

@@ -46,6 +46,12 @@ impl Claims {
         Ok(assignment.version)
     }
 
+    /// Returns whether the cluster keeps a sandbox running.
+    pub(crate) async fn is_wanted(&self, sandbox: SandboxId) -> Result<bool> {
+        let found = self.find_assignment(sandbox).await?;
+        Ok(found.is_some_and(|(_, assignment)| assignment.wanted))
+    }
+
     /// Tells the store that a sandbox is not `wanted`: no host starts it until a user asks.
     pub(crate) async fn stop_assignment(&self, sandbox: SandboxId) -> Result<()> {
         let Some((me, assignment)) = self.find_assignment(sandbox).await? else {

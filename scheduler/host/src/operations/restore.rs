@@ -97,7 +97,7 @@ impl<'a> Restore<'a> {
             // If this request succeeded before, the sandbox died since and may have newer turns.
             let newest = RestoreRequest::default();
             let request = if done.is_some() { &newest } else { &request };
-            return self.revive(&mut state, request).await;
+            return self.revive_or_stay_stopped(&mut state, request).await;
         }
         if let Some(done) = done {
             return Ok(done);
@@ -124,6 +124,26 @@ impl<'a> Restore<'a> {
             ..request
         };
         self.run(request).await
+    }
+
+    /// After a failure, the cluster would start a claimed sandbox from its newest checkpoint. A
+    /// stopped one stays stopped if the user asked for another state.
+    async fn revive_or_stay_stopped(
+        &self,
+        state: &mut TurnState,
+        request: &RestoreRequest,
+    ) -> Result<RestoreInfo> {
+        let (claims, sandbox) = (&self.host.claims, self.sandbox);
+        let wants_other_state = request.checkpoint.is_some() || request.files_only;
+        let stays_stopped = wants_other_state && !claims.is_wanted(sandbox.id).await?;
+        let restored = self.revive(state, request).await;
+        if restored.is_err()
+            && stays_stopped
+            && let Err(e) = claims.stop_assignment(sandbox.id).await
+        {
+            return restored.context(format!("it may start from its newest checkpoint ({e})"));
+        }
+        restored
     }
 
     /// Restores a dead sandbox. Commands for it wait meanwhile.

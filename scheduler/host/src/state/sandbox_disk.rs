@@ -187,6 +187,16 @@ impl Disk {
         }
     }
 
+    /// Frees the space of a discarded disk at once. A mere deletion frees it only when the loop
+    /// device lets go of the file.
+    pub(super) fn free_space(&self) -> io::Result<()> {
+        let image = fs::symlink_metadata(&self.image)?;
+        if image.is_file() && image.nlink() == 1 && !self.is_mounted() {
+            File::options().write(true).open(&self.image)?.set_len(0)?;
+        }
+        Ok(())
+    }
+
     /// Reads how much is in use. None if the disk is not mounted.
     pub fn read_usage(&self) -> io::Result<Option<DiskUsage>> {
         if !self.is_mounted() {

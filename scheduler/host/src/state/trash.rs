@@ -39,6 +39,8 @@ impl Trash {
         let thread = std::thread::Builder::new().name("tidepool-trash".into());
         let thread = thread.spawn(move || {
             for path in paths {
+                // Not every directory has a disk.
+                let _ = Disk::new(&path).free_space();
                 if let Err(e) = remove_tree(&path) {
                     tracing::warn!(
                         path = %path.display(), error = %e,

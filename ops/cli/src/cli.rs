@@ -34,7 +34,7 @@ const DEFAULT_SOCKET: &str = "/run/tidepool/host.sock";
 #[derive(Debug, Parser)]
 #[command(
     name = "tidepool",
-    version,
+    version = tidepool_version::version!(),
     about = "Durable agent sandboxes: every turn is checkpointed, every checkpoint can be restored",
     long_about = help::LONG_ABOUT,
     after_help = help::AFTER,

@@ -67,6 +67,7 @@ def find_upward_imports(root: Path) -> Iterator[str]:
         if member not in order:
             yield f"ARCHITECTURE.md: the list of crates lacks {member}"
             continue
-        for name in tomllib.loads((root / member / "Cargo.toml").read_text())["dependencies"]:
+        manifest = tomllib.loads((root / member / "Cargo.toml").read_text())
+        for name in manifest.get("dependencies", {}):
             if folders.get(name) in order[: order.index(member)]:
                 yield f"ARCHITECTURE.md: {member} imports {folders[name]}, which is listed above it"

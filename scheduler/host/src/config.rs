@@ -273,7 +273,7 @@ impl From<DurabilityOption> for Durability {
 
 /// Runs sandboxes on this host and checkpoints their turns.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "tidepool-host", version, about)]
+#[command(name = "tidepool-host", about)]
 #[command(after_help = "For the command that manages hosts, see `tidepool host --help`.")]
 pub struct Config {
     /// TOML file whose keys are these options without their dashes. Flags and variables override

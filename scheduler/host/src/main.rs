@@ -23,6 +23,14 @@ const PRINT_OPENAPI: &str = "--print-openapi";
 /// The futures of a restore need more than the default stack in a build without optimisation.
 const STACK_BYTES: usize = 8 << 20;
 
+// The version stands here, so that a new commit leaves the library as it is.
+#[derive(clap::Parser)]
+#[command(name = "tidepool-host", version = tidepool_version::version!())]
+struct Cli {
+    #[command(flatten)]
+    config: Config,
+}
+
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
@@ -37,8 +45,9 @@ fn main() -> ExitCode {
     }
     // SAFETY: no other thread has been started.
     unsafe { service_manager::take_socket() };
-    manuals::write_if_asked::<Config>();
-    let config = config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
+    manuals::write_if_asked::<Cli>();
+    let Cli { config } =
+        config_file::parse_options(std::env::args_os()).unwrap_or_else(|e| e.exit());
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)

@@ -23,7 +23,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Run and administer a Tidepool store node
 #[derive(Parser)]
-#[command(name = "tidepool-store", version)]
+#[command(name = "tidepool-store", version = tidepool_version::version!())]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -86,10 +86,10 @@ fn version_is_printed_and_unknown_command_exits_with_2() {
         .output()
         .unwrap();
     let text = String::from_utf8(version.stdout).unwrap();
-    assert_eq!(
-        text.trim(),
-        format!("tidepool-store {}", env!("CARGO_PKG_VERSION"))
-    );
+    let (name, commit) = text.strip_suffix(")\n").unwrap().split_once(" (").unwrap();
+    assert_eq!(name, concat!("tidepool-store ", env!("CARGO_PKG_VERSION")));
+    let is_id = commit.len() == 8 && commit.bytes().all(|b| b.is_ascii_hexdigit());
+    assert!(is_id || commit == "unknown commit", "{text}");
     let wrong = Command::new(env!("CARGO_BIN_EXE_tidepool-store"))
         .arg("fly")
         .output()

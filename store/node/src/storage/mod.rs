@@ -5,6 +5,7 @@ pub mod bodies;
 pub(crate) mod body_guard;
 pub mod db;
 pub(crate) mod files;
+mod old_libstdcxx;
 pub(crate) mod revocations;
 pub mod segments;
 pub(crate) mod shard_map;

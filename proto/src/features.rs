@@ -18,6 +18,8 @@ pub enum Feature {
     MovingTags,
     /// The drain of a host outlasts the loss of its lease.
     LastingDrains,
+    /// The features of hosts, and the needs of sandboxes in their assignments.
+    Needs,
 }
 
 impl Feature {
@@ -31,6 +33,7 @@ impl Feature {
         Feature::Events,
         Feature::MovingTags,
         Feature::LastingDrains,
+        Feature::Needs,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -43,6 +46,7 @@ impl Feature {
             Feature::Events => "events",
             Feature::MovingTags => "moving-tags",
             Feature::LastingDrains => "lasting-drains",
+            Feature::Needs => "needs",
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::HostId;
 use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
+use crate::needs::check_needs;
 
 pub use crate::messages::{
     AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
@@ -106,6 +107,18 @@ impl HostProfile {
 }
 
 impl Host {
+    /// Lists its features. A host of a release before 0.4 has none.
+    pub fn features(&self) -> &[String] {
+        self.profile
+            .as_ref()
+            .map_or(&[], |profile| &profile.features)
+    }
+
+    /// Returns whether this host has all features that a sandbox needs.
+    pub fn meets(&self, needs: &[String]) -> bool {
+        check_needs(needs, &self.name, self.features()).is_ok()
+    }
+
     /// Returns whether this host can restore every dump that `origin` makes.
     pub fn can_restore_from(&self, origin: &Self) -> bool {
         let profile = self.profile.clone().unwrap_or_default();
@@ -120,7 +133,9 @@ impl Assignment {
     pub fn fits(&self, host: &Host, origin: Option<&Host>) -> bool {
         let arch = |host: &Host| host.profile.as_ref().map(|profile| profile.arch.clone());
         let needed = origin.and_then(arch);
-        host.domain == self.domain && (needed.is_none() || needed == arch(host))
+        host.domain == self.domain
+            && host.meets(&self.needs)
+            && (needed.is_none() || needed == arch(host))
     }
 
     /// Returns the reason of an assignment that takes a sandbox from a host in this state.

@@ -3,7 +3,7 @@
 //!
 //! Nothing here does IO or reads a clock. The modules from bottom to top:
 //!
-//! - [`ids`], [`error`], [`features`] and [`size`];
+//! - [`ids`], [`error`], [`features`], [`needs`] and [`size`];
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
@@ -42,6 +42,7 @@ pub mod hosts;
 pub mod ids;
 pub mod manifest;
 mod messages;
+pub mod needs;
 pub mod recipe;
 pub mod sealed;
 pub mod size;

@@ -24,6 +24,14 @@ impl KeyId {
     }
 }
 
+/// Returns the name that stands for `domain` in the record of a sandbox with needs. Releases before
+/// 0.4 take it for another domain, and leave the sandbox alone: see `docs/design/68-needs.md`.
+pub fn name_needs_alias(domain: &DomainId) -> DomainId {
+    let hash = blake3::hash(domain.as_str().as_bytes()).to_hex();
+    let alias = format!("needs.{}", &hash[..32]);
+    alias.parse().expect("a short label")
+}
+
 /// A record as it lies in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedRecord {

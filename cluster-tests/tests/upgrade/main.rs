@@ -5,6 +5,7 @@
 
 mod agent;
 mod healing;
+mod needs;
 mod operator;
 mod rolling;
 mod state;

@@ -52,7 +52,7 @@ impl<'a> Operator<'a> {
         self.run("gc run --grace 0s");
     }
 
-    fn use_store<T>(&self, work: impl AsyncFnOnce(Client) -> T) -> T {
+    pub(crate) fn use_store<T>(&self, work: impl AsyncFnOnce(Client) -> T) -> T {
         let identity = self.dir.join("host");
         if !identity.exists() {
             issue_certificate(&self.data, "host", &identity);

@@ -82,6 +82,7 @@ class AsyncClient:
         ignore: Sequence[str] = (),
         durability: Literal["committed", "journaled"] = "committed",
         run_entrypoint: bool = False,
+        needs: Sequence[str] = (),
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -90,6 +91,7 @@ class AsyncClient:
 
         Makes `cwd` if the image lacks it. `network` allows connections to public addresses.
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
+        It runs only on hosts that have the features in `needs`.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -114,7 +116,11 @@ class AsyncClient:
             request["durability"] = durability
         if run_entrypoint:
             request["run_entrypoint"] = True
-        sandbox = AsyncSandbox(self._api, await self._api.call("POST", "sandboxes", json=request))
+        if needs:
+            request["needs"] = list(needs)
+        # At the plain route, a host before 0.4 would create the sandbox without its needs.
+        route = "strict/sandboxes" if needs else "sandboxes"
+        sandbox = AsyncSandbox(self._api, await self._api.call("POST", route, json=request))
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
         return sandbox

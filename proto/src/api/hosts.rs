@@ -57,6 +57,9 @@ pub struct HostInfo {
     pub state: String,
     pub kernel: String,
     pub memory_bytes: u64,
+    /// The names that a sandbox may need.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub features: Vec<String>,
     /// The number of sandboxes that run there.
     pub sandboxes: u64,
     /// This host answered the request.

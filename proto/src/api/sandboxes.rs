@@ -61,6 +61,10 @@ pub struct CreateSandbox {
     /// Lets programs such as bubblewrap make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
+    /// Features that each of its hosts must have. Send them to `/v1/strict/sandboxes`: at
+    /// `/v1/sandboxes`, a host before 0.4 ignores them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub needs: Vec<String>,
     /// The text of its [`Annotation`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
@@ -173,6 +177,9 @@ pub struct SandboxInfo {
     /// The profile of its agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<String>,
+    /// Features that each of its hosts must have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needs: Vec<String>,
     /// The last time that the sandbox died by itself, since the daemon started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_death: Option<SandboxDeath>,

@@ -7,6 +7,9 @@ use std::fmt::Debug;
 use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
+/// Fields that are newer than some examples. Those must read them as unset.
+const UNSET_FIELDS: [&str; 3] = [", features: []", ", needs: []", ", lacks_features: false"];
+
 /// Checks that each example's bytes decode to its message and back, and that every operation of
 /// the message has an example.
 pub(crate) fn check_examples<M: Message + Default + Debug>(examples: &str) {
@@ -18,7 +21,11 @@ pub(crate) fn check_examples<M: Message + Default + Debug>(examples: &str) {
         };
         let bytes = hex::decode(hex.trim()).unwrap();
         let message = M::decode(&*bytes).unwrap();
-        assert_eq!(format!("{message:?}"), *text, "read differently");
+        let mut printed = format!("{message:?}");
+        for field in UNSET_FIELDS.iter().filter(|field| !text.contains(**field)) {
+            printed = printed.replace(field, "");
+        }
+        assert_eq!(printed, *text, "read differently");
         assert_eq!(
             message.encode_to_vec(),
             bytes,

@@ -118,7 +118,13 @@ pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
 }
 
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
-    post(&["sandboxes"]).json(request).work()
+    // At the plain route, a host before 0.4 would create the sandbox without its needs.
+    let route: &[&str] = if request.needs.is_empty() {
+        &["sandboxes"]
+    } else {
+        &["strict", "sandboxes"]
+    };
+    post(route).json(request).work()
 }
 
 pub fn show_sandbox(sandbox: &str) -> Call<SandboxInfo> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
+use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
 use tidepool_scheduler_core::turn::Durability;
 use tidepool_startup::address::{Address, parse_listen_address};
@@ -308,6 +309,10 @@ pub struct Config {
     #[arg(long, env = "TIDEPOOL_HOST_NAME")]
     pub host_name: Option<String>,
 
+    /// Declares that this host has something, for sandboxes with `--need NAME`. May be repeated.
+    #[arg(long, value_name = "NAME", value_parser = parse_feature)]
+    pub feature: Vec<String>,
+
     /// Domain of this host's sandboxes. They share chunks, and hosts of other domains do not see
     /// them.
     #[arg(long, default_value = "default")]
@@ -467,7 +472,20 @@ fn parse_api_key(key: &str) -> Result<String, &'static str> {
     Ok(key.to_owned())
 }
 
+fn parse_feature(name: &str) -> Result<String, String> {
+    if name.starts_with(needs::BUILT_IN_PREFIX) {
+        return Err("only a release has such features; upgrade, or choose another name".into());
+    }
+    needs::check_names(&[name.to_owned()]).map(|()| name.to_owned())
+}
+
 impl Config {
+    /// Lists the features of this host: those of its release, and those of its operator.
+    pub(crate) fn list_features(&self) -> Vec<String> {
+        let built_in = needs::BUILT_IN.iter().map(|name| (*name).to_owned());
+        built_in.chain(self.feature.iter().cloned()).collect()
+    }
+
     /// Returns the name of this host: the one of the options, or the machine's.
     pub(crate) fn choose_host_name(&self) -> String {
         self.host_name.clone().unwrap_or_else(|| {

@@ -350,6 +350,7 @@ fn reassign_sandbox(
         reason,
         only_free: false,
         expected_version: Some(assignment.version),
+        needs: Vec::new(),
     });
     Some((command, target))
 }

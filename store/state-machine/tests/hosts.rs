@@ -1,6 +1,8 @@
 //! Races between a command about hosts and the read on which its proposer based it.
 
 mod common;
+#[path = "hosts/needs.rs"]
+mod needs;
 #[path = "hosts/outages.rs"]
 mod outages;
 

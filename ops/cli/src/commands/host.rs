@@ -110,6 +110,7 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
             right("SANDBOXES"),
             right("MEMORY"),
             left("KERNEL"),
+            left("FEATURES"),
         ];
         let row = |h: &HostInfo| {
             let here = if h.is_this { " (this host)" } else { "" };
@@ -121,6 +122,7 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
                 h.sandboxes.to_string(),
                 human::size(h.memory_bytes),
                 human::escape(&h.kernel),
+                human::escape(&h.features.join(",")),
             ]
         };
         table(&columns, hosts.iter().map(row).collect())

@@ -96,6 +96,9 @@ pub(crate) async fn create_with_login(
     let create = calls::create_sandbox(request);
     let failure = match client.ask_keyed(&create).await {
         Err(f) if f.kind() == Some(ErrorKind::NotFound) && is_registry_name(&request.image) => f,
+        Err(f) if f.kind() == Some(ErrorKind::NotFound) && !request.needs.is_empty() => {
+            return Err(f.hint("--need works with hosts of 0.4 or newer; see `tidepool status`"));
+        }
         created => return created,
     };
     let Some(credentials) = find_own_credentials(&request.image, ui).await else {

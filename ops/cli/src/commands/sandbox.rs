@@ -140,6 +140,9 @@ pub(crate) struct SandboxOptions {
     /// Let programs such as bubblewrap make namespaces and mounts; they reach more of the kernel
     #[arg(long)]
     nested_namespaces: bool,
+    /// Run only on hosts with this feature, as in `tidepool host list`; repeatable
+    #[arg(long, value_name = "FEATURE")]
+    need: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
@@ -194,6 +197,7 @@ impl SandboxOptions {
                 DurabilityOption::Journaled => ResultDurability::Journaled,
             },
             nested_namespaces: self.nested_namespaces,
+            needs: self.need,
             ..CreateSandbox::default()
         }
     }
@@ -426,6 +430,9 @@ fn describe(s: &SandboxInfo) -> String {
             "unprotected",
             format!("the agent got {answers} without a checkpoint"),
         ));
+    }
+    if !s.needs.is_empty() {
+        rows.push(("needs", human::escape(&s.needs.join(", "))));
     }
     if !s.ignore.is_empty() {
         let all: Vec<String> = s.ignore.iter().map(|w| human::escape(w)).collect();

@@ -1,6 +1,7 @@
 //! Requests about images and sandboxes: their lives, commands, checkpoints and forks. `api::router`
 //! includes these routes. Each handler calls one function of `operations/` or `cluster/`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -9,7 +10,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures::StreamExt;
-use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_runtime::SignalScope;
@@ -45,6 +47,7 @@ pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(import_image))
         .routes(routes!(list_sandboxes))
         .routes(routes!(create_sandbox))
+        .routes(routes!(create_sandbox_strictly))
         .routes(routes!(run_exec))
         .routes(routes!(prefetch_sandbox))
         .routes(routes!(list_annotations))
@@ -170,6 +173,35 @@ async fn create_sandbox(
             None => Ok(info),
         }
     })
+}
+
+#[derive(Deserialize)]
+struct StrictCreation {
+    #[serde(flatten)]
+    known: CreateSandbox,
+    #[serde(flatten)]
+    unknown: BTreeMap<String, IgnoredAny>,
+}
+
+/// Creates and starts a sandbox, unless this host would ignore a field of the request.
+///
+/// Hosts before 0.4 lack this route, so they refuse too.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes", tag = "sandboxes",
+    request_body = CreateSandbox,
+    responses((status = 200, body = Event<SandboxInfo>, content_type = LINES)),
+)]
+async fn create_sandbox_strictly(
+    host: WithHost,
+    actor: Actor,
+    Json(request): Json<StrictCreation>,
+) -> Result<Response> {
+    if let Some(field) = request.unknown.keys().next() {
+        return Err(HostError::invalid(format!(
+            "this host does not know the setting \"{field:.80}\"; correct it, or upgrade the host"
+        )));
+    }
+    Ok(create_sandbox(host, actor, Json(request.known)).await)
 }
 
 /// Shows a sandbox.

@@ -4,7 +4,7 @@ use futures::{StreamExt, stream};
 use tidepool_host_client::calls;
 use tidepool_proto::api::backup::{BackupProblem, SandboxInBackup};
 use tidepool_proto::api::{RestoreRequest, SandboxInfo, SandboxState};
-use tidepool_proto::hosts::HostState;
+use tidepool_proto::hosts::{Host as HostRecord, HostState};
 
 use crate::clock::now_ms;
 use crate::cluster::fleet::Fleet;
@@ -36,7 +36,11 @@ pub(super) async fn start_sandboxes(
         .iter_mut()
         .filter(|s| s.state != SandboxState::Dead)
     {
-        let target = targets.get(starts.len() % targets.len().max(1));
+        let known = host.sandboxes.get(sandbox.id);
+        let needs = known.as_ref().map_or(&[][..], |known| &known.record.needs);
+        let fitting = targets.iter().filter(|other| other.meets(needs));
+        // If none fits, the refusal of any host names the missing feature.
+        let target = fitting.cycle().nth(starts.len()).or(targets.first());
         starts.push(start_or_describe_failure(host, sandbox, target));
     }
     let starts = stream::iter(starts).buffer_unordered(STARTS_PER_HOST * targets.len().max(1));
@@ -44,20 +48,20 @@ pub(super) async fn start_sandboxes(
     Ok(problems.into_iter().flatten().collect())
 }
 
-/// Lists the ids of the hosts that take sandboxes. None if this host is alone.
-async fn list_active_hosts(host: &Host) -> Result<Vec<String>> {
+/// Lists the hosts that take sandboxes. None if this host is alone.
+async fn list_active_hosts(host: &Host) -> Result<Vec<HostRecord>> {
     if host.membership.is_none() {
         return Ok(Vec::new());
     }
     let hosts = host.store.client.hosts().await?.into_iter();
     let active = hosts.filter(|other| HostState::of(other.state) == Some(HostState::Active));
-    Ok(active.map(|other| hex::encode(&other.id)).collect())
+    Ok(active.collect())
 }
 
 async fn start_or_describe_failure(
     host: &Host,
     sandbox: &mut SandboxInBackup,
-    target: Option<&String>,
+    target: Option<&HostRecord>,
 ) -> Option<BackupProblem> {
     let name = sandbox.name.clone();
     let reason = match start_sandbox(host, sandbox, target).await {
@@ -74,7 +78,7 @@ async fn start_or_describe_failure(
 async fn start_sandbox(
     host: &Host,
     sandbox: &SandboxInBackup,
-    target: Option<&String>,
+    target: Option<&HostRecord>,
 ) -> Result<SandboxInfo> {
     let (id, pauses) = (
         sandbox.id.to_string(),
@@ -98,7 +102,7 @@ async fn start_sandbox(
         operator: &host.store.client,
     };
     let target = target.ok_or_else(|| HostError::conflict("no host takes sandboxes"))?;
-    let started = fleet.move_sandbox(&id, target).await?;
+    let started = fleet.move_sandbox(&id, &hex::encode(&target.id)).await?;
     // A host of an older release does not read the pause from the store.
     if pauses && started.state != SandboxState::Paused {
         let holder = host.store.client.assignment(sandbox.id).await?.holder;

@@ -271,7 +271,8 @@ impl Departure<'_> {
             if self.must_leave() {
                 return false;
             }
-            match self.host.claims.claim_sandbox(self.id, &reason).await {
+            let (claims, needs) = (&self.host.claims, &sandbox.record.needs);
+            match claims.claim_sandbox(self.id, needs, &reason).await {
                 Ok(version) => break version,
                 Err(e) if e.kind == ErrorKind::Unavailable => tokio::time::sleep(RETRY).await,
                 // This host is draining, or others run the sandbox.

@@ -56,6 +56,7 @@ impl Fleet<'_> {
                 name: host.name,
                 addr: host.addr,
                 kernel: profile.kernel,
+                features: profile.features,
                 memory_bytes: profile.memory_bytes,
             }
         };
@@ -182,9 +183,9 @@ impl Fleet<'_> {
         let sandbox = self.host.sandboxes.find_or_learn(which).await?;
         let target = self.find_host(to).await?;
         let client = &self.host.store.client;
-        let reason = "moved by a user";
+        let (needs, reason) = (&sandbox.record.needs, "moved by a user");
         // `false`: take the sandbox even from a living holder.
-        let assigned = client.assign_sandbox(sandbox.id, target, reason, false);
+        let assigned = client.assign_with_needs(sandbox.id, needs, target, reason, false);
         let assigned = assigned.await?;
         let version = |info: &AssignmentInfo| info.assignment.as_ref().map(|a| a.version);
         let addr = assigned.holder.as_ref().and_then(|h| h.addr.parse().ok());

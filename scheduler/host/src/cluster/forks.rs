@@ -34,7 +34,8 @@ pub(crate) async fn fork_many(
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?.0,
         None => take_newest_checkpoint(&host, &parent, &report).await?.0,
     };
-    let others = list_other_hosts(&host).await?.into_iter().map(Some);
+    let others = list_other_hosts(&host, &parent.record.needs).await?;
+    let others = others.into_iter().map(Some);
     let todo = (1..=request.count).map(|number| build_request(&request, checkpoint, number));
     let batch = Arc::new(ForkBatch {
         host,
@@ -90,14 +91,16 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
     }
 }
 
-/// Lists the addresses of the other hosts that take new sandboxes.
-async fn list_other_hosts(host: &Host) -> Result<Vec<SocketAddr>> {
+/// Lists the addresses of the other hosts that take new sandboxes with these needs.
+async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAddr>> {
     let Some(membership) = &host.membership else {
         return Ok(Vec::new());
     };
     let hosts = host.store.client.hosts().await?;
     let others = hosts.iter().filter(|other| {
-        other.id != membership.id.0[..] && HostState::of(other.state) == Some(HostState::Active)
+        other.id != membership.id.0[..]
+            && HostState::of(other.state) == Some(HostState::Active)
+            && other.meets(needs)
     });
     Ok(others.filter_map(|other| other.addr.parse().ok()).collect())
 }

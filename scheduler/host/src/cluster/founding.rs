@@ -25,9 +25,9 @@ pub(crate) async fn claim_lone_sandboxes(host: &Host, membership: &Membership) -
     let client = &host.store.client;
     client.register_host(membership.begin_run()).await?;
     for (sandbox, mut local) in lone {
-        let name = &sandbox.record.name;
+        let (name, needs) = (&sandbox.record.name, &sandbox.record.needs);
         let reason = "ran here before the host had a cluster";
-        let assigned = client.assign_sandbox(sandbox.id, membership.id, reason, true);
+        let assigned = client.assign_with_needs(sandbox.id, needs, membership.id, reason, true);
         match assigned.await {
             Ok(info) => {
                 local.assignment = info.assignment.unwrap_or_default().version;

@@ -219,6 +219,7 @@ fn open_membership(
         name: context.config.choose_host_name(),
         addr,
         compat: &context.compat,
+        features: context.config.list_features(),
         memory_bytes: context.limits.total.memory_bytes,
         certificate,
     };

@@ -23,7 +23,12 @@ impl Claims {
 
     /// Takes a sandbox that no other living host runs, so that it can run here. Returns the version
     /// of its assignment, or 0 without a cluster.
-    pub(crate) async fn claim_sandbox(&self, sandbox: SandboxId, reason: &str) -> Result<u64> {
+    pub(crate) async fn claim_sandbox(
+        &self,
+        sandbox: SandboxId,
+        needs: &[String],
+        reason: &str,
+    ) -> Result<u64> {
         let Some(membership) = &self.membership else {
             return Ok(0);
         };
@@ -35,9 +40,17 @@ impl Claims {
         }
         let assigned = self
             .client
-            .assign_sandbox(sandbox, membership.id, reason, true)
+            .assign_with_needs(sandbox, needs, membership.id, reason, true)
             .await?;
         let assignment = assigned.assignment.unwrap_or_default();
+        if assignment.version == 1 && assignment.needs != needs {
+            // Such a store would offer the sandbox to every host.
+            self.client
+                .forget_sandbox(membership.id, &assignment)
+                .await?;
+            let text = "a store node of an older release ignores needs; upgrade all nodes first";
+            return Err(HostError::conflict(text));
+        }
         // The store accepts the claim of a holder also while the old host still runs the sandbox.
         if !assignment.leaving.is_empty() {
             let text = format!("sandbox {sandbox} is still moving here; try again");

@@ -78,6 +78,7 @@ pub(crate) struct Member<'a> {
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
     pub(crate) compat: &'a Compat,
+    pub(crate) features: Vec<String>,
     pub(crate) memory_bytes: u64,
     pub(crate) certificate: Arc<HostCertificate>,
 }
@@ -92,6 +93,7 @@ impl Membership {
             addr: member.addr.to_string(),
             profile: Some(HostProfile {
                 memory_bytes: member.memory_bytes,
+                features: member.features,
                 ..member.compat.into()
             }),
             ..HostRecord::default()
@@ -121,6 +123,11 @@ impl Membership {
         let mut record = self.record.lock();
         record.run = run.0.to_vec().into();
         record.clone()
+    }
+
+    /// Returns the host's record with its present run.
+    pub(crate) fn record(&self) -> HostRecord {
+        self.record.lock().clone()
     }
 
     pub(crate) fn run_id(&self) -> HostRun {

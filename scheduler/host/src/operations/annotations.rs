@@ -31,7 +31,7 @@ pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation
     let (mut stored, mut record) = load_record(host, which).await?;
     // `new.version` is the version that the client read. The swap fails if it is outdated.
     (stored.meta_version, record.annotation) = (new.version, new.text);
-    let meta = host.store.seal_record(&record);
+    let meta = record.seal(&host.store);
     match host.store.client.swap_sandbox_meta(&stored, meta).await {
         Err(e) if e.kind() == ErrorKind::Fenced => Err(HostError::conflict(format!(
             "{which} was restored meanwhile; try again"

@@ -27,6 +27,7 @@ use crate::sandbox::file_job::check_exit;
 use crate::sandbox::ignore_rules::{find_profile, list_ignore_rules};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
+use crate::sandbox::unknown_fields::UnknownFields;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 
@@ -42,6 +43,7 @@ pub(crate) async fn create_sandbox(
     report: Reporter,
 ) -> Result<SandboxInfo> {
     check_sandbox_name(&request.name)?;
+    host.check_needs(&request.needs)?;
     let origin = Origin::of(&request.key, &request)?;
     let image = host.images.obtain_image(&request.image, &report).await?;
     let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
@@ -134,6 +136,8 @@ fn build_record(
         forked_from: None,
         unsealed_turns: None,
         pause: None,
+        needs: request.needs,
+        unknown: UnknownFields::default(),
     })
 }
 
@@ -143,8 +147,9 @@ pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Resu
     let id = SandboxId(rand::random());
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
-    let assignment = host.claims.claim_sandbox(id, "created here").await?;
-    let sealed = host.store.seal_record(&record);
+    let claim = host.claims.claim_sandbox(id, &record.needs, "created here");
+    let assignment = claim.await?;
+    let sealed = record.seal(&host.store);
     let created = host.store.client.create_sandbox(id, &record.name, sealed);
     let epoch = match created.await {
         Ok(epoch) => epoch,

@@ -153,6 +153,9 @@ fn build_record(
         forked_from: None,
         unsealed_turns: None,
         pause: None,
+        needs: parent.record.needs.clone(),
+        // Other fields may tell of the parent's own state.
+        unknown: parent.record.unknown.select_within("spec"),
     })
 }
 

@@ -58,6 +58,16 @@ async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>, is_here: bool) -> 
         tracing::info!(sandbox = %name, "removed an unfinished creation");
         return delete_sandbox(host, sandbox, &mut state).await;
     }
+    // Before its checkpoint is read, which may be of a later release too.
+    if let Err(e) = host.check_needs(&sandbox.record.needs) {
+        if is_here {
+            tracing::warn!(sandbox = %name, error = %e, "cannot adopt running sandbox, stopped it");
+            remove_remains(host, sandbox, &mut state).await;
+        } else {
+            sandbox.advance(&state, LifeEvent::Ended);
+        }
+        return Ok(());
+    }
     state.previous = host.store.head(sandbox.id).await?.map(|(id, m, _)| (id, m));
     if let Some((_, manifest)) = &state.previous {
         sandbox.set_lacks_processes(host.store.open_notes(manifest)?.lacks_processes);

@@ -228,7 +228,8 @@ impl<'a> Restore<'a> {
     /// Takes the right to run the sandbox here, and notes the version of its assignment.
     async fn claim_sandbox(&self) -> Result<()> {
         let (claims, sandbox) = (&self.host.claims, self.sandbox);
-        let assignment = claims.claim_sandbox(sandbox.id, "restored here").await?;
+        let claim = claims.claim_sandbox(sandbox.id, &sandbox.record.needs, "restored here");
+        let assignment = claim.await?;
         sandbox.note(LifeEvent::Claimed { assignment });
         Ok(())
     }

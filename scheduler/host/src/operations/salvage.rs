@@ -92,7 +92,8 @@ async fn commit_remains(
     };
 
     let plan = host.plan_restore(&sandbox.record, broken, true)?;
-    let assignment = host.claims.claim_sandbox(id, "salvaged here").await?;
+    let (claims, needs) = (&host.claims, &sandbox.record.needs);
+    let assignment = claims.claim_sandbox(id, needs, "salvaged here").await?;
     sandbox.note(LifeEvent::Claimed { assignment });
     let manifest = Manifest {
         epoch: store

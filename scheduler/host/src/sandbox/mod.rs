@@ -22,6 +22,7 @@ pub mod record;
 pub(crate) mod restore_plan;
 pub(crate) mod staged_images;
 pub(crate) mod staging;
+pub(crate) mod unknown_fields;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -281,6 +282,7 @@ impl Sandbox {
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
+            needs: self.record.needs.clone(),
             last_death: p.life.last_death().cloned(),
             stranded: None,
             arrival: p.arrival,

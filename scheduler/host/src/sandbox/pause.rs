@@ -42,7 +42,7 @@ impl Sandbox {
                     return Ok(());
                 }
                 (stored.epoch, record.pause) = (epoch, pause);
-                let meta = store.seal_record(&record);
+                let meta = record.seal(store);
                 match store.client.swap_sandbox_meta(&stored, meta).await {
                     // A client has replaced the annotation meanwhile.
                     Err(e) if e.kind() == ErrorKind::Conflict => {}

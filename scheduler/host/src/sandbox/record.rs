@@ -7,19 +7,23 @@ use std::sync::Arc;
 
 use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::api::ResultDurability;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::needs::is_of_later_release;
 use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::origin::Origin;
+use crate::sandbox::unknown_fields::UnknownFields;
 use crate::state::sandbox_disk::Disk;
 use crate::state::spare_disks::SpareDisks;
 use crate::state::synced_file::write_synced;
 use crate::state::trash::Trash;
+use crate::store::records::describe_damage;
 use crate::store::transfer::Store;
 use crate::store::unsealed::TurnsDigest;
 
@@ -75,6 +79,11 @@ pub struct SandboxRecord {
     /// Set while it is paused. Like the annotation, it is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Pause>,
+    /// Features that each of its hosts must have. They never change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needs: Vec<String>,
+    #[serde(skip)]
+    pub(crate) unknown: UnknownFields,
 }
 
 /// A user's pause of a sandbox.
@@ -86,9 +95,38 @@ pub struct Pause {
 }
 
 impl SandboxRecord {
-    /// Opens the record of a stored sandbox. None if it is of another domain, or not sealed.
+    /// Opens the record of a stored sandbox. None if it is of another domain, is not sealed, or
+    /// needs a later release and has a form that only that one knows.
     pub(crate) fn open(store: &Store, stored: &StoredSandbox) -> Result<Option<Self>> {
-        store.open_record(&format!("sandbox {}", stored.name), &stored.meta)
+        let what = format!("sandbox {}", stored.name);
+        let Some(json) = store.open_record::<Value>(&what, &stored.meta)? else {
+            return Ok(None);
+        };
+        let needs = json["needs"].as_array().into_iter().flatten();
+        let is_later = needs.filter_map(Value::as_str).any(is_of_later_release);
+        let mut record = match Self::deserialize(&json) {
+            Ok(record) => record,
+            // An error would fail every list of sandboxes, and the daemon's start.
+            Err(_) if is_later => return Ok(None),
+            Err(e) => return Err(describe_damage(&what, &e.to_string())),
+        };
+        record.unknown = UnknownFields::find(json, &record.to_json());
+        Ok(Some(record))
+    }
+
+    /// Seals the record with its unknown fields. Hosts that would ignore its needs cannot open it.
+    pub(crate) fn seal(&self, store: &Store) -> Vec<u8> {
+        if self.needs.is_empty() {
+            store.seal_record(&self.to_json())
+        } else {
+            store.seal_record_with_needs(&self.to_json())
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        let mut json = serde_json::to_value(self).expect("a record has only text keys");
+        self.unknown.add_to(&mut json);
+        json
     }
 
     /// Returns whether a checkpoint of this sandbox is the copy of its parent's. Such a checkpoint

@@ -1,9 +1,9 @@
 //! Decides which parts of a checkpoint this host restores, before anything changes. Restores, forks
 //! and moves call [`HostContext::plan_restore`].
 
-use tidepool_proto::ErrorKind;
 use tidepool_proto::hosts::HostProfile;
 use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::{ErrorKind, needs};
 
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
@@ -28,16 +28,24 @@ pub(crate) struct RestorePlan {
 }
 
 impl HostContext {
+    /// Refuses a sandbox that needs a feature which this host lacks.
+    pub(crate) fn check_needs(&self, names: &[String]) -> Result<()> {
+        let (host, features) = (self.config.choose_host_name(), self.config.list_features());
+        needs::check_names(names).map_err(HostError::invalid)?;
+        needs::check_needs(names, &host, &features).map_err(HostError::invalid)
+    }
+
     /// Plans the restore of a checkpoint of the sandbox with `record`.
     ///
     /// # Errors
-    /// Unavailable if its processes cannot run on this host.
+    /// Unavailable if its processes cannot run on this host. Invalid if the sandbox cannot.
     pub(crate) fn plan_restore(
         &self,
         record: &SandboxRecord,
         mut manifest: Manifest,
         files_only: bool,
     ) -> Result<RestorePlan> {
+        self.check_needs(&record.needs)?;
         let mut notes = self.store.open_notes(&manifest)?;
         let is_old = is_unsealed(&manifest.spec);
         if (is_old || files_only) && manifest.processes.take().is_some() {

@@ -4,9 +4,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tidepool_proto::api::TurnInfo;
-use tidepool_proto::sealed::SealedRecord;
+use tidepool_proto::sealed::{SealedRecord, name_needs_alias};
 use tidepool_proto::turn::{TurnRecord, hide_key};
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::{DomainId, ErrorKind, SandboxId, TurnNo};
 
 use crate::error::{HostError, Result, chain};
 use crate::state::affiliation::check_domain_key;
@@ -20,6 +20,11 @@ pub(crate) fn is_unsealed(stored: &[u8]) -> bool {
 /// Returns the key of the turn that saves the effects of a turn whose checkpoint follows.
 pub(crate) fn name_deferred_checkpoint(turn: TurnNo) -> String {
     format!("checkpoint-of-turn-{turn}")
+}
+
+pub(crate) fn describe_damage(what: &str, why: &str) -> HostError {
+    let text = format!("the record of {what} cannot be read: {why}");
+    HostError::new(ErrorKind::Corruption, text)
 }
 
 impl Store {
@@ -73,9 +78,17 @@ impl Store {
 
     /// Seals the description of a sandbox or an image.
     pub(crate) fn seal_record(&self, record: &impl Serialize) -> Vec<u8> {
+        self.seal_for(self.domain.clone(), record)
+    }
+
+    /// Seals the description of a sandbox so that only hosts which check its needs find it.
+    pub(crate) fn seal_record_with_needs(&self, record: &impl Serialize) -> Vec<u8> {
+        self.seal_for(name_needs_alias(&self.domain), record)
+    }
+
+    fn seal_for(&self, domain: DomainId, record: &impl Serialize) -> Vec<u8> {
         let plain = serde_json::to_vec(record).expect("a record has only text keys");
-        let (domain, key) = (self.domain.clone(), &self.key);
-        SealedRecord::seal(domain, key, &plain, rand::random()).encode()
+        SealedRecord::seal(domain, &self.key, &plain, rand::random()).encode()
     }
 
     /// Opens the description of `what`, a sandbox or an image. None if it belongs to another
@@ -85,17 +98,14 @@ impl Store {
         what: &str,
         stored: &[u8],
     ) -> Result<Option<T>> {
-        let damaged = |why: String| {
-            let text = format!("the record of {what} cannot be read: {why}");
-            HostError::new(ErrorKind::Corruption, text)
-        };
+        let damaged = |why: String| describe_damage(what, &why);
         if is_unsealed(stored) {
             self.unsealed.note_refusal(what);
             return Ok(None);
         }
         self.unsealed.forget_refusal(what);
         let sealed = SealedRecord::decode(stored).map_err(|e| damaged(chain(&e)))?;
-        if sealed.domain != self.domain {
+        if sealed.domain != self.domain && sealed.domain != name_needs_alias(&self.domain) {
             return Ok(None);
         }
         check_domain_key(&self.key, what, sealed.key)?;

@@ -96,11 +96,26 @@ impl Client {
         reason: &str,
         only_free: bool,
     ) -> Result<AssignmentInfo, ClientError> {
+        self.assign_with_needs(sandbox, &[], host, reason, only_free)
+            .await
+    }
+
+    /// As [`Self::assign_sandbox`]. From now on, only hosts with the features `needs` get the
+    /// sandbox. A node of a release before 0.4 ignores them: check `needs` in the reply.
+    pub async fn assign_with_needs(
+        &self,
+        sandbox: SandboxId,
+        needs: &[String],
+        host: HostId,
+        reason: &str,
+        only_free: bool,
+    ) -> Result<AssignmentInfo, ClientError> {
         let op = request::Op::AssignSandbox(AssignSandbox {
             sandbox: sandbox_id(sandbox),
             host: Bytes::copy_from_slice(&host.0),
             reason: reason.to_owned(),
             only_free,
+            needs: needs.to_vec(),
         });
         self.call_for_assignment(op).await
     }

@@ -213,7 +213,14 @@ fn describe_stranded(assignment: &Assignment, hosts: &[Host]) -> Option<Conditio
     }
     let id = SandboxId(assignment.sandbox.as_ref().try_into().ok()?).short();
     let (why, remedy) = if assignment.refused_by.is_empty() {
-        ("no active host fits it", "start or add a host".to_owned())
+        let remedy = match assignment.needs.as_slice() {
+            [] => "start or add a host".to_owned(),
+            needs => format!(
+                "start or add a host with the features {:.200}",
+                needs.join(", ")
+            ),
+        };
+        ("no active host fits it", remedy)
     } else {
         let remedy = format!(
             "`tidepool sandbox show {id}` tells why, and `tidepool rollback {id}` takes it back to \

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{
     AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, HostState, Hosts,
     LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
@@ -25,6 +26,7 @@ use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
 use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
 use crate::context::NodeContext;
+use crate::membership::features;
 use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
 use crate::request_error::RequestError;
 
@@ -50,8 +52,14 @@ async fn propose(
 pub(super) async fn register_host(
     context: &Arc<NodeContext>,
     scope: DomainScope,
-    r: RegisterHost,
+    mut r: RegisterHost,
 ) -> OperationResult {
+    if !context.features.is_agreed(Feature::Needs)
+        && let Some(profile) = r.host.as_mut().and_then(|host| host.profile.as_mut())
+    {
+        // An older node would store the host without them. A later lease asks for them again.
+        profile.features.clear();
+    }
     let Some(host) = r.host.clone() else {
         return Err(RequestError::invalid("the registration has no host"));
     };
@@ -109,6 +117,8 @@ pub(super) async fn renew_lease(
                 length_ms: LEASE.as_millis() as u64,
                 list,
                 assignments,
+                lacks_features: context.features.is_agreed(Feature::Needs)
+                    && host.is_some_and(|host| host.features().is_empty()),
             }))
         })
         .await
@@ -227,6 +237,9 @@ pub(super) async fn assign_sandbox(
     r: AssignSandbox,
 ) -> OperationResult {
     let id = parse_sandbox_id(&r.sandbox)?;
+    if !r.needs.is_empty() {
+        features::require(context, Feature::Needs).await?;
+    }
     let sandbox = r.sandbox.clone();
     let scope = match find_domain(context, id).await? {
         Some(domain) if !scope.includes(&domain) => {
@@ -243,6 +256,7 @@ pub(super) async fn assign_sandbox(
         reason: r.reason,
         only_free: r.only_free,
         expected_version: None,
+        needs: r.needs,
     };
     propose(context, &scope, op::Op::AssignSandbox(assign)).await?;
     get_assignment(context, scope, AssignmentRequest { sandbox }).await

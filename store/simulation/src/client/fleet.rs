@@ -186,7 +186,7 @@ impl HostDaemon<'_> {
             host: Bytes::copy_from_slice(&self.host.0),
             reason: "simulated".into(),
             only_free: self.client.chance(50),
-            expected_version: None,
+            ..AssignSandbox::default()
         });
         let _ = self.client.propose(GroupId::META, assign).await;
     }

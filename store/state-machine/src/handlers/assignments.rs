@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, HostState, LeaveSandbox, MAX_REASON};
+use tidepool_proto::needs::{check_names, check_needs};
 use tidepool_proto::{DomainId, ErrorKind, HostId, SandboxId};
 
 use super::hosts::parse_host_id;
@@ -43,6 +44,7 @@ pub(crate) fn assign_sandbox(
 ) -> HandlerResult {
     let (sandbox, host) = (parse_sandbox_id(&c.sandbox)?, parse_host_id(&c.host)?);
     check_len(c.reason.len(), MAX_REASON, "a reason")?;
+    check_names(&c.needs).or_else(|why| refuse(ErrorKind::Invalid, why))?;
     let old = load_assignment(state, sandbox)?;
     let domain = match &old {
         Some(old) => read_domain(&old.domain)?,
@@ -64,6 +66,7 @@ pub(crate) fn assign_sandbox(
         );
     }
     check_new_holder(state, host, &domain)?;
+    let needs = choose_needs(state, host, c, &before)?;
     // A holder that still waits for a leaving host has not started its own copy.
     let may_run = match leaving.or(holder) {
         Some(old_host) if old_host != host => Some(old_host),
@@ -98,9 +101,31 @@ pub(crate) fn assign_sandbox(
         reason: c.reason.clone(),
         changed_ms: now_ms,
         domain: write_domain(&domain),
+        needs,
     };
     let writes = save_assignment(state, sandbox, old.as_ref(), Some(&new))?;
     accept(Reply::Assigned(new.version), writes)
+}
+
+/// Returns the needs of the new assignment, unless its holder lacks one of them.
+fn choose_needs(
+    state: &dyn KvRead,
+    host: HostId,
+    c: &AssignSandbox,
+    before: &Assignment,
+) -> Result<Vec<String>, Refusal> {
+    let needs = if c.needs.is_empty() {
+        &before.needs
+    } else {
+        &c.needs
+    };
+    let host = load_host(state, host)?.unwrap_or_default();
+    // A host checks the needs in its own claim. Its features may not be stored yet.
+    let is_checked = c.only_free && !c.needs.is_empty() && host.features().is_empty();
+    match check_needs(needs, &host.name, host.features()) {
+        Err(why) if !is_checked => refuse(ErrorKind::Conflict, why),
+        _ => Ok(needs.clone()),
+    }
 }
 
 fn check_new_holder(state: &dyn KvRead, host: HostId, domain: &DomainId) -> Result<(), Refusal> {

@@ -4,6 +4,7 @@
 
 use tidepool_proto::cluster::MAX_ZONE;
 use tidepool_proto::hosts::{Host, HostState, MAX_CPU_FLAGS, MAX_HOST_NAME, RegisterHost};
+use tidepool_proto::needs::check_names;
 use tidepool_proto::{ErrorKind, HostId};
 
 use super::{HandlerResult, accept, accept_unchanged, check_len, check_name, refuse};
@@ -106,7 +107,7 @@ fn check_host(host: &Host) -> Result<(), Refusal> {
             "a property of a host",
         )?;
     }
-    Ok(())
+    check_names(&profile.features).or_else(|why| refuse(ErrorKind::Invalid, why))
 }
 
 /// Changes the state of a host. To declare it lost, the command must name its current run.

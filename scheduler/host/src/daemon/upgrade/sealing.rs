@@ -46,7 +46,7 @@ async fn seal_sandbox(store: &Store, stored: &StoredSandbox) -> Result<()> {
     let digest = UnsealedTurns::read(&store.client, stored.id).await?.digest;
     if is_unsealed(&stored.meta) || record.unsealed_turns != digest {
         record.unsealed_turns = digest;
-        let sealed = store.seal_record(&record);
+        let sealed = record.seal(store);
         store.client.swap_sandbox_meta(stored, sealed).await?;
         tracing::info!(sandbox = %stored.name, "sealed the record of an older release");
     }

@@ -1,4 +1,4 @@
-"""`ops/test --guests`: tests the package on Debian's stock kernels. See docs/kernels.md."""
+"""`ops/test --guests`: tests the package on stock kernels. See docs/contributing.md."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ Tidepool runs agent sandboxes that survive the death of their host. Each command
 one turn. At the end of a turn Tidepool captures what the turn changed: files, processes, both or \
 nothing. It returns the exit code only after the checkpoint is committed.
 
-Most commands send a request to the host daemon, tidepool-host, over a unix socket. node, gc, \
-retention and scrub connect to the store.";
+Commands send their requests to a host daemon, tidepool-host: over its unix socket, or with --hosts \
+over the network.";
 
 pub(crate) const AFTER: &str = "\
 `tidepool --help` shows a first session and the exit codes. `tidepool COMMAND --help` explains a \

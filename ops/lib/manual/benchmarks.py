@@ -32,7 +32,7 @@ def fill_row(cells: list[str], result: dict[str, Any]) -> list[str]:
     label, field = cells[0], cells[-1].strip("`")
     if field not in RATIOS:
         return [label, format_figure(field, result), cells[-1]]
-    ours, baseline = RATIOS[field][:: -1 if "speedup" in field else 1]
+    ours, baseline = RATIOS[field]
     name = cells[2].partition(":")[0]
     figures = [format_figure(ours, result), f"{name}: {format_figure(baseline, result)}"]
     return [label, *figures, format_figure(field, result), cells[-1]]

@@ -391,6 +391,10 @@ pub struct Config {
     #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
     pub join: Option<String>,
 
+    /// Addresses for the links between this host and its sandboxes with a network, two for each.
+    #[arg(long, value_name = "CIDR", default_value_t)]
+    pub network_range: tidepool_runtime::LinkRange,
+
     /// Size in GiB of the sparse ext4 image that is made if --state-dir needs one.
     #[arg(long, default_value_t = 32)]
     pub image_gib: u64,

@@ -12,6 +12,16 @@ use std::path::Path;
 
 /// Claims one of `count` numbers for an owner. Returns nothing if all are in use.
 pub(crate) fn claim(dir: &Path, owner: &Path, count: u32) -> Result<Option<u32>> {
+    claim_among(dir, owner, count, Some)
+}
+
+/// Claims one of the numbers that `offer` returns for the indexes below `count`.
+pub(crate) fn claim_among(
+    dir: &Path,
+    owner: &Path,
+    count: u32,
+    offer: impl Fn(u32) -> Option<u32>,
+) -> Result<Option<u32>> {
     let cannot_claim = || format!("cannot claim a number in {}", dir.display());
     fs::create_dir_all(dir).context(cannot_claim)?;
     let owner = owner.as_os_str().as_encoded_bytes();
@@ -21,14 +31,18 @@ pub(crate) fn claim(dir: &Path, owner: &Path, count: u32) -> Result<Option<u32>>
     fs::write(&new, owner).context(cannot_claim)?;
     // Owners start their search at different numbers, so that the first try usually succeeds.
     let start = u32::from_le_bytes([0, 1, 2, 3].map(|n| hash.as_bytes()[n]));
-    let claimed = link_to_free_number(dir, &new, start, count);
+    let numbers = (0..count).filter_map(|n| offer(start.wrapping_add(n) % count));
+    let claimed = link_to_free_number(dir, &new, numbers);
     fs::remove_file(&new).context(cannot_claim)?;
     claimed.context(cannot_claim)
 }
 
-fn link_to_free_number(dir: &Path, new: &Path, start: u32, count: u32) -> io::Result<Option<u32>> {
-    for n in 0..count {
-        let number = start.wrapping_add(n) % count;
+fn link_to_free_number(
+    dir: &Path,
+    new: &Path,
+    numbers: impl Iterator<Item = u32>,
+) -> io::Result<Option<u32>> {
+    for number in numbers {
         match fs::hard_link(new, dir.join(number.to_string())) {
             Ok(()) => return Ok(Some(number)),
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}

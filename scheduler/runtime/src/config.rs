@@ -3,6 +3,7 @@
 //! The host daemon fills them in and passes them to [`crate::Runtime`].
 
 use crate::error::{Result, SandboxError};
+use crate::link_range::LinkRange;
 use crate::program_paths::find_program;
 use crate::shortcuts::Shortcuts;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@ pub struct RuntimeConfig {
     pub cgroup_parent: String,
     /// Limits for all sandboxes together, if any.
     pub total_limits: Option<TotalLimits>,
+    /// The addresses of the links to sandboxes with a network.
+    pub link_range: LinkRange,
     /// Receives the results of the trials of shortcuts.
     pub shortcuts: Shortcuts,
 }
@@ -60,6 +63,7 @@ impl RuntimeConfig {
             state_dir,
             cgroup_parent: "tidepool".into(),
             total_limits: None,
+            link_range: LinkRange::default(),
             shortcuts: Shortcuts::default(),
         }
     }

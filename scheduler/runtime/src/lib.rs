@@ -10,7 +10,8 @@
 //! - `network`, `container`, `page_server`: the parts of a sandbox
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
-//! - `command`, `files`, `mount_table`, `config`, `shortcuts`, `program_paths`, `error`
+//! - `command`, `files`, `mount_table`, `config`, `link_range`, `shortcuts`, `program_paths`,
+//!   `error`
 //!
 //! Invariants:
 //! - The record of a sandbox is written first and removed last, so [`Runtime::destroy`] finds
@@ -62,6 +63,7 @@ mod files;
 mod id_range;
 mod init_client;
 mod inits;
+mod link_range;
 mod mount_table;
 mod network;
 mod page_server;
@@ -83,6 +85,8 @@ pub use container::sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
+pub use link_range::LinkRange;
+pub use network::firewall::{NetworkProblem, check_firewall};
 pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};

@@ -1,6 +1,8 @@
 //! The network of a sandbox: the outside, services that the host offers inside it, and nothing
 //! else.
 
+#[path = "network/changing_host.rs"]
+mod changing_host;
 mod common;
 
 use common::{Host, KEY, exec, output, unique};

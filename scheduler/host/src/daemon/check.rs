@@ -5,7 +5,7 @@ use std::path::Path;
 use tidepool_inspector::{Inspector, Target};
 use tidepool_proto::ErrorKind;
 use tidepool_runtime::{
-    ExitStatus, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec,
+    ExitStatus, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec, check_firewall,
 };
 
 use super::startup::{check_runc, load_inspector, runtime_config};
@@ -50,6 +50,10 @@ pub async fn check_machine(config: &Config) -> Result<()> {
     }
     if let Err(e) = try_runtime(config, inspector.as_deref().ok(), &mut warnings).await {
         warnings.push(e.message);
+    }
+    match check_firewall(config.network_range).await {
+        Ok(found) => warnings.extend(found.iter().map(|p| format!("{}; {}", p.cause, p.remedy))),
+        Err(e) => warnings.push(format!("cannot read the firewall: {}", chain(&e))),
     }
     for warning in &warnings {
         print_line("warning", warning);

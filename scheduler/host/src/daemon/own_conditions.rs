@@ -57,6 +57,10 @@ impl OwnConditions {
             let remedy = "otherwise find out who wrote them";
             conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
         }
+        for problem in host.runtime.list_network_problems() {
+            let message = format!("host {name}: {}", problem.cause);
+            conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
+        }
         conditions.extend(self.describe_disk(name));
         conditions.extend(self.describe_certificate(name));
         if let Some(membership) = &host.membership {

@@ -310,6 +310,7 @@ fn cgroup_parent(state: &StateDir) -> String {
 pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
     let mut runtime = RuntimeConfig::new(run, kept);
     runtime.shortcuts = Shortcuts::without(&config.without_shortcut);
+    runtime.link_range = config.network_range;
     if let Some(runc) = &config.runc {
         runtime.runc.clone_from(runc);
     }

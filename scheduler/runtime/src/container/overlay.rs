@@ -11,9 +11,9 @@ use crate::config::{Layers, Network};
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
 use crate::mount_table::remove_tree;
-use crate::network::resolvers;
+use crate::network::resolv_conf;
 use rustix::fs::StatVfsMountFlags;
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use std::ffi::{CStr, CString};
@@ -31,9 +31,6 @@ const OPTIONS: &str = "redirect_dir=off,metacopy=off,index=off,xino=on";
 const MAX_OPTION_BYTES: usize = 4096;
 /// A longer `/etc/hosts` of an image is left alone.
 const MAX_HOSTS_BYTES: u64 = 1 << 20;
-const DEBIAN_RESOLVERS: &[u8] =
-    b"# https://1.1.1.1 (privacy-focused, highly-available DNS service)\n\
-      nameserver 1.1.1.1\nnameserver 1.0.0.1\n";
 
 /// The id range of a sandbox and its user namespace.
 #[derive(Clone, Copy)]
@@ -193,8 +190,7 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
 }
 
 /// Writes `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`, unless the image has its own. The
-/// image's `/etc/hosts` gets a line for the host name if it has none, and Debian's placeholder for
-/// `/etc/resolv.conf` is replaced.
+/// image's `/etc/hosts` gets a line for the host name if it has none.
 ///
 /// They are plain files instead of mounts, so that checkpoints contain them.
 pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network) -> Result<()> {
@@ -223,7 +219,7 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
     }
     let resolv = match network {
         Network::None => String::new(),
-        Network::Nat | Network::PrivateNat => resolvers::read_resolv_conf(),
+        Network::Nat | Network::PrivateNat => resolv_conf::build_for_sandbox(),
     };
     let hosts =
         format!("127.0.0.1\tlocalhost {hostname}\n::1\tlocalhost ip6-localhost ip6-loopback\n");
@@ -242,13 +238,12 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
         };
         let mut file = fs::File::from(file);
         let text = match file.metadata() {
-            Ok(m) if m.is_file() && m.len() == 0 => text,
-            Ok(m) if m.is_file() && path == "etc/hosts" => find_missing_hosts_line(&file, hostname),
-            Ok(m) if m.is_file() && path == "etc/resolv.conf" && is_placeholder(&file) => {
-                file.set_len(0)
-                    .context(|| format!("cannot write /{path} in the sandbox"))?;
+            Ok(m) if m.is_file() && m.len() == 0 => {
+                // The daemon's umask must not hide the file from the sandbox's users.
+                let _ = rustix::fs::fchmod(&file, Mode::from_raw_mode(0o644));
                 text
             }
+            Ok(m) if m.is_file() && path == "etc/hosts" => find_missing_hosts_line(&file, hostname),
             _ => continue,
         };
         file.write_all(text.as_bytes())
@@ -257,11 +252,17 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
     Ok(())
 }
 
-/// Whether this is the `resolv.conf` of Debian's container images, which no container engine shows.
-fn is_placeholder(file: &fs::File) -> bool {
-    let mut start = [0; 2 * DEBIAN_RESOLVERS.len()];
-    let read = std::os::unix::fs::FileExt::read_at(file, &mut start, 0);
-    read.is_ok_and(|bytes| start[..bytes] == *DEBIAN_RESOLVERS)
+/// Removes the image's `/etc/resolv.conf` from a new sandbox. It describes the machine that built
+/// the image, so container engines hide it too.
+pub(crate) fn remove_resolv_conf(root: &Path) -> Result<()> {
+    let root = fs::File::open(root).context(|| "cannot open the sandbox's root".into())?;
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let etc = rustix::fs::openat2(root, "etc", flags, Mode::empty(), resolve);
+    match etc.and_then(|etc| rustix::fs::unlinkat(etc, "resolv.conf", AtFlags::empty())) {
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP) => Ok(()),
+        removed => removed.context(|| "cannot replace /etc/resolv.conf in the sandbox".into()),
+    }
 }
 
 /// Returns the line that a hosts file lacks for the host name, or an empty string.
@@ -291,20 +292,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_debians_placeholder_gives_way_to_the_name_servers_of_the_host() {
+    fn resolv_conf_of_an_image_is_replaced_and_an_edited_one_stays() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("etc")).expect("made");
         let path = dir.path().join("etc/resolv.conf");
-        let start_with = |text: &[u8]| {
-            fs::write(&path, text).expect("written");
+        let start = || {
             write_network_files(dir.path(), "box", Network::Nat).expect("written");
-            fs::read(&path).expect("read")
+            fs::read_to_string(&path).expect("read")
         };
-        let of_host = resolvers::read_resolv_conf().into_bytes();
-        let replaced = start_with(DEBIAN_RESOLVERS);
-        assert!(replaced == of_host || of_host.is_empty() && replaced == DEBIAN_RESOLVERS);
-        let edited = [DEBIAN_RESOLVERS, b"search example.com\n"].concat();
-        assert_eq!(start_with(&edited), edited);
+        std::os::unix::fs::symlink("../run/absent/stub", &path).expect("linked");
+        remove_resolv_conf(dir.path()).expect("removed");
+        assert!(start().starts_with("nameserver 10.77.0.1\n"));
+        fs::write(&path, "search example.com\n").expect("written");
+        assert_eq!(start(), "search example.com\n");
     }
 
     #[test]

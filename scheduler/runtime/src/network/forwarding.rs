@@ -3,7 +3,7 @@
 //! The first such sandbox switches it on, and the last one restores the former settings. All host
 //! daemons of a machine share the sandboxes' claims and these former settings.
 //!
-//! `nat` is the only caller. A claim is the file by which `nat` reserves addresses for a sandbox.
+//! `upkeep` is the only caller. A claim is the file by which `nat` reserves a sandbox's addresses.
 
 use crate::claims;
 use crate::error::{Context, Result};
@@ -26,7 +26,9 @@ pub(super) fn enable(claims_dir: &Path) -> Result<()> {
     let _lock = lock(claims_dir)?;
     let switch = Path::new(SETTINGS).join(FORWARDING);
     let cannot_enable = || "cannot switch on IPv4 forwarding of the host".into();
-    if fs::read_to_string(&switch).context(cannot_enable)?.trim() != "0" {
+    if fs::read_to_string(&switch).context(cannot_enable)?.trim() != "0"
+        || !claims::is_any_claimed(claims_dir)?
+    {
         return Ok(());
     }
     tracing::warn!("switching on IPv4 forwarding of the host for the networks of sandboxes");

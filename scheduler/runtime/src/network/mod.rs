@@ -1,6 +1,19 @@
 //! The network of a sandbox: its namespace and, if asked for, its route to the outside.
+//!
+//! The modules from top to bottom:
+//! - `upkeep` holds the routes of all sandboxes, and repairs them when the host changes;
+//! - `nat` makes one route, with the packet filters of `rules`; `resolver` serves its DNS;
+//! - `firewall`, `forwarding`, `host_routes`, `changes` and `resolv_conf` deal with the host;
+//! - `netns` and `tools` are their means.
 
+mod changes;
+pub(crate) mod firewall;
 mod forwarding;
-pub(crate) mod nat;
+mod host_routes;
+mod nat;
 pub(crate) mod netns;
-pub(crate) mod resolvers;
+pub(crate) mod resolv_conf;
+mod resolver;
+mod rules;
+mod tools;
+pub(crate) mod upkeep;

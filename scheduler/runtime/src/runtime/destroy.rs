@@ -6,7 +6,7 @@ use crate::container::stage::Stage;
 use crate::error::{Result, SandboxError, blocking};
 use crate::id_range::IdRange;
 use crate::mount_table::unmount_all;
-use crate::network::{nat, netns};
+use crate::network::netns;
 use crate::processes::has_ended;
 use crate::record::Record;
 use std::fs;
@@ -48,7 +48,7 @@ impl Runtime {
             tracing::warn!(sandbox = %name, error = %e, "runc delete failed");
         }
         if let Some(record) = record.as_ref().filter(|r| r.network != Network::None) {
-            nat::disconnect(record).await?;
+            self.networks.disconnect(record).await?;
         }
         let (this, name) = (self.clone(), name.clone());
         blocking(move || {
@@ -80,7 +80,7 @@ impl Runtime {
     async fn destroy_orphan(&self, record: Record) -> Result<()> {
         tracing::warn!(sandbox = %record.name, "ending an instance of an earlier state directory");
         // It may have no route, and this machine no `nft`.
-        if let Err(e) = nat::disconnect(&record).await {
+        if let Err(e) = self.networks.disconnect(&record).await {
             tracing::debug!(sandbox = %record.name, error = %e, "cannot remove a route");
         }
         let this = self.clone();

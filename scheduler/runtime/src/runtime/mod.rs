@@ -25,7 +25,9 @@ use crate::files::write_unsynced;
 use crate::id_range::IdRange;
 use crate::init_client::InitClient;
 use crate::inits::Inits;
-use crate::network::{nat, netns};
+use crate::network::firewall::NetworkProblem;
+use crate::network::netns;
+use crate::network::upkeep::Networks;
 use crate::processes::{self, Process};
 use crate::programs;
 use crate::record::{Record, Records};
@@ -91,6 +93,7 @@ impl Capabilities {
 pub struct Runtime {
     config: RuntimeConfig,
     records: Records,
+    networks: Arc<Networks>,
     cgroups: Cgroups,
     runc: Runc,
     criu: Criu,
@@ -125,6 +128,7 @@ impl Runtime {
             programs::cache_kernel_features(&config.criu, &config.state_dir).await;
         }
         let this = Self {
+            networks: Networks::start(config.link_range, &records).await?,
             criu: Criu::new(&config),
             waiting_workers: WaitingWorkers::default(),
             memory: TrackedMemory::default(),
@@ -148,6 +152,11 @@ impl Runtime {
     /// Returns the shortcuts of this host.
     pub fn shortcuts(&self) -> &Shortcuts {
         &self.config.shortcuts
+    }
+
+    /// Lists the reasons why this host's sandboxes with a network do not reach the outside.
+    pub fn list_network_problems(&self) -> Vec<NetworkProblem> {
+        self.networks.list_problems()
     }
 
     /// Returns the versions of this host's programs.
@@ -186,6 +195,9 @@ impl Runtime {
             let (hostname, network) = (spec.hostname_or(name).to_owned(), spec.network);
             blocking(move || {
                 run_as_root_inside(ids, || {
+                    if is_new && network != Network::None {
+                        overlay::remove_resolv_conf(&root)?;
+                    }
                     overlay::write_network_files(&root, &hostname, network)?;
                     if is_new {
                         write_git_config(&root).context(|| "cannot write /etc/gitconfig".into())?;
@@ -435,7 +447,7 @@ impl Runtime {
         })
         .await?;
         if record.network != Network::None {
-            nat::connect(&record).await?;
+            self.networks.connect(&record).await?;
         }
         Ok(record)
     }

@@ -1,0 +1,114 @@
+//! The packet filters on a sandbox's route, as input for `nft`.
+//!
+//! A sandbox reaches public addresses, its resolver and the host's name servers. It reaches no
+//! service of the host, no other sandbox and no link-local address, where clouds serve credentials;
+//! private networks only if its specification says so. The router's rules ensure that on their own,
+//! since a reload of the host's firewall may remove the host's.
+
+use crate::config::Network;
+use crate::link_range::{GATEWAY, LINK_PREFIX, LinkRange};
+use ipnet::Ipv4Net;
+use std::net::Ipv4Addr;
+
+/// Addresses that never belong to the outside: this host, link-local, multicast, reserved.
+const UNREACHABLE: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3";
+/// Networks inside organisations and clouds.
+const PRIVATE_NETWORKS: &str = "10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16";
+const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
+/// Keeps TCP segments within the MTU of the host's route, also where ICMP is lost.
+const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
+/// The number of rules in [`build_host_rules`]. A table with another number is replaced.
+pub(super) const HOST_RULES: usize = 8;
+
+/// The facts about the host on which the rules of its routers depend.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct HostFacts {
+    addresses: Vec<Ipv4Net>,
+    name_servers: Vec<Ipv4Addr>,
+}
+
+impl HostFacts {
+    pub(super) fn new(own: &[Ipv4Net], range: LinkRange, name_servers: Vec<Ipv4Addr>) -> Self {
+        // With the whole range, a new sandbox changes nothing for the others.
+        let addresses = Ipv4Net::aggregate(&[own, &[range.0]].concat());
+        Self {
+            addresses,
+            name_servers,
+        }
+    }
+}
+
+/// Removes a table, whether it exists or not.
+pub(super) fn build_removal(table: &str) -> String {
+    format!("add table ip {table}\ndelete table ip {table}\n")
+}
+
+/// Translates the inner address to the router's, and refuses forbidden destinations.
+///
+/// DNS for a forbidden address goes to the resolver: a checkpoint may name another host's server.
+pub(super) fn build_router_rules(network: Network, host: &HostFacts) -> String {
+    let forbidden = match network {
+        Network::PrivateNat => UNREACHABLE.to_owned(),
+        Network::Nat | Network::None => format!("{UNREACHABLE}, {PRIVATE_NETWORKS}"),
+    };
+    let own = Vec::from_iter(host.addresses.iter().map(Ipv4Net::to_string)).join(", ");
+    let allow = |server| format!("ip daddr {server} {DNS} accept");
+    let name_servers = Vec::from_iter(host.name_servers.iter().map(allow)).join("\n");
+    let removal = build_removal("tidepool");
+    format!(
+        r#"{removal}table ip tidepool {{
+            chain names {{
+                type nat hook prerouting priority -100
+                iifname "outer" accept
+                ip daddr {{ {own} }} {DNS} dnat to {GATEWAY}
+                {name_servers}
+                ip daddr {{ {forbidden} }} {DNS} dnat to {GATEWAY}
+            }}
+            chain router {{
+                type filter hook input priority 0
+                iifname "outer" ct state new drop
+            }}
+            chain through {{
+                type filter hook forward priority 0
+                iifname "outer" ct state established,related accept
+                iifname "outer" drop
+                ip daddr {{ {own} }} drop
+                {name_servers}
+                ip daddr {{ {forbidden} }} drop
+            }}
+            chain out {{
+                type nat hook postrouting priority 100
+                oifname "outer" masquerade
+            }}
+        }}
+        "#
+    )
+}
+
+/// Translates the router's address to the host's. Also closes those addresses of the host that the
+/// router does not know yet.
+pub(super) fn build_host_rules(table: &str, link: &str) -> String {
+    let removal = build_removal(table);
+    format!(
+        r#"{removal}table ip {table} {{
+            chain host {{
+                type filter hook input priority 0
+                iifname "{link}" ct state established,related accept
+                iifname "{link}" drop
+            }}
+            chain through {{
+                type filter hook forward priority 0
+                iifname "{link}" {CLAMP_MSS}
+                oifname "{link}" {CLAMP_MSS}
+                iifname "{link}" oifname "{LINK_PREFIX}*" drop
+                oifname "{link}" ct state established,related accept
+                oifname "{link}" drop
+            }}
+            chain out {{
+                type nat hook postrouting priority 100
+                iifname "{link}" masquerade
+            }}
+        }}
+        "#
+    )
+}

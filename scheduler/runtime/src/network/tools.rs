@@ -1,0 +1,56 @@
+//! Runs `ip`, `nft` and `iptables`.
+
+use crate::command::{ERROR_TAIL_BYTES, run, tail};
+use crate::error::{Context, Result, SandboxError};
+use std::fs;
+use std::io::{self, Read, Seek, Write};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+
+const TIME_LIMIT: Duration = Duration::from_secs(20);
+
+/// Runs a command whose words have no spaces, and returns its whole output.
+pub(super) async fn run_line(line: &str) -> Result<String> {
+    let words = Vec::from_iter(line.split(' '));
+    run_with_input(line, words[0], &words[1..], "").await
+}
+
+/// Runs a program that reads `input`, and returns its whole output. Fails if the program fails.
+pub(super) async fn run_with_input(
+    what: &str,
+    program: &str,
+    args: &[&str],
+    input: &str,
+) -> Result<String> {
+    let no_file = || "cannot use a file in memory".to_owned();
+    // Of a pipe, `run` keeps only the end.
+    let mut stdout = open_text("").context(no_file)?;
+    let mut command = Command::new(program);
+    command
+        .args(args)
+        .stdin(open_text(input).context(no_file)?)
+        .stdout(stdout.try_clone().context(no_file)?)
+        .stderr(Stdio::piped());
+    let output = run(what, &mut command, TIME_LIMIT).await?;
+    if !output.status.success() {
+        return Err(SandboxError::Command {
+            what: what.to_owned(),
+            status: output.status.to_string(),
+            stderr: tail(&output.stderr, ERROR_TAIL_BYTES),
+        });
+    }
+    let mut bytes = Vec::new();
+    stdout.rewind().context(no_file)?;
+    stdout.read_to_end(&mut bytes).context(no_file)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Opens a file in memory with this text.
+fn open_text(text: &str) -> io::Result<fs::File> {
+    let memory = rustix::fs::memfd_create("tidepool", rustix::fs::MemfdFlags::CLOEXEC)?;
+    let mut file = fs::File::from(memory);
+    file.write_all(text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
+}

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde_json::json;
 use tidepool_model_proxy::{
-    Answer, AnswerGate, Egress, EndOfTurn, Meaning, ModelProxy, ProxyError, ProxyLimits,
-    ProxySettings, Services, TurnKeeper, TurnRequest, Upstream,
+    Answer, AnswerGate, EndOfTurn, Meaning, ModelProxy, ProxyError, ProxyLimits, ProxySettings,
+    Services, TurnKeeper, TurnRequest, Upstream,
 };
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::{Behavior, Break, ModelServer};
@@ -110,7 +110,7 @@ impl Rig {
         let mut services = Services::default();
         services.set("anthropic", &url).unwrap();
         let settings = ProxySettings {
-            upstream: Upstream::new(&Egress::from_env()),
+            upstream: Upstream::new(&Default::default()),
             services,
             side_tasks: &[],
             limits,

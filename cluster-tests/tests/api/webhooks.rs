@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::clients::{ChildGuard, issue_loopback_certificate};
+use tidepool_cluster_tests::network::{TestNetwork, run_in};
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 use tidepool_proto::api::events::LoggedEvent;
 
@@ -52,6 +53,8 @@ asyncio.run(main())
 pub(crate) struct Receiver {
     posts: Arc<Mutex<Vec<Value>>>,
     is_broken: Arc<AtomicBool>,
+    /// The status and the headers of all its responses, if it is not an ordinary receiver.
+    refusal: Option<&'static str>,
 }
 
 impl Receiver {
@@ -84,9 +87,10 @@ impl Receiver {
         post["body"] = String::from_utf8(body).unwrap().into();
         post["status"] = status.into();
         self.posts.lock().unwrap().push(post);
+        let status = self.refusal.map_or(format!("{status} X"), String::from);
         write!(
             stream.get_mut(),
-            "HTTP/1.1 {status} X\r\nconnection: close\r\n\r\n"
+            "HTTP/1.1 {status}\r\nconnection: close\r\n\r\n"
         )
     }
 
@@ -188,4 +192,73 @@ fn https_receiver_gets_events_only_once_its_certificate_is_trusted() {
     host.start();
     wait_until("the event arrives", || !receiver.list_accepted().is_empty());
     assert_eq!(receiver.list_accepted()[0].kind, "sandbox.created");
+}
+
+#[test]
+fn webhooks_take_the_proxy_and_their_own_secrets_and_obey_their_receivers() {
+    const OTHER: &str = "whsec_YW5vdGhlciBzZWNyZXQgb2YgZW5vdWdoIGJ5dGVz";
+    let network = TestNetwork::new([1]);
+    let netns = network.open(1).unwrap();
+    let serve = |port: u16, refusal| {
+        let receiver = Receiver {
+            refusal,
+            ..Receiver::default()
+        };
+        receiver.serve(run_in(&netns, || TcpListener::bind(("127.0.0.1", port))).unwrap());
+        receiver
+    };
+    let (proxy, gone) = (serve(3128, None), serve(81, Some("410 Gone")));
+    let busy = serve(82, Some("429 Later\r\nretry-after: 3000"));
+    let broken = serve(83, Some("500 Broken"));
+    let (scratch, url) = (tempfile::tempdir().unwrap(), "http://hooks.test/in");
+    let mut host = TestHost::in_network(netns, list_options(url, scratch.path()));
+    let secrets = format!("\u{feff}{OTHER}\r\n\r\n{SECRET} {url}\r\n{OTHER} {url}\r\n");
+    std::fs::write(scratch.path().join("secret"), secrets).unwrap();
+    for port in 81..=83 {
+        host.add_option("--webhook", format!("http://127.0.0.1:{port}"));
+    }
+    host.env = vec![
+        (
+            "HTTP_PROXY".into(),
+            "http://ann:secret@127.0.0.1:3128".into(),
+        ),
+        ("NO_PROXY".into(), "other.test".into()),
+    ];
+    host.start();
+    run(
+        &host,
+        &format!("image import own {}", scratch.path().display()),
+    )
+    .json();
+    let list_posts = |receiver: &Receiver| receiver.posts.lock().unwrap().clone();
+    wait_until(
+        "one receiver has an event, and three are conditions",
+        || {
+            let failing = list_conditions(&host)
+                .into_iter()
+                .filter(|(kind, _)| kind == "webhook_failing");
+            failing.count() == 3 && !list_posts(&proxy).is_empty()
+        },
+    );
+    assert!(list_posts(&broken).len() >= 3);
+    assert_eq!((list_posts(&gone).len(), list_posts(&busy).len()), (1, 1));
+
+    let verify = |post: &Value, secrets: &[&str]| {
+        let signatures = Vec::from_iter(post["webhook-signature"].as_str().unwrap().split(' '));
+        assert_eq!(signatures.len(), secrets.len());
+        for (signature, secret) in signatures.into_iter().zip(secrets) {
+            let mut single = post.clone();
+            single["webhook-signature"] = signature.into();
+            run_command(
+                "python3",
+                &["-c", VERIFY, secret, &json!([single]).to_string()],
+            );
+        }
+    };
+    verify(&list_posts(&gone)[0], &[OTHER]);
+    verify(&list_posts(&proxy)[0], &[SECRET, OTHER]);
+    assert_eq!(
+        list_posts(&proxy)[0]["proxy-authorization"],
+        "Basic YW5uOnNlY3JldA=="
+    );
 }

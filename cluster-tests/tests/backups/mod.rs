@@ -1,6 +1,8 @@
 //! Backups of real sandboxes, and their return after the loss of all machines.
 
+mod local_files;
 mod s3;
+mod vendors;
 
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;

@@ -4,6 +4,7 @@ mod names;
 mod pulls;
 mod real_registry;
 mod registry;
+mod tokens;
 
 use std::ffi::OsString;
 use std::fs;

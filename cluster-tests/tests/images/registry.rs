@@ -1,7 +1,7 @@
 //! A registry on loopback that fails on request, and the images for it. It also serves as a proxy.
 
 use std::collections::HashMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
@@ -13,13 +13,14 @@ use tidepool_cluster_tests::{CommandOutput, rootfs};
 /// `ann:secret`.
 pub(super) const LOGIN: &str = "YW5uOnNlY3JldA==";
 
-/// The head of an HTTP request.
+/// An HTTP request.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
     pub(super) method: String,
     pub(super) target: String,
     /// By their names in lower case.
     pub(super) headers: HashMap<String, String>,
+    pub(super) body: String,
 }
 
 impl Request {
@@ -49,17 +50,22 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
         .ok()?
         .first()
         .filter(|b| b.is_ascii_uppercase())?;
-    let mut lines = reader.lines().map_while(Result::ok);
+    let mut lines = reader.by_ref().lines().map_while(Result::ok);
     let first = lines.next()?;
     let mut words = first.split(' ').map(String::from);
     let parse = |line: String| {
         line.split_once(": ")
             .map(|(k, v)| (k.to_lowercase(), v.into()))
     };
+    let headers: HashMap<String, String> = lines.map_while(parse).collect();
+    let len = headers
+        .get("content-length")
+        .map_or(0, |len| len.parse().unwrap());
     Some(Request {
         method: words.next()?,
         target: words.next()?,
-        headers: lines.map_while(parse).collect(),
+        headers,
+        body: std::io::read_to_string(reader.take(len)).ok()?,
     })
 }
 
@@ -89,7 +95,7 @@ pub(super) struct State {
 }
 
 impl State {
-    fn respond(&mut self, request: Request) -> Vec<u8> {
+    pub(super) fn respond(&mut self, request: Request) -> Vec<u8> {
         self.requests.push(request.clone());
         let Some((_, path)) = request.target.split_once("/v2/") else {
             return build_response(403, "", b"");

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
+use tidepool_outbound::Outbound;
 use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
 use tidepool_scheduler_core::turn::Durability;
@@ -103,8 +104,9 @@ pub struct RegistryOptions {
 }
 
 impl RegistryOptions {
-    pub(crate) fn to_settings(&self) -> RegistrySettings {
+    pub(crate) fn to_settings(&self, outbound: &Outbound) -> RegistrySettings {
         RegistrySettings {
+            outbound: outbound.clone(),
             allowed: self.registries.clone(),
             mirrors: self.registry_mirror.clone(),
             insecure: self.registry_insecure.clone(),
@@ -159,8 +161,9 @@ pub struct BackupOptions {
     #[arg(long, value_name = "SIZE", value_parser = parse_backup_pace)]
     pub backup_pace: Option<u64>,
 
-    /// Credentials for S3: file:/PATH, env, or instance-role for the metadata service of EC2
-    /// [default: none, and S3 is refused]
+    /// Credentials for S3: file:/PATH, env for a key or a role of ECS or EKS in the daemon's
+    /// variables, or instance-role for the metadata service of EC2 [default: none, and S3 is
+    /// refused]
     #[arg(long, value_name = "SOURCE")]
     pub backup_credentials: Option<CredentialSource>,
 
@@ -168,9 +171,23 @@ pub struct BackupOptions {
     #[arg(long, value_name = "URL")]
     pub backup_endpoint: Option<String>,
 
-    /// Region of the bucket [default: us-east-1]
+    /// Where a request to S3 names the bucket
+    #[arg(long, value_name = "STYLE", value_enum, default_value_t)]
+    pub backup_addressing: BucketAddressing,
+
+    /// Region of the bucket [default: that of a role of ECS or EKS, else us-east-1]
     #[arg(long, value_name = "NAME")]
     pub backup_region: Option<String>,
+}
+
+/// The place of the bucket in a URL.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum BucketAddressing {
+    /// At the start of the path.
+    #[default]
+    Path,
+    /// Before the server's host name.
+    Virtual,
 }
 
 fn parse_backup_interval(text: &str) -> Result<Duration, String> {
@@ -197,7 +214,8 @@ pub struct WebhookOptions {
     #[arg(long, value_name = "URL", requires = "webhook_secret")]
     pub webhook: Vec<String>,
 
-    /// File with the secret that signs webhooks: whsec_, then 24 to 64 bytes in base64
+    /// File with the secrets that sign webhooks, one in each line: whsec_, then 24 to 64 bytes in
+    /// base64, then perhaps a space and the only URL that it serves
     #[arg(long, value_name = "FILE")]
     pub webhook_secret: Option<PathBuf>,
 
@@ -394,6 +412,11 @@ pub struct Config {
     /// Addresses for the links between this host and its sandboxes with a network, two for each.
     #[arg(long, value_name = "CIDR", default_value_t)]
     pub network_range: tidepool_runtime::LinkRange,
+
+    /// PEM file with further root certificates for models, registries, webhooks and S3. May be
+    /// repeated.
+    #[arg(long, value_name = "FILE")]
+    pub outbound_ca: Vec<PathBuf>,
 
     /// Size in GiB of the sparse ext4 image that is made if --state-dir needs one.
     #[arg(long, default_value_t = 32)]

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use tidepool_model_proxy::{Egress, KeySource, PLACEHOLDER_KEY, Services, Upstream};
+use tidepool_model_proxy::{KeySource, PLACEHOLDER_KEY, Services, Upstream};
+use tidepool_outbound::Outbound;
 use tidepool_scheduler_core::agents::list_service_variables;
 
 use crate::config::ModelOptions;
@@ -13,14 +14,14 @@ use crate::error::{HostError, Result};
 /// The URLs and keys of model services, and the connections to them.
 pub(crate) struct ModelAccess {
     services: Services,
-    egress: Egress,
+    outbound: Outbound,
     /// Made on first use, since it reads all root certificates of the machine.
     upstream: OnceLock<Upstream>,
 }
 
 impl ModelAccess {
     /// Checks the options, and reads the files and variables that they name.
-    pub(crate) fn new(options: &ModelOptions) -> Result<Self> {
+    pub(crate) fn new(options: &ModelOptions, outbound: &Outbound) -> Result<Self> {
         let mut services = Services::public();
         for setting in &options.model_url {
             let (name, url) = split_setting("--model-url", setting)?;
@@ -32,20 +33,17 @@ impl ModelAccess {
             let set = KeySource::open(source).and_then(|key| services.set_key(name, key));
             set.map_err(|e| HostError::invalid(format!("--model-key of {name}: {e}")))?;
         }
-        let mut egress = Egress::from_env();
-        for file in &options.model_ca {
-            let added = egress.add_roots(file);
-            added.map_err(|e| HostError::invalid(format!("--model-ca: {e}")))?;
-        }
+        let outbound = outbound.with_roots(&options.model_ca);
+        let outbound = outbound.map_err(|e| HostError::invalid(format!("--model-ca: {e}")))?;
         Ok(Self {
             services,
-            egress,
+            outbound,
             upstream: OnceLock::new(),
         })
     }
 
     pub(crate) fn upstream(&self) -> &Upstream {
-        self.upstream.get_or_init(|| Upstream::new(&self.egress))
+        self.upstream.get_or_init(|| Upstream::new(&self.outbound))
     }
 
     /// Lists the services of this host, replaced or extended by those of a sandbox.

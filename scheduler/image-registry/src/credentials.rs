@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use docker_credential::{CredentialRetrievalError, DockerCredential, get_credential_from_reader};
+use serde_json::Value;
+use tidepool_outbound::decode_text;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RegistryCredentials;
 use tokio::sync::oneshot;
@@ -11,6 +13,8 @@ use tokio::sync::oneshot;
 use crate::error::{RegistryError, Result, quote};
 use crate::reference::parse_default;
 
+/// With this user, the password is an identity token, as in the protocol of Docker's helpers.
+pub(crate) const IDENTITY_TOKEN_USER: &str = "<token>";
 const HELPER_TIME: Duration = Duration::from_secs(60);
 /// The protocol of helpers has no other way to say that they lack an account.
 const NO_ACCOUNT: &str = "credentials not found";
@@ -34,6 +38,7 @@ pub async fn find_credentials(file: &Path, registry: &str) -> Result<Option<Regi
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|e| failed(e.to_string()))?,
     };
+    let config = remove_empty_fields(&config).unwrap_or(config);
     let (server, (sender, found)) = (name_server(registry), oneshot::channel());
     // A task would keep its runtime from ending while a helper hangs.
     std::thread::spawn(move || sender.send(get_credential_from_reader(&config[..], &server)));
@@ -44,9 +49,10 @@ pub async fn find_credentials(file: &Path, registry: &str) -> Result<Option<Regi
         Ok(DockerCredential::UsernamePassword(username, password)) => {
             Ok(Some(RegistryCredentials { username, password }))
         }
-        Ok(DockerCredential::IdentityToken(_)) => Err(failed(
-            "identity tokens are not supported; log in with a password or an access token".into(),
-        )),
+        Ok(DockerCredential::IdentityToken(password)) => {
+            let username = IDENTITY_TOKEN_USER.to_owned();
+            Ok(Some(RegistryCredentials { username, password }))
+        }
         Err(CredentialRetrievalError::NoCredentialConfigured) => Ok(None),
         Err(CredentialRetrievalError::HelperFailure { stdout, .. })
             if stdout.contains(NO_ACCOUNT) =>
@@ -55,6 +61,17 @@ pub async fn find_credentials(file: &Path, registry: &str) -> Result<Option<Regi
         }
         Err(e) => Err(failed(e.to_string())),
     }
+}
+
+/// Docker takes an empty field of an account for a missing one, and the library does not.
+fn remove_empty_fields(config: &[u8]) -> Option<Vec<u8>> {
+    let mut config: Value = serde_json::from_str(&decode_text(config)?).ok()?;
+    if let Some(Value::Object(accounts)) = config.get_mut("auths") {
+        for account in accounts.values_mut().filter_map(Value::as_object_mut) {
+            account.retain(|_, value| value.as_str() != Some(""));
+        }
+    }
+    serde_json::to_vec(&config).ok()
 }
 
 /// Docker keeps the account of the default registry under the URL of its first API.

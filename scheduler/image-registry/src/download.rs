@@ -4,15 +4,15 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use futures::StreamExt;
-use oci_client::client::BlobResponse;
+use reqwest::header::RANGE;
+use reqwest::{Method, StatusCode};
 use ring::digest::{Context, SHA256};
 use tidepool_proto::ErrorKind;
 use tokio::fs::{File, OpenOptions};
 use tokio::io::AsyncWriteExt;
 
-use crate::endpoint::Connection;
-use crate::error::{RegistryError, Result, describe_causes};
+use crate::connection::Connection;
+use crate::error::{RegistryError, Result};
 use crate::repository::Repository;
 
 /// Makes `file` the blob of `size` bytes with this SHA-256 `digest`. `on_progress` gets the length
@@ -60,7 +60,6 @@ impl Download<'_> {
         if start < self.size {
             let fetched = self.fetch_rest(connection, start, &mut file).await;
             file.flush().await.map_err(file_error)?;
-            // After the last byte, the library reports a wrong digest as a broken stream.
             if self.measure() < self.size {
                 fetched?;
                 return Err(RegistryError::passing("a blob ended too early"));
@@ -83,31 +82,23 @@ impl Download<'_> {
     }
 
     async fn fetch_rest(&self, c: Connection, mut len: u64, file: &mut File) -> Result<()> {
-        let (client, image) = (&c.client, &c.reference);
-        let response = match len {
-            0 => BlobResponse::Full(client.pull_blob_stream(image, self.digest).await?),
-            _ => {
-                let rest = client.pull_blob_stream_partial(image, self.digest, len, None);
-                rest.await?
-            }
-        };
-        let mut stream = match response {
-            BlobResponse::Partial(stream) => stream,
-            BlobResponse::Full(stream) => {
-                file.set_len(0).await.map_err(file_error)?;
-                len = 0;
-                stream
-            }
-        };
+        let mut request = c.prepare(Method::GET, &format!("blobs/{}", self.digest));
+        if len > 0 {
+            request = request.header(RANGE, format!("bytes={len}-"));
+        }
+        let mut response = c.send(request).await?;
+        if response.status() != StatusCode::PARTIAL_CONTENT {
+            file.set_len(0).await.map_err(file_error)?;
+            len = 0;
+        }
         let expected = self.size - len;
-        if let Some(sent) = stream.content_length.filter(|sent| *sent != expected) {
+        if let Some(sent) = response.content_length().filter(|sent| *sent != expected) {
             let text = format!("it sends {sent} bytes of {}, not {expected}", self.digest);
             return Err(RegistryError::new(ErrorKind::Failed, text));
         }
         while len < self.size
-            && let Some(piece) = stream.next().await
+            && let Some(piece) = response.chunk().await?
         {
-            let piece = piece.map_err(|e| RegistryError::passing(describe_causes(&e)))?;
             file.write_all(&piece).await.map_err(file_error)?;
             len += piece.len() as u64;
             (self.on_progress)(len);

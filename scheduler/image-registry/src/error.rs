@@ -1,8 +1,8 @@
 //! The error of a request to a registry, with a kind for the API.
 
 use std::error::Error;
+use std::time::Instant;
 
-use oci_client::errors::{OciDistributionError as ClientError, OciErrorCode};
 use tidepool_proto::ErrorKind;
 
 /// A registry chooses these texts, so they are cut.
@@ -10,7 +10,7 @@ const MAX_QUOTED_CHARS: usize = 300;
 
 pub(crate) type Result<T> = std::result::Result<T, RegistryError>;
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct RegistryError {
     pub kind: ErrorKind,
@@ -25,6 +25,8 @@ pub(crate) enum Retry {
     /// No connection came about. Unless one has before, the address is probably wrong.
     IfReachedBefore,
     Soon,
+    /// The server has named this time.
+    At(Instant),
 }
 
 impl RegistryError {
@@ -61,7 +63,7 @@ impl RegistryError {
         self
     }
 
-    fn of_status(status: u16, text: &str) -> Self {
+    pub(crate) fn of_status(status: u16, text: &str) -> Self {
         let text = quote(text);
         match status {
             401 | 403 => Self::new(
@@ -81,44 +83,25 @@ impl RegistryError {
     }
 }
 
-impl From<ClientError> for RegistryError {
-    fn from(e: ClientError) -> Self {
-        match e {
-            ClientError::UnauthorizedError { .. } => Self::of_status(401, "status 401"),
-            ClientError::AuthenticationFailure(text) => Self::of_status(401, &text),
-            ClientError::ServerError { code, message, .. } => Self::of_status(code, &message),
-            ClientError::RegistryError { envelope, .. } => {
-                use OciErrorCode::*;
-                let Some(first) = envelope.errors.first() else {
-                    return Self::of_status(400, "no reason is given");
-                };
-                let status = match first.code {
-                    Unauthorized | Denied => 403,
-                    BlobUnknown | ManifestUnknown | NameUnknown | NotFound => 404,
-                    Toomanyrequests => 429,
-                    _ => 400,
-                };
-                Self::of_status(status, &first.message)
-            }
-            ClientError::RequestError(e) => {
-                let retry = if e.is_connect() {
-                    Retry::IfReachedBefore
-                } else {
-                    Retry::Soon
-                };
-                // The URL of a redirected request holds a signature.
-                let text = describe_causes(&e.without_url());
-                Self {
-                    retry,
-                    ..Self::passing(text)
-                }
-            }
-            other => Self::new(ErrorKind::Failed, describe_causes(&other)),
+impl From<reqwest::Error> for RegistryError {
+    fn from(e: reqwest::Error) -> Self {
+        let retry = if e.is_connect() {
+            Retry::IfReachedBefore
+        } else if e.is_builder() || e.is_redirect() {
+            Retry::Never
+        } else {
+            Retry::Soon
+        };
+        // The URL of a redirected request holds a signature.
+        let text = describe_causes(&e.without_url());
+        Self {
+            retry,
+            ..Self::passing(text)
         }
     }
 }
 
-pub(crate) fn describe_causes(e: &(dyn Error + 'static)) -> String {
+fn describe_causes(e: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
     for cause in std::iter::successors(Some(e), |e| (*e).source()) {
         let more = cause.to_string();

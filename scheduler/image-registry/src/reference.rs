@@ -1,6 +1,6 @@
-//! The names of images in registries. `oci-client` knows their grammar and the default registry.
+//! The names of images in registries. `oci-spec` knows their grammar and the default registry.
 
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 use tidepool_proto::ErrorKind;
 
 use crate::error::{RegistryError, Result};

@@ -4,29 +4,23 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use oci_client::manifest::{
-    IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE,
-    OCI_IMAGE_MEDIA_TYPE,
-};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::RegistryCredentials;
 
-use crate::endpoint::{Connection, Endpoint};
+use crate::connection::Connection;
+use crate::endpoint::Endpoint;
 use crate::error::{RegistryError, Result, Retry};
+use crate::manifest;
 use crate::reference::ImageReference;
 use crate::settings::RegistrySettings;
 
 /// The pauses between the tries of a request. Together they outlast a rate limit by the minute.
 const PAUSES_MS: [u64; 8] = [250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000];
-const MANIFEST_TYPES: &[&str] = &[
-    OCI_IMAGE_INDEX_MEDIA_TYPE,
-    OCI_IMAGE_MEDIA_TYPE,
-    IMAGE_MANIFEST_LIST_MEDIA_TYPE,
-    IMAGE_MANIFEST_MEDIA_TYPE,
-];
+/// A server that asks for a longer pause ends the pull.
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
 /// The mirrors and the registry of one image, for one pull.
 pub struct Repository {
@@ -69,26 +63,13 @@ impl Repository {
     /// Returns the digest that the image's name has now, by a request that rate limits spare.
     /// It is not repeated: without a response, the caller fetches the manifest.
     pub async fn find_digest(&self) -> Option<String> {
-        let request = |c: Connection| async move {
-            Ok(c.client
-                .fetch_manifest_digest(&c.reference, &c.auth)
-                .await?)
-        };
-        self.ask_each(&request).await.ok()
+        self.ask_each(&manifest::find_digest).await.ok()
     }
 
     /// Returns the manifest or index with `digest`, or else that of the image's name, and its
     /// verified digest.
     pub async fn fetch_manifest(&self, digest: Option<&str>) -> Result<(Bytes, String)> {
-        let request = |mut c: Connection| async move {
-            if let Some(digest) = digest {
-                c.reference = c.reference.clone_with_digest(digest.to_owned());
-            }
-            let pulled = c
-                .client
-                .pull_manifest_raw(&c.reference, &c.auth, MANIFEST_TYPES);
-            Ok(pulled.await?)
-        };
+        let request = |connection| manifest::fetch_manifest(connection, digest);
         self.ask(&request, || false).await
     }
 
@@ -115,6 +96,9 @@ impl Repository {
             tracing::info!(%error, pause_ms, "a request to a registry failed, trying again");
             (self.on_pause)(&error);
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            if let Retry::At(time) = error.retry {
+                tokio::time::sleep_until(time.into()).await;
+            }
             failures += 1;
         }
     }
@@ -124,6 +108,7 @@ impl Repository {
             Retry::Never => false,
             Retry::IfReachedBefore => self.was_reached.load(Relaxed),
             Retry::Soon => true,
+            Retry::At(time) => time <= Instant::now() + LONGEST_PAUSE,
         }
     }
 
@@ -153,7 +138,7 @@ impl Repository {
                 }
                 Err(failure) => failure,
             };
-            endpoint.disconnect().await;
+            endpoint.note_failure(&failure).await;
             causes.push(format!("{}: {failure}", endpoint.host()));
             if position == count - 1 {
                 error = failure;

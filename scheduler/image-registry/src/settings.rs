@@ -4,6 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use tidepool_outbound::Outbound;
+
 use crate::reference::parse_default;
 
 #[derive(Debug, Clone, Default)]
@@ -14,6 +16,7 @@ pub struct RegistrySettings {
     pub mirrors: Vec<Mirror>,
     /// Registries that may speak plain HTTP. Those on loopback always may.
     pub insecure: Vec<String>,
+    pub outbound: Outbound,
     /// PEM files with further root certificates.
     pub root_certificates: Vec<PathBuf>,
     /// Docker's `config.json`, with the host's own accounts.

@@ -103,6 +103,4 @@ pub enum SettingError {
         path: PathBuf,
         cause: std::io::Error,
     },
-    #[error("{path} holds no usable certificate in PEM: {reason}")]
-    InvalidCertificate { path: PathBuf, reason: String },
 }

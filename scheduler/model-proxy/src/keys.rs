@@ -67,6 +67,9 @@ fn read_key_file(path: &Path) -> Result<ApiKey, SettingError> {
         path: path.to_owned(),
         cause,
     })?;
+    // A file that was cut must stay too long.
+    let decoded = tidepool_outbound::decode_text(&text).filter(|_| text.len() <= MAX_KEY_BYTES);
+    let text = decoded.map_or(text, String::into_bytes);
     ApiKey::parse(&text, &path.display().to_string())
 }
 

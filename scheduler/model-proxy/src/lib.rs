@@ -47,7 +47,6 @@ use http_body_util::BodyExt;
 
 pub use answer::{Answer, AnswerHead};
 pub use api::{ModelApi, TurnRequest};
-pub use egress::Egress;
 pub use error::{ProxyError, SettingError};
 pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
 pub use keys::{KeySource, PLACEHOLDER_KEY};

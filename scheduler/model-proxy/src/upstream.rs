@@ -5,8 +5,9 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tidepool_outbound::Outbound;
 
-use crate::egress::{Connector, Egress};
+use crate::egress::{Connector, build_connector};
 use crate::{Body, ProxyError, box_body};
 
 /// Sends requests to services. Its clones share their connections.
@@ -14,10 +15,10 @@ use crate::{Body, ProxyError, box_body};
 pub struct Upstream(Client<Connector, Body>);
 
 impl Upstream {
-    pub fn new(egress: &Egress) -> Self {
+    pub fn new(outbound: &Outbound) -> Self {
         let mut client = Client::builder(TokioExecutor::new());
         client.pool_timer(TokioTimer::new());
-        Self(client.build(egress.build_connector()))
+        Self(client.build(build_connector(outbound)))
     }
 
     pub(crate) async fn send(

@@ -1,25 +1,22 @@
 //! Requests to the objects of one location. Those to S3 are repeated after a failure.
 
 use std::ops::Range;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, Error, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{Error, ObjectStore, ObjectStoreExt};
 use tidepool_proto::ErrorKind;
 
 use crate::error::{BackupError, Result};
-use crate::location::{Credentials, Location, S3Options};
+use crate::location::Location;
+use crate::s3::{S3Bucket, S3Options};
 
-/// Enough for a pack on a slow line.
-const REQUEST_TIME: Duration = Duration::from_secs(300);
 /// `object_store` repeats a throttled request, but not one whose response breaks off.
 const S3_ATTEMPTS: u32 = 8;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -37,27 +34,31 @@ pub(crate) struct Object {
 pub struct Bucket {
     objects: Arc<dyn ObjectStore>,
     pub(crate) location: Arc<Location>,
-    attempts: u32,
+    s3: Option<Arc<S3Bucket>>,
+    /// The file system that a directory had when it was opened.
+    device: Option<u64>,
     sent_bytes: Arc<AtomicU64>,
 }
 
 impl Bucket {
     /// Opens a location. With `create`, makes a directory whose parent exists.
     pub fn open(location: &Location, s3: &S3Options, create: bool) -> Result<Self> {
-        let (objects, attempts): (Arc<dyn ObjectStore>, _) = match location {
-            Location::Directory(path) => (Arc::new(open_directory(path, create)?), 1),
+        let (objects, s3, device): (Arc<dyn ObjectStore>, _, _) = match location {
+            Location::Directory(path) => (
+                Arc::new(open_directory(path, create)?),
+                None,
+                read_device(path),
+            ),
             Location::S3 { bucket, prefix } => {
-                let objects = configure_s3(bucket, s3)?.build().map_err(|e| {
-                    BackupError::caused_by(ErrorKind::Invalid, format!("opening {location}"), e)
-                })?;
-                let objects = PrefixStore::new(objects, prefix.clone());
-                (Arc::new(objects), S3_ATTEMPTS)
+                let s3 = Arc::new(S3Bucket::open(bucket, prefix, s3)?);
+                (s3.objects.clone(), Some(s3), None)
             }
         };
         Ok(Self {
             objects,
             location: Arc::new(location.clone()),
-            attempts,
+            s3,
+            device,
             sent_bytes: Arc::default(),
         })
     }
@@ -74,7 +75,17 @@ impl Bucket {
     /// Writes an object, whole and durably.
     pub(crate) async fn write(&self, name: &str, bytes: Bytes) -> Result<()> {
         let path = Path::from(name);
-        let put = || self.objects.put(&path, bytes.clone().into());
+        self.check_device().await?;
+        let put = || async {
+            match &self.s3 {
+                Some(s3) => s3.put(&path, &bytes).await,
+                None => self
+                    .objects
+                    .put(&path, bytes.clone().into())
+                    .await
+                    .map(drop),
+            }
+        };
         self.repeat("writing", name, put).await.map_err(|mut e| {
             // A missing bucket is not the damage of one object.
             if e.is_damage() {
@@ -85,6 +96,18 @@ impl Bucket {
         let len = bytes.len() as u64;
         self.sent_bytes.fetch_add(len, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// After an unmount, a write would make the directory anew on the disk below.
+    async fn check_device(&self) -> Result<()> {
+        let Location::Directory(path) = Location::clone(&self.location) else {
+            return Ok(());
+        };
+        if tokio::task::spawn_blocking(move || read_device(&path)).await? == self.device {
+            return Ok(());
+        }
+        let text = format!("{} has vanished; mount its disk again", self.location);
+        Err(BackupError::new(ErrorKind::Unavailable, text))
     }
 
     pub(crate) async fn read(&self, name: &str) -> Result<Bytes> {
@@ -134,6 +157,7 @@ impl Bucket {
     {
         let mut attempt = 1;
         loop {
+            let key = self.s3.as_ref().and_then(|s3| s3.last_key());
             let error = match request().await {
                 Ok(result) => return Ok(result),
                 Err(e) => e,
@@ -144,7 +168,12 @@ impl Bucket {
                 _ if doing == "reading" && is_disk_error(&error) => ErrorKind::Corruption,
                 _ => ErrorKind::Unavailable,
             };
-            if kind != ErrorKind::Unavailable || attempt == self.attempts {
+            let may_pass = match (&self.s3, kind) {
+                (Some(_), ErrorKind::Unavailable) => true,
+                (Some(s3), ErrorKind::Denied) => s3.has_replaced(key).await,
+                _ => false,
+            };
+            if !may_pass || attempt == S3_ATTEMPTS {
                 let doing = format!("{doing} {name} in {}", self.location);
                 return Err(BackupError::caused_by(kind, doing, error));
             }
@@ -186,46 +215,8 @@ fn open_directory(path: &std::path::Path, create: bool) -> Result<LocalFileSyste
     Ok(objects.with_fsync(true))
 }
 
-fn configure_s3(bucket: &str, options: &S3Options) -> Result<AmazonS3Builder> {
-    // A builder without a key asks the metadata address of the cloud.
-    let mut builder = match options.load_credentials()? {
-        Credentials::InstanceRole => AmazonS3Builder::new(),
-        Credentials::Key { id, secret, token } => {
-            let builder = AmazonS3Builder::new().with_access_key_id(id);
-            let builder = builder.with_secret_access_key(secret);
-            token.into_iter().fold(builder, AmazonS3Builder::with_token)
-        }
-    };
-    let mut is_plain = false;
-    if let Some(endpoint) = &options.endpoint {
-        let url = reqwest::Url::parse(endpoint).ok();
-        let Some(url) = url.filter(|url| matches!(url.scheme(), "http" | "https")) else {
-            return Err(BackupError::invalid(format!(
-                "invalid `backup-endpoint` {endpoint:?}: use https://HOST:PORT"
-            )));
-        };
-        is_plain = url.scheme() == "http";
-        builder = builder.with_endpoint(url.as_str());
-    }
-    if let Some(region) = &options.region {
-        if !tidepool_proto::ids::valid_label(region, 63) {
-            let text = format!("invalid `backup-region` {region:?}: use a name like eu-west-1");
-            return Err(BackupError::invalid(text));
-        }
-        builder = builder.with_region(region);
-    }
-    // reqwest takes the provider of the process. The call fails only if that is set already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = ClientOptions::new()
-        .with_timeout(REQUEST_TIME)
-        .with_allow_http(is_plain)
-        .with_no_system_certificates(is_plain);
-    let retry = RetryConfig {
-        max_retries: 3,
-        ..RetryConfig::default()
-    };
-    let builder = builder.with_bucket_name(bucket).with_retry(retry);
-    Ok(builder.with_client_options(client))
+fn read_device(path: &std::path::Path) -> Option<u64> {
+    std::fs::metadata(path).ok().map(|found| found.dev())
 }
 
 #[cfg(test)]

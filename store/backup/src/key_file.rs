@@ -3,8 +3,10 @@
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use serde::{Deserialize, Serialize};
+use tidepool_outbound::decode_text;
 use tidepool_proto::sealed::KeyId;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
+use unicode_normalization::UnicodeNormalization;
 
 use crate::error::{BackupError, Result};
 use crate::sealing;
@@ -14,6 +16,7 @@ pub const IMPORTED_FILE: &str = "imported.key";
 /// The fewest characters of a passphrase.
 pub const MIN_PASSPHRASE: usize = 12;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
 const VERSION: u32 = 1;
 // The costs of Argon2id are part of the version.
 const MEMORY_KIB: u32 = 64 << 10;
@@ -45,6 +48,7 @@ impl NamedKey {
 
     /// Returns the text of a key file.
     pub fn export(&self, passphrase: &str) -> Result<String> {
+        let passphrase = &normalize_passphrase(passphrase);
         if passphrase.chars().count() < MIN_PASSPHRASE {
             return Err(BackupError::invalid(format!(
                 "the passphrase is too short: use at least {MIN_PASSPHRASE} characters"
@@ -64,7 +68,8 @@ impl NamedKey {
 
     /// Opens the text of a key file.
     pub fn import(text: &[u8], passphrase: &str) -> Result<Self> {
-        let file: KeyFile = serde_json::from_slice(text).map_err(|e| {
+        let text = decode_text(text).unwrap_or_default();
+        let file: KeyFile = serde_json::from_str(&text).map_err(|e| {
             let doing = "this is not a file of `tidepool backup export-key`";
             BackupError::caused_by(ErrorKind::Invalid, doing, e)
         })?;
@@ -74,8 +79,14 @@ impl NamedKey {
                 file.tidepool_key
             )));
         }
-        let wrapping = stretch(passphrase, &file.salt)?;
-        let plain = sealing::open(&wrapping, file.domain.as_str(), &file.sealed).ok();
+        let mut plain = None;
+        for spelling in list_spellings(passphrase) {
+            let wrapping = stretch(&spelling, &file.salt)?;
+            plain = sealing::open(&wrapping, file.domain.as_str(), &file.sealed).ok();
+            if plain.is_some() {
+                break;
+            }
+        }
         let Some(key) = plain.and_then(|plain| plain.try_into().ok()) else {
             let text = "the passphrase is wrong, or the key file is damaged";
             return Err(BackupError::new(ErrorKind::Denied, text));
@@ -98,6 +109,30 @@ impl NamedKey {
             key: DomainKey::new(*key),
         })
     }
+}
+
+/// Removes the differences that a person cannot see.
+fn normalize_passphrase(passphrase: &str) -> String {
+    passphrase
+        .trim_start_matches(BYTE_ORDER_MARK)
+        .trim()
+        .nfc()
+        .collect()
+}
+
+/// Lists the normal form, then the forms under which release 38169c27 may have sealed a key: it
+/// took the first line of a file as it was.
+fn list_spellings(passphrase: &str) -> Vec<String> {
+    let normal = normalize_passphrase(passphrase);
+    let (decomposed, with_blank) = (normal.nfd().collect(), format!("{normal} "));
+    let mut spellings = Vec::new();
+    for spelling in [normal, passphrase.to_owned(), decomposed, with_blank] {
+        if !spellings.contains(&spelling) {
+            let marked = format!("{BYTE_ORDER_MARK}{spelling}");
+            spellings.extend([spelling, marked]);
+        }
+    }
+    spellings
 }
 
 fn stretch(passphrase: &str, salt: &[u8; 16]) -> Result<[u8; 32]> {

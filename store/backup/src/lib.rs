@@ -7,7 +7,7 @@
 //! - `pack_writer`, `pack_reader`, `walk`: chunks on their way into packs and out of them
 //! - `repository`, `lock`: the objects of a location, and the right to change them
 //! - `snapshot`, `index`, [`key_file`], `sealing`: the stored formats, see `docs/formats.md`
-//! - `bucket`, `location`: requests to a directory or to S3
+//! - `bucket`, `s3`, `location`: requests to a directory or to S3
 //! - `error`
 //!
 //! Invariants:
@@ -31,6 +31,7 @@ mod prune;
 mod repository;
 mod restore;
 mod rule_warning;
+mod s3;
 mod sealing;
 mod snapshot;
 mod verify;
@@ -39,10 +40,11 @@ mod walk;
 pub use bucket::Bucket;
 pub use create::{Source, create_backup};
 pub use error::{BackupError, Result};
-pub use location::{CredentialSource, Location, S3Options};
+pub use location::Location;
 pub use lock::Lock;
 pub use pack_reader::show_backup;
 pub use prune::{KeepRule, prune_backups, remove_backup};
 pub use repository::{Progress, Repository};
 pub use restore::{Destination, restore_backup};
+pub use s3::{CredentialSource, S3Options};
 pub use verify::verify_backup;

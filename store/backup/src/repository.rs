@@ -90,6 +90,11 @@ impl Repository {
         })
     }
 
+    /// Returns whether a backup had been begun at the location when it was opened.
+    pub fn has_label(&self) -> bool {
+        self.has_label
+    }
+
     pub(crate) fn key(&self) -> &DomainKey {
         &self.key.key
     }

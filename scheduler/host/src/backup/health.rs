@@ -16,6 +16,7 @@ pub(super) struct Health {
     /// The newest backup of this cluster, whichever host made it.
     newest: Option<BackupInfo>,
     failure: Option<String>,
+    missing_disk: Option<String>,
     prune_failure: Option<String>,
 }
 
@@ -49,6 +50,11 @@ impl Health {
         self.failure = failure;
     }
 
+    /// Notes whether the last try, also one on request, found the disk unmounted.
+    pub(super) fn note_missing_disk(&mut self, refusal: Option<String>) {
+        self.missing_disk = refusal;
+    }
+
     pub(super) fn list_conditions(
         &self,
         now_ms: u64,
@@ -58,6 +64,8 @@ impl Health {
         let retry = "repair the cause, then run `tidepool backup create`";
         if let Some(why) = &self.failure {
             conditions.push(failed.raise("", format!("the scheduled backup failed: {why}"), retry));
+        } else if let Some(why) = &self.missing_disk {
+            conditions.push(failed.raise("", why, retry));
         }
         if let Some(why) = &self.prune_failure {
             let message = format!("old backups cannot be deleted: {why}");

@@ -1,6 +1,7 @@
 //! The backups of this host's domain. The API and the schedule call [`Backups`], which gives
 //! `store/backup` the host's options, key and clients.
 
+mod disk;
 mod health;
 pub(crate) mod schedule;
 mod starts;
@@ -9,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tidepool_outbound::Outbound;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::*;
@@ -20,9 +22,10 @@ use tidepool_store_backup::{
 };
 use tidepool_store_client::Client;
 
+use self::disk::BackupDisk;
 use self::health::Health;
 use crate::clock::now_ms;
-use crate::config::BackupOptions;
+use crate::config::{BackupOptions, BucketAddressing};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::listing::list_everywhere;
@@ -31,6 +34,7 @@ use crate::progress::Reporter;
 pub(crate) struct Backups {
     host: Arc<Host>,
     operator: Option<Client>,
+    outbound: Outbound,
     /// Held with the lock of a location, which does not tell two tasks of one host apart.
     changing: tokio::sync::Mutex<()>,
     health: Mutex<Health>,
@@ -49,10 +53,11 @@ impl WriteAccess<'_> {
 }
 
 impl Backups {
-    pub(crate) fn new(host: Arc<Host>, operator: Option<Client>) -> Self {
+    pub(crate) fn new(host: Arc<Host>, operator: Option<Client>, outbound: Outbound) -> Self {
         Self {
             host,
             operator,
+            outbound,
             changing: Default::default(),
             health: Default::default(),
         }
@@ -88,6 +93,8 @@ impl Backups {
         let (options, store) = (self.options(), &self.host.store);
         let s3 = S3Options {
             endpoint: options.backup_endpoint.clone(),
+            virtual_host: options.backup_addressing == BucketAddressing::Virtual,
+            outbound: self.outbound.clone(),
             region: options.backup_region.clone(),
             credentials: options.backup_credentials.clone(),
         };
@@ -99,6 +106,41 @@ impl Backups {
             key: store.key.clone(),
         };
         Ok(Repository::open(bucket.await??, key).await?)
+    }
+
+    /// Opens a location for a new backup, unless its disk is not mounted.
+    async fn open_for_backup(&self, location: &Location) -> Result<Repository> {
+        let mounted = self.run_on_disk(location, BackupDisk::check_mounted).await;
+        if self.is_own_location(location) {
+            let refusal = mounted.as_ref().err().map(|e| e.message.clone());
+            self.health.lock().note_missing_disk(refusal);
+        }
+        mounted?;
+        let repository = self.open_location(location, true).await?;
+        if repository.has_label() {
+            self.remember_disk(location).await;
+        }
+        Ok(repository)
+    }
+
+    /// A host whose own disk is full must still make backups.
+    async fn remember_disk(&self, location: &Location) {
+        if let Err(e) = self.run_on_disk(location, BackupDisk::remember).await {
+            tracing::warn!(%location, error = %e, "cannot note the disk of the backups");
+        }
+    }
+
+    /// Does nothing for a location in S3.
+    async fn run_on_disk(
+        &self,
+        location: &Location,
+        work: fn(&BackupDisk) -> Result<()>,
+    ) -> Result<()> {
+        let Location::Directory(directory) = location else {
+            return Ok(());
+        };
+        let disk = BackupDisk::new(self.host.state.root(), directory);
+        tokio::task::spawn_blocking(move || work(&disk)).await?
     }
 
     /// Opens an existing location: the named one, or that of the options.
@@ -143,9 +185,7 @@ impl Backups {
         named: Option<&str>,
         report: Reporter,
     ) -> Result<CreatedBackup> {
-        let repository = self
-            .open_location(&self.choose_location(named)?, true)
-            .await?;
+        let repository = self.open_for_backup(&self.choose_location(named)?).await?;
         let access = self.lock(&repository).await?;
         let created = self.create_locked(&repository, &access.lock, report).await;
         access.release().await;
@@ -175,6 +215,7 @@ impl Backups {
         };
         let (number, sent_bytes) = (created.backup.number, created.sent_bytes);
         tracing::info!(number, sent_bytes, "made a backup");
+        self.remember_disk(repository.bucket.location()).await;
         if self.is_own_location(repository.bucket.location()) {
             match self.apply_rule(repository, Some(lock)).await {
                 Ok(pruned) => created.pruned = Some(pruned),

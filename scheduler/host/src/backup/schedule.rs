@@ -10,6 +10,7 @@ use tidepool_proto::ErrorKind;
 use tidepool_store_backup::{Lock, Repository};
 
 use super::Backups;
+use super::disk::BackupDisk;
 use crate::clock::now_ms;
 use crate::error::Result;
 use crate::events::NewEvent;
@@ -42,7 +43,7 @@ pub(crate) async fn keep_making_backups(backups: Arc<Backups>) {
 /// Returns the time until the next backup is due, if that is known.
 async fn make_backup_if_due(backups: &Backups, interval: Duration) -> Result<Option<Duration>> {
     let location = backups.choose_location(None)?;
-    let repository = backups.open_location(&location, true).await?;
+    let repository = backups.open_for_backup(&location).await?;
     if let Some(left) = find_time_left(backups, &repository, interval).await? {
         return Ok(Some(left));
     }
@@ -87,6 +88,10 @@ async fn find_time_left(
         // A backup from the far future must not hold up all others.
         let age = Duration::from_millis(now_ms().abs_diff(newest.created_ms));
         return Ok(interval.checked_sub(age));
+    }
+    if !repository.has_label() {
+        let location = repository.bucket.location();
+        backups.run_on_disk(location, BackupDisk::check_new).await?;
     }
     // An empty cluster may be waiting for its restore.
     let all = backups.host.store.client.take_inventory().await?;

@@ -5,7 +5,8 @@ use std::path::Path;
 use tidepool_inspector::{Inspector, Target};
 use tidepool_proto::ErrorKind;
 use tidepool_runtime::{
-    ExitStatus, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec, check_firewall,
+    ExitStatus, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec,
+    check_firewall,
 };
 
 use super::startup::{check_runc, load_inspector, runtime_config};

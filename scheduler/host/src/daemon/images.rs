@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_image_registry::RegistrySettings;
 use tidepool_runtime::Shortcuts;
 
-use crate::config::RegistryOptions;
 use crate::error::Result;
 use crate::host::Host;
 use crate::state::image_dirs::ImageDirs;
@@ -26,7 +26,7 @@ const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
 
 /// Opens the images of this host, in the best form that works here.
 pub(super) fn open_images(
-    registries: &RegistryOptions,
+    registries: RegistrySettings,
     shortcuts: &Shortcuts,
     state: &StateDir,
     store: &Store,
@@ -40,7 +40,7 @@ pub(super) fn open_images(
         ..store.clone()
     };
     let local = LocalImages::new(uncached, dirs, form);
-    let (registries, downloads) = (registries.to_settings(), state.root().join("downloads"));
+    let downloads = state.root().join("downloads");
     Ok(Images::new(store.clone(), local, registries, downloads))
 }
 

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use axum::serve::Listener;
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
+use tidepool_outbound::Outbound;
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
 use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
 use tidepool_store_client::Client;
@@ -69,7 +70,9 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         .domain
         .parse()
         .map_err(|e| HostError::invalid(format!("--domain: {e}")))?;
-    let webhooks = Webhook::prepare_all(&config.webhooks)?;
+    let outbound = Outbound::from_env().with_roots(&config.outbound_ca);
+    let outbound = outbound.map_err(|e| HostError::invalid(format!("--outbound-ca: {e}")))?;
+    let webhooks = Webhook::prepare_all(&config.webhooks, &outbound)?;
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
@@ -80,7 +83,14 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
     let client = store.client.clone();
-    let context = build_context(config, state, client, (domain.clone(), key), &mut warnings);
+    let context = build_context(
+        config,
+        state,
+        client,
+        (domain.clone(), key),
+        &outbound,
+        &mut warnings,
+    );
     let mut context = context.await?;
     for warning in &warnings {
         tracing::warn!("{warning}");
@@ -104,7 +114,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     tokio::spawn(resume_images(host.clone()));
     take_over_sandboxes(&host, succession).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
-    let backups = Arc::new(Backups::new(host.clone(), store.operator.clone()));
+    let backups = Arc::new(Backups::new(host.clone(), store.operator.clone(), outbound));
     tokio::spawn(keep_making_backups(backups.clone()));
     start_chores(&host);
     let id = choose_host_id(&host);
@@ -149,9 +159,10 @@ async fn build_context(
     state: StateDir,
     client: Client,
     (domain, key): (DomainId, DomainKey),
+    outbound: &Outbound,
     warnings: &mut Vec<String>,
 ) -> Result<HostContext> {
-    let models = ModelAccess::new(&config.models)?;
+    let models = ModelAccess::new(&config.models, outbound)?;
     let machine = Machine::read(state.root())?;
     let limits = Limits::choose(&config.limits, machine, config.store.is_empty());
     tracing::info!(?limits, "limits of this host");
@@ -184,7 +195,7 @@ async fn build_context(
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images: open_images(
-            &config.registries,
+            config.registries.to_settings(outbound),
             runtime.shortcuts(),
             &state,
             &store,

@@ -3,6 +3,7 @@
 
 mod pages;
 pub(crate) mod webhook;
+mod webhook_secrets;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,24 +4,22 @@
 //! The store keeps a cursor for each URL. Only the host that holds it sends.
 
 use std::mem::take;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
-use reqwest::Url;
-use ring::hmac;
+use reqwest::{StatusCode, Url};
+use tidepool_outbound::{Outbound, read_retry_after};
 use tidepool_proto::HostId;
 use tidepool_proto::api::events::LoggedEvent;
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::events::{ClaimCursor, matches_kind};
 
+use super::webhook_secrets::Secrets;
 use super::{EventLog, NewEvent, PageRequest};
 use crate::clock::now_ms;
 use crate::config::WebhookOptions;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{HostError, Result, chain};
 use crate::metrics::METRICS;
 
 const MAX_WEBHOOKS: usize = 8;
@@ -35,14 +33,25 @@ const FIRST_CLAIM_TIME: Duration = Duration::from_secs(2);
 const PAGE: u32 = 100;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(3600);
 /// So many failures in a row are a condition.
 const LASTING_FAILURES: u32 = 3;
+
+/// One failed request.
+#[derive(Clone, Default)]
+struct Failure {
+    cause: String,
+    /// The pause that the receiver asks for.
+    retry_after: Duration,
+    /// The receiver wants no more events.
+    is_gone: bool,
+}
 
 /// The failures since the last delivery.
 #[derive(Clone)]
 struct Failures {
     count: u32,
-    last: String,
+    last: Failure,
     next_try: Instant,
 }
 
@@ -50,45 +59,27 @@ pub(crate) struct Webhook {
     url: Url,
     /// The URL without its path and its password, which may be secret.
     origin: String,
-    key: hmac::Key,
+    secrets: Secrets,
     kinds: Vec<String>,
     client: reqwest::Client,
     failures: Mutex<Option<Failures>>,
 }
 
-fn read_secret(path: &Path) -> Result<hmac::Key> {
-    let text = std::fs::read_to_string(path);
-    let text = text.context(format!("reading --webhook-secret {}", path.display()))?;
-    let encoded = text.trim().strip_prefix("whsec_");
-    match encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) {
-        Some(key) if (24..=64).contains(&key.len()) => Ok(hmac::Key::new(hmac::HMAC_SHA256, &key)),
-        _ => Err(HostError::invalid(format!(
-            "{} must hold whsec_ and then 24 to 64 bytes in base64; make one with: echo \
-             whsec_$(openssl rand -base64 32)",
-            path.display()
-        ))),
-    }
-}
-
-fn build_client(url: &Url) -> Result<reqwest::Client> {
-    // reqwest takes the provider of the process. The call fails only if that is set already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder = reqwest::Client::builder()
-        .no_proxy()
+fn build_client(outbound: &Outbound) -> Result<reqwest::Client> {
+    let builder = outbound
+        .prepare_client()
         .redirect(reqwest::redirect::Policy::none())
-        .timeout(REQUEST_TIME)
-        .user_agent(concat!("tidepool/", env!("CARGO_PKG_VERSION")));
-    if url.scheme() == "http" {
-        // The machine need not have root certificates then.
-        builder = builder.tls_certs_only([]);
-    }
+        .timeout(REQUEST_TIME);
     let client = builder.build().map_err(HostError::caused_by);
     client.map_err(|e| e.context("preparing a webhook"))
 }
 
 impl Webhook {
     /// Checks the options, and reads the secret.
-    pub(crate) fn prepare_all(options: &WebhookOptions) -> Result<Vec<Arc<Self>>> {
+    pub(crate) fn prepare_all(
+        options: &WebhookOptions,
+        outbound: &Outbound,
+    ) -> Result<Vec<Arc<Self>>> {
         let secret = options.webhook_secret.as_ref();
         let Some(path) = secret.filter(|_| !options.webhook.is_empty()) else {
             return Ok(Vec::new());
@@ -97,7 +88,7 @@ impl Webhook {
             let text = format!("a host has at most {MAX_WEBHOOKS} of --webhook");
             return Err(HostError::invalid(text));
         }
-        let (key, mut all) = (read_secret(path)?, Vec::<Arc<Self>>::new());
+        let (client, mut all) = (build_client(outbound)?, Vec::<Arc<Self>>::new());
         for (number, text) in (1..).zip(&options.webhook) {
             let url = Url::parse(text).ok();
             let Some(url) = url.filter(|url| matches!(url.scheme(), "http" | "https")) else {
@@ -107,9 +98,9 @@ impl Webhook {
             if all.iter().all(|other| other.url != url) {
                 all.push(Arc::new(Self {
                     origin: url.origin().ascii_serialization(),
-                    key: key.clone(),
+                    secrets: Secrets::read(path, &url)?,
                     kinds: options.webhook_kind.clone(),
-                    client: build_client(&url)?,
+                    client: client.clone(),
                     failures: Mutex::default(),
                     url,
                 }));
@@ -141,14 +132,19 @@ impl Webhook {
 
     pub(crate) fn describe_failures(&self, host: &str) -> Option<Condition> {
         let Failures { count, last, .. } = self.failures.lock().clone()?;
-        (count >= LASTING_FAILURES).then(|| {
+        let remedy = if last.is_gone {
+            "remove it from `webhook`, or repair the receiver; then restart the daemon"
+        } else {
+            "repair the receiver; it then gets the events that it has missed"
+        };
+        (count >= LASTING_FAILURES || last.is_gone || last.retry_after > LONGEST_PAUSE).then(|| {
             ConditionKind::WebhookFailing.raise(
                 &self.origin,
                 format!(
-                    "host {host} cannot send to the webhook at {}: {last}",
-                    self.origin
+                    "host {host} cannot send to the webhook at {}: {}",
+                    self.origin, last.cause
                 ),
-                "repair the receiver; it then gets the events that it has missed",
+                remedy,
             )
         })
     }
@@ -195,7 +191,12 @@ impl Webhook {
         loop {
             let earlier = self.failures.lock().clone();
             if let Some(earlier) = &earlier {
-                tokio::time::sleep_until(earlier.next_try.min(end).into()).await;
+                let next_try = if earlier.last.is_gone {
+                    end
+                } else {
+                    earlier.next_try
+                };
+                tokio::time::sleep_until(next_try.min(end).into()).await;
             }
             if Instant::now() >= end {
                 return false;
@@ -210,11 +211,12 @@ impl Webhook {
             if before == 0 {
                 tracing::warn!(
                     webhook = self.origin,
-                    error = last,
+                    error = last.cause,
                     "cannot send an event yet"
                 );
             }
             let pause = (FIRST_PAUSE * (1 << before.min(8))).min(LONGEST_PAUSE);
+            let pause = last.retry_after.clamp(pause, LONGEST_RETRY_AFTER);
             *self.failures.lock() = Some(Failures {
                 count: before.saturating_add(1),
                 next_try: Instant::now() + pause,
@@ -223,20 +225,27 @@ impl Webhook {
         }
     }
 
-    async fn send(&self, event: &LoggedEvent) -> Result<(), String> {
+    async fn send(&self, event: &LoggedEvent) -> Result<(), Failure> {
         let body = serde_json::to_string(event).expect("an event has only text keys");
         let (id, seconds) = (format!("evt_{}_{}", event.seq, event.id), now_ms() / 1000);
-        let tag = hmac::sign(&self.key, format!("{id}.{seconds}.{body}").as_bytes());
+        let signatures = self.secrets.sign(&format!("{id}.{seconds}.{body}"));
         let request = (self.client.post(self.url.clone()))
             .header("content-type", "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", seconds)
-            .header("webhook-signature", format!("v1,{}", STANDARD.encode(tag)))
+            .header("webhook-signature", signatures)
             .body(body);
-        let response = request.send().await.map_err(|e| chain(&e.without_url()))?;
+        let response = request.send().await.map_err(|e| Failure {
+            cause: chain(&e.without_url()),
+            ..Failure::default()
+        })?;
         match response.status() {
             status if status.is_success() => Ok(()),
-            status => Err(format!("it answered with status {status}")),
+            status => Err(Failure {
+                cause: format!("it answered with status {status}"),
+                retry_after: read_retry_after(response.headers()).unwrap_or_default(),
+                is_gone: status == StatusCode::GONE,
+            }),
         }
     }
 }

@@ -10,6 +10,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, RecvFlags, SocketType};
@@ -19,6 +22,8 @@ use super::entries::short_hash;
 
 /// The most bytes hashed for each pipe or unix socket: the default capacity of a pipe.
 const MAX_PEEK: usize = 64 << 10;
+/// Limit of the wait for a pipe's lock.
+const PIPE_LOCK_TIME: Duration = Duration::from_millis(500);
 const TCP_ESTABLISHED: u8 = 1;
 /// The request that opens the file of a bound unix socket as a mere location.
 const SIOCUNIXFILE: libc::Ioctl = 0x89E0;
@@ -47,18 +52,29 @@ fn describe_waiting(waiting: Option<u64>) -> String {
     }
 }
 
+/// A blocked `splice` holds the lock of its pipe, and no wait for that lock can be ended. So this
+/// looks with `poll`, which takes none, and leaves the contents to a thread that it can abandon.
 pub(super) fn describe_pipe(fd: &OwnedFd) -> io::Result<String> {
-    let bytes = count_waiting_bytes(fd).unwrap_or(0);
-    if bytes == 0 {
+    let mut ready = [PollFd::new(fd, PollFlags::IN)];
+    poll(&mut ready, Some(&Timespec::default()))?;
+    // A writing end is never readable. The state of the reading end covers the contents.
+    if !ready[0].revents().contains(PollFlags::IN) {
         return Ok(" empty".into());
     }
+    let (fd, (sender, receiver)) = (fd.try_clone()?, mpsc::channel());
+    thread::Builder::new().spawn(move || {
+        let state = describe_pipe_contents(&fd);
+        drop(fd);
+        sender.send(state)
+    })?;
+    let state = receiver.recv_timeout(PIPE_LOCK_TIME);
+    state.map_err(|_| io::Error::other("a pipe is locked by a blocked call"))?
+}
+
+fn describe_pipe_contents(fd: &OwnedFd) -> io::Result<String> {
+    let bytes = count_waiting_bytes(fd).unwrap_or(0);
     let (mut reader, writer) = io::pipe()?;
-    match rustix::pipe::tee(fd, &writer, MAX_PEEK, SpliceFlags::NONBLOCK) {
-        Ok(_) => {}
-        // `tee` fails on the writing end. The state of the reading end covers the contents.
-        Err(rustix::io::Errno::BADF) => return Ok(format!(" holds {bytes}")),
-        Err(e) => return Err(e.into()),
-    }
+    rustix::pipe::tee(fd, &writer, MAX_PEEK, SpliceFlags::NONBLOCK)?;
     drop(writer);
     let mut contents = Vec::new();
     io::Read::read_to_end(&mut reader, &mut contents)?;

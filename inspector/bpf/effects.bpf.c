@@ -178,6 +178,7 @@ int iter_tasks(struct bpf_iter__task *ctx)
 }
 
 #include "members.h"
+#include "waits.h"
 
 // ---- activity after a thaw ----------------------------------------------------------------------
 //

@@ -67,7 +67,22 @@ struct sched_info {
 	unsigned long pcount;
 };
 
+struct hrtimer {
+	s64 _softexpires;
+};
+
+struct timer_list {
+	unsigned long expires;
+};
+
+struct restart_block {
+	struct {
+		u32 *uaddr;
+	} futex;
+};
+
 struct thread_info {
+	unsigned long flags;
 	u32 status;
 };
 
@@ -111,6 +126,8 @@ struct signal_struct {
 };
 
 struct task_struct {
+	void *stack;
+	struct restart_block restart_block;
 	struct files_struct *files;
 	struct signal_struct *signal;
 	struct hlist_node pid_links[4];
@@ -140,6 +157,7 @@ struct pt_regs {
 	unsigned long r10;
 	unsigned long r8;
 	unsigned long ax;
+	unsigned long cx;
 	unsigned long dx;
 	unsigned long si;
 	unsigned long di;

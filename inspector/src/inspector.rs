@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::ebpf::loader::Loader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
+use crate::ebpf::waits::WaitReader;
 use crate::effects::{Effects, Mark, SandboxSlot, Target};
 use crate::error::InspectorError;
 use crate::files::mappings::{SharedMapping, shared_writable_mappings};
@@ -195,6 +196,12 @@ impl Inspector {
     /// [`InspectorError::NotInSet`] with the `walk` probe set.
     pub fn watch_thaw(&self, slot: SandboxSlot) -> Result<ThawWatch, InspectorError> {
         ThawWatch::begin(&self.registry, slot)
+    }
+
+    /// The reader of interrupted waits. [`ProbeSet::Walk`] has none.
+    #[must_use]
+    pub fn wait_reader(&self) -> Option<Arc<WaitReader>> {
+        Some(self.lock().require_probes("read waits").ok()?.waits.clone())
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {

@@ -36,6 +36,7 @@ mod thaw_watch;
 
 pub use ebpf::options::InspectorOptions;
 pub use ebpf::probe_set::ProbeSet;
+pub use ebpf::waits::{ThreadWait, WaitReader};
 pub use effects::{
     DirtyInode, Effects, ExecEvent, ExitEvent, FileEffects, Mark, ProcessEvent, SandboxSlot, Target,
 };

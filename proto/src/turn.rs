@@ -110,6 +110,7 @@ pub struct Evidence {
 
 /// Begins the line about processes that the kernel killed for lack of memory.
 const OUT_OF_MEMORY: &str = "out of memory: ";
+const CUT_CALLS: &str = "a freeze cut short ";
 /// Begins the line about processes that a checkpoint lacks.
 const LACKS_PROCESSES: &str = "processes: ";
 /// Begins the line about a command that ran again with another result.
@@ -136,6 +137,17 @@ impl Evidence {
     pub fn lacks_processes(&self) -> Option<&str> {
         let mut lines = self.not_covered.iter();
         lines.find_map(|line| line.strip_prefix(LACKS_PROCESSES))
+    }
+
+    /// Describes system calls that could not go on after a freeze, as a line of `processes`.
+    pub fn describe_cut_calls(calls: &str) -> String {
+        format!("{CUT_CALLS}{calls}")
+    }
+
+    /// Returns the line of [`Self::describe_cut_calls`], if this evidence has it.
+    pub fn cut_calls(&self) -> Option<&str> {
+        let mut lines = self.processes.iter().map(String::as_str);
+        lines.find(|line| line.starts_with(CUT_CALLS))
     }
 
     /// Describes processes that the kernel killed for lack of memory, as a line of `processes`.

@@ -9,10 +9,14 @@ CLIENT='exec 3<>/dev/tcp/127.0.0.1/7000 && echo "$0" >&3 && read -r word <&3 && 
 
 find_keeper_pid() { pgrep --full '^python3 -IS /root/keeper.py'; }
 
+# The README's session has imported the image, if it ran.
+import_image() {
+    tidepool image list | grep -w debian >/dev/null || tidepool image import debian /input/debian
+}
+
 start_keeper() {
     [ ! -e "$WORD_FILE" ] || return 0
-    # The README's session has imported the image, if it ran.
-    tidepool image list | grep -w debian >/dev/null || tidepool image import debian /input/debian
+    import_image
     tidepool sandbox create keeper --image debian
     tidepool cp /input/inside/keeper.py keeper:/root/keeper.py
     tidepool exec keeper -- sh -c '{ exec python3 -IS /root/keeper.py 2>/dev/null & } | cat'

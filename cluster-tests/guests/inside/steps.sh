@@ -69,6 +69,20 @@ step_session() {
     tidepool sandbox rm copy
 }
 
+step_calls() {
+    local sandbox table=(python3 -IS /root/calls.py)
+    import_image
+    tidepool sandbox create calls --image debian --require-processes
+    tidepool cp /input/blocked_calls.py calls:/root/calls.py
+    tidepool exec calls -- "${table[@]}" start
+    tidepool fork calls restored
+    for sandbox in calls restored; do
+        tidepool exec "$sandbox" -- sh -c "${table[*]} rest; ${table[*]} finish" >found
+        printf 'shorter\nshorter\n' | cat - /input/blocked_calls.txt | diff - found
+        tidepool sandbox rm "$sandbox"
+    done
+}
+
 step_restart() {
     local daemon keeper
     start_keeper

@@ -3,6 +3,8 @@
 //! Each script in `servers/` and `programs/` runs in the root file system of that name. Its `start`
 //! builds state, and `check N` changes that state for the Nth time and compares it.
 
+mod blocked_calls;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 

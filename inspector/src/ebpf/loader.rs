@@ -12,6 +12,7 @@ use super::probes::{
     LoadedProbes, MEMBER_ITERATOR, PROCESS_HOOKS, TASK_ITERATOR, WATCH_HOOKS, get_program,
 };
 use super::programs::{Hook, ProbeObject, TargetKind, objects_of};
+use super::waits::{WAIT_HOOKS, WAIT_ITERATOR, find_signal_mask};
 use crate::error::InspectorError;
 
 /// Bytes of one dirty-inode entry, with the ring buffer's own header.
@@ -104,6 +105,7 @@ fn create_maps(
     EbpfLoader::new()
         .btf(Some(btf))
         .verifier_log_level(choose_log_level())
+        .override_global("SIGNAL_PENDING", &find_signal_mask(), true)
         .map_max_entries("WATCHED", options.max_sandboxes.max(1))
         .map_max_entries("CALLS", options.max_watched_tasks.max(1))
         .map_max_entries("LOG", ring_size(log_bytes, 4096))
@@ -142,7 +144,7 @@ fn explain_rejection(program: &str, e: ProgramError) -> InspectorError {
     ))
 }
 
-/// Loads the hooks on files and processes. Returns those that are to be attached.
+/// Loads the hooks on files, processes and waits. Returns those that are to be attached.
 fn load_hooks(
     ebpf: &mut Ebpf,
     object: &ProbeObject,
@@ -151,6 +153,7 @@ fn load_hooks(
 ) -> Result<Vec<Hook>, InspectorError> {
     let mut hooks = object.file_hooks.to_vec();
     hooks.extend(PROCESS_HOOKS);
+    hooks.extend(WAIT_HOOKS);
     for hook in &hooks {
         load_hook(ebpf, *hook, btf).map_err(|e| explain_rejection(hook.program, e))?;
     }
@@ -177,12 +180,14 @@ fn load_watch_hooks(ebpf: &mut Ebpf) -> Result<(), InspectorError> {
     Ok(())
 }
 
-/// Loads both task iterators. Returns whether the fast one, which is optional, can be used.
+/// Loads the task iterators. Returns whether the fast one, which is optional, can be used.
 fn load_iterators(ebpf: &mut Ebpf, btf: &Btf) -> Result<bool, InspectorError> {
-    let iterator: &mut Iter = get_program(ebpf, TASK_ITERATOR)?;
-    iterator
-        .load("task", btf)
-        .map_err(|e| explain_rejection(TASK_ITERATOR, e))?;
+    for name in [TASK_ITERATOR, WAIT_ITERATOR] {
+        let iterator: &mut Iter = get_program(ebpf, name)?;
+        iterator
+            .load("task", btf)
+            .map_err(|e| explain_rejection(name, e))?;
+    }
     let members: &mut Iter = get_program(ebpf, MEMBER_ITERATOR)?;
     let loaded = members.load("task", btf).map_err(|e| {
         tracing::info!(

@@ -20,3 +20,4 @@ mod readonly_syscalls;
 pub(crate) mod records;
 pub(crate) mod sandbox_table;
 pub(crate) mod syscall_counts;
+pub(crate) mod waits;

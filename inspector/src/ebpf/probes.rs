@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
 
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, MapError, RingBuf};
@@ -21,6 +22,7 @@ use super::programs::{Hook, ProbeObject};
 use super::records::{DirtyRecord, EventRecord, MAX_MEMBERS, TASK_BYTES, TaskRecord};
 use super::sandbox_table::SandboxTable;
 use super::syscall_counts::{SyscallCounts, TaskSyscalls, WatchId};
+use super::waits::{WAIT_ITERATOR, WaitReader};
 use crate::error::InspectorError;
 
 pub(super) const PROCESS_HOOKS: [Hook; 3] = [
@@ -52,6 +54,7 @@ pub(crate) struct LoadedProbes {
     links: Vec<Box<dyn Any + Send>>,
     pub(crate) sandboxes: SandboxTable,
     pub(crate) host_writes: HostWrites,
+    pub(crate) waits: Arc<WaitReader>,
     /// The slot whose tasks the iterators report.
     wanted_slot: Array<MapData, u32>,
     dirty_log: RingBuf<MapData>,
@@ -84,7 +87,16 @@ impl LoadedProbes {
         let host_writes =
             HostWrites::map(take_array(&mut ebpf, "OUTSIDE")?.fd().as_fd(), uppers)
                 .map_err(|e| InspectorError::kernel("cannot map the record of host writes", e))?;
+        let iterator = get_program::<Iter>(&mut ebpf, WAIT_ITERATOR)?.fd();
+        let iterator = iterator
+            .map_err(io::Error::other)
+            .and_then(|fd| fd.try_clone());
+        let waits = WaitReader {
+            iterator: iterator.map_err(|e| InspectorError::kernel("cannot read waits", e))?,
+            timers: Mutex::new(take_map(&mut ebpf, "TIMERS")?),
+        };
         Ok(Self {
+            waits: Arc::new(waits),
             sandboxes,
             host_writes,
             wanted_slot: take_map(&mut ebpf, "WANTED")?,

@@ -5,7 +5,7 @@
 //! to its tree, so CRIU dumps and restores all of them.
 //!
 //! Layers, each of which imports only lower ones:
-//! - `runtime`: [`Runtime`], the life cycle of a sandbox
+//! - `runtime`: [`Runtime`], the life cycle of a sandbox; `sandbox_freezer`
 //! - `checkpoint`: process images; `init_client`: jobs
 //! - `network`, `container`, `page_server`: the parts of a sandbox
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
@@ -72,16 +72,18 @@ mod program_paths;
 mod programs;
 mod record;
 mod runtime;
+mod sandbox_freezer;
 mod shortcuts;
 
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
+pub use checkpoint::use_wait_reader;
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
 pub use container::cgroup::Usage;
 pub use container::new_files::update_git_config;
-pub use container::sandbox_freezer::SandboxFreezer;
+pub use sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;

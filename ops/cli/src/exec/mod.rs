@@ -417,6 +417,9 @@ impl Exec {
                 human::escape(why)
             ));
         }
+        if let Some(calls) = turn.evidence.cut_calls() {
+            self.ui.warn(&human::escape(calls));
+        }
         if let Some(what) = &turn.diverged {
             self.ui.warn(&human::escape(what));
         }

@@ -357,6 +357,9 @@ pub(super) fn load_inspector(
             format!("loading the probes: {}", chain(&e)),
         )
     })?;
+    if let Some(reader) = inspector.wait_reader() {
+        tidepool_runtime::use_wait_reader(reader);
+    }
     let fallbacks = inspector.fallbacks();
     // The report of a check has them already.
     if !fallbacks.is_empty() && !config.check {

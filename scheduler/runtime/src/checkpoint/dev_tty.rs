@@ -22,7 +22,7 @@ const DEV_TTY: (u32, u32) = (5, 0);
 /// Limit of the time for all descriptors, of which a sandbox may have millions.
 const REPLACE_TIME: Duration = Duration::from_secs(10);
 
-/// Replaces the descriptors of `/dev/tty` in a frozen cgroup, and leaves the cgroup thawed.
+/// Replaces the descriptors of `/dev/tty` in a frozen cgroup, and leaves the cgroup frozen.
 pub(super) fn replace_descriptors(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
     let replace = || {
         let pids = cgroups.list_processes(cgroup)?;
@@ -36,7 +36,7 @@ pub(super) fn replace_descriptors(cgroups: &Cgroups, cgroup: &str) -> Result<()>
                 format!("cannot replace /dev/tty, descriptor {fd} of host pid {pid}")
             })?;
         }
-        Ok(())
+        cgroups.set_frozen(cgroup, true)
     };
     // A thread of its own: only the end of their tracer releases threads that were killed.
     let replaced = std::thread::scope(|scope| scope.spawn(replace).join());

@@ -9,10 +9,13 @@ use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
 use super::lazy::{ServedMemory, wait_for_held_processes};
 use super::mapped_images::give_images_to;
 use super::memory::{DumpedPages, Reuse};
-use super::survey::Survey;
+use super::sockets::run_on_own_thread;
+use super::survey::{Survey, refuse, with_stopped_threads};
 use super::tmpfs_archives::TmpfsArchives;
 use super::unix_sockets::find_outside_connection;
-use super::{cgroup_sets, dev_tty, link_remaps, names_aside, open_files, record_locks, tcp, vfork};
+use super::{
+    calls, cgroup_sets, dev_tty, link_remaps, names_aside, open_files, record_locks, tcp, vfork,
+};
 use crate::container::cgroup::Cgroups;
 use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -103,7 +106,7 @@ async fn freeze_again(target: &CriuTarget) -> Result<()> {
     let target = target.clone();
     blocking(move || {
         let cgroup = &target.record.cgroup;
-        target.cgroups.set_frozen(cgroup, false)?;
+        calls::thaw_sandbox(&target.cgroups, cgroup)?;
         vfork::freeze_for_dump(&target.cgroups, cgroup)
     })
     .await
@@ -156,20 +159,39 @@ async fn run_dump(target: &CriuTarget, reuse: Reuse) -> Result<DumpedPages> {
         link_remaps::save(&target.record.layers, images)?;
         let pids = survey.sandbox().pids.clone();
         survey.finish()?;
-        if !reads_pages {
-            return Ok(DumpedPages::whole());
-        }
         // CRIU has only asked for the freeze.
         target.cgroups.set_frozen(&target.record.cgroup, true)?;
-        let pages = (target.memory).complete_images(&target, &pids, &served.listed, reuse);
-        let pages = pages.map_err(|e| SandboxError::Dump {
-            reason: e.to_string(),
-            log: String::new(),
-        })?;
-        served.release_complete(&target)?;
+        let mut pages = DumpedPages::whole();
+        if reads_pages {
+            let read = (target.memory).complete_images(&target, &pids, &served.listed, reuse);
+            pages = read.map_err(refuse)?;
+            served.release_complete(&target)?;
+        }
+        // After the pages: this changes memory, and the images have the registers from before.
+        continue_dumped_calls(&target).map_err(refuse)?;
         Ok(pages)
     })
     .await
+}
+
+/// Lets the calls go on that CRIU has interrupted, and saves them for a restore.
+fn continue_dumped_calls(target: &CriuTarget) -> io::Result<()> {
+    let cgroup = &target.record.cgroup;
+    let pids = target
+        .cgroups
+        .list_processes(cgroup)
+        .map_err(io::Error::other)?;
+    if pids.len() == 1 {
+        return Ok(());
+    }
+    run_on_own_thread(|| {
+        with_stopped_threads(target, |stopped| {
+            calls::save(
+                &calls::continue_calls(cgroup, stopped, &pids, None),
+                &target.images,
+            )
+        })
+    })
 }
 
 #[tracing::instrument(name = "criu", level = "debug", skip_all)]

@@ -6,7 +6,7 @@ use crate::processes::{find_field, find_living_thread, read_lossy};
 use rustix::fs::{Mode, OFlags, ResolveFlags, Stat, fstat, openat2};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -41,6 +41,9 @@ pub(super) struct FrozenSandbox {
     /// Duplicates that processes have sent, because the host could not take them.
     pub(super) fetched: BTreeMap<Descriptor, OwnedFd>,
     pub(super) inotifies: Vec<Descriptor>,
+    pub(super) terminal_masters: Vec<Descriptor>,
+    /// The paths of the terminals whose slave is open.
+    pub(super) terminal_names: BTreeSet<String>,
     epolls: Vec<Descriptor>,
     watches: OnceLock<Watches>,
     /// Descriptors whose path is marked as deleted.
@@ -73,6 +76,8 @@ impl FrozenSandbox {
             sockets: BTreeMap::new(),
             fetched: BTreeMap::new(),
             inotifies: Vec::new(),
+            terminal_masters: Vec::new(),
+            terminal_names: BTreeSet::new(),
             epolls: Vec::new(),
             watches: OnceLock::new(),
             deleted: Vec::new(),
@@ -106,6 +111,10 @@ impl FrozenSandbox {
             self.epolls.push(descriptor);
         } else if strip_deleted(target).is_some() {
             self.deleted.push(descriptor);
+        } else if matches!(text, "/dev/ptmx" | "/dev/pts/ptmx") {
+            self.terminal_masters.push(descriptor);
+        } else if text.starts_with("/dev/pts/") {
+            self.terminal_names.insert(text.to_owned());
         }
     }
 

@@ -3,6 +3,7 @@
 //! `criu_rpc` drives CRIU. Most modules beside `dump` and `restore` make up for what CRIU cannot do
 //! alone: see `docs/design/48-repairs.md`.
 
+mod calls;
 mod cgroup_sets;
 mod criu;
 mod criu_freezer;
@@ -42,12 +43,16 @@ mod sockets;
 mod stand_ins;
 mod survey;
 mod tcp;
+mod terminals;
 mod tmpfs_archives;
+mod tracee;
 mod unix_clients;
 mod unix_sockets;
 mod vfork;
 mod waiting_workers;
 
+pub use calls::use_wait_reader;
+pub(crate) use calls::{take_cut_calls, thaw_sandbox};
 pub(crate) use criu::{CriuTarget, write_criu_config};
 pub(crate) use criu_rpc::{Criu, WORKER_LOG};
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};

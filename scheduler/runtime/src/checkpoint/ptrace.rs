@@ -9,6 +9,11 @@
 use super::criu_freezer::is_stopped;
 use super::frozen_sandbox::duplicate_from;
 use super::record_locks::RecordLock;
+#[cfg(target_arch = "x86_64")]
+use super::tracee::InjectedCall;
+use super::tracee::{
+    STOP_POLL, STOP_TIME, check_errno, wait_for_change, wait_for_stop, wait_unless,
+};
 use crate::error::{Context, Result};
 use crate::processes::{has_ended, list_threads};
 use rustix::net::{
@@ -21,11 +26,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::time::{Duration, Instant};
-
-/// Limit of the wait for a thread's stop. A killed thread may never report one.
-const STOP_TIME: Duration = Duration::from_secs(30);
-const STOP_POLL: Duration = Duration::from_micros(50);
+use std::time::Instant;
 
 /// Whether stopped threads can be made to run system calls on this processor.
 pub(super) const CAN_CALL: bool = cfg!(target_arch = "x86_64");
@@ -50,25 +51,13 @@ pub(super) struct StoppedThreads {
     not_send: PhantomData<*const ()>,
 }
 
-/// A system call in a stopped thread, with everything that it overwrites: registers, blocked
-/// signals, a word of code and some words of the stack.
-#[cfg(target_arch = "x86_64")]
-struct InjectedCall {
-    pid: i32,
-    registers: libc::user_regs_struct,
-    blocked_signals: u64,
-    /// The address and the original content of the overwritten code.
-    code: (u64, i64),
-    /// The same for the stack.
-    stack: (u64, Vec<i64>),
-}
-
-fn check_errno(r: libc::c_long) -> io::Result<libc::c_long> {
-    if r == -1 {
-        Err(io::Error::last_os_error())
+fn choose_options(dies_with_tracer: bool) -> usize {
+    let death = if dies_with_tracer {
+        libc::PTRACE_O_EXITKILL
     } else {
-        Ok(r)
-    }
+        0
+    };
+    (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP | death) as usize
 }
 
 impl StoppedThreads {
@@ -80,6 +69,54 @@ impl StoppedThreads {
     /// As [`Self::stop`], for processes that may run only after [`Self::release`].
     pub(super) fn stop_incomplete(pids: &[i32], thaw: impl FnOnce() -> Result<()>) -> Result<Self> {
         Self::stop_all(pids, thaw, true)
+    }
+
+    /// As [`Self::stop`], for processes in any state. It leaves out the threads that it cannot
+    /// trace, and does not wait for a thread while `is_held` says so.
+    pub(super) fn stop_reachable(
+        pids: &[i32],
+        thaw: impl FnOnce() -> Result<()>,
+        is_held: impl Fn(i32) -> bool,
+    ) -> Result<Self> {
+        let mut this = Self {
+            threads: Vec::new(),
+            is_incomplete: false,
+            not_send: PhantomData,
+        };
+        this.seize_all(pids, thaw, |this, tid| this.seize(tid).or(Ok(())))?;
+        for &tid in &this.threads {
+            // A thread that was not frozen may stop with a signal, which it must not lose.
+            while let Ok(status) = wait_unless(tid, || is_held(tid))
+                && libc::WIFSTOPPED(status)
+                && status >> 16 != libc::PTRACE_EVENT_STOP
+            {
+                // SAFETY: no pointers into this program's memory.
+                unsafe {
+                    libc::ptrace(libc::PTRACE_INTERRUPT, tid, 0usize, 0usize);
+                    libc::ptrace(
+                        libc::PTRACE_CONT,
+                        tid,
+                        0usize,
+                        libc::WSTOPSIG(status) as usize,
+                    );
+                }
+            }
+        }
+        Ok(this)
+    }
+
+    /// Runs `work`. If the daemon dies meanwhile, the processes of these threads die too.
+    pub(super) fn bind_to_daemon<T>(&self, threads: &[i32], work: impl FnOnce() -> T) -> T {
+        let set_options = |options: usize| {
+            for tid in threads {
+                // SAFETY: no pointers. It fails only for a thread that has not stopped.
+                unsafe { libc::ptrace(libc::PTRACE_SETOPTIONS, *tid, 0usize, options) };
+            }
+        };
+        set_options(choose_options(true));
+        let result = work();
+        set_options(choose_options(self.is_incomplete));
+        result
     }
 
     pub(super) fn release(mut self) {
@@ -96,24 +133,30 @@ impl StoppedThreads {
             is_incomplete,
             not_send: PhantomData,
         };
-        // Seizing a frozen thread in a signal stop would hang. It does not run after the thaw.
-        let threads = list_threads(pids).into_iter();
-        let (in_stop, others): (Vec<_>, Vec<_>) = threads.partition(|tid| is_stopped(*tid));
-        others.into_iter().try_for_each(|tid| this.seize(tid))?;
-        thaw()?;
-        in_stop.into_iter().try_for_each(|tid| this.seize(tid))?;
+        this.seize_all(pids, thaw, Self::seize)?;
         for tid in &this.threads {
             wait_for_stop(*tid).context(|| format!("thread {tid} of the sandbox did not stop"))?;
         }
         Ok(this)
     }
 
+    fn seize_all(
+        &mut self,
+        pids: &[i32],
+        thaw: impl FnOnce() -> Result<()>,
+        seize: impl Fn(&mut Self, i32) -> Result<()>,
+    ) -> Result<()> {
+        // Seizing a frozen thread in a signal stop would hang. It does not run after the thaw.
+        let threads = list_threads(pids).into_iter();
+        let (in_stop, others): (Vec<_>, Vec<_>) = threads.partition(|tid| is_stopped(*tid));
+        others.into_iter().try_for_each(|tid| seize(self, tid))?;
+        thaw()?;
+        in_stop.into_iter().try_for_each(|tid| seize(self, tid))
+    }
+
     fn seize(&mut self, tid: i32) -> Result<()> {
         let cannot_trace = || format!("cannot trace thread {tid} of the sandbox");
-        let mut options = (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_SUSPEND_SECCOMP) as usize;
-        if self.is_incomplete {
-            options |= libc::PTRACE_O_EXITKILL as usize;
-        }
+        let options = choose_options(self.is_incomplete);
         // SAFETY: no pointers into this program's memory.
         check_errno(unsafe { libc::ptrace(libc::PTRACE_SEIZE, tid, 0usize, options) })
             .context(cannot_trace)?;
@@ -137,7 +180,7 @@ impl StoppedThreads {
 }
 
 impl StoppedThreads {
-    /// Makes a stopped thread run a system call with up to four plain arguments.
+    /// Makes a stopped thread run a system call with up to six plain arguments.
     pub(super) fn call(&self, tid: i32, number: i64, arguments: &[i64]) -> io::Result<i64> {
         self.call_with(tid, number, arguments, &mut [])
     }
@@ -247,29 +290,6 @@ impl Drop for StoppedThreads {
     }
 }
 
-/// Waits until a traced thread stops, and returns its status.
-fn wait_for_stop(tid: i32) -> io::Result<libc::c_int> {
-    match wait_for_change(tid)? {
-        status if libc::WIFSTOPPED(status) => Ok(status),
-        _ => Err(io::Error::other("it ended instead of stopping")),
-    }
-}
-
-/// Waits until a traced thread stops or ends, and returns its status.
-fn wait_for_change(tid: i32) -> io::Result<libc::c_int> {
-    let until = Instant::now() + STOP_TIME;
-    let mut status = 0;
-    while Instant::now() < until {
-        // SAFETY: `status` is a valid place for the result.
-        let found = unsafe { libc::waitpid(tid, &mut status, libc::__WALL | libc::WNOHANG) };
-        match check_errno(found.into())? {
-            0 => std::thread::sleep(STOP_POLL),
-            _ => return Ok(status),
-        }
-    }
-    Err(io::ErrorKind::TimedOut.into())
-}
-
 #[cfg(target_arch = "x86_64")]
 impl StoppedThreads {
     /// Makes a stopped process take a record lock by a system call of its main thread.
@@ -308,6 +328,29 @@ impl StoppedThreads {
         })
     }
 
+    pub(super) fn read_registers(&self, tid: i32) -> io::Result<libc::user_regs_struct> {
+        InjectedCall::registers(tid)
+    }
+
+    pub(super) fn write_registers(&self, tid: i32, new: &libc::user_regs_struct) -> io::Result<()> {
+        InjectedCall::set_registers(tid, new)
+    }
+
+    /// Writes into a page that the process itself cannot write.
+    pub(super) fn write_code(&self, tid: i32, address: u64, code: &[u8]) -> io::Result<()> {
+        for (at, bytes) in (address..).step_by(8).zip(code.chunks(8)) {
+            let mut word = [0; 8];
+            word[..bytes.len()].copy_from_slice(bytes);
+            InjectedCall::poke(tid, at, i64::from_ne_bytes(word))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a stopped thread begin a call that would wait. Returns its result after an interruption.
+    pub(super) fn begin_call(&self, tid: i32, number: i64, arguments: &[i64]) -> io::Result<i64> {
+        self.inject_calls(tid, 0, |call| call.begin(number, arguments))
+    }
+
     /// Returns the address at which [`Self::call_with`] puts its memory.
     pub(super) fn find_scratch(&self, tid: i32) -> io::Result<i64> {
         Ok(InjectedCall::registers(tid)?.rsp as i64 & !7)
@@ -321,7 +364,7 @@ impl StoppedThreads {
         arguments: &[i64],
         memory: &mut [i64],
     ) -> io::Result<i64> {
-        let mut all = [0; 4];
+        let mut all = [0; 6];
         all[..arguments.len()].copy_from_slice(arguments);
         self.inject_calls(tid, memory.len(), |call| {
             let at = call.write_data(memory)? as u64;
@@ -395,189 +438,5 @@ impl StoppedThreads {
     /// Fails, for the same reason.
     pub(super) fn call_with(&self, _: i32, _: i64, _: &[i64], _: &mut [i64]) -> io::Result<i64> {
         Err(io::ErrorKind::Unsupported.into())
-    }
-}
-
-#[cfg(target_arch = "x86_64")]
-impl InjectedCall {
-    /// The `syscall` instruction.
-    const SYSCALL: i64 = 0x050f;
-    /// The code segment of 64-bit programs.
-    const CODE_64: u64 = 0x33;
-    /// The signal of a stop at a system call, with the mark of `PTRACE_O_TRACESYSGOOD`.
-    const CALL_STOP: libc::c_int = libc::SIGTRAP | 0x80;
-    /// Limit of stops on the way to one at a system call.
-    const MAX_STOPS: usize = 16;
-
-    fn peek(pid: i32, at: u64) -> io::Result<i64> {
-        Self::peek_present(pid, at).or_else(|_| {
-            let mut byte = 0u8;
-            let describe = |iov_base| libc::iovec {
-                iov_base,
-                iov_len: 1,
-            };
-            let [own, theirs] = [(&raw mut byte).cast(), at as *mut _].map(describe);
-            // SAFETY: it writes one byte of this function. Unlike ptrace, it waits for the page.
-            unsafe { libc::process_vm_readv(pid, &own, 1, &theirs, 1, 0) };
-            Self::peek_present(pid, at)
-        })
-    }
-
-    fn peek_present(pid: i32, at: u64) -> io::Result<i64> {
-        // SAFETY: reads a word of the stopped process. Only errno tells an error from the value -1.
-        unsafe {
-            *libc::__errno_location() = 0;
-            let word = libc::ptrace(libc::PTRACE_PEEKDATA, pid, at as usize, 0usize);
-            if word == -1 && *libc::__errno_location() != 0 {
-                return Err(io::Error::last_os_error());
-            }
-            Ok(word)
-        }
-    }
-
-    fn poke(pid: i32, at: u64, word: i64) -> io::Result<()> {
-        // SAFETY: writes a word of the stopped process, which is restored before it runs.
-        check_errno(unsafe { libc::ptrace(libc::PTRACE_POKEDATA, pid, at as usize, word as usize) })
-            .map(drop)
-    }
-
-    fn registers(pid: i32) -> io::Result<libc::user_regs_struct> {
-        // SAFETY: zero is valid for this plain structure, which the call fills in.
-        unsafe {
-            let mut registers: libc::user_regs_struct = std::mem::zeroed();
-            check_errno(libc::ptrace(
-                libc::PTRACE_GETREGS,
-                pid,
-                0usize,
-                &mut registers,
-            ))?;
-            Ok(registers)
-        }
-    }
-
-    fn set_registers(pid: i32, registers: &libc::user_regs_struct) -> io::Result<()> {
-        // SAFETY: the structure outlives the call.
-        check_errno(unsafe { libc::ptrace(libc::PTRACE_SETREGS, pid, 0usize, registers) }).map(drop)
-    }
-
-    fn set_blocked_signals(pid: i32, signals: u64) -> io::Result<()> {
-        let (request, len) = (libc::PTRACE_SETSIGMASK, size_of::<u64>());
-        // SAFETY: the mask has this length and outlives the call.
-        check_errno(unsafe { libc::ptrace(request, pid, len, &signals) }).map(drop)
-    }
-
-    fn blocked_signals(pid: i32) -> io::Result<u64> {
-        let (request, len, mut signals) = (libc::PTRACE_GETSIGMASK, size_of::<u64>(), 0u64);
-        // SAFETY: the place for the mask has this length.
-        check_errno(unsafe { libc::ptrace(request, pid, len, &mut signals) })?;
-        Ok(signals)
-    }
-
-    /// Saves what the call overwrites.
-    ///
-    /// All threads of the process stand still, so any place will do if it is restored afterwards.
-    fn prepare(pid: i32, words: usize) -> io::Result<Self> {
-        let registers = Self::registers(pid)?;
-        if registers.cs != Self::CODE_64 {
-            return Err(io::Error::other("it is not a 64-bit program"));
-        }
-        let (code, stack) = (registers.rip & !7, registers.rsp & !7);
-        let mut words = vec![0; words];
-        for (n, word) in (0u64..).zip(&mut words) {
-            *word = Self::peek(pid, stack + 8 * n)?;
-        }
-        Ok(Self {
-            pid,
-            registers,
-            blocked_signals: Self::blocked_signals(pid)?,
-            code: (code, Self::peek(pid, code)?),
-            stack: (stack, words),
-        })
-    }
-
-    /// Writes data for a system call into the process, and returns its address.
-    fn write_data(&self, words: &[i64]) -> io::Result<i64> {
-        for (n, word) in (0u64..).zip(words) {
-            Self::poke(self.pid, self.stack.0 + 8 * n, *word)?;
-        }
-        Ok(self.stack.0 as i64)
-    }
-
-    /// Lets the thread run to the entry of a system call.
-    fn enter(&self, number: libc::c_long, arguments: &[i64]) -> io::Result<()> {
-        let pid = self.pid;
-        Self::poke(pid, self.code.0, Self::SYSCALL)?;
-        let mut registers = self.registers;
-        registers.rip = self.code.0;
-        registers.rax = number as u64;
-        // -1 means "not in a system call", so the kernel restarts none.
-        registers.orig_rax = u64::MAX;
-        let argument = |index| arguments.get(index).map_or(0, |a: &i64| *a as u64);
-        [registers.rdi, registers.rsi, registers.rdx, registers.r10] = [0, 1, 2, 3].map(argument);
-        registers.r8 = 0;
-        Self::set_registers(pid, &registers)?;
-        // CRIU resends the signals that were pending at the dump. Block them during this call.
-        Self::set_blocked_signals(pid, u64::MAX)?;
-        self.run_to_call_stop()
-    }
-
-    /// Leaves the thread at the entry of `exit`, with the code of its process as it was.
-    fn enter_exit(&self) -> io::Result<()> {
-        self.enter(libc::SYS_exit, &[0])?;
-        Self::poke(self.pid, self.code.0, self.code.1)
-    }
-
-    /// Runs a system call, and returns its result.
-    fn run<const N: usize>(&self, number: libc::c_long, arguments: [i64; N]) -> io::Result<i64> {
-        self.enter(number, &arguments)?;
-        // The process stops again at the exit of the call.
-        self.run_to_call_stop()?;
-        let result = Self::registers(self.pid)?.rax as i64;
-        if result < 0 {
-            Err(io::Error::from_raw_os_error(
-                i32::try_from(-result).unwrap_or(libc::EIO),
-            ))
-        } else {
-            Ok(result)
-        }
-    }
-
-    fn run_to_call_stop(&self) -> io::Result<()> {
-        let mut signal = 0;
-        for _ in 0..Self::MAX_STOPS {
-            // SAFETY: no pointers into this program's memory.
-            check_errno(unsafe { libc::ptrace(libc::PTRACE_SYSCALL, self.pid, 0usize, signal) })?;
-            let status = wait_for_stop(self.pid)?;
-            signal = match libc::WSTOPSIG(status) {
-                Self::CALL_STOP => return Ok(()),
-                // A process in a signal stop reports it, and returns to it when it is released.
-                _ if status >> 16 == libc::PTRACE_EVENT_STOP => 0,
-                // SIGSTOP cannot be blocked, and CRIU leaves one for each stopped process.
-                libc::SIGSTOP => libc::SIGSTOP as usize,
-                _ => {
-                    let text = format!("it stopped with status {status:#x} during the system call");
-                    return Err(io::Error::other(text));
-                }
-            };
-        }
-        Err(io::Error::other("signals keep it from the system call"))
-    }
-
-    /// Leaves the thread in signal delivery, where it was. There the kernel decides whether an
-    /// interrupted call restarts or fails, and the inspector sees a thread that waits.
-    fn restore(&self) -> io::Result<()> {
-        let pid = self.pid;
-        Self::poke(pid, self.code.0, self.code.1)?;
-        for (n, word) in (0u64..).zip(&self.stack.1) {
-            Self::poke(pid, self.stack.0 + 8 * n, *word)?;
-        }
-        Self::set_registers(pid, &self.registers)?;
-        Self::set_blocked_signals(pid, self.blocked_signals)?;
-        for request in [libc::PTRACE_INTERRUPT, libc::PTRACE_CONT] {
-            // SAFETY: no pointers into this program's memory.
-            check_errno(unsafe { libc::ptrace(request, pid, 0usize, 0usize) })?;
-        }
-        // This stop comes before that of any signal.
-        wait_for_stop(pid).map(drop)
     }
 }

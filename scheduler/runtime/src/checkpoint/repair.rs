@@ -89,6 +89,9 @@ impl PendingRepairs {
         run_as_root_inside(record.ids, || {
             self.repair_files(target, &sandbox).map_err(fail_restore)
         })?;
+        for terminal in &self.repairs.terminals {
+            terminal.put_back(&sandbox).map_err(fail_restore)?;
+        }
         if let Some(stopped) = stopped {
             let repaired = self.repair_processes(&sandbox, stopped);
             repaired.map_err(fail_restore)?;

@@ -8,6 +8,7 @@ use super::proc_files::ProcFile;
 use super::removed_dirs::RemovedDir;
 use super::socket_files::SocketFile;
 use super::tcp::Connection;
+use super::terminals::TerminalQueues;
 use super::unix_clients::WaitingClient;
 use crate::error::Result;
 use crate::files::read_json;
@@ -34,6 +35,7 @@ pub(super) struct Repairs {
     pub(super) socket_files: Vec<SocketFile>,
     pub(super) unix_clients: Vec<WaitingClient>,
     pub(super) tcp_connections: Vec<Connection>,
+    pub(super) terminals: Vec<TerminalQueues>,
 }
 
 impl Repairs {

@@ -1,5 +1,6 @@
 //! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
 
+use super::calls::{self, SavedCall};
 use super::criu::{CriuTarget, explain_command, write_criu_config};
 use super::direct_restore::DirectRestore;
 use super::lazy::{Handovers, LazyRestore};
@@ -24,6 +25,7 @@ const FROZEN_FILE: &str = "frozen-at-restore";
 struct Completion {
     repairs: PendingRepairs,
     locks: Vec<RecordLock>,
+    calls: Vec<SavedCall>,
     databases: Vec<OpenFile>,
     handovers: Option<Handovers>,
 }
@@ -54,6 +56,7 @@ pub(crate) async fn restore_processes(
         let completion = Completion {
             repairs,
             locks: record_locks::load(&own.images)?,
+            calls: calls::load(&own.images)?,
             databases,
             handovers: handovers.map_err(fail_handover)?,
         };
@@ -144,7 +147,7 @@ fn fail_handover(error: io::Error) -> SandboxError {
 }
 
 impl Completion {
-    /// Gives the frozen processes a source for their memory, their repairs and their file locks.
+    /// Gives the frozen processes a source for their memory, their repairs, locks and calls.
     #[tracing::instrument(name = "complete", level = "debug", skip_all)]
     fn run(mut self, target: &CriuTarget, init_pid: i32) -> Result<()> {
         let (cgroup, repairs) = (&target.record.cgroup, &self.repairs);
@@ -160,7 +163,8 @@ impl Completion {
         databases::renumber(&self.databases, &pids)?;
         let missing = record_locks::find_missing(&self.locks, &pids)?;
         let thaw = || target.cgroups.set_frozen(cgroup, false);
-        if missing.is_empty() && !repairs.needs_calls() && self.handovers.is_none() {
+        let is_whole = missing.is_empty() && self.calls.is_empty();
+        if is_whole && !repairs.needs_calls() && self.handovers.is_none() {
             return repairs.apply(target, &pids, None);
         }
         let mut stopped = StoppedThreads::stop_incomplete(&pids, thaw)?;
@@ -170,6 +174,7 @@ impl Completion {
         }
         repairs.apply(target, &pids, Some(&mut stopped))?;
         take_locks(&stopped, &missing)?;
+        calls::continue_calls(cgroup, &stopped, &pids, Some(&self.calls));
         repairs.end_main_threads(&pids, &mut stopped)?;
         require_locks(&self.locks, &pids)?;
         target.cgroups.set_frozen(cgroup, true)?;

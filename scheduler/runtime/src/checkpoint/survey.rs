@@ -6,18 +6,20 @@ use super::criu_rpc::Cover;
 use super::frozen_sandbox::FrozenSandbox;
 use super::images::Images;
 use super::main_threads::FoundProcesses;
+use super::memory::CALL_NOTE;
 use super::ptrace::{CAN_CALL, StoppedThreads};
 use super::queued_bytes::QueuedBytes;
 use super::removed_dirs::FoundDirs;
 use super::repairs::Repairs;
 use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
+use super::terminals::TerminalQueues;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
 use super::{inotify_paths, main_threads, proc_files, removed_files, tcp, unix_sockets};
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// The findings in a frozen sandbox before CRIU dumps it.
 pub(super) struct Survey {
@@ -27,18 +29,20 @@ pub(super) struct Survey {
     dirs: FoundDirs,
     socket_files: FoundFiles,
     tcp_connections: Vec<tcp::Connection>,
-    clients: DetachedClients,
+    clients: DetachedState,
 }
 
-/// Clients of unix sockets that are disconnected for the dump. Dropping this connects them again.
-struct DetachedClients {
+/// The clients of unix sockets and the bytes of terminals, which are taken away for the dump.
+/// Dropping this puts them back.
+struct DetachedState {
     target: CriuTarget,
     sandbox: FrozenSandbox,
     clients: Vec<WaitingClient<Vec<u8>>>,
+    terminals: Vec<TerminalQueues>,
 }
 
 /// Any failure here concerns only the processes, so the caller may still save the files.
-fn refuse(error: io::Error) -> SandboxError {
+pub(super) fn refuse(error: io::Error) -> SandboxError {
     SandboxError::Dump {
         reason: error.to_string(),
         log: String::new(),
@@ -70,12 +74,14 @@ impl Survey {
         let queues = unix_clients::find_queues(&sandbox, &socket_files.list_listeners())?;
         let queued = QueuedBytes::new(&target.images);
         let tcp_connections = tcp::save_connections(&sandbox, &target.bundle, &queued)?;
-        let mut clients = DetachedClients {
+        let mut clients = DetachedState {
             target: target.clone(),
             sandbox,
             clients: Vec::new(),
+            terminals: Vec::new(),
         };
         clients.detach(&queues)?;
+        clients.empty_terminals()?;
         unix_sockets::clear_resets(&clients.sandbox)?;
         Ok(Self {
             config: dirs.build_config() + scan,
@@ -106,11 +112,13 @@ impl Survey {
         self.write_repairs().map_err(refuse)
     }
 
-    fn write_repairs(self) -> io::Result<()> {
-        let DetachedClients {
+    fn write_repairs(mut self) -> io::Result<()> {
+        let terminals = self.clients.fill_terminals()?;
+        let DetachedState {
             target,
             sandbox,
             clients,
+            ..
         } = &self.clients;
         let (mut images, queued) = (
             Images::new(&target.images),
@@ -131,6 +139,7 @@ impl Survey {
             socket_files: self.socket_files.match_images(sandbox, &images)?,
             unix_clients: unix_clients.collect::<io::Result<_>>()?,
             tcp_connections: self.tcp_connections,
+            terminals,
         };
         if (PlannedTree::read(&images)?.needs_repair() || repairs.needs_calls()) && !CAN_CALL {
             let text =
@@ -166,7 +175,28 @@ pub(super) fn with_stopped_threads(
         .and(done)
 }
 
-impl DetachedClients {
+impl DetachedState {
+    fn empty_terminals(&mut self) -> io::Result<()> {
+        let note = self.target.bundle.join(CALL_NOTE);
+        for master in &self.sandbox.terminal_masters {
+            let taken = TerminalQueues::take(&self.sandbox, *master, || fs::write(&note, ""));
+            self.terminals.extend(taken?);
+        }
+        Ok(())
+    }
+
+    /// Puts the bytes of the terminals back, and returns them.
+    fn fill_terminals(&mut self) -> io::Result<Vec<TerminalQueues>> {
+        let terminals = std::mem::take(&mut self.terminals);
+        let results = Vec::from_iter(terminals.iter().map(|t| t.put_back(&self.sandbox)));
+        // Absent if no terminal held bytes.
+        let _ = fs::remove_file(self.target.bundle.join(CALL_NOTE));
+        results
+            .into_iter()
+            .collect::<io::Result<()>>()
+            .map(|()| terminals)
+    }
+
     fn detach(&mut self, queues: &[AcceptQueue]) -> io::Result<()> {
         if queues.is_empty() {
             return Ok(());
@@ -180,8 +210,11 @@ impl DetachedClients {
     }
 }
 
-impl Drop for DetachedClients {
+impl Drop for DetachedState {
     fn drop(&mut self) {
+        if let Err(error) = self.fill_terminals() {
+            tracing::warn!(%error, "cannot return the bytes of a terminal after a dump");
+        }
         if self.clients.is_empty() {
             return;
         }

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::calls::thaw_sandbox;
 use crate::container::cgroup::Cgroups;
 use crate::error::{Result, SandboxError};
 use crate::processes::{is_sleeping_in, list_threads};
@@ -24,16 +25,17 @@ const POLL_TIME: Duration = Duration::from_micros(100);
 /// After [`SEARCH_TIME`] the cgroup is frozen all the same, and [`refuse_waiting_thread`] refuses
 /// the dump.
 pub(crate) fn freeze_for_dump(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
-    // Already asked to freeze: skip the search, which thaws. `set_frozen` completes the freeze, and
+    let thaw = || thaw_sandbox(cgroups, cgroup);
+    // Already asked to freeze: skip the search, which thaws. This completes the freeze, and
     // thaws only if it is stuck.
     if cgroups.is_frozen(cgroup)? {
-        return cgroups.set_frozen(cgroup, true);
+        return cgroups.freeze_running(cgroup, &thaw);
     }
     let until = Instant::now() + SEARCH_TIME;
     loop {
-        cgroups.set_frozen(cgroup, true)?;
+        cgroups.freeze_running(cgroup, &thaw)?;
         let processes = cgroups.list_processes(cgroup).inspect_err(|_| {
-            let _ = cgroups.set_frozen(cgroup, false);
+            let _ = thaw();
         });
         let Some(tid) = find_waiting_thread(&processes?) else {
             return Ok(());
@@ -41,7 +43,7 @@ pub(crate) fn freeze_for_dump(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
         if Instant::now() >= until {
             return Ok(());
         }
-        cgroups.set_frozen(cgroup, false)?;
+        thaw()?;
         // The best moment is right after the thread went on: it may start the next program soon.
         while is_sleeping_in(tid, &WAIT_FUNCTIONS) && Instant::now() < until {
             std::thread::sleep(POLL_TIME);

@@ -108,20 +108,34 @@ impl Cgroups {
 
     /// Freezes or thaws a cgroup, and waits for all its processes. A time-out leaves it thawed.
     pub(crate) fn set_frozen(&self, cgroup: &str, frozen: bool) -> Result<()> {
+        self.change_freezer(cgroup, frozen, &|| self.request_freeze(cgroup, false))
+    }
+
+    /// Freezes a cgroup whose processes run. A freeze that is stuck or times out calls `thaw`.
+    pub(crate) fn freeze_running(&self, cgroup: &str, thaw: &dyn Fn() -> Result<()>) -> Result<()> {
+        self.change_freezer(cgroup, true, thaw)
+    }
+
+    fn change_freezer(
+        &self,
+        cgroup: &str,
+        frozen: bool,
+        thaw: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
         let freezer = self.freezer(cgroup)?;
         let until = Instant::now() + CHANGE_TIME;
         let mut tries = 0u32;
         freezer.set(frozen)?;
         while freezer.stands_still()? != frozen {
             if Instant::now() > until {
-                let _ = freezer.set(false);
+                let _ = thaw();
                 return Err(SandboxError::Freeze(cgroup.to_owned()));
             }
             // If a process forks meanwhile, version 1 can stay `FREEZING` for ever. Repeating the
             // request helps, sometimes only after a short change back.
             tries += 1;
-            if tries.is_multiple_of(50) {
-                freezer.set(!frozen)?;
+            if tries.is_multiple_of(50) && matches!(freezer, Freezer::V1(_)) {
+                thaw()?;
             }
             if tries.is_multiple_of(10) {
                 freezer.set(frozen)?;

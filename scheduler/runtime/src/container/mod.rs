@@ -9,7 +9,6 @@ pub(crate) mod new_files;
 pub(crate) mod oci_config;
 pub(crate) mod overlay;
 pub(crate) mod runc;
-pub(crate) mod sandbox_freezer;
 mod seccomp;
 pub(crate) mod stage;
 pub(crate) mod user_namespace;

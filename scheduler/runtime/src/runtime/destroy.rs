@@ -102,6 +102,7 @@ impl Runtime {
         self.cgroups.kill_and_remove(&record.cgroup)?;
         self.waiting_workers.end(&record.name, None);
         self.memory.forget(&record.name);
+        crate::checkpoint::take_cut_calls(|| Some(record.cgroup.clone()));
         wait_until_ended(&pids);
         Ok(())
     }

@@ -91,6 +91,12 @@ impl Runtime {
         }
     }
 
+    /// Describes the system calls that were cut short since the last call, if there are any.
+    pub fn take_cut_calls(&self, name: &SandboxName) -> Option<String> {
+        let calls = checkpoint::take_cut_calls(|| Some(self.records.get(name).ok()?.cgroup));
+        (!calls.is_empty()).then(|| Vec::from_iter(calls).join("; "))
+    }
+
     /// Estimates the size of the images that a checkpoint would write now. Tends to be high.
     pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
         let (this, name) = (self.clone(), name.clone());

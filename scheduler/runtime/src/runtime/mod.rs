@@ -503,7 +503,7 @@ impl Runtime {
             if frozen {
                 checkpoint::freeze_for_dump(&this.cgroups, &cgroup)
             } else {
-                this.cgroups.set_frozen(&cgroup, false)
+                checkpoint::thaw_sandbox(&this.cgroups, &cgroup)
             }
         })
         .await

@@ -10,7 +10,8 @@ use std::fs;
 use std::io;
 
 /// A file in the bundle that exists while a process has the registers and code of a call of the
-/// host. If a daemon leaves it behind, that process cannot go on.
+/// host, or while the host holds the bytes of a terminal. If a daemon leaves it behind, the
+/// sandbox cannot go on.
 pub(crate) const CALL_NOTE: &str = "call-in-progress";
 
 /// Returns a tracker for each of these host pids, or none where the process cannot make one.

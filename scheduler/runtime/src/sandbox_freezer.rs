@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use super::cgroup::Cgroups;
+use crate::checkpoint::thaw_sandbox;
+use crate::container::cgroup::Cgroups;
 use crate::error::Result;
 use crate::processes::{find_field, read_lossy};
 
-/// Freezes and thaws the sandboxes below one cgroup. It uses no disk, and waits for no process.
+/// Freezes and thaws the sandboxes below one cgroup. A freeze uses no disk, and does not wait.
 #[derive(Debug, Clone)]
 pub struct SandboxFreezer {
     cgroups: Cgroups,
@@ -41,7 +42,7 @@ impl SandboxFreezer {
 
     /// Thaws a sandbox, unless it is gone.
     pub fn thaw(&self, cgroup: &str) {
-        let _ = self.cgroups.request_freeze(cgroup, false);
+        let _ = thaw_sandbox(&self.cgroups, cgroup);
     }
 
     /// Returns whether CRIU holds the sandbox's init. It then holds all processes, and has thawed

@@ -8,7 +8,7 @@ use super::is_zero;
 use crate::ids::NodeId;
 
 /// The state of the daemon and its host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostStatus {
     pub version: String,
     pub host: String,
@@ -118,7 +118,7 @@ pub struct Evacuation {
 }
 
 /// The state of the daemon's store.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StoreStatus {
     /// `embedded`, or the addresses of the nodes.
     pub endpoint: String,

@@ -5,29 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tidepool_inspector::Inspector;
-use tidepool_proto::ErrorReason;
-use tidepool_proto::manifest::Compat;
-use tidepool_runtime::Runtime;
+use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::{ErrorReason, SandboxId};
 
+use crate::backend::{Backend, Staged};
 use crate::config::Config;
+use crate::disks::Disks;
 use crate::engine::Engine;
 use crate::error::{HostError, Result};
 use crate::events::EventLog;
+use crate::images::Images;
 use crate::models::ModelAccess;
+use crate::progress::Reporter;
 use crate::state::comebacks::Comebacks;
-use crate::state::dumps::Dumps;
-use crate::state::free_space::DiskSpace;
 use crate::state::lease::{FreezerLock, HostLease};
 use crate::state::limits::Limits;
-use crate::state::pages::RestoredPacks;
-use crate::state::spare_disks::SpareDisks;
-use crate::state::staged_disks::StagedDisks;
 use crate::state::state_dir::StateDir;
-use crate::state::trash::Trash;
-use crate::store::images::Images;
-use crate::store::page_servers::PageServers;
-use crate::store::shared_images::SharedImages;
 use crate::store::transfer::Store;
 
 const LEASE_POLL: Duration = Duration::from_millis(10);
@@ -40,32 +33,38 @@ pub struct HostContext {
     pub(crate) state: StateDir,
     pub(crate) store: Store,
     pub(crate) events: Arc<EventLog>,
-    pub(crate) runtime: Runtime,
-    pub(crate) inspector: Arc<Inspector>,
-    pub(crate) restored_packs: RestoredPacks,
+    pub(crate) backend: Box<dyn Backend>,
     /// The properties of this machine that decide which process images it can restore.
     pub(crate) compat: Compat,
     /// The size of a thread's registers, on CPUs on which it varies.
     pub(crate) xsave_bytes: Option<u32>,
     pub(crate) comebacks: Comebacks,
-    pub(crate) dumps: Dumps,
-    pub(crate) shared_images: SharedImages,
-    pub(crate) page_servers: PageServers,
     pub(crate) limits: Limits,
-    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) disks: Arc<Disks>,
     /// The end of the last wait for a collection that freed nothing.
     pub(crate) futile_wait: parking_lot::Mutex<Option<Instant>>,
     /// The last large turn has failed for lack of space.
     pub(crate) refuses_large_turns: AtomicBool,
-    pub(crate) spare_disks: Arc<SpareDisks>,
-    pub(crate) staged_disks: Arc<StagedDisks>,
-    pub(crate) trash: Trash,
-    pub(crate) images: Images,
+    pub(crate) images: Arc<Images>,
     /// None if this host is alone.
     pub(crate) lease: Option<Arc<HostLease>>,
 }
 
 impl HostContext {
+    /// Fetches and verifies a checkpoint. Reuses the unchanged parts of an `earlier` one.
+    pub(crate) async fn stage(
+        &self,
+        id: SandboxId,
+        manifest: &Manifest,
+        earlier: Option<Box<dyn Staged>>,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>> {
+        match earlier {
+            Some(earlier) => earlier.restage(manifest, report).await,
+            None => self.backend.stage(id, manifest, report).await,
+        }
+    }
+
     /// Waits for a valid lease. The lease guard does not thaw the sandbox with this directory
     /// until the returned value is dropped. Returns `None` if this host is alone.
     ///

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`api`] | HTTP requests and answers |
 //! | [`daemon`] | start, status, conditions and shutdown |
+//! | [`container`] | the back end of containers: runc, CRIU, the inspector, process memory |
 //! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
 //! | `builds` | image builds and their cache |
 //! | `cluster` | work that spans hosts: the lease, arrivals, departures, forwarding |
@@ -18,7 +19,10 @@
 //! | [`sandbox`] | the state of one sandbox |
 //! | [`context`] | the parts of the host that all sandboxes share |
 //! | `events` | the event log of this host's domain, and its webhooks |
-//! | [`store`] | chunks, images, turns and checkpoints in the store |
+//! | `backend` | the seam: the interface of a back end and its instances |
+//! | [`images`] | images, in the store and on this host |
+//! | [`store`] | chunks, turns and checkpoints in the store |
+//! | [`disks`] | the disks of sandboxes, and the free space that they share |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
@@ -26,6 +30,7 @@
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
+//! - Only the daemon's start names [`container`]. All others go through `backend`.
 //! - The turns of a sandbox are taken one at a time.
 //! - Whatever is unknown makes the next capture larger, never smaller.
 //!
@@ -34,17 +39,21 @@
 
 mod agent;
 pub mod api;
+mod backend;
 mod backup;
 mod builds;
 mod clock;
 mod cluster;
 pub mod config;
+pub mod container;
 pub mod context;
 pub mod daemon;
+pub mod disks;
 mod engine;
 pub mod error;
 mod events;
 pub mod host;
+pub mod images;
 mod key;
 pub mod membership;
 mod metrics;

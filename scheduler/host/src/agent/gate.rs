@@ -134,7 +134,7 @@ impl AnswerGate for Gate {
     }
 
     async fn finish(self, written: impl Future<Output = ()> + Send) {
-        let init_pid = self.entry.turn.instance.init_pid;
+        let instance = self.entry.turn.instance.handle.clone();
         let mark_stalled = || self.pending.set_stalled(true);
         let read = async {
             let mut written = std::pin::pin!(written);
@@ -143,7 +143,7 @@ impl AnswerGate for Gate {
                 written.await;
             }
             if let Some(peer) = self.peer {
-                wait_until_read(init_pid, peer.port(), mark_stalled).await;
+                wait_until_read(&*instance, peer.port(), mark_stalled).await;
             }
         };
         // An agent may never read its answer. It has it all the same, so nobody else gets it.

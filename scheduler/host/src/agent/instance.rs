@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidepool_proto::ErrorKind;
 use tokio::sync::MutexGuard;
 
+use crate::backend::instance::Instance;
 use crate::config::SlowCheckpoint;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
@@ -21,14 +22,14 @@ pub(super) struct AgentInstance {
     pub(super) host: Arc<HostContext>,
     pub(super) sandbox: Arc<Sandbox>,
     /// Tells this instance from one that was restored meanwhile.
-    pub(super) init_pid: u32,
+    pub(super) handle: Arc<dyn Instance>,
     pub(super) journal: Arc<Journal>,
 }
 
 impl AgentInstance {
     pub(super) async fn lock_state(&self) -> Result<MutexGuard<'_, TurnState>> {
         let state = self.sandbox.lock_turn_state().await;
-        if !self.sandbox.runs_as(self.init_pid) {
+        if !self.sandbox.runs_as(&*self.handle) {
             let text = "the agent's copy of the sandbox has ended";
             return Err(HostError::new(ErrorKind::Fenced, text));
         }

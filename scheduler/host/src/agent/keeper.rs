@@ -16,6 +16,7 @@ use crate::agent::checkpoint::RequestCheckpoints;
 use crate::agent::gate::{Gate, JournalEntry};
 use crate::agent::instance::AgentInstance;
 use crate::agent::turn::AgentTurn;
+use crate::backend::instance::Instance;
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
@@ -30,7 +31,7 @@ const MAX_SHOWN_PATH: usize = 200;
 pub(crate) struct Keeper {
     pub(super) host: Weak<HostContext>,
     pub(super) sandbox: Weak<Sandbox>,
-    pub(super) init_pid: u32,
+    pub(super) instance: Arc<dyn Instance>,
     pub(super) journal: Arc<Journal>,
     pub(super) latencies: Arc<Mutex<ModelLatencies>>,
     pub(super) checkpoints: Arc<RequestCheckpoints>,
@@ -90,7 +91,7 @@ impl Keeper {
             instance: AgentInstance {
                 host,
                 sandbox,
-                init_pid: self.init_pid,
+                handle: self.instance.clone(),
                 journal: self.journal.clone(),
             },
             request: request.clone(),

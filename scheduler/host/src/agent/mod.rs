@@ -15,11 +15,11 @@ mod turn;
 use std::sync::Arc;
 
 use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
-use tidepool_runtime::SandboxName;
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::agent::keeper::Keeper;
+use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::sandbox::Sandbox;
@@ -31,8 +31,7 @@ impl RunningProxy {
     pub(crate) async fn start(
         host: &Arc<HostContext>,
         sandbox: &Arc<Sandbox>,
-        name: &SandboxName,
-        init_pid: u32,
+        instance: &Arc<dyn Instance>,
     ) -> Result<Option<Self>> {
         let Some(agent) = &sandbox.record.agent else {
             return Ok(None);
@@ -52,13 +51,13 @@ impl RunningProxy {
         let keeper = Keeper {
             host: Arc::downgrade(host),
             sandbox: Arc::downgrade(sandbox),
-            init_pid,
+            instance: instance.clone(),
             journal: journal.clone(),
             latencies: Arc::default(),
             checkpoints: Arc::default(),
         };
         let proxy = ModelProxy::new(settings, keeper);
-        let serving = match host.runtime.listen_inside(name, PROXY_PORT).await {
+        let serving = match instance.listen(PROXY_PORT).await {
             Ok(listener) => Some(tokio::spawn(proxy.clone().serve(listener))),
             // A process took the port while no daemon ran. That is no reason to end its sandbox.
             Err(e) => {

@@ -19,7 +19,7 @@ use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES, upgrade_to_tunnel};
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 use crate::operations::files::Files;
 use crate::operations::{background, lifecycle};
@@ -186,14 +186,11 @@ async fn open_port(
     let sandbox = host.sandboxes.find(&name)?;
     // `find_copy` waits for a start, and fails if the sandbox is paused or dead. A running sandbox
     // skips it, because it also waits for a turn.
-    if sandbox.info().state != SandboxState::Running {
-        sandbox.find_copy().await?;
-    }
-    let server = match host
-        .runtime
-        .connect_inside(&sandbox.runtime_name()?, port)
-        .await
-    {
+    let instance = match (sandbox.state(), sandbox.instance()) {
+        (SandboxState::Running, Some(instance)) => instance,
+        _ => sandbox.find_copy().await?.instance,
+    };
+    let server = match instance.connect(port).await {
         Ok(server) => server,
         Err(e) => {
             // The sandbox may just have ended.
@@ -258,20 +255,8 @@ async fn resize_terminal(
 async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<Json<SandboxUsage>> {
     let sandbox = host.sandboxes.find(&name)?;
     let mut state = sandbox.lock_turn_state().await;
-    let usage = host
-        .runtime
-        .read_usage(&sandbox.running_here(&mut state)?.name)?;
-    let disk = sandbox
-        .dir
-        .disk()
-        .read_usage()
-        .context("reading the usage of a disk")?;
-    Ok(Json(SandboxUsage {
-        cpu_us: usage.cpu_us,
-        memory_bytes: usage.memory_bytes,
-        cache_bytes: usage.cache_bytes,
-        disk_bytes: disk.map_or(0, |disk| disk.used),
-    }))
+    let instance = &sandbox.running_here(&mut state)?.instance;
+    instance.read_usage().await.map(Json)
 }
 
 /// Ends a sandbox after a checkpoint.

@@ -20,8 +20,8 @@ use self::store::HostBuildStore;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
+use crate::images::records::normalize_name;
 use crate::progress::{QUEUED_EVENTS, Reporter};
-use crate::store::image_records::normalize_name;
 
 /// The builds that a daemon runs at once. Others wait.
 static BUILD_SLOTS: Semaphore = Semaphore::const_new(32);
@@ -139,7 +139,7 @@ pub(crate) async fn upload_context(host: &Host, key: &str, archive: Body) -> Res
             )));
         }
         if bytes / SPACE_STEP > steps {
-            drop(host.disk_space.promise(SPACE_STEP, "the context")?);
+            drop(host.disks.space.promise(SPACE_STEP, "the context")?);
         }
         file.write_all(&piece).await.context(writing)?;
     }

@@ -14,8 +14,8 @@ use super::cache::{Cache, Entry, describe_interruption};
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::images::records::{IfTaken, NewImage};
 use crate::progress::Reporter;
-use crate::store::image_records::{IfTaken, NewImage};
 use crate::store::transfer::PIN_AGAIN;
 
 type BuildResult<T> = Result<T, BuildError>;

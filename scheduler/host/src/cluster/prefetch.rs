@@ -11,8 +11,7 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::progress::Reporter;
-use crate::sandbox::Sandbox;
-use crate::sandbox::staging::StagedAhead;
+use crate::sandbox::{Sandbox, StagedAhead};
 
 /// How long this host keeps process images, which take memory, if the sandbox does not come.
 const KEEP_IMAGES_TIME: Duration = Duration::from_secs(20);
@@ -53,7 +52,7 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
 async fn expire_staged(sandbox: Arc<Sandbox>) {
     tokio::time::sleep(KEEP_IMAGES_TIME).await;
     if let Some(ahead) = &mut *sandbox.lock_staged_ahead().await {
-        ahead.checkpoint.images = None;
+        ahead.checkpoint.drop_processes();
     }
     tokio::time::sleep(KEEP_FILES_TIME).await;
     sandbox.lock_staged_ahead().await.take();

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::host::Host;
+use crate::images::dirs::ImageForm;
 use crate::membership::Membership;
 use crate::progress::Reporter;
-use crate::state::image_dirs::ImageForm;
 
 /// The least time between two looks at the store nodes. It is short, so that this host knows of a
 /// dead store leader before the failover of that machine's sandboxes.
@@ -60,7 +60,7 @@ async fn fetch_likely_images(host: &Host) -> Result<()> {
     let in_use = host.sandboxes.list_images();
     for image in BTreeSet::from_iter(newest.chain(in_use)) {
         // Sandboxes that run here need the space more.
-        if !host.disk_space.is_plentiful()? {
+        if !host.disks.space.is_plentiful()? {
             break;
         }
         host.images.local.open(image, &Reporter::silent()).await?;

@@ -50,7 +50,7 @@ pub(crate) async fn watch_assignments(host: Arc<Host>, membership: Arc<Membershi
 /// Fetches the checkpoint of a sandbox while the lease of its silent host runs out.
 async fn prefetch_expected(host: &Host, id: SandboxId) -> Result<()> {
     // The host may only be slow. Sandboxes that run here need the space more.
-    if host.disk_space.is_short()? {
+    if host.disks.space.is_short()? {
         return Ok(());
     }
     if let Some(stored) = host.store.client.sandbox(id).await? {

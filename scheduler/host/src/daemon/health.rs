@@ -273,7 +273,7 @@ impl HealthMonitor {
             "1 if /readyz answers with status 200",
             is_ready.into(),
         );
-        if let Ok(bytes) = host.disk_space.read_free_bytes() {
+        if let Ok(bytes) = host.disks.space.read_free_bytes() {
             add_gauge(
                 r,
                 "host_free_bytes",

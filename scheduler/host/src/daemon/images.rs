@@ -1,21 +1,10 @@
-//! The daemon's care for the images on its host: their form, unfinished fetches, and eviction.
+//! The daemon's care for the images on its host: unfinished fetches and eviction.
 //! `startup.rs` and `chores.rs` call it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_image_registry::RegistrySettings;
-use tidepool_runtime::Shortcuts;
-
-use crate::error::Result;
 use crate::host::Host;
-use crate::state::image_dirs::ImageDirs;
-use crate::state::state_dir::StateDir;
-use crate::state::trash::Trash;
-use crate::store::image_trial::choose_image_form;
-use crate::store::images::Images;
-use crate::store::local_images::LocalImages;
-use crate::store::transfer::Store;
 
 const RESUME_PAUSE: Duration = Duration::from_secs(1);
 const SHORTEST_EVICTION_PAUSE: Duration = Duration::from_millis(200);
@@ -23,26 +12,6 @@ const LONGEST_EVICTION_PAUSE: Duration = Duration::from_secs(30);
 const LAYER_REMOVAL_PAUSE: Duration = Duration::from_secs(3600);
 /// How long an unused image stays while the disk is short of space.
 const KEEP_WHEN_SHORT: Duration = Duration::from_secs(5 * 60);
-
-/// Opens the images of this host, in the best form that works here.
-pub(super) fn open_images(
-    registries: RegistrySettings,
-    shortcuts: &Shortcuts,
-    state: &StateDir,
-    store: &Store,
-    trash: &Trash,
-) -> Result<Images> {
-    let dirs = ImageDirs::open(state.images(), trash)?;
-    let form = choose_image_form(shortcuts);
-    // An image stays on the host, so its chunks would only crowd the cache.
-    let uncached = Store {
-        cache: None,
-        ..store.clone()
-    };
-    let local = LocalImages::new(uncached, dirs, form);
-    let downloads = state.root().join("downloads");
-    Ok(Images::new(store.clone(), local, registries, downloads))
-}
 
 /// Continues the fetches of an earlier daemon.
 pub(super) async fn resume_images(host: Arc<Host>) {
@@ -77,7 +46,7 @@ pub(super) async fn keep_evicting_images(host: Arc<Host>) {
     };
     loop {
         tokio::time::sleep(keep.clamp(SHORTEST_EVICTION_PAUSE, LONGEST_EVICTION_PAUSE)).await;
-        let is_short = host.disk_space.is_short().unwrap_or(false);
+        let is_short = host.disks.space.is_short().unwrap_or(false);
         let keep = if is_short {
             keep.min(KEEP_WHEN_SHORT)
         } else {

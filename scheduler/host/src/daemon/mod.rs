@@ -1,8 +1,6 @@
 //! The daemon as a whole: its start, its status and its end. `main.rs` owns the [`Daemon`].
 
-pub mod check;
 mod chores;
-mod compat;
 pub(crate) mod health;
 mod images;
 mod imported_key;
@@ -74,8 +72,7 @@ impl Daemon {
         if let Some(node) = node {
             node.shutdown().await;
         }
-        self.host.runtime.close();
-        self.host.dumps.close();
+        self.host.backend.close();
     }
 
     /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.
@@ -105,30 +102,21 @@ impl Daemon {
         store.upkeep = check.upkeep;
         let all = host.sandboxes.describe_all();
         let running = all.iter().filter(|s| s.state == SandboxState::Running);
-        let found = host.runtime.capabilities();
-        let shortcuts = host.runtime.shortcuts().list().into_iter();
-        let shortcuts = shortcuts.map(|(shortcut, trial)| tidepool_proto::api::ShortcutStatus {
-            name: shortcut.to_string(),
-            on: trial.is_ok(),
-            reason: trial.err(),
-        });
-        Ok(HostStatus {
+        let mut status = HostStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             host: host.config.choose_host_name(),
             uptime_s: self.started.elapsed().as_secs(),
             state_dir: host.state.root().display().to_string(),
-            probe_set: host.inspector.probe_set().to_owned(),
-            probe_fallbacks: host.inspector.fallbacks(),
-            shortcuts: shortcuts.collect(),
-            runc: Some(found.runc.clone()),
-            criu: found.criu.clone().ok(),
             kernel: host.compat.kernel.clone(),
             warnings: conditions.iter().map(Condition::to_sentence).collect(),
             conditions,
             store,
             sandboxes_running: running.count() as u64,
             sandboxes_total: all.len() as u64,
-        })
+            ..HostStatus::default()
+        };
+        host.backend.complete_status(&mut status);
+        Ok(status)
     }
 
     async fn read_store_status(&self) -> Result<StoreStatus> {

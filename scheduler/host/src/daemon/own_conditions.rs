@@ -57,7 +57,7 @@ impl OwnConditions {
             let remedy = "otherwise find out who wrote them";
             conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
         }
-        for problem in host.runtime.list_network_problems() {
+        for problem in host.backend.list_network_problems() {
             let message = format!("host {name}: {}", problem.cause);
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }
@@ -82,7 +82,7 @@ impl OwnConditions {
     /// of refused turns: once their chunks are collected, some space is free again.
     fn describe_disk(&self, name: &str) -> Option<Condition> {
         let host = &self.host;
-        let free_bytes = host.disk_space.read_free_bytes().ok()?;
+        let free_bytes = host.disks.space.read_free_bytes().ok()?;
         let kept = host.limits.kept_disk_bytes;
         if free_bytes / 2 >= kept {
             host.refuses_large_turns.store(false, Relaxed);

@@ -2,24 +2,20 @@
 //! sandboxes of an earlier daemon. `main.rs` calls [`start_daemon`].
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use axum::serve::Listener;
-use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_outbound::Outbound;
-use tidepool_proto::{DomainId, DomainKey, ErrorKind};
-use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
+use tidepool_proto::{DomainId, DomainKey};
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::Daemon;
 use super::chores::start_chores;
-use super::compat::{read_compat, read_xsave_bytes};
 use super::health::{HealthMonitor, choose_host_id};
-use super::images::{open_images, resume_images};
+use super::images::resume_images;
 use super::imported_key::adopt_imported_key;
 use super::own_conditions::OwnConditions;
 use super::store_connection::StoreConnection;
@@ -34,12 +30,19 @@ use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
 use crate::config::Config;
+use crate::container::Containers;
+use crate::container::compat::{read_compat, read_xsave_bytes};
+use crate::container::host::ContainerHost;
+use crate::container::memory::ProcessMemory;
+use crate::container::setup::{load_inspector, start_runtime};
 use crate::context::HostContext;
+use crate::disks::Disks;
 use crate::engine::Engine;
-use crate::error::{Context, HostError, Result, chain};
+use crate::error::{Context, HostError, Result};
 use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
+use crate::images::setup::open_images;
 use crate::membership::certificate::HostCertificate;
 use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::revocations::Revocations;
@@ -52,15 +55,9 @@ use crate::operations::recovery::{recover_sandboxes, remove_unknown_sandboxes};
 use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
-use crate::state::dumps::Dumps;
-use crate::state::free_space::DiskSpace;
 use crate::state::limits::{Limits, Machine};
-use crate::state::spare_disks::SpareDisks;
 use crate::state::state_dir::StateDir;
-use crate::state::trash::Trash;
 use crate::store::chunk_cache::ChunkCache;
-use crate::store::packs::PackCache;
-use crate::store::page_servers::PageServers;
 use crate::store::transfer::Store;
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
@@ -170,11 +167,7 @@ async fn build_context(
         0 => None,
         bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
     };
-    let runtime = start_runtime(&config, &state, &limits, warnings).await?;
-    let disk_space = Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes));
-    let (dumps, disks) = (state.dumps(), state.sandboxes());
-    let dumps = Dumps::new(dumps, limits.dump_bytes, disks, disk_space.clone());
-    dumps.clear()?;
+    let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
     let engine = Arc::new(Engine::new());
     let store = Store {
         client,
@@ -184,37 +177,44 @@ async fn build_context(
         engine: engine.clone(),
         unsealed: Arc::default(),
     };
-    let trash = Trash::open(state.trash())?;
-    let packs = PackCache::open(state.root().join("packs"), store.clone())?;
-    Ok(HostContext {
-        page_servers: PageServers::adopt(packs, runtime.clone()).await?,
-        shared_images: Default::default(),
-        events: EventLog::start(store.clone(), config.choose_host_name()),
+    let disks = Arc::new(Disks::open(&state, &limits)?);
+    let memory = ProcessMemory::open(&state, &limits, &disks, &store, &runtime).await?;
+    let (registries, shortcuts) = (config.registries.to_settings(outbound), runtime.shortcuts());
+    let images = Arc::new(open_images(
+        registries,
+        shortcuts,
+        &state,
+        &store,
+        &disks.trash,
+    )?);
+    let compat = read_compat(runtime.capabilities())?;
+    let containers = ContainerHost {
         inspector: load_inspector(&config, warnings)?,
-        compat: read_compat(runtime.capabilities())?,
+        runtime,
+        memory,
+        compat: compat.clone(),
+        store: store.clone(),
+        images: images.clone(),
+        disks: disks.clone(),
+        limits,
+        staging_dir: state.sandboxes(),
+        lazy_memory_from: config.lazy_memory_from,
+    };
+    Ok(HostContext {
+        backend: Box::new(Containers(Arc::new(containers))),
+        events: EventLog::start(store.clone(), config.choose_host_name()),
+        compat,
         xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
-        images: open_images(
-            config.registries.to_settings(outbound),
-            runtime.shortcuts(),
-            &state,
-            &store,
-            &trash,
-        )?,
+        images,
         models,
-        spare_disks: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
-        restored_packs: Default::default(),
-        staged_disks: Arc::default(),
         futile_wait: Default::default(),
         refuses_large_turns: Default::default(),
-        trash,
         lease: None,
         store,
         engine,
-        runtime,
-        dumps,
         limits,
-        disk_space,
+        disks,
         state,
         config,
     })
@@ -283,102 +283,9 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
     Ok(reconciler)
 }
 
-/// Prepares the container runtime, and ends the operations that an earlier daemon left unfinished.
-async fn start_runtime(
-    config: &Config,
-    state: &StateDir,
-    limits: &Limits,
-    warnings: &mut Vec<String>,
-) -> Result<Runtime> {
-    let wanted = RuntimeConfig {
-        cgroup_parent: cgroup_parent(state),
-        total_limits: Some(limits.total),
-        ..runtime_config(config, state.run(), state.root().join("runtime"))
-    };
-    let criu = wanted.criu.clone();
-    let runtime = Runtime::new(wanted).await;
-    let runtime =
-        runtime.map_err(|e| HostError::from(e).context("preparing the container runtime"))?;
-    runtime.finish_interrupted().await?;
-    let found = runtime.capabilities();
-    check_runc(found, warnings);
-    if let Err(why) = &found.criu {
-        warnings.push(format!(
-            "turns that leave processes behind cannot be checkpointed: {}: {why}",
-            criu.display()
-        ));
-    }
-    Ok(runtime)
-}
-
 /// Returns the control group of this daemon's sandboxes. Each state directory has its own, so that
 /// two daemons of one machine never meet.
 fn cgroup_parent(state: &StateDir) -> String {
     let tag = blake3::hash(state.root().as_os_str().as_encoded_bytes()).to_hex();
     format!("tidepool-{}", &tag[..8])
-}
-
-pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
-    let mut runtime = RuntimeConfig::new(run, kept);
-    runtime.shortcuts = Shortcuts::without(&config.without_shortcut);
-    runtime.link_range = config.network_range;
-    if let Some(runc) = &config.runc {
-        runtime.runc.clone_from(runc);
-    }
-    if let Some(criu) = &config.criu {
-        runtime.criu.clone_from(criu);
-    }
-    runtime
-}
-
-/// Warns of an OCI runtime with known security holes.
-pub(super) fn check_runc(found: &Capabilities, warnings: &mut Vec<String>) {
-    if !found.is_runc_safe() {
-        warnings.push(format!(
-            "a sandbox can break out of runc {}: install 1.2.8, 1.3.3, 1.4.0 or newer, \
-             or a newer package of Tidepool",
-            found.runc
-        ));
-    }
-}
-
-/// Loads the probe set of the options, or the best one that this kernel allows.
-pub(super) fn load_inspector(
-    config: &Config,
-    warnings: &mut Vec<String>,
-) -> Result<Arc<Inspector>> {
-    let options = InspectorOptions {
-        probe_set: config.probes.set(),
-        ..InspectorOptions::default()
-    };
-    let inspector = Inspector::load(&options).map_err(|e| {
-        HostError::new(
-            ErrorKind::Unavailable,
-            format!("loading the probes: {}", chain(&e)),
-        )
-    })?;
-    if let Some(reader) = inspector.wait_reader() {
-        tidepool_runtime::use_wait_reader(reader);
-    }
-    let fallbacks = inspector.fallbacks();
-    // The report of a check has them already.
-    if !fallbacks.is_empty() && !config.check {
-        tracing::info!(
-            "probes: {} ({})",
-            inspector.probe_set(),
-            fallbacks.join("; ")
-        );
-    }
-    if inspector.probes() == ProbeSet::Walk {
-        warnings.push(format!(
-            "no eBPF probe is in use{}: every turn walks the sandbox's files, \
-             and processes that live through a turn are always dumped",
-            if fallbacks.is_empty() {
-                ""
-            } else {
-                " since none could be loaded"
-            }
-        ));
-    }
-    Ok(Arc::new(inspector))
 }

@@ -1,36 +1,30 @@
 //! Starts, adopts and ends copies of sandboxes on this machine. `operations/` decides when, and
 //! holds the sandbox's `turn_state` meanwhile.
 //!
-//! Every way to a [`RunningSandbox`] has the same steps: get a container, register it with the
-//! inspector, and connect to its init.
+//! Every way to a [`RunningSandbox`] has the same steps: get an instance from the back end, and
+//! start the services of the host for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tidepool_inspector::Target;
-use tidepool_inspector::memory::MemoryFiles;
-use tidepool_inspector::observation::Baseline;
-use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{Epoch, ErrorReason, SandboxId};
-use tidepool_runtime::{Created, SandboxSpec, update_git_config};
+use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedSender;
 
+use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
 use crate::context::HostContext;
-use crate::error::{Context, HostError, Result};
-use crate::host::e2b::{add_boot_id, open_envd_port};
+use crate::error::{HostError, Result};
+use crate::host::e2b::{open_envd_port, wants_boot_id};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::proxy::RunningProxy;
-use crate::sandbox::record::{LocalRecord, create_disk};
-use crate::sandbox::restore_plan::offer_files_only;
-use crate::sandbox::staging::StagedCheckpoint;
-use crate::sandbox::{ObservedSandbox, RunningSandbox, Sandbox, TurnState};
+use crate::sandbox::record::LocalRecord;
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
-use crate::store::local_images::MountableLayers;
-use crate::store::shared_images::StagedImages;
 use crate::turn::idle::begin_idle_checkpoints;
 use crate::turn::interval::begin_checkpoints;
 
@@ -60,45 +54,21 @@ impl Launcher {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Starts a sandbox with init as its only process, on the files in its upper.
+    /// Starts a sandbox with init as its only process.
     pub(crate) async fn start_fresh(
         &self,
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
         report: &Reporter,
     ) -> Result<RunningSandbox> {
-        let running = self.start_init(sandbox, epoch, report).await?;
-        complete_start(sandbox, &running).await?;
-        Ok(running)
-    }
-
-    async fn start_init(
-        &self,
-        sandbox: &Arc<Sandbox>,
-        epoch: Epoch,
-        report: &Reporter,
-    ) -> Result<RunningSandbox> {
-        report.progress("starting", 0, None);
-        let runtime = &self.context.runtime;
-        let _container = sandbox.lock_container().await;
-        let name = sandbox.runtime_name()?;
-        let layers = self.prepare_layers(sandbox, report).await?;
-        // No restored process needs an older init, so use that of this build.
-        let spec = SandboxSpec {
-            init: Some(runtime.init_digest().to_owned()),
-            ..sandbox.record.spec.clone()
-        };
-        let local = self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec);
-        let key = self.derive_init_key(&local);
-        let created = runtime.create(&name, &local.spec, &layers, &key).await?;
-        add_boot_id(&self.context, sandbox, &name, &created).await;
-        let observed = self.observe_container(sandbox, &created)?;
-        runtime.start(&name).await?;
-        let mut running = self.connect_init(sandbox, created, observed, local).await?;
-        running.init.ping().await?;
-        let pid = running.init_pid;
-        let memory = tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?;
-        running.local.pristine = Some(memory);
+        let _instance = sandbox.lock_instance().await;
+        self.require_open()?;
+        let local = self.build_fresh_record(sandbox, epoch);
+        let launch = self.describe_launch(sandbox, &local)?;
+        let started = self.context.backend.start(&launch, report).await?;
+        let running = self.start_services(sandbox, started, local).await?;
+        // Saved only now, or a later daemon would mistake half a start for a running sandbox.
+        sandbox.dir.save(&running.local)?;
         Ok(running)
     }
 
@@ -110,43 +80,45 @@ impl Launcher {
         sandbox: &Arc<Sandbox>,
         epoch: Epoch,
         manifest: &Manifest,
-        (staged, paused_ms): (StagedCheckpoint, Option<u64>),
+        (staged, paused_ms): (Box<dyn Staged>, Option<u64>),
         report: &Reporter,
     ) -> Result<RunningSandbox> {
-        staged.files.move_to(&sandbox.dir)?;
-        let mut running = match &staged.images {
-            Some(images) => {
-                let restored = self.restore_processes(sandbox, epoch, manifest, images, report);
-                restored.await.map_err(offer_files_only)?
-            }
-            None => self.start_init(sandbox, epoch, report).await?,
+        let starting = sandbox.lock_instance().await;
+        self.require_open()?;
+        let has_processes = staged.has_processes();
+        let local = if has_processes {
+            let local = self.build_restored_record(sandbox, epoch, manifest);
+            local.map_err(offer_files_only)?
+        } else {
+            self.build_fresh_record(sandbox, epoch)
         };
-        let lost = self.context.runtime.describe_lost_identities(&running.name);
-        let lost = lost.or(staged.files.lost_numbers);
-        sandbox.set_identity_lost(lost.filter(|_| staged.images.is_some()));
-        // The next capture compares with this index. It walks all files, since nothing watched
-        // until now.
-        running.committed_index = Some(staged.files.index.clone());
-        running.index = Some(staged.files.index);
         let is_new_fork = sandbox.record.is_inherited(manifest);
-        let (runtime, name) = (&self.context.runtime, &sandbox.record.name);
-        if is_new_fork && let Err(e) = runtime.renew_identity(&running.name, name).await {
-            tracing::warn!(fork = %name, error = %e, "a fork keeps its parent's identity");
-        }
+        let launch = Launch {
+            is_new_fork,
+            ..self.describe_launch(sandbox, &local)?
+        };
+        let started = staged.start(&launch, report).await?;
+        let identity_lost = started.identity_lost.clone();
+        let mut running = match self.start_services(sandbox, started, local).await {
+            Err(e) if has_processes => return Err(offer_files_only(e)),
+            running => running?,
+        };
+        drop(starting);
+        sandbox.set_identity_lost(identity_lost);
         if let Some(since_ms) = paused_ms {
             let local = &mut running.local;
             (local.paused, local.paused_ms) = (true, since_ms);
             (local.is_pause_saved, local.is_restore_hook_due) = (true, true);
             running.update_pause_mark(&self.context);
         }
-        complete_start(sandbox, &running).await?;
+        sandbox.dir.save(&running.local)?;
         if running.local.paused {
             let _freezer = self.context.lock_freezer(&sandbox.dir.0).await?;
-            runtime.pause(&running.name).await?;
+            running.instance.pause().await?;
             self.assume_jobs(&mut running, Some(manifest))?;
-        } else if staged.images.is_some() {
+        } else if has_processes {
             let freezer = self.context.lock_freezer(&sandbox.dir.0).await?;
-            runtime.resume(&running.name).await?;
+            running.instance.resume().await?;
             drop(freezer);
             // The jobs in a fork's first checkpoint belong to its parent.
             let taken = self.take_over_jobs(sandbox, &mut running, is_new_fork);
@@ -156,16 +128,20 @@ impl Launcher {
         Ok(running)
     }
 
-    /// Takes over a container that an earlier daemon started. It is frozen only if it is paused.
-    pub(crate) async fn adopt_container(
+    /// Takes over an instance that an earlier daemon started. It is frozen only if it is paused.
+    pub(crate) async fn adopt_instance(
         &self,
         sandbox: &Arc<Sandbox>,
-        created: Created,
-        local: LocalRecord,
+        local: &LocalRecord,
         newest: Option<&Manifest>,
-    ) -> Result<RunningSandbox> {
-        let observed = self.observe_container(sandbox, &created)?;
-        let mut running = self.connect_init(sandbox, created, observed, local).await?;
+    ) -> Result<Adoption<RunningSandbox>> {
+        let launch = self.describe_launch(sandbox, local)?;
+        let started = match self.context.backend.adopt(&launch, local.paused).await? {
+            Adoption::Alive(started) => started,
+            Adoption::Dead => return Ok(Adoption::Dead),
+            Adoption::Absent => return Ok(Adoption::Absent),
+        };
+        let mut running = self.start_services(sandbox, started, local.clone()).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.mark_adopted();
         }
@@ -175,7 +151,7 @@ impl Launcher {
         } else {
             self.take_over_jobs(sandbox, &mut running, false).await?;
         }
-        Ok(running)
+        Ok(Adoption::Alive(running))
     }
 
     /// Reports the death of a sandbox that no [`DeathWatch`] has seen.
@@ -187,68 +163,43 @@ impl Launcher {
     /// later. Succeeds also if both are gone already.
     pub(crate) async fn tear_down(&self, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
         state.running = None;
-        let _container = sandbox.lock_container().await;
-        let name = sandbox.runtime_name()?;
-        self.context.runtime.destroy(&name).await?;
-        sandbox.dir.discard(&self.context.trash)?;
+        let _instance = sandbox.lock_instance().await;
+        let name = sandbox.instance_name()?;
+        self.context.backend.destroy(&name).await?;
+        sandbox.dir.discard(&self.context.disks.trash)?;
         sandbox.advance(state, LifeEvent::Ended);
         Ok(())
     }
 
-    /// Restores the processes of a checkpoint on files that are in place, and leaves them frozen.
-    async fn restore_processes(
-        &self,
-        sandbox: &Arc<Sandbox>,
-        epoch: Epoch,
-        manifest: &Manifest,
-        images: &StagedImages,
-        report: &Reporter,
-    ) -> Result<RunningSandbox> {
-        report.progress("restoring processes", 0, None);
-        let context = &self.context;
-        let _container = sandbox.lock_container().await;
-        let layers = self.prepare_layers(sandbox, report).await?;
-        let name = sandbox.runtime_name()?;
-        let spec = SandboxSpec {
-            // A fork may have another limit than the checkpoint that it began with.
-            cpu_millis: sandbox.record.spec.cpu_millis,
-            ..context.store.open_spec(manifest)?
-        };
-        let local = self.build_local_record(sandbox, epoch, manifest.init_nonce, spec);
-        let is_fork = sandbox.record.is_inherited(manifest);
-        let lazy = images.lazy.as_ref();
-        let lazy = lazy.map(|lazy| context.describe_lazy_restore(lazy, &local.spec, is_fork));
-        let created = context
-            .runtime
-            .restore_frozen(&name, &local.spec, &layers, &images.dir.path(), lazy)
-            .await
-            .map_err(|e| explain_differences(e.into(), manifest, &context.compat))?;
-        if let Some(lazy) = &images.lazy {
-            context.page_servers.add(name.clone(), lazy.packs.clone());
-        }
-        let observed = self.observe_container(sandbox, &created)?;
-        self.connect_init(sandbox, created, observed, local).await
-    }
-
-    /// Fetches the sandbox's image and makes the directories of its overlay.
-    async fn prepare_layers(
-        &self,
-        sandbox: &Sandbox,
-        report: &Reporter,
-    ) -> Result<MountableLayers> {
+    fn require_open(&self) -> Result<()> {
         if self.is_closed() {
             let text = "this host is shutting down; repeat the request later";
             return Err(HostError::unavailable(ErrorReason::HostUnavailable, text));
         }
-        let (context, record, dir) = (&self.context, &sandbox.record, &sandbox.dir);
-        let image = context.images.local.open(record.image, report).await?;
-        // In a restore, the disk exists already.
-        let limit = record.spec.disk_bytes.unwrap_or(context.limits.disk_bytes);
-        create_disk(&context.spare_disks, dir, limit).await?;
-        for path in [dir.upper(), dir.work(), dir.merged()] {
-            std::fs::create_dir_all(&path).context(format!("making {}", path.display()))?;
-        }
-        Ok(image.stack(dir.upper(), dir.work(), dir.merged()))
+        Ok(())
+    }
+
+    fn build_fresh_record(&self, sandbox: &Sandbox, epoch: Epoch) -> LocalRecord {
+        // No restored process needs an older init, so use that of this build.
+        let spec = SandboxSpec {
+            init: Some(self.context.backend.init_digest().to_owned()),
+            ..sandbox.record.spec.clone()
+        };
+        self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)
+    }
+
+    fn build_restored_record(
+        &self,
+        sandbox: &Sandbox,
+        epoch: Epoch,
+        manifest: &Manifest,
+    ) -> Result<LocalRecord> {
+        let spec = SandboxSpec {
+            // A fork may have another limit than the checkpoint that it began with.
+            cpu_millis: sandbox.record.spec.cpu_millis,
+            ..self.context.store.open_spec(manifest)?
+        };
+        Ok(self.build_local_record(sandbox, epoch, manifest.init_nonce, spec))
     }
 
     /// Builds the record of a new copy. Limits that `spec` lacks get this host's defaults.
@@ -278,56 +229,46 @@ impl Launcher {
         }
     }
 
-    /// Derives the key for talking to a sandbox's init.
-    fn derive_init_key(&self, local: &LocalRecord) -> [u8; 32] {
+    fn describe_launch<'a>(
+        &self,
+        sandbox: &'a Sandbox,
+        local: &'a LocalRecord,
+    ) -> Result<Launch<'a>> {
         let key = &self.context.store.key;
-        key.derive("tidepool v1 init of a sandbox", &local.init_nonce)
+        Ok(Launch {
+            name: sandbox.instance_name()?,
+            sandbox: &sandbox.record.name,
+            dir: &sandbox.dir,
+            image: sandbox.record.image,
+            spec: &local.spec,
+            init_key: key.derive("tidepool v1 init of a sandbox", &local.init_nonce),
+            wants_boot_id: wants_boot_id(&sandbox.record),
+            is_new_fork: false,
+            pristine: local.pristine.as_ref(),
+        })
     }
 
-    /// Registers a container with the inspector.
-    fn observe_container(&self, sandbox: &Sandbox, created: &Created) -> Result<ObservedSandbox> {
-        let inspector = self.context.inspector.clone();
-        let slot = inspector.register(&Target {
-            pid_ns_inode: created.pid_ns_inode,
-            upper_dir: sandbox.dir.upper(),
-        });
-        let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
-        Ok(ObservedSandbox { inspector, slot })
-    }
-
-    /// Makes the client of a container's init, and starts its model proxy and its death watch.
-    async fn connect_init(
+    /// Starts all that the host runs for an instance. Restored processes have not run yet.
+    async fn start_services(
         &self,
         sandbox: &Arc<Sandbox>,
-        created: Created,
-        observed: ObservedSandbox,
-        local: LocalRecord,
+        started: Started,
+        mut local: LocalRecord,
     ) -> Result<RunningSandbox> {
-        let (name, key) = (sandbox.runtime_name()?, self.derive_init_key(&local));
-        let init = self.context.runtime.build_init_client(&name, &key)?;
-        let init_pid = created.init_pid as u32;
-        let updated = (self.context.runtime).edit_files(&name, |root, _| update_git_config(root));
-        if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
-            tracing::warn!(sandbox = %sandbox.record.name, ?failed, "cannot update /etc/gitconfig");
-        }
+        let instance = started.instance;
+        local.pristine = started.pristine;
         Ok(RunningSandbox {
-            proxy: RunningProxy::start(&self.context, sandbox, &name, init_pid).await?,
-            _envd_port: open_envd_port(&self.context, sandbox, &name).await,
+            proxy: RunningProxy::start(&self.context, sandbox, &instance).await?,
+            _envd_port: open_envd_port(&self.context, sandbox, &*instance).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
+            _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),
             jobs: OpenJobs::default(),
             are_jobs_unlisted: false,
             _pause_mark: None,
-            name,
-            init_pid,
-            init,
-            _death_watch: DeathWatch::start(sandbox.id, init_pid, self.deaths.clone()),
+            instance,
+            init: started.init,
+            capturer: started.capturer,
             local,
-            observed,
-            index: None,
-            committed_index: None,
-            ignored: None,
-            baseline: Baseline::default(),
-            pages: Default::default(),
         })
     }
 
@@ -369,31 +310,4 @@ impl Launcher {
         (running.jobs, running.are_jobs_unlisted) = (jobs, false);
         Ok(())
     }
-}
-
-/// Takes the last steps before the programs of a new instance may run.
-async fn complete_start(sandbox: &Sandbox, running: &RunningSandbox) -> Result<()> {
-    let disk = sandbox.dir.disk();
-    tokio::task::spawn_blocking(move || disk.reserve_inodes()).await??;
-    // Saved only now, or a later daemon would mistake half a start for a running sandbox.
-    sandbox.dir.save(&running.local)
-}
-
-/// Adds to the error of a process restore how this host differs from that of the dump.
-fn explain_differences(e: HostError, manifest: &Manifest, here: &Compat) -> HostError {
-    let Some(from) = manifest.processes.as_ref().map(|p| &p.compat) else {
-        return e;
-    };
-    let other_cpu = here.cpu_flags != from.cpu_flags;
-    if (&here.kernel, &here.criu) == (&from.kernel, &from.criu) && !other_cpu {
-        return e;
-    }
-    e.context(format!(
-        "they were dumped on kernel {} with CRIU {}, this host has kernel {} with CRIU {}{}",
-        from.kernel,
-        from.criu,
-        here.kernel,
-        here.criu,
-        if other_cpu { " and another CPU" } else { "" }
-    ))
 }

@@ -98,7 +98,7 @@ impl Host {
         // A start needs room for the overlay's directories, also on a full disk.
         sandboxes.retain(|s| s.state() != SandboxState::Starting);
         let disks: Vec<_> = sandboxes.iter().map(|s| s.dir.disk()).collect();
-        let space = self.disk_space.clone();
+        let space = self.disks.space.clone();
         tokio::task::spawn_blocking(move || space.share(&disks)).await?
     }
 }

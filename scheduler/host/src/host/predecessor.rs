@@ -5,9 +5,9 @@
 
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::sandbox::record::SandboxDir;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 pub(crate) struct Predecessor<'a> {
@@ -31,7 +31,7 @@ impl<'a> Predecessor<'a> {
             && !running.local.lacks_user_namespace
         {
             let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
-            is_frozen = host.runtime.pause(&running.name).await.is_ok();
+            is_frozen = running.instance.pause().await.is_ok();
         }
         let Some(running) = state.running.take_if(|_| is_frozen) else {
             host.launcher.tear_down(sandbox, state).await?;
@@ -58,17 +58,16 @@ impl<'a> Predecessor<'a> {
 
     fn move_files(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()> {
         std::fs::rename(&from.0, &to.0).context(format!("moving {}", from.0.display()))?;
-        let runtime = &self.host.runtime;
-        Ok(runtime.note_moved_layers(&self.running.name, &from.0, &to.0)?)
+        self.running.instance.note_moved_dir(from, to)
     }
 
     /// Ends the instance. Only logs a failure, since its successor runs all the same.
     pub(crate) async fn end(self) {
-        let (host, name) = (self.host, self.running.name.clone());
+        let (host, name) = (self.host, self.running.instance.name().clone());
         drop(self.running);
         let ended = async {
-            host.runtime.destroy(&name).await?;
-            self.dir.discard(&host.trash)
+            host.backend.destroy(&name).await?;
+            self.dir.discard(&host.disks.trash)
         };
         if let Err(e) = ended.await {
             tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
@@ -88,7 +87,7 @@ impl<'a> Predecessor<'a> {
             sandbox.dir.save(&self.running.local)?;
             if !paused {
                 let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
-                host.runtime.resume(&self.running.name).await?;
+                self.running.instance.resume().await?;
             }
             Ok(())
         };

@@ -16,8 +16,9 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::context::HostContext;
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
-use crate::sandbox::record::{SandboxDir, SandboxRecord};
+use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::{Sandbox, TurnState};
 
 /// The fewest digits of an id that name a sandbox.

@@ -63,18 +63,16 @@ pub(crate) async fn take_last_turn(
     if running.local.paused || (running.jobs.is_empty() && !turn.must_commit) {
         return sandbox.end_turn(host, state, turn, None).await.map(drop);
     }
-    sandbox
-        .run_hook(&running.init, Hook::BeforeCheckpoint)
-        .await;
-    let name = running.name.clone();
+    sandbox.run_hook(running, Hook::BeforeCheckpoint).await;
+    let instance = running.instance.clone();
     let freezer = host.lock_freezer(&sandbox.dir.0).await?;
-    host.runtime.pause(&name).await?;
+    instance.pause().await?;
     drop(freezer);
     sandbox.note(LifeEvent::SetPaused(true));
     let taken = sandbox.end_turn(host, state, turn, None).await;
     if taken.is_err() {
         let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
-        host.runtime.resume(&name).await?;
+        instance.resume().await?;
         sandbox.note(LifeEvent::SetPaused(false));
     }
     taken.map(drop)

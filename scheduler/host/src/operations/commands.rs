@@ -27,7 +27,7 @@ pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>
     let mut execs = list_known();
     jobs.retain(|job| before.iter().chain(&execs).all(|exec| exec.key != job.job));
     if !jobs.is_empty() {
-        execs.extend(describe_detached(host, &sandbox, &jobs).await?);
+        execs.extend(describe_detached(&sandbox, &jobs).await?);
     }
     execs.sort_by_key(|exec| exec.started_ms);
     Ok(execs)
@@ -45,22 +45,17 @@ async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<JobInfo>> {
 }
 
 /// Describes jobs that no request follows, after a restore or a restart of the daemon.
-async fn describe_detached(
-    host: &Host,
-    sandbox: &Sandbox,
-    jobs: &[JobInfo],
-) -> Result<Vec<ExecInfo>> {
-    let processes = host.runtime.processes(&sandbox.runtime_name()?).await?;
+async fn describe_detached(sandbox: &Sandbox, jobs: &[JobInfo]) -> Result<Vec<ExecInfo>> {
+    let instance = sandbox.instance();
+    let instance = instance.ok_or_else(|| sandbox.describe_absence())?;
+    let processes = instance.list_processes().await?;
     let describe = |job: &JobInfo| {
-        let process = processes
-            .iter()
-            .find(|p| p.inside_pid.unsigned_abs() == job.pid)?;
-        let age = tidepool_runtime::read_age(process.pid)?;
+        let process = processes.iter().find(|p| p.pid == job.pid)?;
         Some(ExecInfo {
             sandbox: sandbox.record.name.clone(),
             key: job.job.clone(),
-            command: shorten(&process.cmdline.join(" "), MAX_COMMAND),
-            started_ms: now_ms().saturating_sub(age.as_millis() as u64),
+            command: shorten(&process.argv.join(" "), MAX_COMMAND),
+            started_ms: now_ms().saturating_sub(process.age.as_millis() as u64),
             state: ExecState::Detached,
         })
     };

@@ -14,8 +14,8 @@ use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::fallback::revive_or_keep_files;
 use crate::sandbox::record::{LocalRecord, name_instance};
-use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
-use crate::turn::observe::count_oom_kills;
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+use crate::turn::oom_kills::count_oom_kills;
 
 /// Handles the deaths that the death watches report, as long as the daemon lives.
 pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver<SandboxId>) {
@@ -34,7 +34,7 @@ pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver
 /// Records the death of a sandbox if its init has ended. Restores the sandbox if it ran out of
 /// memory.
 pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) {
-    let has_died = |running: &&RunningSandbox| !is_alive(running.init_pid);
+    let has_died = |running: &&RunningSandbox| !running.instance.is_alive();
     let died = state.running.as_ref().filter(has_died);
     let just_died = died.is_some();
     if let Some(running) = died {
@@ -108,7 +108,7 @@ async fn restore_if_owned(
 pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) {
     let reason = find_death_reason(host, local);
     let name = name_instance(local.id, local.has_second_name).ok();
-    let lost_memory = name.and_then(|name| host.page_servers.find_failure(&name));
+    let lost_memory = name.and_then(|name| host.backend.find_memory_loss(&name));
     tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, "sandbox died");
     let cause = match reason {
         _ if lost_memory.is_some() => "it lost memory pages",

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tidepool_proto::api::{RestoreInfo, RestoreRequest};
 
+use crate::backend::FILES_ONLY_OFFER;
 use crate::error::Result;
 use crate::host::Host;
 use crate::operations::restore::Restore;
-use crate::sandbox::restore_plan::FILES_ONLY_OFFER;
 use crate::sandbox::{Sandbox, TurnState};
 
 /// Restores the newest checkpoint of a dead sandbox. If its processes fail twice, restores its
@@ -27,7 +27,7 @@ pub(crate) async fn revive_or_keep_files(
             Err(e)
                 if e.concerns_processes
                     && sandbox.record.accept_files
-                    && !host.disk_space.is_short()? =>
+                    && !host.disks.space.is_short()? =>
             {
                 reason = e.message.replace(FILES_ONLY_OFFER, "");
             }

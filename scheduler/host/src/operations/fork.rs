@@ -10,6 +10,7 @@ use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
+use crate::backend::Staged;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -23,7 +24,6 @@ use crate::sandbox::hooks::Hook;
 use crate::sandbox::origin::Origin;
 use crate::sandbox::record::SandboxRecord;
 use crate::sandbox::restore_plan::RestorePlan;
-use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::PIN_AGAIN;
@@ -220,16 +220,16 @@ async fn start_fork(
     host: &Host,
     fork: &Arc<Sandbox>,
     state: &mut TurnState,
-    (manifest, staged): (Manifest, StagedCheckpoint),
+    (manifest, staged): (Manifest, Box<dyn Staged>),
     report: &Reporter,
 ) -> Result<u64> {
     state.turn = FIRST_TURN;
-    let fetched = staged.fetched;
+    let fetched = staged.fetched_bytes();
     let running = host
         .launcher
         .start_staged(fork, state.epoch, &manifest, (staged, None), report);
     let running = running.await?;
-    fork.run_hook(&running.init, Hook::OnRestore).await;
+    fork.run_hook(&running, Hook::OnRestore).await;
     state.running = Some(running);
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
     host.publish_running(fork, state).await;

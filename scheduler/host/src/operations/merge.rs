@@ -1,17 +1,16 @@
 //! Merges: a sandbox takes over the file changes of one related by forks. The API calls this.
 //!
 //! `scheduler/core` compares the files of both with those that they had in common, and
-//! `scheduler/fs` writes the difference into the mounted root. The sandbox is frozen from the
+//! the back end writes the difference into the running instance. The sandbox is frozen from the
 //! final comparison to the last write, so nothing is overwritten that was not compared. An earlier
 //! comparison of checkpoints fetches the chunks while the sandbox still runs.
 //!
 //! The reasons are in `docs/design/61-merging-files.md`.
 
-use std::path::Path;
 use std::sync::Arc;
 
-use tidepool_fs::restore::{RestoreError, apply_edits, fetch_contents};
-use tidepool_fs::{ChunkSpool, IndexNodes, NullSink, SourceError, TreeIndex, load_node, load_root};
+use tidepool_fs::restore::{RestoreError, fetch_contents};
+use tidepool_fs::{ChunkSpool, IndexNodes, SourceError, load_node, load_root};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::tree::TreeNode;
@@ -32,8 +31,6 @@ use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::store::history::restore_error;
 use crate::store::transfer::{Fetcher, source_error};
 use crate::turn::command::FinishedCommand;
-use crate::turn::files::read_upper;
-use crate::turn::observe::take_file_effects;
 
 /// The most paths and the most conflicts in an answer.
 const MAX_LISTED: usize = 10_000;
@@ -110,7 +107,9 @@ impl SandboxMerge {
             return Ok(self.describe(found, None));
         }
         report.progress("fetching files", 0, None);
-        trees = self.fetch(found, trees).await?;
+        let instance = &sandbox.active_here(&mut state)?.instance;
+        let room = instance.read_free_bytes().await?;
+        trees = self.fetch(found, trees, room).await?;
         report.progress("writing files", 0, None);
         let merged = self.merge_frozen(sandbox.active_here(&mut state)?, trees);
         let merged = merged.await.map_err(|e| {
@@ -165,14 +164,12 @@ impl SandboxMerge {
     }
 
     /// Fetches the file contents that the edits need. Fails if they exceed the sandbox's room.
-    async fn fetch(&self, found: Merge, mut trees: MergeTrees) -> Result<MergeTrees> {
-        let upper = self.sandbox.dir.upper();
-        let disk = rustix::fs::statvfs(&upper).context("reading the sandbox's free space")?;
-        let room = disk.f_bavail * disk.f_frsize;
+    async fn fetch(&self, found: Merge, mut trees: MergeTrees, room: u64) -> Result<MergeTrees> {
         let listed: u64 = found.edits.iter().map(|e| e.change.bytes_after).sum();
         let _space = self
             .host
-            .disk_space
+            .disks
+            .space
             .promise(listed.min(room), "the merge")?;
         let fetch = move || {
             let needed = fetch_contents(&found.edits, &mut trees.chunks)?;
@@ -197,46 +194,30 @@ impl SandboxMerge {
     /// Freezes the sandbox, compares its files as they are now, writes the difference and lets the
     /// sandbox go on.
     async fn merge_frozen(&self, running: &mut RunningSandbox, trees: MergeTrees) -> Result<Merge> {
-        let runtime = &self.host.runtime;
-        // The inspector ignores the daemon's writes. Take the index away, so that the next turn
-        // reads all files.
-        let index = running.index.take();
         let _freezer = self.host.lock_freezer(&self.sandbox.dir.0).await?;
-        runtime.pause(&running.name).await?;
-        let merged = self.write_difference(running, index, trees).await;
-        let resumed = runtime.resume(&running.name).await.map_err(HostError::from);
+        running.instance.pause().await?;
+        let merged = self.write_difference(running, trees).await;
+        let resumed = running.instance.resume().await;
         resumed.context("resuming the sandbox")?;
         merged
     }
 
     async fn write_difference(
         &self,
-        running: &RunningSandbox,
-        index: Option<Arc<TreeIndex>>,
+        running: &mut RunningSandbox,
         mut trees: MergeTrees,
     ) -> Result<Merge> {
-        let effects = take_file_effects(&self.host, running).await?;
-        let (upper, key) = (self.sandbox.dir.upper(), self.host.store.key.clone());
+        let index = running.capturer.read_files().await?;
         let compare = move || {
-            let read = read_upper(&upper, &key, index.as_deref(), &effects, &mut NullSink)?;
-            let read = read.ok_or_else(|| {
-                HostError::failed(
-                    "files changed while the sandbox was frozen: something outside writes to them",
-                )
-            })?;
-            let known = IndexNodes::new([&read.index]);
-            let found = trees.compare(&read.index.root_node(), &known);
+            let found = trees.compare(&index.root_node(), &IndexNodes::new([&index]));
             Ok::<_, HostError>((found.map_err(|e| source_error(&e))?, trees))
         };
-        let (found, mut trees) = tokio::task::spawn_blocking(compare).await??;
+        let (found, trees) = tokio::task::spawn_blocking(compare).await??;
         if !self.is_ready(&found) {
             return Ok(found);
         }
-        let edit = move |root: &Path, ids| {
-            apply_edits(root, &ids, &found, &mut trees.chunks).map(|()| found)
-        };
-        let edited = self.host.runtime.edit_files(&running.name, edit).await?;
-        edited.map_err(|e| restore_error(&e))
+        let chunks = Box::new(trees.chunks);
+        running.instance.apply_merge(found, chunks).await
     }
 
     async fn commit(

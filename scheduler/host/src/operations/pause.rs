@@ -27,9 +27,7 @@ pub(crate) async fn pause_instance(
 ) -> Result<()> {
     let running = sandbox.running_here(state)?;
     if !running.local.paused {
-        sandbox
-            .run_hook(&running.init, Hook::BeforeCheckpoint)
-            .await;
+        sandbox.run_hook(running, Hook::BeforeCheckpoint).await;
         running.local.paused_ms = now_ms();
         set_frozen(host, sandbox, running, true).await?;
     }
@@ -58,7 +56,7 @@ pub(crate) async fn resume_sandbox(host: &Host, which: &str) -> Result<SandboxIn
         return Err(e.context(format!("{} stays paused", sandbox.record.name)));
     }
     if std::mem::take(&mut running.local.is_restore_hook_due) {
-        sandbox.run_hook(&running.init, Hook::OnRestore).await;
+        sandbox.run_hook(running, Hook::OnRestore).await;
         sandbox.dir.save(&running.local)?;
     }
     Ok(sandbox.info())
@@ -78,13 +76,13 @@ async fn set_frozen(
     // Saved first: after a crash, the daemon resumes a frozen sandbox unless this is set.
     sandbox.dir.save(&local)?;
     let changed = if paused {
-        host.runtime.pause(&running.name).await
+        running.instance.pause().await
     } else {
-        host.runtime.resume(&running.name).await
+        running.instance.resume().await
     };
     if let Err(e) = changed {
         sandbox.dir.save(&running.local)?;
-        return Err(e.into());
+        return Err(e);
     }
     running.local = local;
     running.update_pause_mark(host);

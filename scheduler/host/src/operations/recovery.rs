@@ -9,16 +9,17 @@ use std::ffi::OsString;
 use std::sync::Arc;
 
 use tidepool_proto::TurnNo;
-use tidepool_runtime::{SandboxName, State};
+use tidepool_runtime::SandboxName;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::task::JoinSet;
 
+use crate::backend::Adoption;
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::operations::deaths::record_death;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::reboot::{is_of_earlier_boot, note_comeback};
-use crate::sandbox::record::SandboxDir;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::deferred::Rerun;
 
@@ -30,7 +31,7 @@ pub(crate) async fn recover_sandboxes(
     host: &Arc<Host>,
     sandboxes: Vec<Arc<Sandbox>>,
 ) -> Result<()> {
-    let instances: HashSet<SandboxName> = host.runtime.names()?.into_iter().collect();
+    let instances: HashSet<SandboxName> = host.backend.list_instances()?.into_iter().collect();
     let (mut running, mut result) = (JoinSet::new(), Ok(()));
     let mut waiting = sandboxes.into_iter();
     loop {
@@ -39,7 +40,9 @@ pub(crate) async fn recover_sandboxes(
             && result.is_ok()
             && let Some(sandbox) = waiting.next()
         {
-            let has_instance = sandbox.runtime_name().is_ok_and(|n| instances.contains(&n));
+            let has_instance = sandbox
+                .instance_name()
+                .is_ok_and(|n| instances.contains(&n));
             let (host, is_here) = (host.clone(), has_instance || sandbox.dir.0.exists());
             running.spawn(async move { recover_sandbox(&host, &sandbox, is_here).await });
         }
@@ -50,7 +53,7 @@ pub(crate) async fn recover_sandboxes(
     }
 }
 
-/// `is_here`: the sandbox has a container or files on this host.
+/// `is_here`: the sandbox has an instance or files on this host.
 async fn recover_sandbox(host: &Host, sandbox: &Arc<Sandbox>, is_here: bool) -> Result<()> {
     let (name, mut state) = (&sandbox.record.name, sandbox.lock_turn_state().await);
     if state.turn == TurnNo(0) {
@@ -123,35 +126,18 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
         }
         state.unsaved = Some(state.turn);
     }
-    let name = sandbox.runtime_name()?;
-    let created = match host.runtime.state(&name).await? {
-        State::Running(created) => created,
-        State::Paused(created) => {
-            // A capture that was cut short left it frozen. Only a user's pause stays.
-            if !local.paused {
-                host.runtime.resume(&name).await?;
-            }
-            created
-        }
-        State::Stopped => {
-            // It died while no daemon ran.
+    let newest = state.previous.as_ref().map(|(_, manifest)| manifest);
+    let adoption = host.launcher.adopt_instance(sandbox, &local, newest);
+    match adoption.await? {
+        Adoption::Alive(running) => state.running = Some(running),
+        Adoption::Dead => {
             record_death(host, sandbox, &local);
             host.launcher.report_death(sandbox.id);
             return Ok(false);
         }
-        _ => return Ok(false),
-    };
-    let paused = local.paused;
-    if paused {
-        // The last daemon may have died before the freeze, or during a dump.
-        host.runtime.pause(&name).await?;
-        host.runtime.undo_interrupted_dump(&name).await?;
+        Adoption::Absent => return Ok(false),
     }
-    let newest = state.previous.as_ref().map(|(_, manifest)| manifest);
-    let running = host
-        .launcher
-        .adopt_container(sandbox, created, local, newest);
-    state.running = Some(running.await?);
+    let paused = local.paused;
     if let Err(e) = sandbox.announce_pause(host, state).await {
         tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note a pause");
     }
@@ -166,19 +152,19 @@ pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
         let is_second = sandbox.dir.load()?.is_some_and(|l| l.has_second_name);
         sandbox.use_second_name(is_second);
         known.insert(OsString::from(sandbox.id.to_string()));
-        instances.insert(sandbox.runtime_name()?);
+        instances.insert(sandbox.instance_name()?);
     }
-    for name in host.runtime.names()? {
+    for name in host.backend.list_instances()? {
         if !instances.contains(&name) {
             tracing::warn!(%name, "removing a sandbox that the store does not know");
-            host.runtime.destroy(&name).await?;
+            host.backend.destroy(&name).await?;
         }
     }
     let dir = host.state.sandboxes();
     for entry in std::fs::read_dir(&dir).context(format!("reading {}", dir.display()))? {
         let entry = entry.context("reading the sandboxes' directory")?;
         if !known.contains(&entry.file_name()) {
-            SandboxDir(entry.path()).discard(&host.trash)?;
+            SandboxDir(entry.path()).discard(&host.disks.trash)?;
         }
     }
     Ok(())

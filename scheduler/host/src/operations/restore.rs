@@ -15,6 +15,7 @@ use tidepool_proto::{CheckpointId, GcRound, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
 
+use crate::backend::Staged;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::host::predecessor::Predecessor;
@@ -27,7 +28,6 @@ use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::restore_plan::RestorePlan;
-use crate::sandbox::staging::StagedCheckpoint;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::deferred::Rerun;
 use crate::turn::record::build_host_record;
@@ -162,7 +162,8 @@ impl<'a> Restore<'a> {
         sandbox.advance(state, LifeEvent::BeginStart);
         let size = target.stored.upper_bytes;
         self.report.progress("making room", 0, None);
-        host.trash
+        host.disks
+            .trash
             .wait_for_space(size + host.limits.kept_disk_bytes)
             .await;
         let earlier = sandbox.lock_staged_ahead().await.take();
@@ -293,7 +294,7 @@ impl<'a> Restore<'a> {
         &self,
         state: &mut TurnState,
         mut target: Target,
-        staged: StagedCheckpoint,
+        staged: Box<dyn Staged>,
     ) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
         let assignment = sandbox.assignment();
@@ -348,7 +349,7 @@ impl<'a> Restore<'a> {
         &self,
         state: &mut TurnState,
         target: &mut Target,
-        mut staged: StagedCheckpoint,
+        mut staged: Box<dyn Staged>,
     ) -> Result<u64> {
         let (host, sandbox) = (self.host, self.sandbox);
         let head = host.store.head(sandbox.id).await?;
@@ -364,7 +365,7 @@ impl<'a> Restore<'a> {
                 .stage(sandbox.id, &target.plan.manifest, earlier, &self.report)
                 .await?;
         }
-        let fetched = staged.fetched;
+        let fetched = staged.fetched_bytes();
         target.fetch_time = target.since.elapsed();
         if let Some((_, newest, _)) = head.as_ref().filter(|_| self.keeps_pause) {
             target.paused_ms = sandbox.read_pause(&host.store, newest).await?;
@@ -399,7 +400,7 @@ impl<'a> Restore<'a> {
 
     async fn run_restore_hook(&self, state: &TurnState) {
         if let Some(running) = state.running.as_ref().filter(|r| !r.local.paused) {
-            self.sandbox.run_hook(&running.init, Hook::OnRestore).await;
+            self.sandbox.run_hook(running, Hook::OnRestore).await;
         }
     }
 

@@ -1,13 +1,15 @@
 //! A handle on one copy of a sandbox. Execs, file jobs and input hold it, so that their work does
 //! not go on in a restored copy.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason};
 use tidepool_runtime::{InitClient, SandboxError};
 
+use crate::backend::instance::Instance;
 use crate::error::{HostError, Result};
-use crate::sandbox::{RunningSandbox, Sandbox, TurnState, is_alive};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 
 /// How long the daemon may need to notice the end of init, once its connections have broken.
 const DEATH_TIME: Duration = Duration::from_secs(5);
@@ -16,7 +18,7 @@ const DEATH_TIME: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct SandboxCopy {
     pub(crate) init: InitClient,
-    pub(crate) init_pid: u32,
+    pub(crate) instance: Arc<dyn Instance>,
     epoch: Epoch,
 }
 
@@ -24,7 +26,7 @@ impl SandboxCopy {
     pub(crate) fn of(running: &RunningSandbox) -> Self {
         Self {
             init: running.init.clone(),
-            init_pid: running.init_pid,
+            instance: running.instance.clone(),
             epoch: running.local.epoch,
         }
     }
@@ -44,7 +46,7 @@ impl Sandbox {
         state: &'a mut TurnState,
     ) -> Result<&'a mut RunningSandbox> {
         match self.running_here(state) {
-            Ok(running) if running.init_pid == copy.init_pid => Ok(running),
+            Ok(running) if running.instance.is_same(&*copy.instance) => Ok(running),
             _ => Err(self.describe_interruption()),
         }
     }
@@ -66,7 +68,7 @@ impl Sandbox {
     /// waits for `DEATH_TIME` before it returns false.
     pub(crate) async fn has_ended(&self, copy: &SandboxCopy) -> bool {
         let until = Instant::now() + DEATH_TIME;
-        while self.runs_as(copy.init_pid) {
+        while self.runs_as(&*copy.instance) {
             if Instant::now() > until {
                 return false;
             }
@@ -80,7 +82,7 @@ impl Sandbox {
         let is_dying = state
             .running
             .as_ref()
-            .is_some_and(|r| is_killed(r.init_pid));
+            .is_some_and(|r| r.instance.is_killed());
         if is_dying && matches!(error.kind, ErrorKind::Failed | ErrorKind::Conflict) {
             return self.describe_interruption().with_source(error);
         }
@@ -113,13 +115,4 @@ impl Sandbox {
         );
         HostError::unavailable(ErrorReason::Interrupted, text)
     }
-}
-
-/// Returns whether a process has ended or has SIGKILL pending. A killed init looks alive until all
-/// other processes of its sandbox have ended.
-pub(crate) fn is_killed(pid: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-    let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    pending.is_some_and(|mask| mask & (1 << (libc::SIGKILL - 1)) != 0) || !is_alive(pid)
 }

@@ -4,17 +4,14 @@
 //! A sandbox has a hook if it has the program. The host only logs a hook's failure, since
 //! everything inside may be hostile.
 
-use std::fs::File;
-use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use tidepool_proto::api::SandboxState;
 use tidepool_runtime::{ExitStatus, InitClient, JobEvent, JobRequest};
 
 use crate::error::Result;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
-use crate::sandbox::Sandbox;
+use crate::sandbox::{RunningSandbox, Sandbox};
 
 /// A hook that takes longer is killed: commands wait for it.
 const MAX_TIME: Duration = Duration::from_secs(5);
@@ -39,14 +36,14 @@ impl Hook {
 
 impl Sandbox {
     /// Runs a hook, if the sandbox has it and is not paused.
-    pub(crate) async fn run_hook(&self, init: &InitClient, hook: Hook) {
+    pub(crate) async fn run_hook(&self, running: &RunningSandbox, hook: Hook) {
         let is_paused = self.info().state == SandboxState::Paused;
-        if is_paused || !has_program(&self.dir.merged(), hook.program()) {
+        if is_paused || !running.instance.has_file(hook.program()).await {
             return;
         }
         let name = &self.record.name;
         // Init enforces `MAX_TIME`, but is itself frozen while this host has no lease.
-        let done = tokio::time::timeout(MAX_TIME * 2, run_program(init, hook.program()));
+        let done = tokio::time::timeout(MAX_TIME * 2, run_program(&running.init, hook.program()));
         match done.await {
             Ok(Ok(Some(ExitStatus::Code(0)))) => {}
             Ok(Ok(status)) => tracing::info!(sandbox = %name, ?hook, ?status, "a hook failed"),
@@ -54,12 +51,6 @@ impl Sandbox {
             Err(_) => tracing::info!(sandbox = %name, ?hook, "a hook does not end"),
         }
     }
-}
-
-fn has_program(root: &Path, program: &str) -> bool {
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let inside = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-    File::open(root).is_ok_and(|root| openat2(root, program, flags, Mode::empty(), inside).is_ok())
 }
 
 /// Runs a program to its end. None if init was lost meanwhile.

@@ -7,7 +7,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::MutexGuard;
 
 use crate::error::{HostError, Result};
-use crate::sandbox::{Public, RunningSandbox, Sandbox, TurnState, is_alive};
+use crate::sandbox::{Public, RunningSandbox, Sandbox, TurnState};
 
 impl Sandbox {
     /// Reports an event that leaves the turn state as it is.
@@ -40,7 +40,7 @@ impl Sandbox {
     /// Locks the public state. Init may have died before its `DeathWatch` reports that.
     pub(super) fn look(&self) -> parking_lot::MutexGuard<'_, Public> {
         let mut public = self.public.lock();
-        if public.init_pid.is_some_and(|pid| !is_alive(pid)) {
+        if public.instance.as_ref().is_some_and(|i| !i.is_alive()) {
             self.handle_event(&mut public, LifeEvent::InitEnded);
         }
         public

@@ -11,7 +11,6 @@ pub(crate) mod file_job;
 pub(crate) mod guard;
 pub(crate) mod hooks;
 pub(crate) mod ignore_rules;
-pub(crate) mod ignored_changes;
 mod life;
 pub(crate) mod open_jobs;
 pub(crate) mod order;
@@ -20,17 +19,12 @@ mod pause;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
-pub(crate) mod staged_images;
-pub(crate) mod staging;
 pub(crate) mod unknown_fields;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
-use tidepool_fs::TreeIndex;
-use tidepool_inspector::observation::Baseline;
-use tidepool_inspector::{Inspector, SandboxSlot};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, Epoch, SandboxId, TurnNo};
@@ -41,20 +35,22 @@ use tokio::sync::MutexGuard;
 use tokio_util::sync::DropGuard;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::backend::Staged;
+use crate::backend::capturer::Capturer;
+use crate::backend::instance::Instance;
 use crate::context::HostContext;
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::metrics::SandboxMetrics;
 use crate::sandbox::commands::RunningCommands;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
-use crate::sandbox::ignored_changes::IgnoredChanges;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningProxy};
-use crate::sandbox::record::{LocalRecord, SandboxDir, SandboxRecord, name_instance};
+use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
-use crate::sandbox::staging::StagedAhead;
 use crate::state::lease::PauseMark;
 
 /// A sandbox that the store knows, whether it runs here or not.
@@ -72,7 +68,7 @@ pub struct Sandbox {
     metrics: SandboxMetrics,
     staged_ahead: tokio::sync::Mutex<Option<StagedAhead>>,
     turn_state: tokio::sync::Mutex<TurnState>,
-    container: tokio::sync::Mutex<()>,
+    start_or_removal: tokio::sync::Mutex<()>,
     small_writes: tokio::sync::Mutex<()>,
     /// Bytes that its turns added to the store since the disk is nearly full.
     taken_disk_space: Arc<AtomicU64>,
@@ -95,7 +91,7 @@ struct Public {
     processes_lost: Option<String>,
     diverged: Option<String>,
     identity_lost: Option<String>,
-    init_pid: Option<u32>,
+    instance: Option<Arc<dyn Instance>>,
     init: Option<InitClient>,
     proxy: Option<Proxy>,
     oom_kills: u64,
@@ -132,23 +128,19 @@ impl TurnState {
         }
     }
 
-    /// Forgets the tree indexes and the baseline after a failed turn. The next turn then reads all
+    /// Forgets all observations after a failed turn. The next turn then reads all
     /// files, and counts the other state as changed.
     pub(crate) fn forget_observations(&mut self) {
         self.stale = true;
         if let Some(running) = &mut self.running {
-            running.index = None;
-            running.committed_index = None;
-            running.ignored = None;
-            running.baseline = Baseline::default();
+            running.capturer.forget();
         }
     }
 }
 
 /// A sandbox that runs here.
 pub struct RunningSandbox {
-    pub(crate) name: SandboxName,
-    pub(crate) init_pid: u32,
+    pub(crate) instance: Arc<dyn Instance>,
     pub(crate) init: InitClient,
     pub(crate) jobs: OpenJobs,
     /// Init has been frozen since this daemon has it, so `jobs` are those of the checkpoint.
@@ -163,35 +155,21 @@ pub struct RunningSandbox {
     /// The record in its directory.
     pub(crate) local: LocalRecord,
     pub(crate) _pause_mark: Option<PauseMark>,
-    pub(crate) observed: ObservedSandbox,
-    /// The upper as of the last capture. Without it the next capture walks all files.
-    pub(crate) index: Option<Arc<TreeIndex>>,
-    /// The upper as of the last checkpoint, to tell ignorable changes from others.
-    pub(crate) committed_index: Option<Arc<TreeIndex>>,
-    /// Set while `index` is ahead of `committed_index`.
-    pub(crate) ignored: Option<IgnoredChanges>,
-    /// The state besides files at the end of the last turn. Unknown parts count as changed.
-    pub(crate) baseline: Baseline,
-    pub(crate) pages: Arc<Mutex<crate::state::pages::SandboxPages>>,
+    pub(crate) capturer: Box<dyn Capturer>,
 }
 
-/// A registration with the inspector. Dropping it ends the observation.
-pub(crate) struct ObservedSandbox {
-    pub(crate) inspector: Arc<Inspector>,
-    pub(crate) slot: SandboxSlot,
-}
-
-impl Drop for ObservedSandbox {
-    fn drop(&mut self) {
-        self.inspector.unregister(self.slot);
-    }
+/// A checkpoint that was fetched before its sandbox moves here.
+pub(crate) struct StagedAhead {
+    pub(crate) checkpoint: Box<dyn Staged>,
+    /// The timer that drops the checkpoint if the sandbox does not come.
+    pub(crate) _expiry: AbortOnDropHandle<()>,
 }
 
 impl RunningSandbox {
     /// Tells the host's lease whether this instance is paused.
     pub(crate) fn update_pause_mark(&mut self, host: &HostContext) {
         let lease = host.lease.as_ref().filter(|_| self.local.paused);
-        self._pause_mark = lease.map(|lease| lease.mark_paused(self.name.as_str()));
+        self._pause_mark = lease.map(|lease| lease.mark_paused(self.instance.name().as_str()));
     }
 
     /// Returns the first journaled answer that a checkpoint taken now has not seen.
@@ -232,7 +210,7 @@ impl Sandbox {
                 processes_lost: None,
                 diverged: None,
                 identity_lost: None,
-                init_pid: None,
+                instance: None,
                 init: None,
                 proxy: None,
                 oom_kills: 0,
@@ -247,7 +225,7 @@ impl Sandbox {
             metrics: SandboxMetrics::default(),
             staged_ahead: tokio::sync::Mutex::default(),
             turn_state: tokio::sync::Mutex::new(turn_state),
-            container: tokio::sync::Mutex::default(),
+            start_or_removal: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
             taken_disk_space: Arc::default(),
         };
@@ -309,7 +287,7 @@ impl Sandbox {
         p.checkpoint = previous.map(|(id, _)| *id);
         p.checkpoint_bytes = previous.map_or(0, |(_, manifest)| manifest.logical_bytes());
         let running = turn_state.running.as_ref();
-        p.init_pid = running.map(|r| r.init_pid);
+        p.instance = running.map(|r| r.instance.clone());
         p.init = running.map(|r| r.init.clone());
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
@@ -332,9 +310,14 @@ impl Sandbox {
         proxy.ok_or_else(|| self.describe_absence())
     }
 
-    /// Returns whether the sandbox still runs with this init.
-    pub(crate) fn runs_as(&self, init_pid: u32) -> bool {
-        self.public.lock().init_pid == Some(init_pid)
+    /// Returns the instance that runs here, without waiting for a turn.
+    pub(crate) fn instance(&self) -> Option<Arc<dyn Instance>> {
+        self.public.lock().instance.clone()
+    }
+
+    /// Returns whether the sandbox still runs as this instance.
+    pub(crate) fn runs_as(&self, instance: &dyn Instance) -> bool {
+        self.instance().is_some_and(|own| own.is_same(instance))
     }
 
     pub(crate) fn set_arrival(&self, arrival: Arrival) {
@@ -361,8 +344,8 @@ impl Sandbox {
         self.public.lock().identity_lost = why;
     }
 
-    /// Returns the name of its present instance in the container runtime.
-    pub(crate) fn runtime_name(&self) -> Result<SandboxName> {
+    /// Returns the name of its present instance.
+    pub(crate) fn instance_name(&self) -> Result<SandboxName> {
         name_instance(self.id, self.has_second_name())
     }
 
@@ -407,9 +390,9 @@ impl Sandbox {
         self.turn_state.try_lock().ok()
     }
 
-    /// Held while the container is started or removed, so that the two never overlap.
-    pub(crate) async fn lock_container(&self) -> MutexGuard<'_, ()> {
-        self.container.lock().await
+    /// Held while its instance is started or removed, so that the two never overlap.
+    pub(crate) async fn lock_instance(&self) -> MutexGuard<'_, ()> {
+        self.start_or_removal.lock().await
     }
 
     /// Held while a small file is written and committed, so that its turn need not dump the file
@@ -462,18 +445,6 @@ pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
         list.push("connections to outside: closed by a restore".into());
     }
     list
-}
-
-/// Whether a process exists and is not a zombie.
-pub(crate) fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read(format!("/proc/{pid}/stat")) else {
-        return false;
-    };
-    // The state follows the last parenthesis: a name may hold anything.
-    let state = String::from_utf8_lossy(&stat)
-        .rsplit_once(") ")
-        .and_then(|(_, rest)| rest.chars().next());
-    !matches!(state, None | Some('Z' | 'X'))
 }
 
 #[cfg(test)]

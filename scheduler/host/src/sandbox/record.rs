@@ -3,12 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use rustix::mount::UnmountFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tidepool_inspector::memory::MemoryFiles;
 use tidepool_proto::api::ResultDurability;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
@@ -16,13 +13,11 @@ use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
 use tidepool_runtime::{SandboxName, SandboxSpec};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
+use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, HostError, Result};
 use crate::sandbox::origin::Origin;
 use crate::sandbox::unknown_fields::UnknownFields;
-use crate::state::sandbox_disk::Disk;
-use crate::state::spare_disks::SpareDisks;
 use crate::state::synced_file::write_synced;
-use crate::state::trash::Trash;
 use crate::store::records::describe_damage;
 use crate::store::transfer::Store;
 use crate::store::unsealed::TurnsDigest;
@@ -172,10 +167,9 @@ pub struct LocalRecord {
     /// The specification it was started with, including its init program, which a restore needs
     /// again.
     pub spec: SandboxSpec,
-    /// Its memory-backed files right after a fresh start. While they are unchanged, they need no
-    /// process image. None if it was restored with processes.
+    /// See [`crate::backend::Started::pristine`].
     #[serde(default)]
-    pub pristine: Option<MemoryFiles>,
+    pub pristine: Option<Value>,
     /// Processes that the kernel killed for lack of memory, and that init outlived.
     #[serde(default)]
     pub oom_kills: u64,
@@ -188,33 +182,12 @@ pub struct LocalRecord {
     /// A release without user namespaces started it. No host could restore a dump of it.
     #[serde(default)]
     pub lacks_user_namespace: bool,
-    /// An instance that starts beside its predecessor takes the other of two names in the runtime.
+    /// An instance that starts beside its predecessor takes the other of two names.
     #[serde(default)]
     pub has_second_name: bool,
 }
 
-/// The directory of one sandbox on this host.
-#[derive(Debug, Clone)]
-pub struct SandboxDir(pub PathBuf);
-
 impl SandboxDir {
-    /// The disk with the sandbox's files.
-    pub fn disk(&self) -> Disk {
-        Disk::new(&self.0)
-    }
-
-    pub fn upper(&self) -> PathBuf {
-        self.disk().root().join("upper")
-    }
-
-    pub fn work(&self) -> PathBuf {
-        self.disk().root().join("work")
-    }
-
-    pub fn merged(&self) -> PathBuf {
-        self.0.join("merged")
-    }
-
     pub(crate) fn local(&self) -> PathBuf {
         self.0.join("local.json")
     }
@@ -236,18 +209,6 @@ impl SandboxDir {
             Err(e) => Err(e).context(format!("reading {}", self.local().display())),
         }
     }
-
-    /// Moves the directory and everything in it to the trash. Fine if it is absent.
-    pub fn discard(&self, trash: &Trash) -> Result<()> {
-        // The overlay is still mounted if the runtime's record of the sandbox was lost.
-        let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
-        while rustix::mount::unmount(self.merged(), flags).is_ok() {}
-        // An upgrade links the directory of a sandbox without a disk here.
-        if let Ok(linked) = std::fs::read_link(self.disk().root()) {
-            Self(linked).discard(trash)?;
-        }
-        trash.discard(&self.0)
-    }
 }
 
 pub(crate) fn check_annotation(text: &str) -> Result<()> {
@@ -259,21 +220,7 @@ pub(crate) fn check_annotation(text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes the disk of a sandbox, unless it has one.
-pub(crate) async fn create_disk(
-    spares: &Arc<SpareDisks>,
-    dir: &SandboxDir,
-    limit: u64,
-) -> Result<()> {
-    let (spares, dir) = (spares.clone(), dir.clone());
-    tokio::task::spawn_blocking(move || {
-        std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
-        spares.create(&dir.disk(), limit)
-    })
-    .await?
-}
-
-/// Names an instance of a sandbox in the container runtime.
+/// Names an instance of a sandbox for its back end.
 pub(crate) fn name_instance(id: SandboxId, is_second: bool) -> Result<SandboxName> {
     let suffix = if is_second { "-2" } else { "" };
     Ok(SandboxName::new(&format!("{id}{suffix}"))?)

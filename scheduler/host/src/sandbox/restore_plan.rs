@@ -5,6 +5,7 @@ use tidepool_proto::hosts::HostProfile;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{ErrorKind, needs};
 
+use crate::backend::offer_files_only;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::sandbox::record::SandboxRecord;
@@ -14,10 +15,6 @@ use crate::store::records::is_unsealed;
 /// Why the processes of release 1415aa3 stay behind: `docs/design/45-user-namespaces.md`.
 pub(crate) const NO_USER_NAMESPACE: &str =
     "a release without user namespaces started them, and they cannot move into one";
-
-/// Ends every error of a restore of processes.
-pub(crate) const FILES_ONLY_OFFER: &str =
-    "; `tidepool restore --files-only` brings the files back without them";
 
 /// A checkpoint as it is going to be restored.
 pub(crate) struct RestorePlan {
@@ -80,15 +77,5 @@ impl HostContext {
         );
         let misfit = HostError::new(ErrorKind::Unavailable, text);
         Err(offer_files_only(misfit.about_processes()))
-    }
-}
-
-/// Adds the way out to an error that concerns only the processes of a checkpoint.
-pub(crate) fn offer_files_only(e: HostError) -> HostError {
-    let is_lasting = matches!(e.kind, ErrorKind::Failed | ErrorKind::Corruption);
-    HostError {
-        message: format!("{}{FILES_ONLY_OFFER}", e.message),
-        concerns_processes: e.concerns_processes || is_lasting,
-        ..e
     }
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::error::{Context, HostError, Result};
 
 /// Runs a program to its end. The error holds what it printed.
-pub(super) fn run_program(command: &mut Command) -> Result<()> {
+pub(crate) fn run_program(command: &mut Command) -> Result<()> {
     let name = format!("{command:?}");
     let out = command.output().context(format!("running {name}"))?;
     if out.status.success() {

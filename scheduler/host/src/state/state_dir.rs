@@ -194,7 +194,7 @@ impl StagingDir {
 
 impl Drop for StagingDir {
     fn drop(&mut self) {
-        if let Err(e) = crate::state::trash::remove_tree(&self.0) {
+        if let Err(e) = crate::disks::trash::remove_tree(&self.0) {
             tracing::warn!(path = %self.0.display(), error = %e, "cannot remove staged files");
         }
     }

@@ -16,9 +16,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
+use crate::disks::free_space::TurnShare;
 use crate::engine::{Engine, Priority, Stage};
 use crate::error::Result;
-use crate::state::free_space::TurnShare;
 use crate::store::heartbeat::SampleNames;
 
 /// A batch is full at one of these limits.

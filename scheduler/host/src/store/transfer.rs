@@ -24,9 +24,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
+use crate::disks::free_space::TurnShare;
 use crate::engine::{Engine, Priority};
 use crate::error::{HostError, Obstacle, Result, chain};
-use crate::state::free_space::TurnShare;
 pub use crate::store::batch_sender::Sent;
 use crate::store::batch_sender::{Batch, BatchSender};
 use crate::store::chunk_cache::ChunkCache;

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_inspector::TaskInfo;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_scheduler_core::engine::Urgency;
 use tidepool_scheduler_core::turn::Occasion;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::backend::capturer::ProcessActivity;
 use crate::context::HostContext;
 use crate::engine::Priority;
 use crate::key::generate_key;
@@ -41,7 +41,7 @@ async fn repeat_checkpoints(
     let mut backoff = 1;
     loop {
         let lull = host.config.checkpoint_idle_after.saturating_mul(backoff);
-        let due = wait_until_due(&host, &sandbox, lull);
+        let due = wait_until_due(&sandbox, lull);
         let Some(guard) = ended.run_until_cancelled(due).await else {
             return;
         };
@@ -53,26 +53,22 @@ async fn repeat_checkpoints(
     }
 }
 
-async fn wait_until_due<'a>(
-    host: &HostContext,
-    sandbox: &'a Sandbox,
-    lull: Duration,
-) -> TurnGuard<'a> {
+async fn wait_until_due(sandbox: &Sandbox, lull: Duration) -> TurnGuard<'_> {
     loop {
         sandbox.order().wait_for_lull(lull).await;
         // Asked without a boundary first, since a boundary holds up the answers of a model.
-        if !is_due(host, sandbox, &mut *sandbox.lock_turn_state().await).await {
+        if !is_due(sandbox, &mut *sandbox.lock_turn_state().await).await {
             continue;
         }
         let mut guard = sandbox.begin_turn_for(Occasion::Interval).await;
-        if is_due(host, sandbox, &mut guard).await {
+        if is_due(sandbox, &mut guard).await {
             return guard;
         }
     }
 }
 
 /// Returns whether a process may have run since the last turn, and no command looks after that.
-async fn is_due(host: &HostContext, sandbox: &Sandbox, state: &mut TurnState) -> bool {
+async fn is_due(sandbox: &Sandbox, state: &mut TurnState) -> bool {
     if state.find_unsaved_pause().is_some() {
         return true;
     }
@@ -84,16 +80,12 @@ async fn is_due(host: &HostContext, sandbox: &Sandbox, state: &mut TurnState) ->
     if has_command(sandbox) {
         return false;
     }
-    let (inspector, slot) = (host.inspector.clone(), running.observed.slot);
-    let Ok(Ok(now)) = tokio::task::spawn_blocking(move || inspector.tasks(slot)).await else {
-        return true;
-    };
     // The file tool only reads, or ends with a turn of its own. One before that has half a file.
-    let (init, tools) = (running.init_pid, sandbox.file_tools());
-    let is_users = |task: &TaskInfo| task.tgid != init && !tools.contains(task.ns_tgid);
-    match &running.baseline.tasks {
-        Some(before) => now.ran_since(before).iter().any(|r| is_users(&r.task)),
-        None => had_processes || now.tasks.iter().any(is_users),
+    let is_tool = |pid| sandbox.file_tools().contains(pid);
+    match running.capturer.read_activity(&is_tool).await {
+        ProcessActivity::Rested => false,
+        ProcessActivity::MayHaveRun => true,
+        ProcessActivity::NoneLeft => had_processes,
     }
 }
 

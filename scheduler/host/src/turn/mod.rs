@@ -1,23 +1,20 @@
 //! The end of a turn: observe, decide, capture, commit, remember.
 //!
-//! [`Sandbox::end_turn`] runs the steps. Each step has its own file: [`observe`], the rules in
-//! `scheduler/core`, [`capture`] with [`files`] and [`frozen`], [`record`], [`commit`] and
-//! [`remember`]. [`interval`] ends turns while a long command runs, and [`idle`] while none does.
+//! [`Sandbox::end_turn`] runs the steps. The instance's capturer observes, captures and remembers.
+//! [`control`] decides by the rules in `scheduler/core`, and [`record`] and [`commit`] follow.
+//! [`interval`] ends turns while a long command runs, and [`idle`] while none does.
 //! [`deferred`] puts the checkpoint after the result. [`space`] makes turns wait for a collection.
 //! The other callers are `operations/` and `agent/`.
 
-pub(crate) mod capture;
 pub(crate) mod command;
 pub(crate) mod commit;
+mod control;
 pub(crate) mod deferred;
-pub(crate) mod files;
-pub(crate) mod frozen;
 pub(crate) mod idle;
 pub(crate) mod interval;
-pub(crate) mod observe;
+pub(crate) mod oom_kills;
 mod pause;
 pub(crate) mod record;
-mod remember;
 mod space;
 
 use std::sync::Arc;
@@ -27,6 +24,7 @@ use tidepool_proto::TurnNo;
 use tidepool_proto::api::TurnInfo;
 use tidepool_proto::turn::ExecResult;
 
+use crate::backend::capturer::{Capture, CaptureRequest};
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::engine::Priority;
@@ -36,10 +34,9 @@ use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::CommandOutput;
 use crate::store::transfer::{Upload, Uploaded};
-use crate::turn::capture::Capture;
 use crate::turn::command::FinishedCommand;
-use crate::turn::files::CaptureContext;
-use crate::turn::observe::{note_oom_kills, observe_turn};
+use crate::turn::control::EndingTurn;
+use crate::turn::oom_kills::note_oom_kills;
 use crate::turn::record::{EndOfCommand, NewTurn};
 use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
 
@@ -107,33 +104,32 @@ impl Sandbox {
         };
 
         let unseen_from = running.find_unseen_answer(host).await?;
-        self.run_hook(&running.init, Hook::BeforeCheckpoint).await;
-        // Put back only after the commit: if anything fails before, the next turn reads all files.
-        let index = running.index.take();
-        let mut observation = observe_turn(host, running).await?;
-        let observed_us = end.at.elapsed().as_micros() as u64;
-
+        self.run_hook(running, Hook::BeforeCheckpoint).await;
         let upload = self.begin_upload(host, &command.priority);
-        let index = running.choose_index(index, &upload, &mut observation, previous);
-        let index = index.await?;
-        let output = command.output.clone();
-        let context = CaptureContext {
+        let ending = EndingTurn {
             host,
             sandbox: self,
-            running,
-            command,
-            upload: &upload,
-            last_index: index.as_ref(),
+            local: &running.local,
+            jobs: &running.jobs,
+            are_jobs_unlisted: running.are_jobs_unlisted,
             boundary,
         };
-        let capture = context.capture(observation, previous).await;
+        let request = CaptureRequest {
+            turn: &ending,
+            upload: &upload,
+            priority: &command.priority,
+            previous,
+            // A resumable agent resumes from files that the rules may ignore.
+            rules: (!command.is_files_only).then(|| self.rules()),
+            processes: ending.choose_demand(command),
+        };
+        let capture = running.capturer.capture(&request).await;
+        let output = command.output.clone();
         let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
-        let has_processes = capture.processes.is_some();
-        let allowed = host.page_servers.allow_commit(&running.name, has_processes);
-        allowed.await?;
-        host.runtime.retry_memory_limit(&running.name).await;
+        running.capturer.allow_commit(&capture).await?;
+        running.instance.retry_memory_limit().await;
         let oom_kills = note_oom_kills(host, self, running);
-        capture.observation.happened.splice(..0, oom_kills);
+        capture.happened.splice(..0, oom_kills);
 
         let turn = NewTurn {
             sandbox: self,
@@ -142,16 +138,18 @@ impl Sandbox {
             number,
             previous,
             end,
-            observed_us,
             unseen_from,
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };
         let committed = turn.commit(host, command, result, uploaded).await?;
 
-        running
-            .remember(capture, index, committed.ignored_chunks)
-            .await?;
+        if capture.dumped {
+            running.jobs.mark_dumped();
+        } else if capture.processes.is_none() {
+            running.jobs.mark_dropped();
+        }
+        running.capturer.remember(committed.ignored_chunks).await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.set_unseen_from(unseen_from);
         }
@@ -169,7 +167,7 @@ impl Sandbox {
     pub(crate) fn begin_upload(&self, host: &HostContext, priority: &Priority) -> Upload {
         // Without store addresses, the store runs in this process and fills this host's disk.
         let is_embedded = host.config.store.is_empty();
-        let share = is_embedded.then(|| host.disk_space.begin_turn(self.taken_disk_space()));
+        let share = is_embedded.then(|| host.disks.space.begin_turn(self.taken_disk_space()));
         host.store.upload(share, priority.clone())
     }
 

@@ -9,15 +9,14 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::{CheckpointId, Epoch, TreeId, TurnNo};
 
+use crate::backend::capturer::{Capture, MAX_CHANGES};
 use crate::clock::now_ms;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::sandbox::{RunningSandbox, Sandbox, not_covered, shorten};
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::Sent;
-use crate::turn::capture::Capture;
 use crate::turn::command::FinishedCommand;
-use crate::turn::files::MAX_CHANGES;
 
 /// Paths and processes named in a turn's evidence.
 const SAMPLES: usize = 6;
@@ -41,8 +40,6 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) number: TurnNo,
     pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
     pub(crate) end: EndOfCommand,
-    /// The time from `end` until the changes were known.
-    pub(crate) observed_us: u64,
     /// The first journaled answer that the captured state has not seen.
     pub(crate) unseen_from: Option<TurnNo>,
     /// See [`crate::sandbox::TurnState::untold_divergence`].
@@ -94,9 +91,7 @@ impl NewTurn<'_> {
     pub(crate) fn compare_with_previous(&self, host: &HostContext) -> Result<StateChange> {
         let (capture, previous) = (self.capture, self.previous.map(|(_, manifest)| manifest));
         let captured = capture.files.as_ref();
-        let upper = captured
-            .map(|f| f.captured.tree)
-            .or(previous.map(|m| m.upper));
+        let upper = captured.map(|f| f.tree).or(previous.map(|m| m.upper));
         let upper = upper.ok_or_else(|| HostError::failed("there is no file tree to commit"))?;
         let noted = previous.map(|m| host.store.open_notes(m)).transpose()?;
         let lacked = noted.and_then(|notes| notes.lacks_processes);
@@ -106,7 +101,7 @@ impl NewTurn<'_> {
             verdict: Verdict::of(previous.is_none_or(|m| m.upper != upper), processes_changed),
             upper,
             upper_bytes: captured
-                .map(|f| f.captured.bytes)
+                .map(|f| f.bytes)
                 .or(previous.map(|m| m.upper_bytes))
                 .unwrap_or_default(),
             ignorable: None,
@@ -233,7 +228,7 @@ impl NewTurn<'_> {
     fn measure(&self, change: &StateChange, sent: Sent, manifest_bytes: u64) -> TurnStats {
         let capture = self.capture;
         let process_bytes = capture.processes.as_ref().map_or(0, |p| p.bytes);
-        let read_bytes = capture.files.as_ref().map_or(0, |f| f.captured.read_bytes);
+        let read_bytes = capture.files.as_ref().map_or(0, |f| f.read_bytes);
         TurnStats {
             captured_bytes: read_bytes + if capture.dumped { process_bytes } else { 0 },
             sent_bytes: sent.bytes + manifest_bytes,
@@ -242,7 +237,7 @@ impl NewTurn<'_> {
             frozen_us: capture.frozen_for.as_micros() as u64,
             // The time since the command ended. The commit that stores this number is not in it.
             exposed_us: self.end.at.elapsed().as_micros() as u64,
-            observed_us: self.observed_us,
+            observed_us: (capture.observed_at - self.end.at).as_micros() as u64,
             captured_us: (capture.captured_at - self.end.at).as_micros() as u64,
         }
     }
@@ -255,26 +250,15 @@ fn build_evidence(
     change: &StateChange,
     mut not_covered: Vec<String>,
 ) -> Evidence {
-    let observation = &capture.observation;
-    // `not_covered` lists state that a restore loses, such as connections to other hosts.
-    let outside = observation.around.outside.iter();
-    not_covered.extend(outside.map(|c| format!("connection {c}: closed by a restore")));
-    let differs = observation.differs.as_deref().unwrap_or_default();
-    // A restore makes the network anew, and mounts too if it restores no processes.
-    let lost = differs
-        .iter()
-        .filter(|d| d.starts_with("network ") || d.starts_with("mount "));
-    not_covered.extend(lost.map(|d| format!("{d}: made inside")));
-    let mut happened = observation.happened.clone();
-    happened.extend(differs.iter().cloned());
+    not_covered.extend_from_slice(&capture.not_covered);
     let paths: Vec<String> = paths.iter().map(|c| c.path.clone()).collect();
     let lack = capture.lacks_processes.as_deref();
     let lack = lack.map(|why| Evidence::describe_lack_of_processes(&shorten(why, MAX_REASON)));
     Evidence {
         paths: sample(&paths),
         paths_total: paths.len() as u64,
-        processes: sample(&happened),
-        processes_total: happened.len() as u64,
+        processes: sample(&capture.happened),
+        processes_total: capture.happened.len() as u64,
         reasons: sample(&list_reasons(capture, change)),
         not_covered: lack.into_iter().chain(sample(&not_covered)).collect(),
     }
@@ -290,7 +274,6 @@ fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
     // The record of a Clean turn stays small: it says only which changes were passed over.
     if change.verdict != Verdict::Clean {
         reasons.extend(capture.reasons.iter().cloned());
-        reasons.extend(capture.observation.memory.unsure.clone());
         reasons.dedup();
     }
     let Some(ignorable) = &change.ignorable else {

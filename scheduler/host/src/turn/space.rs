@@ -53,7 +53,7 @@ pub(super) async fn slow_down_writer(host: &HostContext, sent_bytes: u64) {
 
 /// Whether an embedded store leaves little of this host's disk.
 fn is_tight(host: &HostContext) -> bool {
-    host.config.store.is_empty() && host.disk_space.is_tight().unwrap_or(false)
+    host.config.store.is_empty() && host.disks.space.is_tight().unwrap_or(false)
 }
 
 /// Returns whether a collection has deleted anything within `limit`.

@@ -1,10 +1,8 @@
 //! An authenticated connection to the init of a sandbox, for `InitClient` and `JobControl`.
 
 use crate::error::{Result, SandboxError};
-use crate::network::netns;
-use std::path::PathBuf;
+use std::pin::Pin;
 use std::time::Duration;
-use tidepool_init::PORT;
 use tidepool_init::auth::{
     AuthError, CLIENT_PROOF, Handshake, Key, SERVER_HELLO, SERVER_PROOF, Seal,
 };
@@ -23,9 +21,11 @@ const MAX_ATTEMPTS: usize = 4;
 /// The error of a connection that init closes during the handshake.
 const CLOSED: &str = "it closed the connection at the handshake";
 
-/// The network namespace and the key of an init.
+type Dialing = Pin<Box<dyn Future<Output = Result<TcpStream>> + Send>>;
+
+/// The way to an init, and its key.
 pub(super) struct Address {
-    pub(super) netns: PathBuf,
+    pub(super) dial: Box<dyn Fn() -> Dialing + Send + Sync>,
     pub(super) key: Key,
 }
 
@@ -82,7 +82,7 @@ impl Connection {
     }
 
     async fn open_once(address: &Address) -> Result<Self> {
-        let stream = netns::connect(address.netns.clone(), PORT).await?;
+        let stream = (address.dial)().await?;
         with_time_limit(HANDSHAKE_TIME, Self::authenticate(stream, &address.key)).await
     }
 

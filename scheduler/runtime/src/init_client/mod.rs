@@ -10,11 +10,11 @@ pub use job::{Finished, Job, JobControl, JobEvent};
 
 use crate::error::{Result, SandboxError};
 use connection::{Address, Connection, init_error, send_signal};
-use std::path::PathBuf;
 use std::sync::Arc;
 use tidepool_init::MAX_DATA;
 use tidepool_init::auth::Key;
 use tidepool_init::message::{Event, JobDetails, JobInfo, Request, SignalScope, SpawnRequest};
+use tokio::net::TcpStream;
 
 /// A command to run in a sandbox.
 pub type JobRequest = SpawnRequest;
@@ -24,8 +24,15 @@ pub type JobRequest = SpawnRequest;
 pub struct InitClient(Arc<Address>);
 
 impl InitClient {
-    pub(crate) fn new(netns: PathBuf, key: Key) -> Self {
-        Self(Arc::new(Address { netns, key }))
+    /// Makes a client that calls `dial` for each connection to init.
+    pub fn new<F>(dial: impl Fn() -> F + Send + Sync + 'static, key: Key) -> Self
+    where
+        F: Future<Output = Result<TcpStream>> + Send + 'static,
+    {
+        Self(Arc::new(Address {
+            dial: Box::new(move || Box::pin(dial())),
+            key,
+        }))
     }
 
     /// Returns init's version.

@@ -361,7 +361,9 @@ impl Runtime {
 
     /// Builds a client for the init of a sandbox, which may be frozen.
     pub fn build_init_client(&self, name: &SandboxName, key: &Key) -> Result<InitClient> {
-        Ok(InitClient::new(self.records.get(name)?.netns, *key))
+        let netns = self.records.get(name)?.netns;
+        let dial = move || netns::connect(netns.clone(), tidepool_init::PORT);
+        Ok(InitClient::new(dial, *key))
     }
 
     /// Listens on the loopback of a sandbox's network, for services that the host offers it.

@@ -9,7 +9,6 @@ mod sealing;
 use crate::context::HostContext;
 use crate::error::{Context, Result};
 use crate::state::layout;
-use crate::store::old_inits::share_old_inits;
 
 /// Upgrades the state directory, and the records that its release has left in the store.
 pub(super) async fn upgrade_state(host: &HostContext) -> Result<()> {
@@ -21,9 +20,8 @@ pub(super) async fn upgrade_state(host: &HostContext) -> Result<()> {
     if !needs_upgrade {
         return Ok(());
     }
-    old_sandboxes::link_old_sandboxes(&host.state, &host.trash)?;
-    let shared = share_old_inits(&host.images, &host.store.key, host.runtime.inits()).await;
-    if let Err(e) = shared {
+    old_sandboxes::link_old_sandboxes(&host.state, &host.disks.trash)?;
+    if let Err(e) = host.backend.share_old_inits().await {
         // A full store must not keep the daemon from starting: only a daemon can free space.
         tracing::warn!(error = %e, "cannot share older init programs, the next start tries again");
         return Ok(());

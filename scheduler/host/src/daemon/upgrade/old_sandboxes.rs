@@ -4,12 +4,13 @@
 use std::fs;
 use std::io::ErrorKind;
 
+use crate::disks::sandbox_dir::SandboxDir;
+use crate::disks::trash::Trash;
 use crate::error::{Context, Result};
-use crate::sandbox::record::{LocalRecord, SandboxDir};
+use crate::sandbox::record::LocalRecord;
 use crate::state::boot::{is_older_than_boot, read_boot_id};
 use crate::state::layout::locate_old_sandboxes;
 use crate::state::state_dir::StateDir;
-use crate::state::trash::Trash;
 
 pub(super) fn link_old_sandboxes(state: &StateDir, trash: &Trash) -> Result<()> {
     let dir = locate_old_sandboxes(state.root());

@@ -7,8 +7,8 @@ use tidepool_proto::{ChunkName, ErrorKind, GcRound};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{HostError, Result};
+use crate::images::HIDDEN_PREFIX;
 use crate::sandbox::record::SandboxRecord;
-use crate::store::images::HIDDEN_PREFIX;
 use crate::store::records::is_unsealed;
 use crate::store::transfer::Store;
 use crate::store::unsealed::UnsealedTurns;

@@ -77,7 +77,7 @@ impl EndedCommand {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let TurnGuard { state, boundary } = guard;
         let running = state.running.as_mut();
-        let running = running.filter(|r| r.init_pid == self.copy.init_pid);
+        let running = running.filter(|r| r.instance.is_same(&*self.copy.instance));
         let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
         running.jobs.remove(key);
         let (code, rerun) = (output.status.shell_code(), self.plan_rerun(state, &output));
@@ -93,7 +93,7 @@ impl EndedCommand {
         // After a failed commit, open the job again. Later checkpoints then keep its result for a
         // retry, if this host can dump init.
         if ended.is_err()
-            && host.runtime.capabilities().criu.is_ok()
+            && host.backend.can_save_processes()
             && let Some(running) = &mut state.running
         {
             running.jobs.insert(key.clone(), None);
@@ -107,9 +107,9 @@ impl EndedCommand {
     /// checkpoint.
     fn plan_rerun(&self, state: &TurnState, output: &CommandOutput) -> Option<Vec<u8>> {
         let running = state.running.as_ref()?;
-        // A failed turn takes the index away, and leaves effects that no checkpoint has.
+        // A failed turn forgets the files, and leaves effects that no checkpoint has.
         let began_at_checkpoint = self.began_after == Some(state.turn)
-            && running.index.is_some()
+            && running.capturer.knows_files()
             && running.jobs.are_dumped();
         let ended_by_itself = matches!(output.status, ExitStatus::Code(_))
             && now_ms().saturating_sub(self.started_ms) <= MAX_RERUN_MS;

@@ -379,7 +379,7 @@ impl Exec {
         let attached = attached.await.map_err(HostError::from);
         let job = attached.context("attaching to the command again")?;
         // A restored copy answers at the same address.
-        if !self.sandbox.runs_as(copy.init_pid) {
+        if !self.sandbox.runs_as(&*copy.instance) {
             return Err(HostError::conflict("the sandbox was restored meanwhile"));
         }
         self.set_control(&job);

@@ -1,0 +1,133 @@
+//! Observing and capturing an instance. `Sandbox::end_turn` calls a [`Capturer`], which asks its
+//! [`TurnControl`] for the verdict.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use tidepool_fs::{IgnorableChanges, TreeIndex};
+use tidepool_proto::api::PathChange;
+use tidepool_proto::manifest::{Manifest, ProcessImage};
+use tidepool_proto::{CheckpointId, ChunkName, TreeId};
+use tidepool_scheduler_core::capture_policy::{CapturePlan, TurnEffects};
+use tidepool_scheduler_core::ignore::IgnoreRules;
+
+use crate::engine::Priority;
+use crate::error::Result;
+use crate::state::lease::FreezerLock;
+use crate::store::transfer::Upload;
+
+/// The most changed paths to list. A longer list counts as unknown.
+pub(crate) const MAX_CHANGES: usize = 4096;
+
+/// Knows how an instance differs from its last turn. Dropping it ends the observation.
+#[async_trait]
+pub(crate) trait Capturer: Send + Sync {
+    /// Observes the instance, and offers the state that the verdict asks for to the upload.
+    async fn capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture>;
+
+    /// Must pass between the end of the upload and the commit.
+    async fn allow_commit(&self, capture: &Capture) -> Result<()>;
+
+    /// Makes the last capture, which is committed, the base of the next. `ignored_chunks` has the
+    /// chunks of its upload if only ignorable files changed, so that no checkpoint keeps them.
+    async fn remember(&mut self, ignored_chunks: Option<HashSet<ChunkName>>) -> Result<()>;
+
+    /// Makes the next capture read all files, and count the other state as changed.
+    fn forget(&mut self);
+
+    /// Returns whether it knows the files as of the last turn.
+    fn knows_files(&self) -> bool;
+
+    /// Looks whether processes ran since the last turn, besides init and the exempt pids inside.
+    async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity;
+
+    /// Indexes the own files of a frozen instance. The next capture reads all of them.
+    async fn read_files(&mut self) -> Result<TreeIndex>;
+}
+
+pub(crate) enum ProcessActivity {
+    Rested,
+    MayHaveRun,
+    /// None lives, and it is unknown whether some have ended.
+    NoneLeft,
+}
+
+/// The host's side of a capture.
+#[async_trait]
+pub(crate) trait TurnControl: Sync {
+    /// Applies the capture policy to the observed effects and the open jobs.
+    fn decide(&self, effects: TurnEffects) -> CapturePlan;
+
+    fn has_open_jobs(&self) -> bool;
+
+    /// Returns whether the instance is frozen, and has to stay so.
+    fn is_paused(&self) -> bool;
+
+    /// Returns whether an agent has half an answer. Its processes must not be saved then.
+    fn is_answer_passing(&self) -> bool;
+
+    /// Waits for the right to freeze and thaw the instance.
+    async fn lock_freezer(&self) -> Result<Option<FreezerLock>>;
+
+    /// Reports that the state is captured, so that answers can pass before the commit.
+    fn end_capture(&self);
+}
+
+pub(crate) struct CaptureRequest<'a> {
+    pub(crate) turn: &'a dyn TurnControl,
+    pub(crate) upload: &'a Upload,
+    pub(crate) priority: &'a Priority,
+    pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
+    /// `None` ignores nothing.
+    pub(crate) rules: Option<&'a IgnoreRules>,
+    pub(crate) processes: ProcessDemand,
+}
+
+/// How much a turn needs its processes in the checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProcessDemand {
+    /// The capture fails if they cannot be saved.
+    Required,
+    /// The capture goes on with the files then.
+    IfPossible,
+    /// The agent can resume from its files.
+    Unneeded,
+    /// They are lost, for this reason.
+    Dropped(&'static str),
+}
+
+/// The state at the end of a turn, captured and uploaded but not committed.
+pub(crate) struct Capture {
+    /// None if no file had to be read.
+    pub(crate) files: Option<FileSummary>,
+    /// The process image of the new checkpoint: a new one, or that of the previous checkpoint.
+    /// `None` if the checkpoint holds files only.
+    pub(crate) processes: Option<ProcessImage>,
+    /// Why the checkpoint has no image of the processes that live.
+    pub(crate) lacks_processes: Option<String>,
+    /// The process image is a new one.
+    pub(crate) dumped: bool,
+    /// When the changes were known.
+    pub(crate) observed_at: Instant,
+    /// When the state was captured, and the sandbox ran on.
+    pub(crate) captured_at: Instant,
+    pub(crate) frozen_for: Duration,
+    /// Why this much was captured.
+    pub(crate) reasons: Vec<String>,
+    /// The changes besides those of files, for users.
+    pub(crate) happened: Vec<String>,
+    /// State that a restore loses, such as connections to other hosts.
+    pub(crate) not_covered: Vec<String>,
+}
+
+/// The files of a capture.
+pub(crate) struct FileSummary {
+    pub(crate) tree: TreeId,
+    pub(crate) bytes: u64,
+    pub(crate) read_bytes: u64,
+    /// Paths that changed since the last checkpoint. None if they are not known or too many.
+    pub(crate) changes: Option<Vec<PathChange>>,
+    /// Set if only ignorable files changed since the last checkpoint.
+    pub(crate) ignorable: Option<IgnorableChanges>,
+}

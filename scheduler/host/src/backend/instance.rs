@@ -1,0 +1,76 @@
+//! The handle on a running instance. Requests use it without waiting for a turn.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tidepool_fs::ChunkSource;
+use tidepool_proto::api::SandboxUsage;
+use tidepool_runtime::SandboxName;
+use tidepool_scheduler_core::merge::Merge;
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::disks::sandbox_dir::SandboxDir;
+use crate::error::Result;
+
+/// One life of a sandbox. A handle may outlive it, and keeps none of its resources.
+#[async_trait]
+pub(crate) trait Instance: Send + Sync {
+    /// Returns its name, which a later instance of the sandbox may have again.
+    fn name(&self) -> &SandboxName;
+
+    /// Returns whether its init lives. It must not wait for the instance: callers hold locks.
+    fn is_alive(&self) -> bool;
+
+    /// Returns whether it has ended or is about to.
+    fn is_killed(&self) -> bool;
+
+    async fn wait_for_end(&self);
+
+    /// Freezes all its processes, unless they are frozen.
+    async fn pause(&self) -> Result<()>;
+
+    async fn resume(&self) -> Result<()>;
+
+    /// Connects to a server on its loopback.
+    async fn connect(&self, port: u16) -> Result<TcpStream>;
+
+    /// Listens on its loopback, also while it is frozen.
+    async fn listen(&self, port: u16) -> Result<TcpListener>;
+
+    /// Counts the bytes from a listener of the host that a client inside has yet to read.
+    async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64;
+
+    /// Returns whether a path exists. Links are followed as they are inside.
+    async fn has_file(&self, path: &str) -> bool;
+
+    /// Writes the edits of a merge while it is frozen, after `Capturer::read_files`.
+    async fn apply_merge(&self, merge: Merge, chunks: Box<dyn ChunkSource + Send>)
+    -> Result<Merge>;
+
+    async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
+
+    async fn read_usage(&self) -> Result<SandboxUsage>;
+
+    /// Reads how many more bytes its files may take.
+    async fn read_free_bytes(&self) -> Result<u64>;
+
+    /// Lowers a memory limit that its restore had to raise, if it fits its own by now.
+    async fn retry_memory_limit(&self);
+
+    /// Notes that its directory was renamed while it is frozen. It resumes only at its own place.
+    fn note_moved_dir(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()>;
+}
+
+impl dyn Instance {
+    /// Returns whether both are the same life of a sandbox.
+    pub(crate) fn is_same(&self, other: &dyn Instance) -> bool {
+        std::ptr::addr_eq(self, other)
+    }
+}
+
+pub(crate) struct ProcessInfo {
+    /// Its pid inside.
+    pub(crate) pid: u32,
+    pub(crate) argv: Vec<String>,
+    pub(crate) age: Duration,
+}

@@ -1,0 +1,152 @@
+//! The seam between the host and a way to run sandboxes: see `docs/design/59-back-ends.md`.
+//!
+//! A [`Backend`] starts or adopts an [`Instance`], which comes with a [`Capturer`] for its turns.
+//! `container/` implements them, and `ops/lint seam` keeps its names out of all other code.
+
+pub(crate) mod capturer;
+pub(crate) mod instance;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tidepool_proto::api::HostStatus;
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{ErrorKind, SandboxId, TreeId};
+use tidepool_runtime::{InitClient, Key, NetworkProblem, SandboxName, SandboxSpec};
+
+use crate::backend::capturer::Capturer;
+use crate::backend::instance::Instance;
+use crate::disks::sandbox_dir::SandboxDir;
+use crate::error::{HostError, Result};
+use crate::progress::Reporter;
+
+/// A way to run sandboxes. Its instances outlive the daemon, so it also finds them by name.
+#[async_trait]
+pub(crate) trait Backend: Send + Sync {
+    /// Starts an instance of an image, with init as its only process.
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
+
+    /// Fetches and verifies a checkpoint. An instance of its sandbox may run meanwhile.
+    async fn stage(
+        &self,
+        id: SandboxId,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>>;
+
+    /// Takes over an instance of an earlier daemon, and leaves it frozen only if it is `paused`.
+    async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption>;
+
+    /// Lists all instances on this host, including dead and damaged ones.
+    fn list_instances(&self) -> Result<Vec<SandboxName>>;
+
+    /// Ends the processes of an instance, and leaves the rest to [`Self::destroy`].
+    async fn kill(&self, name: &SandboxName) -> Result<()>;
+
+    /// Removes everything of an instance but its directory. Succeeds also if it is absent.
+    async fn destroy(&self, name: &SandboxName) -> Result<()>;
+
+    /// Ends the instances of an earlier state directory at the same path.
+    async fn destroy_orphans(&self) -> Result<()>;
+
+    /// Counts the processes of an instance, even a dead one, that were killed for lack of memory.
+    fn count_oom_kills(&self, name: &SandboxName) -> u64;
+
+    /// Returns why an instance had to end because its stored memory could not be supplied.
+    fn find_memory_loss(&self, name: &SandboxName) -> Option<String>;
+
+    fn can_save_processes(&self) -> bool;
+
+    /// Returns the digest of the init that new instances get.
+    fn init_digest(&self) -> &str;
+
+    /// Fills in its programs, probes and shortcuts.
+    fn complete_status(&self, status: &mut HostStatus);
+
+    /// Lists the causes that keep instances from their network.
+    fn list_network_problems(&self) -> Vec<NetworkProblem>;
+
+    /// Puts the inits that older releases left on this host into the store.
+    async fn share_old_inits(&self) -> Result<()>;
+
+    /// Starts its background work, once its instances are adopted.
+    fn start_maintenance(&self);
+
+    /// Cleans up at the daemon's end. Instances run on.
+    fn close(&self);
+}
+
+/// A checkpoint that is ready to start. Dropping it frees its space.
+#[async_trait]
+pub(crate) trait Staged: Send + Sync {
+    /// Returns the bytes that came from the store.
+    fn fetched_bytes(&self) -> u64;
+
+    fn has_processes(&self) -> bool;
+
+    /// Frees the memory of its processes, and keeps the files.
+    fn drop_processes(&mut self);
+
+    /// Stages another checkpoint of the same sandbox, and reuses the unchanged parts.
+    async fn restage(
+        self: Box<Self>,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>>;
+
+    /// Starts one instance, whose directory is absent. Restored processes are frozen and have not
+    /// run. Without them, a fresh init runs.
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
+}
+
+/// The instance that a back end is to start or adopt.
+pub(crate) struct Launch<'a> {
+    pub(crate) name: SandboxName,
+    /// The name that users know.
+    pub(crate) sandbox: &'a str,
+    pub(crate) dir: &'a SandboxDir,
+    pub(crate) image: TreeId,
+    pub(crate) spec: &'a SandboxSpec,
+    pub(crate) init_key: Key,
+    /// A fresh init should see a boot id other than that of its host.
+    pub(crate) wants_boot_id: bool,
+    /// The checkpoint still has the host name and machine id of a parent.
+    pub(crate) is_new_fork: bool,
+    /// For an adoption: [`Started::pristine`] of the instance's start.
+    pub(crate) pristine: Option<&'a serde_json::Value>,
+}
+
+/// A started or adopted instance.
+pub(crate) struct Started {
+    pub(crate) instance: Arc<dyn Instance>,
+    pub(crate) capturer: Box<dyn Capturer>,
+    pub(crate) init: InitClient,
+    /// The back end's note of the state, besides files, that a fresh start brings back by itself.
+    /// `None` after a restore of processes.
+    pub(crate) pristine: Option<serde_json::Value>,
+    /// Why restored processes may not recognise their files.
+    pub(crate) identity_lost: Option<String>,
+}
+
+/// The result of looking for an instance of an earlier daemon.
+pub(crate) enum Adoption<T = Started> {
+    Alive(T),
+    /// It ended while no daemon ran.
+    Dead,
+    /// It is gone, or never began to run.
+    Absent,
+}
+
+/// Ends every error of a restore of processes.
+pub(crate) const FILES_ONLY_OFFER: &str =
+    "; `tidepool restore --files-only` brings the files back without them";
+
+/// Adds the way out to an error that concerns only the processes of a checkpoint.
+pub(crate) fn offer_files_only(e: HostError) -> HostError {
+    let is_lasting = matches!(e.kind, ErrorKind::Failed | ErrorKind::Corruption);
+    HostError {
+        message: format!("{}{FILES_ONLY_OFFER}", e.message),
+        concerns_processes: e.concerns_processes || is_lasting,
+        ..e
+    }
+}

@@ -1,0 +1,145 @@
+//! The [`Capturer`] of a container. It runs the steps in `observe.rs`, `capture.rs` and
+//! `remember.rs`, and words their findings for the turn's record.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use async_trait::async_trait;
+use tidepool_fs::{NullSink, TreeIndex};
+use tidepool_inspector::TaskInfo;
+use tidepool_inspector::observation::Baseline;
+use tidepool_proto::ChunkName;
+
+use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
+use crate::container::capture::ContainerCapture;
+use crate::container::files::{CaptureContext, read_upper};
+use crate::container::host::ContainerHost;
+use crate::container::observe::{observe_turn, take_file_effects};
+use crate::container::observed::ObservedContainer;
+use crate::error::{HostError, Result};
+
+pub(super) struct ContainerCapturer {
+    host: Arc<ContainerHost>,
+    running: ObservedContainer,
+    /// The capture that awaits its commit, and the index on which it was built.
+    pending: Option<(ContainerCapture, Option<Arc<TreeIndex>>)>,
+}
+
+impl ContainerCapturer {
+    pub(super) fn new(host: Arc<ContainerHost>, running: ObservedContainer) -> Self {
+        Self {
+            host,
+            running,
+            pending: None,
+        }
+    }
+}
+
+#[async_trait]
+impl Capturer for ContainerCapturer {
+    async fn capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
+        let (host, running) = (&*self.host, &mut self.running);
+        // Put back only after the commit: if anything fails before, the next turn reads all files.
+        let index = running.index.take();
+        let mut observation = observe_turn(host, running).await?;
+        let observed_at = Instant::now();
+        let index = running.choose_index(index, request, &mut observation);
+        let index = index.await?;
+        let context = CaptureContext {
+            host,
+            running,
+            request,
+            last_index: index.as_ref(),
+        };
+        let capture = context.capture(observation).await?;
+        let summary = summarize_capture(&capture, observed_at);
+        self.pending = Some((capture, index));
+        Ok(summary)
+    }
+
+    async fn allow_commit(&self, capture: &Capture) -> Result<()> {
+        let (servers, name) = (&self.host.memory.page_servers, &self.running.name);
+        let has_processes = capture.processes.is_some();
+        servers.allow_commit(name, has_processes).await
+    }
+
+    async fn remember(&mut self, ignored_chunks: Option<HashSet<ChunkName>>) -> Result<()> {
+        let Some((capture, index)) = self.pending.take() else {
+            return Err(HostError::failed("a committed turn has no capture"));
+        };
+        self.running.remember(capture, index, ignored_chunks).await
+    }
+
+    fn forget(&mut self) {
+        self.pending = None;
+        self.running.index = None;
+        self.running.committed_index = None;
+        self.running.ignored = None;
+        self.running.baseline = Baseline::default();
+    }
+
+    fn knows_files(&self) -> bool {
+        self.running.index.is_some()
+    }
+
+    async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity {
+        let running = &self.running;
+        let (inspector, slot) = (self.host.inspector.clone(), running.observed.slot);
+        let Ok(Ok(now)) = tokio::task::spawn_blocking(move || inspector.tasks(slot)).await else {
+            return ProcessActivity::MayHaveRun;
+        };
+        let counts = |task: &TaskInfo| task.tgid != running.init_pid && !is_exempt(task.ns_tgid);
+        match &running.baseline.tasks {
+            Some(before) if !now.ran_since(before).iter().any(|r| counts(&r.task)) => {
+                ProcessActivity::Rested
+            }
+            None if !now.tasks.iter().any(counts) => ProcessActivity::NoneLeft,
+            _ => ProcessActivity::MayHaveRun,
+        }
+    }
+
+    async fn read_files(&mut self) -> Result<TreeIndex> {
+        // The inspector ignores the daemon's writes, which may follow. So the index stays away.
+        let index = self.running.index.take();
+        let effects = take_file_effects(&self.host, &self.running).await?;
+        let (upper, key) = (self.running.dir.upper(), self.host.store.key.clone());
+        let read = move || read_upper(&upper, &key, index.as_deref(), &effects, &mut NullSink);
+        let read = tokio::task::spawn_blocking(read).await??;
+        read.map(|read| read.index).ok_or_else(|| {
+            HostError::failed(
+                "files changed while the sandbox was frozen: something outside writes to them",
+            )
+        })
+    }
+}
+
+fn summarize_capture(capture: &ContainerCapture, observed_at: Instant) -> Capture {
+    let observation = &capture.observation;
+    let differs = observation.differs.as_deref().unwrap_or_default();
+    let outside = observation.around.outside.iter();
+    let closed = outside.map(|c| format!("connection {c}: closed by a restore"));
+    // A restore makes the network anew, and mounts too if it restores no processes.
+    let lost = differs
+        .iter()
+        .filter(|d| d.starts_with("network ") || d.starts_with("mount "))
+        .map(|d| format!("{d}: made inside"));
+    Capture {
+        files: capture.files.as_ref().map(|files| FileSummary {
+            tree: files.captured.tree,
+            bytes: files.captured.bytes,
+            read_bytes: files.captured.read_bytes,
+            changes: files.changes.clone(),
+            ignorable: files.ignorable.clone(),
+        }),
+        processes: capture.processes.clone(),
+        lacks_processes: capture.lacks_processes.clone(),
+        dumped: capture.dumped,
+        observed_at,
+        captured_at: capture.captured_at,
+        frozen_for: capture.frozen_for,
+        reasons: [&capture.reasons[..], observation.memory.unsure.as_slice()].concat(),
+        happened: [&observation.happened[..], differs].concat(),
+        not_covered: closed.chain(lost).collect(),
+    }
+}

@@ -1,0 +1,48 @@
+//! Reads the properties that decide where this machine's processes can be restored. `startup.rs`
+//! puts them into the host's context, and turns put them into checkpoints.
+
+use tidepool_proto::hosts::MAX_CPU_FLAGS;
+use tidepool_proto::manifest::Compat;
+use tidepool_runtime::Capabilities;
+
+use crate::error::{Context, Result};
+
+pub(crate) fn read_compat(found: &Capabilities) -> Result<Compat> {
+    let uname = rustix::system::uname();
+    let info = std::fs::read_to_string("/proc/cpuinfo").context("reading /proc/cpuinfo")?;
+    let flags = info
+        .lines()
+        .find_map(|l| l.strip_prefix("flags"))
+        .unwrap_or_default();
+    // All flags, although only some count: hosts of older releases compare them all.
+    let mut flags: Vec<&str> = flags
+        .trim_start_matches(['\t', ' ', ':'])
+        .split_whitespace()
+        .collect();
+    flags.sort_unstable();
+    let mut cpu_flags = flags.join(" ");
+    // The manifest bounds texts. The head of the sorted list still tells processors apart.
+    cpu_flags.truncate(MAX_CPU_FLAGS);
+    Ok(Compat {
+        arch: uname.machine().to_string_lossy().into_owned(),
+        kernel: uname.release().to_string_lossy().into_owned(),
+        criu: found.criu.clone().unwrap_or_default(),
+        cpu_flags,
+    })
+}
+
+/// Reads the size of the registers that the kernel has enabled. The C library keeps that number
+/// from a program's start, and overruns its stack if the size changes.
+#[cfg(target_arch = "x86_64")]
+#[allow(unused_unsafe, reason = "newer compilers declare `cpuid` as safe")]
+pub(crate) fn read_xsave_bytes() -> Option<u32> {
+    const XSAVE_LEAF: u32 = 0xd;
+    // SAFETY: every x86-64 CPU has the instruction, and one with xsave has this leaf.
+    let read = || unsafe { std::arch::x86_64::__cpuid_count(XSAVE_LEAF, 0) }.ebx;
+    std::arch::is_x86_feature_detected!("xsave").then(read)
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+pub(crate) fn read_xsave_bytes() -> Option<u32> {
+    None
+}

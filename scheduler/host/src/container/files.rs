@@ -1,0 +1,315 @@
+//! Reading the files of a turn, and finding out whether a living process holds one that changed.
+//! `capture.rs` and `frozen.rs` call this; merges use [`read_upper`].
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tidepool_fs::capture::{capture_dirty, capture_tree};
+use tidepool_fs::{
+    CaptureError, CaptureOptions, CapturedTree, ChunkSink, DirtyInode, IgnorableChanges, TreeIndex,
+    find_ignorable_changes,
+};
+use tidepool_inspector::FileEffects;
+use tidepool_inspector::observation::Observation;
+use tidepool_inspector::rearm::{self, Moment};
+use tidepool_proto::DomainKey;
+use tidepool_proto::api::{ChangeKind, PathChange};
+use tidepool_runtime::{HeldFile, Hold};
+use tidepool_scheduler_core::diff::printable;
+use tidepool_scheduler_core::ignore::IgnoreRules;
+
+use crate::backend::capturer::{CaptureRequest, MAX_CHANGES};
+use crate::container::host::ContainerHost;
+use crate::container::observe::is_quiet_since;
+use crate::container::observed::ObservedContainer;
+use crate::error::{Context, HostError, Result};
+
+/// The files of a capture.
+pub(crate) struct CapturedFiles {
+    pub(crate) captured: CapturedTree,
+    /// Paths that changed since the last checkpoint. None if they are not known or too many.
+    pub(crate) changes: Option<Vec<PathChange>>,
+    /// Set if only ignorable files changed since the last checkpoint.
+    pub(crate) ignorable: Option<IgnorableChanges>,
+    /// A mapped file may change unseen from now on, so the next capture must scan the whole upper.
+    pub(crate) rearm_failed: bool,
+}
+
+/// The outcome of reading files while the sandbox runs.
+pub(crate) enum UnfrozenFiles {
+    Consistent(Box<CapturedFiles>),
+    /// A living process may hold a file that changed.
+    Held,
+    /// Something ran or changed meanwhile.
+    Disturbed,
+}
+
+/// The subject of a capture, for all its steps.
+#[derive(Clone, Copy)]
+pub(crate) struct CaptureContext<'a> {
+    pub(crate) host: &'a ContainerHost,
+    pub(crate) running: &'a ObservedContainer,
+    pub(crate) request: &'a CaptureRequest<'a>,
+    /// The index of the last capture. Without it, all files are read.
+    pub(crate) last_index: Option<&'a Arc<TreeIndex>>,
+}
+
+impl CaptureContext<'_> {
+    pub(crate) async fn read_unfrozen(&self, observation: &Observation) -> Result<UnfrozenFiles> {
+        let Some(files) = self.capture_files(&observation.files).await? else {
+            return Ok(UnfrozenFiles::Disturbed);
+        };
+        // If only ignorable files changed, the previous checkpoint stays: it fits its own files.
+        let held = files.ignorable.is_none()
+            && observation.processes.alive > 0
+            && self.may_be_held(files.changes.as_deref()).await;
+        // This check comes last, so that it covers both the files and the list of held files.
+        if !is_quiet_since(self.host, self.running, observation).await? {
+            return Ok(UnfrozenFiles::Disturbed);
+        }
+        if held {
+            return Ok(UnfrozenFiles::Held);
+        }
+        Ok(UnfrozenFiles::Consistent(Box::new(files)))
+    }
+
+    /// Re-arms mapped files and captures the upper: the dirty inodes if they are known, else all of
+    /// it. None if a file changed while it was read.
+    pub(crate) async fn capture_files(
+        &self,
+        effects: &FileEffects,
+    ) -> Result<Option<CapturedFiles>> {
+        let reader = UpperReader {
+            upper: self.running.dir.upper(),
+            key: self.host.store.key.clone(),
+            last_index: self.last_index.cloned(),
+            committed_index: self.running.committed_index.clone(),
+            rules: self.request.rules.cloned().unwrap_or_default(),
+        };
+        let (effects, mut sink) = (effects.clone(), self.request.upload.sink());
+        let pids = self.list_other_pids().await?;
+        tokio::task::spawn_blocking(move || {
+            // A change in the same clock tick as an earlier one raises no event. So this tick has
+            // to end before later changes can be trusted to show.
+            let tick = Moment::now();
+            let rearm_failed = !reader.rearm_mapped_files(&pids)?;
+            let index = reader.last_index.as_deref();
+            let captured = read_upper(&reader.upper, &reader.key, index, &effects, &mut sink)?;
+            let Some(captured) = captured else {
+                return Ok(None);
+            };
+            tick.outlast();
+            Ok(Some(reader.compare(captured, rearm_failed)))
+        })
+        .await?
+    }
+
+    /// Lists the processes besides init.
+    async fn list_other_pids(&self) -> Result<Vec<i32>> {
+        let processes = self.host.runtime.processes(&self.running.name).await;
+        let pids = processes
+            .map_err(HostError::from)?
+            .into_iter()
+            .map(|p| p.pid);
+        let is_init = |pid: &i32| *pid as u32 == self.running.init_pid;
+        Ok(pids.filter(|pid| !is_init(pid)).collect())
+    }
+
+    async fn list_held_files(&self) -> Result<Vec<HeldFile>> {
+        let pids = self.list_other_pids().await?;
+        tokio::task::spawn_blocking(move || {
+            let mut held = Vec::new();
+            for pid in pids {
+                let files = tidepool_runtime::open_files(pid);
+                held.extend(files.context("listing the files that a process holds")?);
+            }
+            Ok(held)
+        })
+        .await?
+    }
+
+    /// Returns whether a living process holds a file that changed. Yes if that is not known.
+    async fn may_be_held(&self, changes: Option<&[PathChange]>) -> bool {
+        match (changes, self.list_held_files().await) {
+            (Some(changes), Ok(held)) => held.iter().any(|file| is_touched(file, changes)),
+            _ => true,
+        }
+    }
+}
+
+/// Reads the files of one sandbox.
+struct UpperReader {
+    upper: PathBuf,
+    key: DomainKey,
+    last_index: Option<Arc<TreeIndex>>,
+    committed_index: Option<Arc<TreeIndex>>,
+    rules: IgnoreRules,
+}
+
+impl UpperReader {
+    /// Makes the next write to each mapped file visible again. Returns false if one failed.
+    fn rearm_mapped_files(&self, pids: &[i32]) -> Result<bool> {
+        let pids = pids.iter().map(|pid| *pid as u32);
+        let failed = rearm::mapped(&self.upper, Path::new("/"), pids);
+        let failed = failed.context("re-arming mapped files")?;
+        for (path, error) in &failed {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "cannot re-arm mapped file, the next turn reads all files"
+            );
+        }
+        Ok(failed.is_empty())
+    }
+
+    /// Compares captured files with those of the last checkpoint.
+    fn compare(&self, captured: CapturedTree, rearm_failed: bool) -> CapturedFiles {
+        let committed = self.committed_index.as_deref();
+        let changes = committed.map(|c| captured.index.changes_since(c, MAX_CHANGES));
+        let ignores = |path: &[u8], dir: bool| self.rules.ignores(path, dir);
+        CapturedFiles {
+            changes: changes.filter(|c| !c.truncated).map(|c| c.changes),
+            ignorable: committed.and_then(|c| find_ignorable_changes(c, &captured.index, &ignores)),
+            captured,
+            rearm_failed,
+        }
+    }
+}
+
+/// Captures an upper: only the dirty inodes if they and `last_index` are known, else all of it.
+/// Returns `None` if a file changed while it was read.
+pub(crate) fn read_upper(
+    upper: &Path,
+    key: &DomainKey,
+    last_index: Option<&TreeIndex>,
+    effects: &FileEffects,
+    sink: &mut dyn ChunkSink,
+) -> Result<Option<CapturedTree>> {
+    let options = CaptureOptions::SANDBOX;
+    let captured = match (last_index, effects) {
+        (Some(index), FileEffects::Inodes(dirty)) => {
+            let dirty = dirty.iter().map(|d| DirtyInode {
+                ino: d.ino,
+                dev: d.dev,
+                generation: d.generation,
+            });
+            let dirty: Vec<DirtyInode> = dirty.collect();
+            capture_dirty(upper, key, options, index, &dirty, sink)
+        }
+        (index, _) => capture_tree(upper, key, options, index, sink),
+    };
+    match captured {
+        Ok(captured) => Ok(Some(captured)),
+        Err(CaptureError::Changed { path }) => {
+            tracing::debug!(path, "a file changed while it was read");
+            Ok(None)
+        }
+        Err(e) => Err(HostError::caused_by(e).context("capturing files")),
+    }
+}
+
+/// Returns whether a held file itself changed, or a directory above it came or went.
+fn is_touched(held: &HeldFile, changes: &[PathChange]) -> bool {
+    if held.has_other_name {
+        // A restore needs the other name too, and any changed path may be that name.
+        return !changes.is_empty();
+    }
+    let stands_there = matches!(held.hold, Hold::WorkingDirectory | Hold::Root);
+    if held.deleted && !stands_there && changes.iter().any(|c| c.change == ChangeKind::Removed) {
+        // A removed path may be the name that the file had when its process was dumped.
+        return true;
+    }
+    // Escaped as the paths of changes are.
+    let held_path = PathBuf::from(printable(held.path.as_os_str().as_bytes()));
+    // A directory's metadata changes with its contents. That does not affect a process that only
+    // uses it as its working directory or root.
+    changes.iter().any(|c| {
+        let path = Path::new("/").join(c.path.trim_start_matches('/'));
+        if path == held_path {
+            held.deleted || !stands_there || c.change != ChangeKind::Metadata
+        } else {
+            let came_or_went = matches!(c.change, ChangeKind::Added | ChangeKind::Removed);
+            came_or_went && held_path.starts_with(&path)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held(path: &str, hold: Hold) -> HeldFile {
+        HeldFile {
+            path: path.into(),
+            deleted: false,
+            has_other_name: false,
+            hold,
+        }
+    }
+
+    fn change(path: &str, change: ChangeKind) -> PathChange {
+        PathChange {
+            path: path.into(),
+            change,
+            bytes_before: 0,
+            bytes_after: 0,
+        }
+    }
+
+    #[test]
+    fn held_file_is_touched_by_its_own_change_and_by_its_directory_coming_or_going() {
+        let file = held("/srv/log/a", Hold::Program);
+        assert!(is_touched(
+            &file,
+            &[change("srv/log/a", ChangeKind::Modified)]
+        ));
+        assert!(is_touched(&file, &[change("/srv", ChangeKind::Removed)]));
+        assert!(is_touched(&file, &[change("srv/log", ChangeKind::Added)]));
+        assert!(!is_touched(
+            &file,
+            &[change("srv/log", ChangeKind::Metadata)]
+        ));
+        assert!(!is_touched(
+            &file,
+            &[
+                change("srv/lo", ChangeKind::Added),
+                change("srv/log/b", ChangeKind::Modified)
+            ]
+        ));
+        let cwd = held("/srv", Hold::WorkingDirectory);
+        assert!(!is_touched(&cwd, &[change("srv", ChangeKind::Metadata)]));
+        assert!(is_touched(&cwd, &[change("srv", ChangeKind::Removed)]));
+        // The directory was renamed, and the process went with it.
+        assert!(is_touched(&cwd, &[change("srv", ChangeKind::Added)]));
+        let gone = HeldFile {
+            deleted: true,
+            ..held("/srv", Hold::WorkingDirectory)
+        };
+        assert!(is_touched(&gone, &[change("srv", ChangeKind::Metadata)]));
+        let linked = HeldFile {
+            has_other_name: true,
+            ..held("/srv/one", Hold::Program)
+        };
+        assert!(is_touched(
+            &linked,
+            &[change("etc/two", ChangeKind::Removed)]
+        ));
+        let without_name = HeldFile {
+            deleted: true,
+            ..held("/srv/one", Hold::Program)
+        };
+        assert!(is_touched(
+            &without_name,
+            &[change("etc/two", ChangeKind::Removed)]
+        ));
+        assert!(!is_touched(
+            &without_name,
+            &[change("etc/two", ChangeKind::Added)]
+        ));
+        let odd = held("/srv/a\\b", Hold::Program);
+        assert!(is_touched(
+            &odd,
+            &[change(r"srv/a\\b", ChangeKind::Modified)]
+        ));
+    }
+}

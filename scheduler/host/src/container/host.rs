@@ -1,0 +1,29 @@
+//! The parts of the host that all containers share. `daemon/startup.rs` puts them together.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tidepool_inspector::Inspector;
+use tidepool_proto::manifest::Compat;
+use tidepool_runtime::Runtime;
+
+use crate::container::memory::ProcessMemory;
+use crate::disks::Disks;
+use crate::images::Images;
+use crate::state::limits::Limits;
+use crate::store::transfer::Store;
+
+pub(crate) struct ContainerHost {
+    pub(crate) runtime: Runtime,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) memory: ProcessMemory,
+    pub(crate) compat: Compat,
+    pub(crate) store: Store,
+    pub(crate) images: Arc<Images>,
+    pub(crate) disks: Arc<Disks>,
+    pub(crate) limits: Limits,
+    /// The directory of all sandboxes, in which staged files become theirs by a rename.
+    pub(crate) staging_dir: PathBuf,
+    /// The least bytes of memory that are restored lazily.
+    pub(crate) lazy_memory_from: u64,
+}

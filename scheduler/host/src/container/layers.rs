@@ -1,0 +1,42 @@
+//! The overlay of a container: its image below, and its upper on its own disk.
+
+use std::path::PathBuf;
+
+use tidepool_runtime::Layers;
+
+use crate::backend::Launch;
+use crate::container::host::ContainerHost;
+use crate::disks::sandbox_dir::SandboxDir;
+use crate::error::{Context, Result};
+use crate::images::local::ImageInUse;
+use crate::progress::Reporter;
+
+impl SandboxDir {
+    pub(super) fn upper(&self) -> PathBuf {
+        self.disk().root().join("upper")
+    }
+}
+
+/// Fetches a container's image and makes the directories of its overlay. Keep the returned image
+/// until the overlay is mounted.
+pub(super) async fn prepare_layers(
+    host: &ContainerHost,
+    launch: &Launch<'_>,
+    report: &Reporter,
+) -> Result<(Layers, ImageInUse)> {
+    let image = host.images.local.open(launch.image, report).await?;
+    // In a restore, the disk exists already.
+    let limit = launch.spec.disk_bytes.unwrap_or(host.limits.disk_bytes);
+    host.disks.create_disk(launch.dir, limit).await?;
+    let layers = Layers {
+        lower: vec![image.lower.clone()],
+        contents: image.contents.clone(),
+        upper: launch.dir.upper(),
+        work: launch.dir.disk().root().join("work"),
+        merged: launch.dir.merged(),
+    };
+    for path in [&layers.upper, &layers.work, &layers.merged] {
+        std::fs::create_dir_all(path).context(format!("making {}", path.display()))?;
+    }
+    Ok((layers, image))
+}

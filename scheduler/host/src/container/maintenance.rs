@@ -1,0 +1,49 @@
+//! The loops that serve all containers, as long as the daemon lives.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tidepool_inspector::Inspector;
+use tidepool_runtime::ProcessorShares;
+
+use crate::container::host::ContainerHost;
+
+/// How often page servers are checked, the CPUs are shared anew, and the inspector is drained.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
+    tokio::spawn(keep_checking_restored_memory(host.clone()));
+    // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
+    let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());
+    std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
+    let inspector = Arc::downgrade(&host.inspector);
+    std::thread::spawn(move || keep_draining_logs(&inspector));
+}
+
+async fn keep_checking_restored_memory(host: Arc<ContainerHost>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let own = host.clone();
+        let _ = tokio::task::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
+        host.memory.page_servers.check_all().await;
+    }
+}
+
+fn keep_sharing_processors(host: &Weak<ContainerHost>, mut shares: ProcessorShares) {
+    while host.strong_count() > 0 {
+        if let Err(e) = shares.update() {
+            tracing::debug!(error = %e, "cannot share the processors");
+        }
+        std::thread::sleep(INTERVAL);
+    }
+}
+
+/// Keeps a busy turn from overflowing the kernel's logs, which would cost a walk of all its files.
+fn keep_draining_logs(inspector: &Weak<Inspector>) {
+    while let Some(inspector) = inspector.upgrade() {
+        inspector.drain_logs();
+        // The sleep must not keep the inspector alive.
+        drop(inspector);
+        std::thread::sleep(INTERVAL);
+    }
+}

@@ -1,0 +1,273 @@
+//! The packs of memory pages that page servers read, one file each for the whole host.
+//!
+//! `staged_images.rs` claims the packs of a checkpoint. They are fetched in the background,
+//! or at once when a server asks, and deleted when nothing claims them.
+
+use std::collections::{HashMap, HashSet};
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::fs::{CWD, Mode, mkfifoat};
+use tidepool_fs::{ChunkSink, ChunkSource, SourceError};
+use tidepool_proto::{ChunkName, ErrorKind, MAX_CHUNK_LEN};
+use tidepool_runtime::PackDir;
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::disks::free_space::{DiskSpace, Promise};
+use crate::error::{Context, HostError, Result};
+use crate::store::transfer::{Fetcher, Store, source_error};
+
+/// The packs of one fetch in the background. A waiting process may queue behind them.
+const BATCH_PACKS: usize = 8;
+/// The background leaves the CPUs to the restore for so long.
+const HEAD_START: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) struct PackCache {
+    pub(crate) dir: PackDir,
+    store: Store,
+    /// The number of claims of each pack that may have a file.
+    claims: Mutex<HashMap<ChunkName, usize>>,
+    /// The packs that servers have asked for, while they are fetched.
+    urgent: Mutex<HashSet<ChunkName>>,
+    background: Semaphore,
+}
+
+/// Keeps packs on this host, and fetches those that are missing.
+pub(crate) struct PackClaim {
+    cache: Arc<PackCache>,
+    names: Vec<ChunkName>,
+    /// Closes when the last pack is here or lost.
+    fetching: watch::Receiver<()>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// Reads chunks from the cache or the store, and keeps the claimed ones.
+pub(crate) struct CachingSource {
+    cache: Arc<PackCache>,
+    pub(crate) fetcher: Fetcher,
+}
+
+impl PackCache {
+    /// Opens the directory, and begins to answer page servers.
+    pub(crate) fn open(dir: PathBuf, store: Store) -> Result<Arc<Self>> {
+        let opening = format!("opening {}", dir.display());
+        std::fs::create_dir_all(&dir).context(&opening)?;
+        let mut claims = HashMap::new();
+        for entry in std::fs::read_dir(&dir).context(&opening)?.flatten() {
+            match entry.file_name().to_string_lossy().parse::<ChunkName>() {
+                Ok(name) => drop(claims.insert(name, 0)),
+                Err(_) => std::fs::remove_file(entry.path()).context(&opening)?,
+            }
+        }
+        let dir = PackDir(dir);
+        mkfifoat(CWD, dir.requests(), Mode::RUSR | Mode::WUSR).context(&opening)?;
+        // As a writer too, or the pipe would end after each request.
+        let requests = pipe::OpenOptions::new()
+            .read_write(true)
+            .open_receiver(dir.requests());
+        let this = Arc::new(Self {
+            dir,
+            store,
+            claims: Mutex::new(claims),
+            urgent: Mutex::default(),
+            background: Semaphore::new(1),
+        });
+        tokio::spawn(this.clone().answer_servers(requests.context(&opening)?));
+        Ok(this)
+    }
+
+    /// Claims packs if the disk has space for them, and none is known to be lost.
+    pub(crate) fn try_claim(
+        self: &Arc<Self>,
+        names: &[[u8; 32]],
+        space: &Arc<DiskSpace>,
+    ) -> Option<PackClaim> {
+        let missing = names.iter().filter(|name| !self.dir.pack(name).exists());
+        let missing = Vec::from_iter(missing);
+        let space = space.promise((missing.len() * MAX_CHUNK_LEN) as u64, "memory");
+        let space = space.ok().filter(|_| !self.has_lost(missing))?;
+        Some(self.claim(names, Some(space)))
+    }
+
+    pub(crate) fn claim(self: &Arc<Self>, names: &[[u8; 32]], space: Option<Promise>) -> PackClaim {
+        let names = Vec::from_iter(names.iter().copied().map(ChunkName));
+        let mut claims = self.claims.lock();
+        for name in &names {
+            *claims.entry(*name).or_default() += 1;
+        }
+        let (this, all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
+        let task = tokio::spawn(async move {
+            tokio::time::sleep(HEAD_START).await;
+            for batch in all.chunks(BATCH_PACKS) {
+                while !this.fetch_in_background(batch).await {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+            }
+            drop((space, done));
+        });
+        PackClaim {
+            cache: self.clone(),
+            names,
+            fetching,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    fn has_lost<'a>(&self, names: impl IntoIterator<Item = &'a [u8; 32]>) -> bool {
+        names.into_iter().any(|name| self.dir.loss(name).exists())
+    }
+
+    /// Deletes the packs that nothing claims. Blocks.
+    pub(crate) fn sweep(&self) {
+        let claims = self.claims.lock();
+        let unused = Vec::from_iter(claims.iter().filter(|(_, n)| **n == 0).map(|(p, _)| *p));
+        drop(claims);
+        for name in unused {
+            let mut claims = self.claims.lock();
+            if claims.get(&name) == Some(&0) {
+                claims.remove(&name);
+                let _ = std::fs::remove_file(self.dir.pack(&name.0));
+            }
+        }
+    }
+
+    pub(crate) fn source(self: &Arc<Self>) -> CachingSource {
+        CachingSource {
+            cache: self.clone(),
+            fetcher: self.store.fetcher(),
+        }
+    }
+
+    async fn answer_servers(self: Arc<Self>, mut requests: pipe::Receiver) {
+        let mut name = ChunkName([0; 32]);
+        while requests.read_exact(&mut name.0).await.is_ok() {
+            if self.urgent.lock().insert(name) {
+                let this = self.clone();
+                // After a failure, the server asks again.
+                tokio::spawn(async move {
+                    this.fetch(&[name]).await;
+                    this.urgent.lock().remove(&name);
+                });
+            }
+        }
+    }
+
+    async fn fetch_in_background(self: &Arc<Self>, names: &[ChunkName]) -> bool {
+        let _turn = self.background.acquire().await;
+        if self.fetch(names).await {
+            return true;
+        }
+        // One by one, to find a lost one.
+        for name in names {
+            if !self.fetch(&[*name]).await {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether all these packs are here or lost afterwards.
+    async fn fetch(self: &Arc<Self>, names: &[ChunkName]) -> bool {
+        let (this, mut names, mut fetcher) = (self.clone(), names.to_vec(), self.store.fetcher());
+        let fetch = move || -> Result<()> {
+            names.retain(|name| !this.dir.pack(&name.0).exists() && !this.has_lost([&name.0]));
+            match (
+                fetcher.get(&names).map_err(|e| source_error(&e)),
+                &names[..],
+            ) {
+                (Ok(packs), _) => names
+                    .iter()
+                    .zip(packs)
+                    .try_for_each(|(n, p)| this.keep(n, &p)),
+                (Err(e), [name]) if e.kind == ErrorKind::Corruption => {
+                    tracing::error!(error = %e, "the store has lost memory of a sandbox");
+                    let reason = format!("the store has lost a part of it: {e}");
+                    std::fs::write(this.dir.loss(&name.0), reason).context("noting a lost pack")
+                }
+                (Err(e), _) => Err(e),
+            }
+        };
+        let fetched = tokio::task::spawn_blocking(fetch).await;
+        let fetched = fetched.unwrap_or_else(|e| Err(e.into()));
+        fetched
+            .inspect_err(|e| tracing::warn!(error = %e, "cannot fetch memory of a sandbox"))
+            .is_ok()
+    }
+
+    /// Writes the file of a pack, if it is claimed. Without a sync: no server outlives the machine.
+    fn keep(&self, name: &ChunkName, plain: &[u8]) -> Result<()> {
+        if !self.claims.lock().contains_key(name) {
+            return Ok(());
+        }
+        let write = || -> std::io::Result<()> {
+            let mut file = tempfile::NamedTempFile::new_in(&self.dir.0)?;
+            file.write_all(plain)?;
+            let claims = self.claims.lock();
+            if claims.contains_key(name) {
+                file.persist(self.dir.pack(&name.0))?;
+            }
+            Ok(())
+        };
+        write().context(format!("writing a pack to {}", self.dir.0.display()))
+    }
+}
+
+impl PackClaim {
+    /// Waits until the store is no longer needed for these packs.
+    pub(crate) async fn wait_until_fetched(&self) {
+        let _ = self.fetching.clone().changed().await;
+    }
+
+    /// Offers packs to an upload, as far as this host has them. Blocks.
+    pub(crate) fn offer_packs(&self, names: &[ChunkName], sink: &mut dyn ChunkSink) -> Result<()> {
+        for name in names {
+            if let Ok(plain) = std::fs::read(self.cache.dir.pack(&name.0))
+                && self.cache.store.key.name(&plain) == *name
+            {
+                sink.chunk(*name, &plain, &[])
+                    .map_err(HostError::caused_by)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn max_bytes(&self) -> u64 {
+        (self.names.len() * MAX_CHUNK_LEN) as u64
+    }
+
+    pub(crate) fn has_lost(&self) -> bool {
+        self.cache.has_lost(self.names.iter().map(|name| &name.0))
+    }
+}
+
+impl Drop for PackClaim {
+    fn drop(&mut self) {
+        let mut claims = self.cache.claims.lock();
+        for name in &self.names {
+            claims.entry(*name).and_modify(|count| *count -= 1);
+        }
+    }
+}
+
+impl ChunkSource for CachingSource {
+    fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
+        let read = |name: &ChunkName| std::fs::read(self.cache.dir.pack(&name.0)).ok();
+        let mut chunks = Vec::from_iter(names.iter().map(read));
+        let missing = names.iter().zip(&mut chunks).filter(|(_, c)| c.is_none());
+        let (missing, places): (Vec<ChunkName>, Vec<_>) = missing.map(|(n, c)| (*n, c)).unzip();
+        let fetched = self.fetcher.get(&missing)?;
+        for ((name, place), plain) in missing.iter().zip(places).zip(fetched) {
+            // The background tries again.
+            let _ = self.cache.keep(name, &plain);
+            *place = Some(plain);
+        }
+        Ok(chunks.into_iter().flatten().collect())
+    }
+}

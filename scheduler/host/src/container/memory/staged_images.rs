@@ -1,0 +1,205 @@
+//! Fetches the process images of a checkpoint, once for all forks and restores of it on this host.
+//! `staging.rs` calls [`ContainerHost::stage_images`].
+//!
+//! Large memory stays in the store until it is needed: see `docs/design/58-lazy-memory.md`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tidepool_fs::dump::restore_dump;
+use tidepool_fs::dump_tree::DumpTree;
+use tidepool_fs::restore::RestoreError;
+use tidepool_proto::manifest::{Manifest, ProcessImage};
+use tidepool_proto::recipe::Recipe;
+use tidepool_proto::{DomainKey, TreeId};
+use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, SandboxSpec, Shortcut, StoredImages};
+
+use crate::container::host::ContainerHost;
+use crate::container::memory::old_inits::fetch_old_init;
+use crate::container::memory::packs::CachingSource;
+use crate::container::memory::shared_images::{StagedImages, StagedMemory};
+use crate::error::{Context, HostError, Result};
+use crate::progress::Reporter;
+use crate::store::history::restore_error;
+
+/// Extra room for process images: a fixed part, and a part per process for rounding up to pages.
+const FIXED_IMAGES: u64 = 1 << 20;
+const IMAGE_ROUNDING: u64 = 128 << 10;
+/// Two copies of lazy memory must leave a quarter of the limit free, or this much.
+const MAX_LAZY_MARGIN: u64 = 256 << 20;
+/// The time after which a restored sandbox gets its remaining pages. A fork never does: it shares
+/// them with its siblings.
+const FILL_AFTER: Duration = Duration::from_secs(60);
+
+/// The dump, as far as it was read for a plan.
+type Dump = DumpTree<CachingSource>;
+
+impl ContainerHost {
+    /// Returns the process images of a checkpoint, and how many bytes came from the store.
+    #[tracing::instrument(level = "debug", skip_all)]
+    pub(crate) async fn stage_images(
+        &self,
+        manifest: &Manifest,
+        processes: &ProcessImage,
+        report: &Reporter,
+    ) -> Result<(Arc<StagedImages>, u64)> {
+        report.progress("fetching processes", 0, Some(processes.bytes));
+        let slot = self.memory.shared_images.find_slot(processes.tree);
+        let mut slot = slot.lock().await;
+        let is_whole = |images: &Arc<StagedImages>| {
+            (images.lazy.as_ref()).is_none_or(|lazy| !lazy.packs.has_lost())
+        };
+        let (images, fetched) = match slot.upgrade().filter(is_whole) {
+            Some(images) => (images, 0),
+            None => {
+                let fetched = self.fetch_images(manifest, processes).await;
+                let (images, fetched) = fetched.context("restoring process images")?;
+                self.install_init(manifest, &images).await?;
+                (Arc::new(images), fetched)
+            }
+        };
+        *slot = Arc::downgrade(&images);
+        self.memory.dumps.keep_for_reuse(images.clone());
+        Ok((images, fetched))
+    }
+
+    /// Describes the memory that a sandbox gets from a page server.
+    pub(crate) fn describe_lazy_restore(
+        &self,
+        lazy: &StagedMemory,
+        spec: &SandboxSpec,
+        is_fork: bool,
+    ) -> LazyRestore {
+        LazyRestore {
+            memory: lazy.memory.clone(),
+            packs: self.memory.page_servers.packs.dir.clone(),
+            // This very build, even if an upgrade has replaced its file.
+            server_program: "/proc/self/exe".into(),
+            fill_after: (!is_fork).then_some(FILL_AFTER),
+            max_copied_bytes: spec.memory_bytes.unwrap_or(u64::MAX) / 8,
+        }
+    }
+
+    async fn fetch_images(
+        &self,
+        manifest: &Manifest,
+        processes: &ProcessImage,
+    ) -> Result<(StagedImages, u64)> {
+        // Each file takes whole pages.
+        let extra = u64::from(processes.count) * IMAGE_ROUNDING + FIXED_IMAGES;
+        if self.may_be_lazy(manifest, processes)?
+            && let Some(staged) = self.fetch_lazily(processes, extra).await?
+        {
+            return Ok(staged);
+        }
+        let dir = self.memory.dumps.make_dir(processes.bytes + extra).await?;
+        let fetched = self.fetch_dump(processes.tree, dir.path()).await?;
+        let (tree, lazy) = (processes.tree, None);
+        Ok((StagedImages { dir, tree, lazy }, fetched))
+    }
+
+    fn may_be_lazy(&self, manifest: &Manifest, processes: &ProcessImage) -> Result<bool> {
+        let spec = self.limits.complete(self.store.open_spec(manifest)?, 0);
+        // Lazy processes share no pages, neither with each other nor with their next child.
+        let limit = spec.memory_bytes.unwrap_or(u64::MAX);
+        let fits_twice = processes.bytes <= (limit - MAX_LAZY_MARGIN.min(limit / 4)) / 2;
+        Ok(self.runtime.shortcuts().is_on(Shortcut::LazyMemory)
+            && processes.bytes >= self.lazy_memory_from
+            && fits_twice)
+    }
+
+    /// Fetches the images without their large memory. Returns nothing if that is not worth it.
+    async fn fetch_lazily(
+        &self,
+        processes: &ProcessImage,
+        extra_bytes: u64,
+    ) -> Result<Option<(StagedImages, u64)>> {
+        let (packs, space) = (
+            self.memory.page_servers.packs.clone(),
+            self.disks.space.clone(),
+        );
+        let (source, key) = (packs.source(), self.store.key.clone());
+        let fetched = source.fetcher.fetched();
+        let (tree, least_bytes) = (processes.tree, self.lazy_memory_from);
+        let planned = tokio::task::spawn_blocking(move || {
+            let Some((dump, memory, left_out)) = plan_images(tree, source, &key, least_bytes)?
+            else {
+                return Ok(None);
+            };
+            let claim = packs.try_claim(memory.packs(), &space);
+            Ok(claim.map(|claim| (dump, memory, left_out, claim)))
+        });
+        let planned = planned.await?.map_err(|e| restore_error(&e))?;
+        let Some((dump, memory, left_out, claim)) = planned else {
+            return Ok(None);
+        };
+        let bytes = processes.bytes.saturating_sub(left_out) + extra_bytes;
+        let dir = self.memory.dumps.make_dir(bytes).await?;
+        let (key, dest) = (self.store.key.clone(), dir.path());
+        let restored = tokio::task::spawn_blocking(move || dump.restore(&key, &dest));
+        restored.await?.map_err(|e| restore_error(&e))?;
+        let lazy = Some(StagedMemory {
+            memory: Arc::new(memory),
+            packs: Arc::new(claim),
+        });
+        let fetched = fetched.load(Ordering::Relaxed);
+        Ok(Some((StagedImages { dir, tree, lazy }, fetched)))
+    }
+
+    /// Makes sure that this host has the init program that the images were dumped with.
+    async fn install_init(&self, manifest: &Manifest, images: &StagedImages) -> Result<()> {
+        let Some(digest) = self.store.open_spec(manifest)?.init else {
+            return Ok(());
+        };
+        let inits = self.runtime.inits();
+        if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
+            && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
+        {
+            return Err(HostError::from(missing).about_processes());
+        }
+        Ok(())
+    }
+
+    /// Fetches process images, and indexes their pages: the next dump then sends only changed ones.
+    async fn fetch_dump(&self, tree: TreeId, dest: PathBuf) -> Result<u64> {
+        let key = self.store.key.clone();
+        let mut source = self.store.fetcher();
+        let fetched = source.fetched();
+        let restored = tokio::task::spawn_blocking(move || {
+            restore_dump(tree, &dest, &key, &mut source, Default::default())
+        });
+        let packs = restored.await?.map_err(|e| restore_error(&e))?;
+        self.memory.restored_packs.offer(tree, packs);
+        Ok(fetched.load(Ordering::Relaxed))
+    }
+}
+
+/// Returns a dump without its large memory, that memory, and the bytes by which the dump shrank.
+fn plan_images(
+    tree: TreeId,
+    source: CachingSource,
+    key: &DomainKey,
+    least_bytes: u64,
+) -> Result<Option<(Dump, LazyMemory, u64)>, RestoreError> {
+    let mut dump = DumpTree::load(tree, source)?;
+    let stored = StoredImages {
+        descriptions: dump.read_files(StoredImages::is_description)?,
+        pages: dump.read_recipes(|name| name.starts_with("pages-"))?,
+    };
+    let plan = stored.plan(least_bytes);
+    let plan = plan.inspect_err(|e| tracing::warn!(error = %e, "cannot plan a lazy restore"));
+    let Ok(Some(LazyPlan { memory, replaced })) = plan else {
+        return Ok(None);
+    };
+    for (name, bytes) in &replaced.descriptions {
+        dump.write_file(key, name, bytes)?;
+    }
+    let mut left_out = 0;
+    for (name, kept) in replaced.pages {
+        left_out += stored.pages.get(&name).map_or(0, Recipe::len) - kept.len();
+        dump.write_recipe(key, &name, kept)?;
+    }
+    Ok(Some((dump, memory, left_out)))
+}

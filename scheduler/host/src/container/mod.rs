@@ -1,0 +1,171 @@
+//! The back end of containers. In this crate, only it knows runc, CRIU, the inspector, a sandbox's
+//! `/proc` and its upper directory. `daemon/startup.rs` makes it the host's [`Backend`].
+//!
+//! | files | responsibility |
+//! |---|---|
+//! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
+//! | [`instance`], [`init_process`], [`sockets`] | requests to a running container |
+//! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
+//! | [`memory`] | process images and their pages |
+//! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
+
+mod capture;
+mod capturer;
+pub mod check;
+pub(crate) mod compat;
+mod files;
+mod frozen;
+pub(crate) mod host;
+mod ignored_changes;
+mod init_process;
+mod instance;
+mod layers;
+mod maintenance;
+pub(crate) mod memory;
+mod observe;
+mod observed;
+mod remember;
+pub(crate) mod setup;
+mod sockets;
+mod staging;
+mod start;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::{HostStatus, ShortcutStatus};
+use tidepool_proto::manifest::Manifest;
+use tidepool_runtime::{NetworkProblem, SandboxName};
+
+use self::host::ContainerHost;
+use self::memory::old_inits::share_old_inits;
+use self::staging::StagedCheckpoint;
+use self::start::Starter;
+use crate::backend::{Adoption, Backend, Launch, Staged, Started};
+use crate::error::Result;
+use crate::progress::Reporter;
+
+pub(crate) struct Containers(pub(crate) Arc<ContainerHost>);
+
+#[async_trait]
+impl Backend for Containers {
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
+        Starter::new(&self.0, launch).start_fresh(report).await
+    }
+
+    async fn stage(
+        &self,
+        id: SandboxId,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>> {
+        let host = self.0.clone();
+        let parts = host.stage(id, manifest, None, report).await?;
+        Ok(Box::new(StagedContainer { host, id, parts }))
+    }
+
+    async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
+        Starter::new(&self.0, launch).adopt(paused).await
+    }
+
+    fn list_instances(&self) -> Result<Vec<SandboxName>> {
+        Ok(self.0.runtime.names()?)
+    }
+
+    async fn kill(&self, name: &SandboxName) -> Result<()> {
+        Ok(self.0.runtime.kill(name).await?)
+    }
+
+    async fn destroy(&self, name: &SandboxName) -> Result<()> {
+        Ok(self.0.runtime.destroy(name).await?)
+    }
+
+    async fn destroy_orphans(&self) -> Result<()> {
+        Ok(self.0.runtime.destroy_orphans().await?)
+    }
+
+    fn count_oom_kills(&self, name: &SandboxName) -> u64 {
+        self.0.runtime.count_oom_kills(name).unwrap_or_default()
+    }
+
+    fn find_memory_loss(&self, name: &SandboxName) -> Option<String> {
+        self.0.memory.page_servers.find_failure(name)
+    }
+
+    fn can_save_processes(&self) -> bool {
+        self.0.runtime.capabilities().criu.is_ok()
+    }
+
+    fn init_digest(&self) -> &str {
+        self.0.runtime.init_digest()
+    }
+
+    fn complete_status(&self, status: &mut HostStatus) {
+        let (runtime, inspector) = (&self.0.runtime, &self.0.inspector);
+        let shortcuts = runtime.shortcuts().list().into_iter();
+        let shortcuts = shortcuts.map(|(shortcut, trial)| ShortcutStatus {
+            name: shortcut.to_string(),
+            on: trial.is_ok(),
+            reason: trial.err(),
+        });
+        status.shortcuts.extend(shortcuts);
+        status.probe_set = inspector.probe_set().to_owned();
+        status.probe_fallbacks = inspector.fallbacks();
+        status.runc = Some(runtime.capabilities().runc.clone());
+        status.criu = runtime.capabilities().criu.clone().ok();
+    }
+
+    fn list_network_problems(&self) -> Vec<NetworkProblem> {
+        self.0.runtime.list_network_problems()
+    }
+
+    async fn share_old_inits(&self) -> Result<()> {
+        share_old_inits(&self.0.images, &self.0.store.key, self.0.runtime.inits()).await
+    }
+
+    fn start_maintenance(&self) {
+        maintenance::start_maintenance(&self.0);
+    }
+
+    fn close(&self) {
+        self.0.runtime.close();
+        self.0.memory.dumps.close();
+    }
+}
+
+struct StagedContainer {
+    host: Arc<ContainerHost>,
+    id: SandboxId,
+    parts: StagedCheckpoint,
+}
+
+#[async_trait]
+impl Staged for StagedContainer {
+    fn fetched_bytes(&self) -> u64 {
+        self.parts.fetched
+    }
+
+    fn has_processes(&self) -> bool {
+        self.parts.images.is_some()
+    }
+
+    fn drop_processes(&mut self) {
+        self.parts.images = None;
+    }
+
+    async fn restage(
+        self: Box<Self>,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>> {
+        let Self { host, id, parts } = *self;
+        let parts = host.stage(id, manifest, Some(parts), report).await?;
+        Ok(Box::new(Self { host, id, parts }))
+    }
+
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
+        let starter = Starter::new(&self.host, launch);
+        starter.start_staged(&self.parts, report).await
+    }
+}

@@ -1,0 +1,47 @@
+//! A container, and all that its last turn saw of it. The steps of a capture work on this.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tidepool_fs::TreeIndex;
+use tidepool_inspector::memory::MemoryFiles;
+use tidepool_inspector::observation::Baseline;
+use tidepool_inspector::{Inspector, SandboxSlot};
+use tidepool_proto::TreeId;
+use tidepool_runtime::SandboxName;
+
+use crate::container::ignored_changes::IgnoredChanges;
+use crate::container::memory::pages::SandboxPages;
+use crate::disks::sandbox_dir::SandboxDir;
+
+pub(crate) struct ObservedContainer {
+    pub(crate) name: SandboxName,
+    pub(crate) init_pid: u32,
+    pub(crate) dir: SandboxDir,
+    pub(crate) image: TreeId,
+    /// Its memory-backed files right after a fresh start. While they are unchanged, they need no
+    /// process image. None if it was restored with processes.
+    pub(crate) pristine: Option<MemoryFiles>,
+    pub(crate) observed: Registration,
+    /// The upper as of the last capture. Without it the next capture walks all files.
+    pub(crate) index: Option<Arc<TreeIndex>>,
+    /// The upper as of the last checkpoint, to tell ignorable changes from others.
+    pub(crate) committed_index: Option<Arc<TreeIndex>>,
+    /// Set while `index` is ahead of `committed_index`.
+    pub(crate) ignored: Option<IgnoredChanges>,
+    /// The state besides files at the end of the last turn. Unknown parts count as changed.
+    pub(crate) baseline: Baseline,
+    pub(crate) pages: Arc<Mutex<SandboxPages>>,
+}
+
+/// A registration with the inspector. Dropping it ends the observation.
+pub(crate) struct Registration {
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) slot: SandboxSlot,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.inspector.unregister(self.slot);
+    }
+}

@@ -1,0 +1,221 @@
+//! Starts, restores and adopts containers, for the back end in `mod.rs`.
+//!
+//! Each way has the same steps: get a container, register it with the inspector, and hand it over.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+use tidepool_inspector::Target;
+use tidepool_inspector::memory::MemoryFiles;
+use tidepool_inspector::observation::Baseline;
+use tidepool_proto::manifest::Compat;
+use tidepool_runtime::{Created, State, update_git_config};
+
+use crate::backend::{Adoption, Launch, Started, offer_files_only};
+use crate::container::capturer::ContainerCapturer;
+use crate::container::host::ContainerHost;
+use crate::container::instance::Container;
+use crate::container::layers::prepare_layers;
+use crate::container::memory::shared_images::StagedImages;
+use crate::container::observed::{ObservedContainer, Registration};
+use crate::container::staging::StagedCheckpoint;
+use crate::error::{HostError, Result};
+use crate::progress::Reporter;
+
+pub(super) struct Starter<'a> {
+    host: &'a Arc<ContainerHost>,
+    launch: &'a Launch<'a>,
+}
+
+impl<'a> Starter<'a> {
+    pub(super) fn new(host: &'a Arc<ContainerHost>, launch: &'a Launch<'a>) -> Self {
+        Self { host, launch }
+    }
+
+    pub(super) async fn start_fresh(&self, report: &Reporter) -> Result<Started> {
+        let running = self.start_init(report).await?;
+        self.reserve_inodes().await?;
+        self.hand_over(running)
+    }
+
+    pub(super) async fn start_staged(
+        &self,
+        staged: &StagedCheckpoint,
+        report: &Reporter,
+    ) -> Result<Started> {
+        let (runtime, launch) = (&self.host.runtime, self.launch);
+        staged.files.move_to(launch.dir)?;
+        let mut running = match staged.images.as_ref().zip(staged.dumped_on.as_ref()) {
+            Some((images, dumped_on)) => {
+                let restored = self.restore_processes(images, dumped_on, report);
+                restored.await.map_err(offer_files_only)?
+            }
+            None => self.start_init(report).await?,
+        };
+        let lost = runtime.describe_lost_identities(&launch.name);
+        let lost = lost.or_else(|| staged.files.lost_numbers.clone());
+        // The next capture compares with this index. It walks all files, since nothing watched
+        // until now.
+        running.committed_index = Some(staged.files.index.clone());
+        running.index = Some(staged.files.index.clone());
+        let fork = launch.sandbox;
+        if launch.is_new_fork
+            && let Err(e) = runtime.renew_identity(&launch.name, fork).await
+        {
+            tracing::warn!(%fork, error = %e, "a fork keeps its parent's identity");
+        }
+        self.reserve_inodes().await?;
+        Ok(Started {
+            identity_lost: lost.filter(|_| staged.images.is_some()),
+            ..self.hand_over(running)?
+        })
+    }
+
+    pub(super) async fn adopt(&self, paused: bool) -> Result<Adoption> {
+        let (runtime, name) = (&self.host.runtime, &self.launch.name);
+        let created = match runtime.state(name).await? {
+            State::Running(created) => created,
+            State::Paused(created) => {
+                // A capture that was cut short left it frozen. Only a user's pause stays.
+                if !paused {
+                    runtime.resume(name).await?;
+                }
+                created
+            }
+            State::Stopped => return Ok(Adoption::Dead),
+            State::Created(_) | State::Absent => return Ok(Adoption::Absent),
+        };
+        if paused {
+            // The last daemon may have died before the freeze, or during a dump.
+            runtime.pause(name).await?;
+            runtime.undo_interrupted_dump(name).await?;
+        }
+        let mut running = self.observe_container(&created)?;
+        // Without that note, its checkpoints keep a process image.
+        let pristine = self.launch.pristine;
+        running.pristine = pristine.and_then(|note| MemoryFiles::deserialize(note).ok());
+        self.update_git_config().await;
+        self.hand_over(running).map(Adoption::Alive)
+    }
+
+    /// Starts a container with init as its only process, on the files in its upper.
+    async fn start_init(&self, report: &Reporter) -> Result<ObservedContainer> {
+        report.progress("starting", 0, None);
+        let (runtime, launch) = (&self.host.runtime, self.launch);
+        let (name, key, sandbox) = (&launch.name, &launch.init_key, launch.sandbox);
+        let (layers, _image) = prepare_layers(self.host, launch, report).await?;
+        let created = runtime.create(name, launch.spec, &layers, key).await?;
+        // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
+        if launch.wants_boot_id
+            && !launch.spec.nested_namespaces
+            && let Err(e) = runtime.mount_boot_id(name, &created).await
+        {
+            tracing::warn!(%sandbox, error = %e, "a sandbox has the boot id of its host");
+        }
+        let mut running = self.observe_container(&created)?;
+        runtime.start(name).await?;
+        self.update_git_config().await;
+        runtime.connect(name, key).await?;
+        let pid = running.init_pid;
+        running.pristine = Some(tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?);
+        Ok(running)
+    }
+
+    /// Restores the processes of a checkpoint on files that are in place, and leaves them frozen.
+    async fn restore_processes(
+        &self,
+        images: &StagedImages,
+        dumped_on: &Compat,
+        report: &Reporter,
+    ) -> Result<ObservedContainer> {
+        report.progress("restoring processes", 0, None);
+        let (host, launch) = (self.host, self.launch);
+        let (name, spec) = (&launch.name, launch.spec);
+        let (layers, _image) = prepare_layers(host, launch, report).await?;
+        let lazy = images.lazy.as_ref();
+        let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, launch.is_new_fork));
+        let created = host
+            .runtime
+            .restore_frozen(name, spec, &layers, &images.dir.path(), lazy)
+            .await
+            .map_err(|e| explain_differences(e.into(), dumped_on, &host.compat))?;
+        if let Some(lazy) = &images.lazy {
+            host.memory
+                .page_servers
+                .add(name.clone(), lazy.packs.clone());
+        }
+        let running = self.observe_container(&created)?;
+        self.update_git_config().await;
+        Ok(running)
+    }
+
+    /// Registers a container with the inspector.
+    fn observe_container(&self, created: &Created) -> Result<ObservedContainer> {
+        let (inspector, launch) = (self.host.inspector.clone(), self.launch);
+        let slot = inspector.register(&Target {
+            pid_ns_inode: created.pid_ns_inode,
+            upper_dir: launch.dir.upper(),
+        });
+        let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
+        Ok(ObservedContainer {
+            name: launch.name.clone(),
+            init_pid: created.init_pid as u32,
+            dir: launch.dir.clone(),
+            image: launch.image,
+            pristine: None,
+            observed: Registration { inspector, slot },
+            index: None,
+            committed_index: None,
+            ignored: None,
+            baseline: Baseline::default(),
+            pages: Arc::default(),
+        })
+    }
+
+    async fn update_git_config(&self) {
+        let (runtime, launch) = (&self.host.runtime, self.launch);
+        let updated = runtime.edit_files(&launch.name, |root, _| update_git_config(root));
+        if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
+            tracing::warn!(sandbox = %launch.sandbox, ?failed, "cannot update /etc/gitconfig");
+        }
+    }
+
+    /// Comes after all writes of the host, and before the programs of a new container run.
+    async fn reserve_inodes(&self) -> Result<()> {
+        let disk = self.launch.dir.disk();
+        tokio::task::spawn_blocking(move || disk.reserve_inodes()).await?
+    }
+
+    fn hand_over(&self, running: ObservedContainer) -> Result<Started> {
+        let (runtime, launch) = (&self.host.runtime, self.launch);
+        let pristine = running.pristine.as_ref().map(serde_json::to_value);
+        Ok(Started {
+            init: runtime.build_init_client(&launch.name, &launch.init_key)?,
+            pristine: pristine.transpose().map_err(HostError::caused_by)?,
+            identity_lost: None,
+            instance: Arc::new(Container {
+                runtime: runtime.clone(),
+                name: launch.name.clone(),
+                init_pid: running.init_pid,
+                dir: launch.dir.clone(),
+            }),
+            capturer: Box::new(ContainerCapturer::new(self.host.clone(), running)),
+        })
+    }
+}
+
+/// Adds to the error of a process restore how this host differs from that of the dump.
+fn explain_differences(e: HostError, from: &Compat, here: &Compat) -> HostError {
+    let other_cpu = here.cpu_flags != from.cpu_flags;
+    if (&here.kernel, &here.criu) == (&from.kernel, &from.criu) && !other_cpu {
+        return e;
+    }
+    e.context(format!(
+        "they were dumped on kernel {} with CRIU {}, this host has kernel {} with CRIU {}{}",
+        from.kernel,
+        from.criu,
+        here.kernel,
+        here.criu,
+        if other_cpu { " and another CPU" } else { "" }
+    ))
+}

@@ -1,0 +1,391 @@
+//! The free space of the state directory's file system, which sandboxes share with the store.
+//! `host.rs` calls [`DiskSpace::share`] periodically; restores, merges and dumps to disk reserve
+//! space with a [`Promise`].
+//!
+//! The limits of all disks may exceed the free space. So each disk's *room*, the bytes that its
+//! programs may still write, is a fair share of it. The *kept* space is for the store, but promises
+//! and nearly empty disks may borrow part of it. See `docs/design/46-sandbox-disks.md`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use parking_lot::Mutex;
+use rustix::fs::statvfs;
+use tidepool_proto::ErrorKind;
+
+use crate::disks::empty_disks::BLOCK;
+use crate::disks::sandbox_disk::{Disk, DiskUsage};
+use crate::error::{Context, HostError, Obstacle, Result};
+
+/// Space of deleted files that a disk image may keep, while the host has enough free space.
+const TRIM_BYTES: u64 = 256 << 20;
+/// The same when the host is short of space. It is not 0, since an image also holds ext4's tables.
+const LEAST_TRIM_BYTES: u64 = 32 << 20;
+/// The part of the kept space that one sandbox may fill in the store: a sixteenth.
+const STORE_SHARE: u64 = 16;
+/// The part of the kept space that nearly empty disks share, even if nothing is free: an eighth.
+/// Small promises share another such part.
+const SMALL_SHARE: u64 = 8;
+/// A promise of at most a sixty-fourth of the kept space is small.
+const SMALL_PROMISE: u64 = 64;
+/// Free space and disks are read again if the free space changed by more than this meanwhile.
+const STEADY_BYTES: u64 = 1 << 20;
+const READ_TRIES: usize = 8;
+
+/// The free space of one file system.
+#[derive(Debug)]
+pub struct DiskSpace {
+    dir: PathBuf,
+    /// Bytes that sandboxes leave to the store.
+    kept: u64,
+    promised: Mutex<Promised>,
+    /// Held while rooms are read and set.
+    sharing: Mutex<()>,
+}
+
+/// The bytes of live [`Promise`]s, whether they are written yet or not.
+#[derive(Debug, Default)]
+struct Promised {
+    small: u64,
+    large: u64,
+}
+
+impl Promised {
+    fn total(&self) -> u64 {
+        self.small + self.large
+    }
+
+    fn select(&mut self, is_small: bool) -> &mut u64 {
+        if is_small {
+            &mut self.small
+        } else {
+            &mut self.large
+        }
+    }
+}
+
+/// Space set aside until this is dropped. Other promises respect it at once; the disks' rooms
+/// shrink only at the next [`DiskSpace::share`].
+#[derive(Debug)]
+pub struct Promise {
+    space: Arc<DiskSpace>,
+    bytes: u64,
+}
+
+impl Drop for Promise {
+    fn drop(&mut self) {
+        let is_small = self.space.is_small(self.bytes);
+        *self.space.promised.lock().select(is_small) -= self.bytes;
+    }
+}
+
+impl DiskSpace {
+    /// Watches the file system of `dir`, of which `kept` bytes are the store's.
+    pub fn new(dir: &Path, kept: u64) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            kept,
+            promised: Mutex::default(),
+            sharing: Mutex::default(),
+        }
+    }
+
+    /// Returns the free space of the file system.
+    pub fn read_free_bytes(&self) -> Result<u64> {
+        let stat = statvfs(&self.dir);
+        let stat = stat.context(format!("reading the free space of {}", self.dir.display()))?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
+    /// Returns whether there is space to unpack an image in advance.
+    pub fn is_plentiful(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()? / 4 > self.kept)
+    }
+
+    /// Returns whether less than twice the kept space is free.
+    pub fn is_short(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()? / 2 < self.kept)
+    }
+
+    /// Returns whether sandboxes and turns have less than half of the kept space left to them.
+    pub fn is_tight(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()?.saturating_sub(self.kept) < self.kept / 2)
+    }
+
+    fn is_small(&self, bytes: u64) -> bool {
+        bytes <= self.kept / SMALL_PROMISE
+    }
+
+    /// Sets space aside for `what`. Large promises may take half of the space kept for the store.
+    /// Small ones have a part of the other half, so that large ones cannot crowd them out.
+    pub fn promise(self: &Arc<Self>, bytes: u64, what: &str) -> Result<Promise> {
+        let (free, is_small) = (self.read_free_bytes()?, self.is_small(bytes));
+        let mut promised = self.promised.lock();
+        let mut left = free.saturating_sub(promised.total() + self.kept / 2);
+        if is_small {
+            let own_part = free
+                .saturating_sub(self.kept / 4)
+                .min(self.kept / SMALL_SHARE);
+            left = left.max(own_part.saturating_sub(promised.small));
+        }
+        if bytes <= left {
+            *promised.select(is_small) += bytes;
+            let space = self.clone();
+            return Ok(Promise { space, bytes });
+        }
+        Err(HostError::new(
+            ErrorKind::Unavailable,
+            format!(
+                "{what} needs {} MiB on the disk of {}, which has {} MiB left for it; remove \
+                 sandboxes or add space",
+                bytes.div_ceil(1 << 20),
+                self.dir.display(),
+                left >> 20
+            ),
+        ))
+    }
+
+    /// Begins a turn of the sandbox that has already `taken` so many bytes of the kept space.
+    ///
+    /// The turn may take half of what is left to it, so that a later and smaller one still finds
+    /// something.
+    pub fn begin_turn(self: &Arc<Self>, taken: &Arc<AtomicU64>) -> TurnShare {
+        let all = self.kept / STORE_SHARE;
+        TurnShare {
+            space: self.clone(),
+            taken: taken.clone(),
+            left: all.saturating_sub(taken.load(Relaxed)) / 2,
+        }
+    }
+
+    /// Reads the free space and the disks' use, and retries while the free space changes. A write
+    /// between the two reads would count twice.
+    fn read_together<'a>(&self, disks: &'a [Disk]) -> Result<(u64, Vec<(&'a Disk, DiskUsage)>)> {
+        let mut before = self.read_free_bytes()?;
+        let mut tries = 1;
+        loop {
+            let usages = disks
+                .iter()
+                .filter_map(|disk| Some((disk, read_usage(disk)?)));
+            let usages = usages.collect();
+            let free = self.read_free_bytes()?;
+            if free.abs_diff(before) <= STEADY_BYTES || tries == READ_TRIES {
+                return Ok((free, usages));
+            }
+            before = free;
+            tries += 1;
+        }
+    }
+
+    /// Gives each sandbox's disk room up to its limit, or a fair share if there is less.
+    pub fn share(&self, disks: &[Disk]) -> Result<()> {
+        let _sharing = self.sharing.lock();
+        let (free, shared) = self.read_together(disks)?;
+        let promised = self.promised.lock().total();
+        let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
+        let taken = self.kept + promised + unwritten.sum::<u64>();
+        let uses = shared.iter().map(|(_, usage)| (usage.used, usage.limit));
+        let uses: Vec<(u64, u64)> = uses.collect();
+        let free = free.saturating_sub(taken);
+        let rooms = divide_room(free, self.kept / SMALL_SHARE, &uses);
+        // Deleted files keep their space on the host until a trim. Trim sooner if space is short.
+        let trim_above = (free / 4).clamp(LEAST_TRIM_BYTES, TRIM_BYTES);
+        let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
+        // Shrink rooms before growing others (`false` sorts first), so no space is given out twice.
+        changes.sort_by_key(|((_, usage), room)| *room > usage.room);
+        for ((disk, usage), room) in changes {
+            if let Err(e) = adjust_disk(disk, usage, room, trim_above) {
+                tracing::debug!(disk = %disk.root().display(), error = %e, "cannot adjust a disk");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DiskUsage {
+    /// Bytes that programs have written and the host's disk does not have yet.
+    fn count_unwritten(&self) -> u64 {
+        self.used.saturating_sub(self.allocated)
+    }
+}
+
+/// Reads a disk's use. None if it is absent, being removed or unreadable.
+fn read_usage(disk: &Disk) -> Option<DiskUsage> {
+    disk.read_usage().unwrap_or_else(|e| {
+        tracing::debug!(disk = %disk.root().display(), error = %e, "cannot read a disk's use");
+        None
+    })
+}
+
+fn adjust_disk(disk: &Disk, usage: &DiskUsage, room: u64, trim_above: u64) -> std::io::Result<()> {
+    // Whole blocks, as the kernel counts them.
+    let room = room / BLOCK * BLOCK;
+    if room != usage.room {
+        disk.set_room(room)?;
+    }
+    if usage.allocated > usage.used + trim_above {
+        disk.trim()?;
+    }
+    Ok(())
+}
+
+/// Divides free space among disks of which each has `(used, limit)` bytes. Returns the room of
+/// each.
+///
+/// Used bytes count against a disk's share, or a growing disk would take nearly all space. Even if
+/// nothing is free, each disk may grow to an equal part of `small` bytes.
+fn divide_room(free: u64, small: u64, disks: &[(u64, u64)]) -> Vec<u64> {
+    let small = small / (disks.len() as u64).max(1);
+    let least = |(used, limit): &(u64, u64)| small.min(*limit).saturating_sub(*used);
+    let mut rooms: Vec<u64> = disks.iter().map(least).collect();
+    // Disks that do not use more than their share.
+    let mut open: Vec<usize> = (0..disks.len()).collect();
+    loop {
+        let used: u64 = open.iter().map(|at| disks[*at].0).sum();
+        let limits: Vec<u64> = open.iter().map(|at| disks[*at].1).collect();
+        let shares = share_fairly(free.saturating_add(used), &limits);
+        let fits = |(at, share): (&usize, &u64)| disks[*at].0 <= *share;
+        if open.iter().zip(&shares).all(fits) {
+            for (at, share) in open.iter().zip(shares) {
+                rooms[*at] = rooms[*at].max(share - disks[*at].0);
+            }
+            return rooms;
+        }
+        let kept = open.iter().zip(&shares).filter(|pair| fits(*pair));
+        open = kept.map(|(at, _)| *at).collect();
+    }
+}
+
+/// Divides `available` with max-min fairness: small demands are met in full, and the larger ones
+/// share the rest equally.
+fn share_fairly(available: u64, wants: &[u64]) -> Vec<u64> {
+    let mut order: Vec<usize> = (0..wants.len()).collect();
+    order.sort_unstable_by_key(|at| wants[*at]);
+    let (mut left, mut shares) = (available, vec![0; wants.len()]);
+    for (served, at) in order.into_iter().enumerate() {
+        shares[at] = wants[at].min(left / (wants.len() - served) as u64);
+        left -= shares[at];
+    }
+    shares
+}
+
+/// The space that one turn may still take in an embedded store when the disk is nearly full.
+///
+/// A sandbox that rewrites all its files in every turn would otherwise fill the disk through the
+/// store.
+#[derive(Debug)]
+pub struct TurnShare {
+    space: Arc<DiskSpace>,
+    /// Bytes that the sandbox's turns have added since the disk is nearly full.
+    taken: Arc<AtomicU64>,
+    left: u64,
+}
+
+impl TurnShare {
+    /// Takes space for chunks that are about to be sent to the store.
+    pub fn take(&mut self, bytes: u64) -> Result<()> {
+        let space = &self.space;
+        if space.read_free_bytes()? >= space.kept.saturating_add(bytes) {
+            self.taken.store(0, Relaxed);
+            return Ok(());
+        }
+        if let Some(left) = self.left.checked_sub(bytes) {
+            self.left = left;
+            self.taken.fetch_add(bytes, Relaxed);
+            return Ok(());
+        }
+        Err(HostError::new(
+            ErrorKind::Unavailable,
+            format!(
+                "the disk of {} is nearly full: only small turns are committed; delete files or \
+                 checkpoints, or add space",
+                space.dir.display()
+            ),
+        )
+        .hindered_by(Obstacle::DiskFull))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scarce_space_is_shared_fairly_and_never_exceeded() {
+        assert_eq!(share_fairly(100, &[10, 20, 30]), [10, 20, 30]);
+        assert_eq!(share_fairly(60, &[100, 10, 100]), [25, 10, 25]);
+        assert_eq!(share_fairly(0, &[5, 5]), [0, 0]);
+        assert_eq!(share_fairly(5, &[]), [0; 0]);
+        assert_eq!(
+            share_fairly(7, &[u64::MAX, u64::MAX]).iter().sum::<u64>(),
+            7
+        );
+    }
+
+    #[test]
+    fn disk_that_is_filled_bit_by_bit_leaves_room_to_the_others() {
+        assert_eq!(divide_room(400, 0, &[(0, 256), (0, 256)]), [200, 200]);
+        let (mut free, mut hog) = (400, 0);
+        for _ in 0..100 {
+            let room = divide_room(free, 0, &[(0, 256), (hog, 256)])[1];
+            (free, hog) = (free - room / 2, hog + room / 2);
+        }
+        assert!(free >= 200, "{free}");
+        // One that has more than its share keeps it, and the others divide the rest.
+        assert_eq!(
+            divide_room(60, 0, &[(300, 300), (10, 300), (0, 300)]),
+            [0, 25, 35]
+        );
+        assert_eq!(divide_room(0, 0, &[(5, 4)]), [0]);
+    }
+
+    #[test]
+    fn disk_with_little_on_it_can_be_written_although_nothing_is_free() {
+        assert_eq!(
+            divide_room(0, 40, &[(100, 256), (3, 256), (0, 5), (0, 256)]),
+            [0, 7, 5, 10]
+        );
+        assert_eq!(divide_room(100, 40, &[(0, 256), (0, 256)]), [50, 50]);
+    }
+
+    #[test]
+    fn promise_beyond_the_free_space_is_refused_and_counts_until_it_is_dropped() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let space = Arc::new(DiskSpace::new(dir.path(), 0));
+        let free = space.read_free_bytes().expect("read");
+        let most = space.promise(free / 4 * 3, "a test").expect("promised");
+        let refused = space.promise(free / 4 * 3, "a test").expect_err("too much");
+        assert_eq!(refused.kind, ErrorKind::Unavailable);
+        drop(most);
+        space.promise(free / 4 * 3, "a test").expect("free again");
+    }
+
+    #[test]
+    fn large_promises_leave_a_bounded_part_to_small_ones() {
+        const KEPT: u64 = 64 << 20;
+        let dir = tempfile::tempdir().expect("a directory");
+        let space = Arc::new(DiskSpace::new(dir.path(), KEPT));
+        // Large restores that have begun to write count both as promised and as used.
+        space.promised.lock().large = 1 << 60;
+        let promise = |bytes| space.promise(bytes, "a test");
+        let small = KEPT / SMALL_PROMISE;
+        promise(small + 1).expect_err("not small");
+        let granted: Vec<_> = (0..100).map_while(|_| promise(small).ok()).collect();
+        assert_eq!(granted.len() as u64 * small, KEPT / SMALL_SHARE);
+        drop(granted);
+        promise(small).expect("free again");
+    }
+
+    #[test]
+    fn large_turn_on_a_nearly_full_disk_is_refused_and_a_small_one_is_not() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let space = Arc::new(DiskSpace::new(dir.path(), 1 << 60));
+        let (part, taken) = ((1 << 60) / STORE_SHARE, Arc::default());
+        let take = |bytes| space.begin_turn(&taken).take(bytes);
+        take(part).expect_err("more than half");
+        take(part / 2).expect("half");
+        take(part / 2).expect_err("half of the rest is less");
+        take(part / 8).expect("small");
+    }
+}

@@ -1,0 +1,204 @@
+//! Fetches the contents that an image lacks on this host: at once those that a program opens, and
+//! the rest in the background. `local.rs` starts this for each incomplete image.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tidepool_fs::erofs::{ContentName, ContentTarget, FileContent, ImageTree, write_contents};
+use tidepool_proto::ErrorKind;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+
+use crate::disks::detached_mount::name_descriptor;
+use crate::error::{Context, HostError, Result};
+use crate::images::dirs::{ImageDir, ImageDirs};
+use crate::images::hook::{ImageHook, LOST, SOCKET};
+use crate::store::history::restore_error;
+use crate::store::transfer::Store;
+
+/// A batch of the background fetch ends at one of these limits.
+const BATCH_BYTES: u64 = 8 << 20;
+const BATCH_FILES: usize = 256;
+/// One batch is written while the next arrives.
+const PARALLEL_BATCHES: usize = 2;
+/// Bounds the threads and the memory that a sandbox can take by opening many files at once.
+const PARALLEL_REQUESTS: usize = 16;
+/// The background fetch leaves this time to the start of the first sandbox.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The pause after a failed background fetch doubles up to this.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// An image that lacks contents.
+pub(super) struct IncompleteImage {
+    store: Store,
+    dirs: ImageDirs,
+    dir: ImageDir,
+    tree: ImageTree,
+    hook: Mutex<Option<Arc<ImageHook>>>,
+    /// The numbers of the hook's requests that are being served.
+    requests: watch::Sender<BTreeSet<u64>>,
+    next_request: AtomicU64,
+    request_slots: Semaphore,
+}
+
+impl IncompleteImage {
+    pub(super) fn new(store: Store, dirs: ImageDirs, dir: ImageDir, tree: ImageTree) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            dirs,
+            dir,
+            tree,
+            hook: Mutex::default(),
+            requests: watch::Sender::default(),
+            next_request: AtomicU64::new(0),
+            request_slots: Semaphore::new(PARALLEL_REQUESTS),
+        })
+    }
+
+    /// Returns the hook for a new overlay, and starts one if none runs.
+    pub(super) fn ensure_hook(&self) -> Result<Arc<ImageHook>> {
+        let mut hook = self.hook.lock();
+        if let Some(running) = hook.as_ref().filter(|hook| hook.is_alive()) {
+            return Ok(running.clone());
+        }
+        Ok(hook.insert(Arc::new(ImageHook::start(&self.dir)?)).clone())
+    }
+
+    /// Waits for the contents that programs are waiting for at this moment.
+    pub(super) async fn wait_for_requests(&self) {
+        let next = self.next_request.load(Ordering::Acquire);
+        let are_served = |open: &BTreeSet<u64>| open.first().is_none_or(|oldest| *oldest >= next);
+        let _ = self.requests.subscribe().wait_for(are_served).await;
+    }
+
+    /// Opens the socket of the image's hooks, those of earlier daemons included.
+    pub(super) fn listen(&self) -> Result<UnixListener> {
+        let dir = File::open(&self.dir.0).context("opening the image")?;
+        // The full path may be too long for a socket.
+        let path = name_descriptor(&dir).join(SOCKET);
+        let _ = fs::remove_file(&path);
+        UnixListener::bind(path).context("listening for the image hook")
+    }
+
+    /// Serves the hooks and fetches in the background, until the image is complete.
+    pub(super) async fn fill(self: Arc<Self>, listener: UnixListener) {
+        let serve = async {
+            loop {
+                match listener.accept().await {
+                    Ok((hook, _)) => drop(tokio::spawn(self.clone().serve_request(hook))),
+                    Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                }
+            }
+        };
+        let fetch = async {
+            let mut pause = HEAD_START;
+            loop {
+                tokio::time::sleep(pause).await;
+                let Err(e) = self.fetch_all().await else {
+                    return;
+                };
+                let image = self.dir.0.display();
+                tracing::warn!(%image, error = %e, "cannot fetch an image, trying again");
+                pause = (pause * 2).min(LONGEST_PAUSE);
+            }
+        };
+        tokio::select! {
+            () = serve => {}
+            () = fetch => {}
+        }
+    }
+
+    /// Fetches all missing contents, and marks the image as complete.
+    pub(super) async fn fetch_all(self: &Arc<Self>) -> Result<()> {
+        let mut running = JoinSet::new();
+        for batch in split_into_batches(self.tree.contents()) {
+            if running.len() == PARALLEL_BATCHES
+                && let Some(fetched) = running.join_next().await
+            {
+                fetched??;
+            }
+            self.wait_for_requests().await;
+            let this = self.clone();
+            running.spawn_blocking(move || this.fetch(&this.tree.contents()[batch]));
+        }
+        while let Some(fetched) = running.join_next().await {
+            fetched??;
+        }
+        self.dir.mark_complete()?;
+        self.dir.sync_later();
+        Ok(())
+    }
+
+    async fn serve_request(self: Arc<Self>, hook: UnixStream) {
+        let (mut hook, mut line) = (BufReader::new(hook), String::new());
+        let _ = hook.read_line(&mut line).await;
+        let Some(name) = ContentName::parse(line.trim_end().as_bytes()) else {
+            return;
+        };
+        let (this, request) = (
+            self.clone(),
+            self.next_request.fetch_add(1, Ordering::AcqRel),
+        );
+        self.requests.send_if_modified(|open| open.insert(request));
+        let _slot = self.request_slots.acquire().await;
+        let fetched = tokio::task::spawn_blocking(move || {
+            let content = this.tree.find_content(&name);
+            let content = content.ok_or_else(|| HostError::not_found("the image lacks it"))?;
+            this.fetch(std::slice::from_ref(content))
+        });
+        let fetched = fetched.await;
+        self.requests.send_if_modified(|open| open.remove(&request));
+        // After other errors the hook asks again.
+        if let Ok(Err(e)) = fetched
+            && matches!(e.kind, ErrorKind::Corruption | ErrorKind::NotFound)
+        {
+            tracing::error!(content = %name, error = %e, "cannot fetch a file of an image");
+            let _ = hook.write_all(&[LOST]).await;
+        }
+    }
+
+    /// Fetches those of `contents` that this host lacks. Each gets its name only when it is whole.
+    fn fetch(&self, contents: &[FileContent]) -> Result<()> {
+        let mut files = Vec::new();
+        for content in contents {
+            if !self.dirs.share_content(&self.dir, &content.name) {
+                let file = self.dir.create_unnamed(content.content.len());
+                files.push((content, file.context("making a file of an image")?));
+            }
+        }
+        let targets = files.iter().map(|(content, file)| ContentTarget {
+            content,
+            file,
+            offset: 0,
+        });
+        let mut source = self.store.fetcher();
+        write_contents(&self.tree, &Vec::from_iter(targets), &mut source)
+            .map_err(|e| restore_error(&e))?;
+        for (content, file) in &files {
+            let added = self.dirs.add_content(&self.dir, &content.name, file);
+            added.context("naming a file of an image")?;
+        }
+        Ok(())
+    }
+}
+
+fn split_into_batches(contents: &[FileContent]) -> Vec<Range<usize>> {
+    let (mut batches, mut first, mut bytes) = (Vec::new(), 0, 0);
+    for (index, content) in contents.iter().enumerate() {
+        bytes += content.content.len();
+        if bytes >= BATCH_BYTES || index + 1 - first == BATCH_FILES {
+            batches.push(first..index + 1);
+            (first, bytes) = (index + 1, 0);
+        }
+    }
+    batches.push(first..contents.len());
+    batches
+}

@@ -1,0 +1,33 @@
+//! Opens the images of this host, for the daemon's start.
+
+use tidepool_image_registry::RegistrySettings;
+use tidepool_runtime::Shortcuts;
+
+use crate::disks::trash::Trash;
+use crate::error::Result;
+use crate::images::Images;
+use crate::images::dirs::ImageDirs;
+use crate::images::local::LocalImages;
+use crate::images::trial::choose_image_form;
+use crate::state::state_dir::StateDir;
+use crate::store::transfer::Store;
+
+/// Opens the images of this host, in the best form that works here.
+pub(crate) fn open_images(
+    registries: RegistrySettings,
+    shortcuts: &Shortcuts,
+    state: &StateDir,
+    store: &Store,
+    trash: &Trash,
+) -> Result<Images> {
+    let dirs = ImageDirs::open(state.images(), trash)?;
+    let form = choose_image_form(shortcuts);
+    // An image stays on the host, so its chunks would only crowd the cache.
+    let uncached = Store {
+        cache: None,
+        ..store.clone()
+    };
+    let local = LocalImages::new(uncached, dirs, form);
+    let downloads = state.root().join("downloads");
+    Ok(Images::new(store.clone(), local, registries, downloads))
+}

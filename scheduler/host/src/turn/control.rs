@@ -1,0 +1,77 @@
+//! The host's side of a capture: the verdict, and the order with answers and the lease.
+//! `Sandbox::end_turn` lends it to the instance's capturer.
+
+use async_trait::async_trait;
+use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::capture_policy::{CapturePlan, TurnEffects, decide};
+
+use crate::backend::capturer::{ProcessDemand, TurnControl};
+use crate::context::HostContext;
+use crate::error::Result;
+use crate::sandbox::Sandbox;
+use crate::sandbox::open_jobs::OpenJobs;
+use crate::sandbox::order::Boundary;
+use crate::sandbox::record::LocalRecord;
+use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
+use crate::state::lease::FreezerLock;
+use crate::turn::command::FinishedCommand;
+
+pub(super) struct EndingTurn<'a> {
+    pub(super) host: &'a HostContext,
+    pub(super) sandbox: &'a Sandbox,
+    pub(super) local: &'a LocalRecord,
+    pub(super) jobs: &'a OpenJobs,
+    pub(super) are_jobs_unlisted: bool,
+    pub(super) boundary: Option<&'a Boundary>,
+}
+
+impl EndingTurn<'_> {
+    pub(super) fn choose_demand(&self, command: &FinishedCommand) -> ProcessDemand {
+        if command.drops_memory {
+            ProcessDemand::Dropped("the sandbox was stopped without its memory")
+        } else if self.local.lacks_user_namespace {
+            ProcessDemand::Dropped(NO_USER_NAMESPACE)
+        } else if command.is_files_only {
+            ProcessDemand::Unneeded
+        } else if command.must_commit && !self.sandbox.record.require_processes {
+            ProcessDemand::IfPossible
+        } else {
+            ProcessDemand::Required
+        }
+    }
+}
+
+#[async_trait]
+impl TurnControl for EndingTurn<'_> {
+    fn decide(&self, mut effects: TurnEffects) -> CapturePlan {
+        self.jobs.add_to(&mut effects.processes);
+        // A frozen init cannot tell whether it keeps the result of a command.
+        let may_hold_jobs = self.are_jobs_unlisted && !self.local.is_pause_saved;
+        if may_hold_jobs && effects.processes.alive == Some(0) {
+            effects.processes.alive = Some(1);
+        }
+        decide(&effects)
+    }
+
+    fn has_open_jobs(&self) -> bool {
+        !self.jobs.is_empty()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.sandbox.state() == SandboxState::Paused
+    }
+
+    fn is_answer_passing(&self) -> bool {
+        self.sandbox.order().is_answer_passing()
+    }
+
+    async fn lock_freezer(&self) -> Result<Option<FreezerLock>> {
+        self.host.lock_freezer(&self.sandbox.dir.0).await
+    }
+
+    fn end_capture(&self) {
+        if let Some(boundary) = self.boundary {
+            boundary.end_capture();
+        }
+    }
+}

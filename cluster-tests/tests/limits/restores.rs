@@ -84,14 +84,20 @@ fn check_forks(host: &TestHost, suffix: &str) {
 
 #[test]
 fn orphans_that_shared_memory_are_restored_and_their_limit_returns() {
-    let host = TestHost::new();
+    let mut host = TestHost::new();
     create_with(&host, "a", &["--memory", "32M"]);
     let orphans = "python3 -c 'import os, time; held = b\"x\" * (12 << 20)\n\
                    for _ in range(3): os.fork() or time.sleep(1e5)' >/dev/null 2>&1";
     run(&host, "a", orphans);
-    host.kill_and_restore("a");
+    let restored = host.kill_and_restore("a");
+    assert_eq!(restored["sandbox"]["memory_limit_raised"], true);
+    host.stop();
+    host.start();
+    let is_raised = || host.cli(["sandbox", "show", "a"]).json()["memory_limit_raised"] == true;
+    assert!(is_raised());
     let count = "$(cat /proc/*/comm | grep -c python3)";
     let end = format!("[ {count} = 3 ] && kill -9 -1 && until [ {count} = 0 ]; do :; done");
     run(&host, "a", &end);
+    assert!(!is_raised());
     run(&host, "a", "! python3 -c 'b\"x\" * (33 << 20)'");
 }

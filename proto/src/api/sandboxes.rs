@@ -192,6 +192,10 @@ pub struct SandboxInfo {
     /// Processes that the kernel killed for lack of memory while the sandbox lived on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub oom_kills: u64,
+    /// Its restored processes need more memory than its limit. It has a higher one until they fit
+    /// at the end of a turn.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memory_limit_raised: bool,
     #[serde(default)]
     pub limits: SandboxLimits,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]

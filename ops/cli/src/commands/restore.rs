@@ -195,6 +195,13 @@ fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
     if let Some(why) = &info.sandbox.identity_lost {
         ui.warn(&human::escape(why));
     }
+    if info.sandbox.memory_limit_raised {
+        ui.warn(&format!(
+            "the restored processes of {} exceed its memory limit, which is raised until they \
+             fit; restart those that had shared memory",
+            human::escape(&info.sandbox.name)
+        ));
+    }
     if let Some(what) = &info.sandbox.diverged {
         ui.warn(&human::escape(what));
     }

@@ -388,6 +388,10 @@ fn describe(s: &SandboxInfo) -> String {
     if let Some(why) = &s.lacks_processes {
         rows.push(("processes not saved", human::escape(why)));
     }
+    if s.memory_limit_raised {
+        let text = "raised until its restored processes fit";
+        rows.push(("memory limit", text.to_owned()));
+    }
     if let Some(why) = &s.identity_lost {
         rows.push(("file identity lost", human::escape(why)));
     }

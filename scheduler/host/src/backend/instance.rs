@@ -54,7 +54,10 @@ pub(crate) trait Instance: Send + Sync {
     /// Reads how many more bytes its files may take.
     async fn read_free_bytes(&self) -> Result<u64>;
 
-    /// Lowers a memory limit that its restore had to raise, if it fits its own by now.
+    /// Returns whether it runs under a higher memory limit than its own, which its restore needed.
+    fn is_memory_limit_raised(&self) -> bool;
+
+    /// Lowers a raised memory limit, if the instance fits its own by now.
     async fn retry_memory_limit(&self);
 
     /// Notes that its directory was renamed while it is frozen. It resumes only at its own place.

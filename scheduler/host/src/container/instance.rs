@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
@@ -23,6 +24,8 @@ pub(super) struct Container {
     pub(super) name: SandboxName,
     pub(super) init_pid: u32,
     pub(super) dir: SandboxDir,
+    /// Its own memory limit, while it has a higher one.
+    pub(super) due_memory_limit: Mutex<Option<u64>>,
 }
 
 #[async_trait]
@@ -114,8 +117,20 @@ impl Instance for Container {
         Ok(disk.f_bavail * disk.f_frsize)
     }
 
+    fn is_memory_limit_raised(&self) -> bool {
+        self.due_memory_limit.lock().is_some()
+    }
+
     async fn retry_memory_limit(&self) {
-        self.runtime.retry_memory_limit(&self.name).await;
+        let Some(limit) = *self.due_memory_limit.lock() else {
+            return;
+        };
+        let sandbox = &self.name;
+        match self.runtime.lower_memory_limit(sandbox, limit).await {
+            Ok(true) => *self.due_memory_limit.lock() = None,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%sandbox, %error, "cannot lower a memory limit"),
+        }
     }
 
     fn note_moved_dir(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()> {

@@ -194,6 +194,7 @@ impl<'a> Starter<'a> {
             pristine: pristine.transpose().map_err(HostError::caused_by)?,
             identity_lost: None,
             instance: Arc::new(Container {
+                due_memory_limit: runtime.read_due_memory_limit(&launch.name).into(),
                 runtime: runtime.clone(),
                 name: launch.name.clone(),
                 init_pid: running.init_pid,

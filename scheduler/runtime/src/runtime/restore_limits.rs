@@ -53,21 +53,23 @@ impl Runtime {
         self.limit_resources(record, &narrowed)
     }
 
-    /// Gives a sandbox whose restore exceeded its memory limit that limit, if it fits by now.
-    pub async fn retry_memory_limit(&self, name: &SandboxName) {
+    /// Returns the own memory limit of a sandbox whose restore had to give it a higher one.
+    pub fn read_due_memory_limit(&self, name: &SandboxName) -> Option<u64> {
         let due = self.records.dir(name).join(DUE_LIMIT_FILE);
-        let Some(limit) = fs::read_to_string(&due).ok().and_then(|t| t.parse().ok()) else {
-            return;
-        };
+        fs::read_to_string(due).ok()?.parse().ok()
+    }
+
+    /// Gives such a sandbox its own `limit`. Returns false if it does not fit yet.
+    pub async fn lower_memory_limit(&self, name: &SandboxName, limit: u64) -> Result<bool> {
         let (this, own_name) = (self.clone(), name.clone());
         let lowered = blocking(move || {
             let cgroup = this.load_running(&own_name)?.cgroup;
             this.cgroups.lower_memory_limit(&cgroup, limit)
         });
-        match lowered.await {
-            Ok(true) => drop(fs::remove_file(due)),
-            Ok(false) => {}
-            Err(error) => tracing::warn!(sandbox = %name, %error, "cannot lower a memory limit"),
+        let fits = lowered.await?;
+        if fits {
+            let _ = fs::remove_file(self.records.dir(name).join(DUE_LIMIT_FILE));
         }
+        Ok(fits)
     }
 }

@@ -92,10 +92,12 @@ def test_refusals_name_their_reason(sandbox):
         "not offer PUT .*/network": lambda: sandbox.update_network({}),
         "not offer POST /volumes": lambda: e2b.Volume.create("v"),
         "No such file": lambda: sandbox.files.read("absent"),
-        "Is a directory": lambda: sandbox.files.read("/etc"),
+        "'/etc' is a directory.*Is a directory": lambda: sandbox.files.read("/etc"),
         "not a directory": lambda: sandbox.files.make_dir("/etc/passwd"),
         "Not a directory": lambda: sandbox.files.write("/etc/passwd/f", ""),
-        "no user named": lambda: sandbox.commands.run("true", user="absent"),
+        "username: 'absent'.*no user named": lambda: sandbox.commands.run("true", user="absent"),
+        "invalid username: 'nemo'": lambda: sandbox.files.read("/etc/passwd", user="nemo"),
+        "cwd '/absent' does not exist": lambda: sandbox.commands.run("true", cwd="/absent"),
     }
     for reason, call in calls.items():
         with pytest.raises(Exception, match=reason):

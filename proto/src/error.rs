@@ -27,7 +27,7 @@ pub enum ErrorKind {
     Failed,
 }
 
-/// What became of the sandbox or the host of a failed request. It refines the [`ErrorKind`].
+/// The cause of a failed request, for programs. It refines the [`ErrorKind`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorReason {
@@ -49,6 +49,10 @@ pub enum ErrorReason {
     Paused,
     /// The sandbox was rolled back while the command ran. A retry would undo that.
     RolledBack,
+    /// The sandbox has no user of the requested name.
+    UnknownUser,
+    /// The working directory of the command does not exist.
+    MissingCwd,
     /// The kind says all. Also stands for reasons that a later version adds.
     #[serde(other)]
     Other,

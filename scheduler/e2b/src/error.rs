@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tidepool_host_client::ClientError;
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::ApiError;
+use tidepool_proto::{ErrorKind, ErrorReason};
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -51,6 +51,8 @@ impl Code {
         Error {
             code: self,
             message: reason.to_string(),
+            reason: None,
+            errno: None,
         }
     }
 }
@@ -59,6 +61,9 @@ impl Code {
 pub(crate) struct Error {
     pub(crate) code: Code,
     pub(crate) message: String,
+    /// Set only in errors of the host.
+    pub(crate) reason: Option<ErrorReason>,
+    pub(crate) errno: Option<i32>,
 }
 
 impl Error {
@@ -75,7 +80,8 @@ impl Error {
         if self.code != code {
             return self;
         }
-        code.because(format!("{words}: {}", self.message))
+        let message = format!("{words}: {}", self.message);
+        Self { message, ..self }
     }
 
     pub(crate) fn status(&self) -> StatusCode {
@@ -107,7 +113,10 @@ impl From<ApiError> for Error {
             ErrorKind::Fenced | ErrorKind::Unavailable => Code::Unavailable,
             ErrorKind::Corruption | ErrorKind::Failed => Code::Failed,
         };
-        code.because(e.message)
+        Self {
+            reason: e.reason,
+            ..code.because(e.message)
+        }
     }
 }
 
@@ -118,7 +127,10 @@ impl From<ClientError> for Error {
                 error,
                 errno: Some(libc::ENOSPC | libc::EDQUOT),
             } => Code::DiskFull.because(error.message),
-            ClientError::Api { error, .. } => error.into(),
+            ClientError::Api { error, errno } => Self {
+                errno,
+                ..error.into()
+            },
             ClientError::Status { .. } | ClientError::Unsendable(_) | ClientError::Upload(_) => {
                 Code::Invalid.because(e)
             }

@@ -215,6 +215,7 @@ impl From<tidepool_runtime::SandboxError> for HostError {
         };
         let reason = match &e {
             S::NotRunning(_) | S::MemoryLost(_) => ErrorReason::Interrupted,
+            S::Refused { text, .. } => tidepool_runtime::find_refusal_reason(text),
             _ => ErrorReason::Other,
         };
         Self::new(kind, chain(&e)).because(reason).with_source(e)

@@ -85,6 +85,7 @@ pub use container::cgroup::Usage;
 pub use container::new_files::update_git_config;
 pub use sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
+pub use init_client::refusals::find_refusal_reason;
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
 pub use link_range::LinkRange;

@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::files::FileQuery;
 
 use crate::error::{Code, Error, Result};
@@ -91,8 +92,7 @@ impl Caller {
             Code::NotFound | Code::Conflict | Code::Failed if sandbox.has_stopped().await => {
                 sandbox.describe_absence(Code::NotRunning)
             }
-            // Init and the file tool have no kind of error for this.
-            Code::Invalid if error.message.contains(&format!("no user named {user:?}")) => {
+            Code::Invalid if error.reason == Some(ErrorReason::UnknownUser) => {
                 let text = format!("invalid username: '{user}': {}", error.message);
                 Code::Unauthenticated.because(text)
             }

@@ -139,7 +139,7 @@ async fn read_content(caller: &Caller, path: &str, offset: Option<u64>) -> Resul
     };
     let call = calls::read_file(&caller.sandbox.id, &caller.build_query(path, options));
     caller.sandbox.ask(call).await.map_err(|e| {
-        if e.message.ends_with(&format!("(os error {})", libc::EISDIR)) {
+        if e.errno == Some(libc::EISDIR) {
             return e.lead(Code::Invalid, format!("path '{path}' is a directory"));
         }
         e

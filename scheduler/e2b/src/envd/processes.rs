@@ -4,6 +4,7 @@
 use futures::TryStreamExt;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use tidepool_host_client::calls;
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::{END_WITH_STREAMS, ExecRequest, JobInfo, Resize, SendInput};
 use tidepool_proto::turn::ExitStatus;
@@ -51,8 +52,7 @@ pub(super) async fn start_process(
     let mut command = Command::new(&caller.sandbox, request);
     // The SDKs require the start as the first event, so this wait sends no keepalive.
     let first = command.next_event().await.map_err(|e| {
-        // Init has no kind of error for this.
-        if e.message.contains("working directory of") && e.message.ends_with("(os error 2)") {
+        if e.reason == Some(ErrorReason::MissingCwd) {
             return e.lead(Code::Invalid, format!("cwd '{cwd}' does not exist"));
         }
         e

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tidepool_proto::api::files::{FILE_TOOL, FileError};
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tidepool_runtime::{
-    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope,
+    ExitStatus, InitClient, Job, JobControl, JobEvent, JobRequest, SignalScope, find_refusal_reason,
 };
 
 use crate::error::HostError;
@@ -154,6 +154,7 @@ pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
         ExitStatus::Code(errno) => errno,
         ExitStatus::Signal(signal) => return failed(&format!("signal {signal} ended the request")),
     };
+    let message = String::from_utf8_lossy(stderr).trim().to_owned();
     Err(FileError {
         kind: match errno {
             libc::ENOENT => ErrorKind::NotFound,
@@ -163,8 +164,8 @@ pub(crate) fn check_exit(status: ExitStatus, stderr: &[u8]) -> FileResult<()> {
             libc::ELOOP | libc::ENAMETOOLONG | libc::ENXIO => ErrorKind::Invalid,
             _ => ErrorKind::Failed,
         },
-        message: String::from_utf8_lossy(stderr).trim().to_owned(),
-        reason: Some(ErrorReason::Other),
+        reason: Some(find_refusal_reason(&message)),
+        message,
         errno: Some(errno),
     })
 }

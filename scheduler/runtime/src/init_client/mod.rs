@@ -5,6 +5,7 @@
 
 mod connection;
 mod job;
+pub(crate) mod refusals;
 
 pub use job::{Finished, Job, JobControl, JobEvent};
 

@@ -208,7 +208,7 @@ impl Exec {
                 }
                 InitErrorKind::ProgramNotFound => StartedJob::Failed(EXIT_NOT_FOUND, text),
                 InitErrorKind::ProgramNotExecutable => StartedJob::Failed(EXIT_NO_EXEC, text),
-                InitErrorKind::Invalid => return Err(HostError::invalid(text)),
+                InitErrorKind::Invalid => return Err(SandboxError::Refused { kind, text }.into()),
                 _ => return Err(HostError::failed(text).context("starting the command")),
             },
             Err(e) => {

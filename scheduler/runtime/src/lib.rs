@@ -11,7 +11,7 @@
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
 //! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
 //! - `command`, `files`, `mount_table`, `config`, `link_range`, `shortcuts`, `program_paths`,
-//!   `error`
+//!   `userfault`, `error`
 //!
 //! Invariants:
 //! - The record of a sandbox is written first and removed last, so [`Runtime::destroy`] finds
@@ -74,6 +74,7 @@ mod record;
 mod runtime;
 mod sandbox_freezer;
 mod shortcuts;
+mod userfault;
 
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};

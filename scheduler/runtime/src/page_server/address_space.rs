@@ -6,7 +6,7 @@ use super::job::LazyProcess;
 use super::ledger::{Ledger, UnknownOrder};
 use super::packs::PackReader;
 use super::ranges::Run;
-use super::userfault::{Event, Probe, Userfault};
+use crate::userfault::{Event, Probe, Userfault};
 use rustix::io::Errno;
 use std::io;
 use std::rc::Rc;

@@ -5,20 +5,8 @@
 //! `docs/design/58-lazy-memory.md`.
 
 use super::ranges::{Run, Runs, overlap};
+use crate::userfault::Change;
 use std::ops::Range;
-
-/// A change of an address space.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// `mremap` has moved pages to the address `to`.
-    Moved {
-        from: Range<u64>,
-        to: u64,
-    },
-    /// The pages are zeros from now on.
-    Emptied(Range<u64>),
-    Unmapped(Range<u64>),
-}
 
 /// The order of changes is unknown, and the content of pages depends on it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,6 +13,5 @@ pub(crate) mod packs;
 pub(crate) mod process;
 pub(crate) mod ranges;
 mod server;
-pub(crate) mod userfault;
 
-pub(crate) const PAGE: u64 = 4096;
+pub(crate) use crate::userfault::PAGE;

@@ -10,7 +10,7 @@ use super::job::{self, FAILURE_FILE, Job, Listing, NEEDED_FILE, Start};
 use super::ledger::Ledger;
 use super::packs::{PackDir, PackReader};
 use super::server::{Companions, Server, poll};
-use super::userfault::Userfault;
+use crate::userfault::Userfault;
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Resource, Signal, getpgid, getpid, getrlimit, pidfd_getfd,

@@ -9,8 +9,8 @@ use super::areas::{Areas, list_processes};
 use super::forks::{Hold, refuse_forks};
 use super::job::{self, ListedProcess, Listing, Request};
 use super::packs::locate_run;
-use super::userfault::list_present;
 use crate::processes::find_living_thread;
+use crate::userfault::list_present;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use std::io;
@@ -300,7 +300,7 @@ impl Server {
             // Moved pages keep their mark, but the last dump has others at their addresses.
             for area in &areas.registered {
                 let mut moved = moved_to.find(area.clone());
-                moved.try_for_each(|run| space.userfault.mark_written(run))?;
+                moved.try_for_each(|run| space.userfault.mark_written(run.address, run.len))?;
             }
         }
         let mut pages = Vec::new();

@@ -7,8 +7,8 @@ use crate::page_server::job::{self, Handover, Job, LazyMemory, LazyProcess, Star
 use crate::page_server::packs::{PackDir, PackReader};
 use crate::page_server::process::ARGUMENT;
 use crate::page_server::ranges::{Run, Runs};
-use crate::page_server::userfault::{self, Userfault, list_present};
 use crate::processes::read_process;
+use crate::userfault::{self, Userfault, list_present};
 use rustix::fs::{FlockOperation, flock};
 use std::collections::BTreeSet;
 use std::fs::{self, File};

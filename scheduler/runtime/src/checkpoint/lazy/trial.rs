@@ -2,7 +2,7 @@
 
 use crate::checkpoint::ptrace::CAN_CALL;
 use crate::page_server::PAGE;
-use crate::page_server::userfault::{self, Probe, Userfault, list_present};
+use crate::userfault::{self, Probe, Userfault, list_present};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};

@@ -4,62 +4,34 @@
 use crate::checkpoint::criu_freezer::is_stopped;
 use crate::checkpoint::sockets::run_on_own_thread;
 use crate::processes::{find_field, read_lossy};
+use crate::userfault::{PAGE, PageScan, Userfault};
+use linux_raw_sys::general::{
+    PAGE_IS_FILE, PAGE_IS_GUARD, PAGE_IS_PFNZERO, PAGE_IS_PRESENT, PAGE_IS_WPALLOWED,
+    PAGE_IS_WRITTEN, PM_SCAN_CHECK_WPASYNC, PM_SCAN_WP_MATCHING, UFFD_USER_MODE_ONLY,
+};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
-pub(super) const PAGE: u64 = 4096;
 /// The flags of `userfaultfd`. With `UFFD_USER_MODE_ONLY`, every process may call it.
-pub(super) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | 1;
-
-const UFFDIO_API: u32 = 0xc018_aa3f;
-const UFFDIO_REGISTER: u32 = 0xc020_aa00;
-const UFFDIO_WRITEPROTECT: u32 = 0xc018_aa06;
-const PAGEMAP_SCAN: u32 = 0xc060_6610;
-
-/// Categories of pages.
-const TRACKED: u64 = 1 << 0;
-const WRITTEN: u64 = 1 << 1;
-const FILE: u64 = 1 << 2;
-const PRESENT: u64 = 1 << 3;
-const SWAPPED: u64 = 1 << 4;
-const ZERO_PAGE: u64 = 1 << 5;
-const GUARD: u64 = 1 << 8;
-
-/// The regions of one scan. Beyond 512 the kernel reports a wrong end of its walk.
-const MAX_REGIONS: usize = 256;
-
-/// Calls an `ioctl` whose argument consists of 64-bit words.
-///
-/// # Safety
-/// The words must be those of the request's structure, and pointers among them valid.
-unsafe fn call(fd: impl AsFd, request: u32, words: &mut [u64]) -> io::Result<usize> {
-    // SAFETY: the caller's.
-    let result = unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, words.as_mut_ptr()) };
-    usize::try_from(result).map_err(|_| io::Error::last_os_error())
-}
+pub(super) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | UFFD_USER_MODE_ONLY as i32;
 
 /// A userfaultfd of one process. Its areas are tracked for as long as it is open.
 #[derive(Debug)]
-pub(super) struct Tracker(OwnedFd);
+pub(super) struct Tracker(Userfault);
 
 impl Tracker {
     pub(super) fn new(userfaultfd: OwnedFd) -> io::Result<Self> {
-        let (version, unpopulated, asynchronous) = (0xaa, 1 << 13, 1 << 15);
-        let mut api = [version, unpopulated | asynchronous, 0];
-        // SAFETY: `uffdio_api` has no pointers.
-        unsafe { call(&userfaultfd, UFFDIO_API, &mut api) }?;
-        Ok(Self(userfaultfd))
+        let userfault = Userfault(userfaultfd);
+        userfault.enable(0)?;
+        Ok(Self(userfault))
     }
 
     pub(super) fn register(&self, area: &Range<u64>) -> io::Result<()> {
-        let write_protection = 1 << 1;
-        let mut request = [area.start, area.end - area.start, write_protection, 0];
-        // SAFETY: the addresses in `uffdio_register` are not accessed.
-        unsafe { call(&self.0, UFFDIO_REGISTER, &mut request) }.map(drop)
+        self.0.register_area(area, 0)
     }
 
     /// Returns whether the process has replaced its memory by `exec`, or has ended.
@@ -71,9 +43,7 @@ impl Tracker {
 
     /// Makes pages count as written, and removes the marks that discarded pages have left.
     pub(super) fn unprotect(&self, range: &Range<u64>) -> io::Result<()> {
-        let mut request = [range.start, range.end - range.start, 0];
-        // SAFETY: the addresses in `uffdio_writeprotect` are not accessed.
-        unsafe { call(&self.0, UFFDIO_WRITEPROTECT, &mut request) }.map(drop)
+        self.0.mark_written(range.start, range.end - range.start)
     }
 }
 
@@ -110,65 +80,39 @@ impl AddressSpace {
 
     /// Lists the own pages of an area and protects them. Returns nothing if it is not tracked.
     pub(super) fn protect_pages(&self, area: &Range<u64>) -> io::Result<Option<Vec<OwnPages>>> {
-        let (protect, fail_if_untracked) = (1 << 0, 1 << 1);
-        match self.scan(area, protect | fail_if_untracked) {
+        match self.scan(area, PM_SCAN_WP_MATCHING | PM_SCAN_CHECK_WPASYNC) {
             Err(e) if e.raw_os_error() == Some(libc::EPERM) => Ok(None),
             other => other.map(Some),
         }
     }
 
-    fn scan(&self, area: &Range<u64>, flags: u64) -> io::Result<Vec<OwnPages>> {
-        let (mut found, mut start) = (Vec::new(), area.start);
-        let mut regions = [[0; 3]; MAX_REGIONS];
-        let reported = TRACKED | WRITTEN | PRESENT | self.find_guard_category();
-        while start < area.end {
-            let (count, walk_end) =
-                self.scan_once(start..area.end, flags, reported, &mut regions)?;
-            for &[start, end, categories] in &regions[..count] {
-                if categories & GUARD != 0 {
-                    continue;
-                }
-                found.push(OwnPages {
-                    range: start..end,
-                    is_clean: categories == TRACKED | PRESENT,
-                    is_present: categories & PRESENT != 0,
-                });
-            }
-            let last_end = regions[..count].last().map_or(0, |region| region[1]);
-            if walk_end.max(last_end) <= start {
-                return Err(io::Error::other("a scan of pages makes no progress"));
-            }
-            start = walk_end.max(last_end);
-        }
-        Ok(found)
-    }
-
-    /// Returns the number of regions found, and the address at which to go on.
-    fn scan_once(
-        &self,
-        range: Range<u64>,
-        flags: u64,
-        reported: u64,
-        regions: &mut [[u64; 3]],
-    ) -> io::Result<(usize, u64)> {
-        let mut request = [0; 12];
-        let size = size_of_val(&request) as u64;
-        request[..4].copy_from_slice(&[size, flags, range.start, range.end]);
-        request[5..7].copy_from_slice(&[regions.as_mut_ptr() as u64, regions.len() as u64]);
-        // Protecting an absent page would leave a mark that looks like a swapped page.
-        let (none_of, any_of) = (FILE | ZERO_PAGE, PRESENT | SWAPPED);
-        request[8..].copy_from_slice(&[none_of, none_of, any_of, reported]);
-        // SAFETY: `pm_scan_arg` points to `regions`, with their number.
-        let count = unsafe { call(&self.pagemap, PAGEMAP_SCAN, &mut request) }?;
-        Ok((count, request[4]))
+    fn scan(&self, area: &Range<u64>, flags: u32) -> io::Result<Vec<OwnPages>> {
+        let clean = PAGE_IS_WPALLOWED | PAGE_IS_PRESENT;
+        let scan = PageScan {
+            flags,
+            excluded: PAGE_IS_FILE | PAGE_IS_PFNZERO,
+            reported: clean | PAGE_IS_WRITTEN | self.find_guard_category(),
+        };
+        let regions = scan.run(&self.pagemap, area)?.into_iter();
+        let own = regions.filter(|region| region.categories & u64::from(PAGE_IS_GUARD) == 0);
+        let own = own.map(|region| OwnPages {
+            range: region.start..region.end,
+            is_clean: region.categories == u64::from(clean),
+            is_present: region.categories & u64::from(PAGE_IS_PRESENT) != 0,
+        });
+        Ok(own.collect())
     }
 
     /// Returns the category of guard pages, or none if the kernel does not know it.
-    fn find_guard_category(&self) -> u64 {
-        static CATEGORY: OnceLock<u64> = OnceLock::new();
-        *CATEGORY.get_or_init(|| match self.scan_once(0..0, 0, GUARD, &mut [[0; 3]]) {
+    fn find_guard_category(&self) -> u32 {
+        static CATEGORY: OnceLock<u32> = OnceLock::new();
+        let trial = PageScan {
+            reported: PAGE_IS_GUARD,
+            ..PageScan::default()
+        };
+        *CATEGORY.get_or_init(|| match trial.run(&self.pagemap, &(0..0)) {
             Err(e) if e.raw_os_error() == Some(libc::EINVAL) => 0,
-            _ => GUARD,
+            _ => PAGE_IS_GUARD,
         })
     }
 

@@ -1,10 +1,11 @@
 //! The images of one process's memory: the areas and pages that CRIU has listed, and the complete
 //! list that replaces them.
 
-use super::kernel::{AddressSpace, PAGE};
+use super::kernel::AddressSpace;
 use super::layout::{PageSource, Run, join_ranges};
 use crate::checkpoint::image_format::{Image, Message};
 use crate::checkpoint::images::Images;
+use crate::userfault::PAGE;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;

@@ -42,24 +42,20 @@ fn sandbox_without_free_inodes_is_restored_and_gets_no_more() {
 
 #[test]
 fn sandbox_at_its_limit_of_pids_or_memory_is_restored_under_that_limit() {
-    let mut host = TestHost::new();
+    let host = TestHost::new();
     let id = create_with(&host, "pids", &["--pids", "8"]);
     run(&host, "pids", TAKE_PIDS);
     wait_until("all pids are taken", || host.processes(&id).len() == 8);
     create_with(&host, "memory", &["--memory", "24M"]);
     host.exec("memory", FILL_MEMORY);
 
-    check_forks(&host, "direct");
-    host.stop();
-    host.add_option("--without-shortcut", "direct-restore");
-    host.start();
-    check_forks(&host, "runc");
+    check_forks(&host);
 }
 
 /// Forks both sandboxes and restores the forks.
-fn check_forks(host: &TestHost, suffix: &str) {
+fn check_forks(host: &TestHost) {
     let fork = |parent| {
-        let name = format!("{parent}-{suffix}");
+        let name = format!("{parent}-fork");
         host.cli(["fork", parent, &name]).json();
         host.cli(["checkpoint", "create", &name]).json();
         id_of(&host.kill_and_restore(&name)["sandbox"])
@@ -100,4 +96,39 @@ fn orphans_that_shared_memory_are_restored_and_their_limit_returns() {
     run(&host, "a", &end);
     assert!(!is_raised());
     run(&host, "a", "! python3 -c 'b\"x\" * (33 << 20)'");
+}
+
+#[test]
+fn restore_makes_missing_mount_points_and_restricts_devices() {
+    let host = TestHost::new();
+    let [outer, inner] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    fs::write(inner.path().join("f"), "inner").expect("written");
+    let mounts = [
+        (outer.path().to_owned(), "/data"),
+        (inner.path().to_owned(), "/data/deep/dir"),
+    ];
+    let mounts = mounts.map(|(source, at)| format!("--mount={}:{at}", source.display()));
+    let id = create_with(&host, "a", &mounts.each_ref().map(String::as_str));
+    run(
+        &host,
+        "a",
+        "sleep 1000 >/dev/null 2>&1 & echo $! > /root/pid",
+    );
+    host.cli(["sandbox", "rm", "a"]).json();
+    fs::remove_dir_all(outer.path().join("deep")).expect("removed");
+
+    host.cli(["restore", "a"]).json();
+    let check = "kill -0 $(cat /root/pid) && head -c1 /dev/zero >/dev/null && cat /data/deep/dir/f";
+    assert_eq!(stdout_of(&run(&host, "a", check)), "inner");
+    let cgroups = fs::read_to_string(format!("/proc/{}/cgroup", host.processes(&id)[0]));
+    let cgroups = cgroups.expect("it lives");
+    // Only version 1 shows its rules.
+    if let Some((_, cgroup)) = cgroups.lines().find_map(|l| l.split_once(":devices:")) {
+        let rules = fs::read_to_string(format!("/sys/fs/cgroup/devices{cgroup}/devices.list"));
+        let rules = rules.expect("it exists");
+        assert!(
+            rules.contains("c 1:3 rwm") && !rules.contains("*:* r"),
+            "{rules}"
+        );
+    }
 }

@@ -23,11 +23,6 @@ pub(crate) fn write_program(path: &Path, bytes: &[u8], mode: u32) -> Result<()> 
     replace_file(path, bytes, Some(mode))
 }
 
-/// Writes a script that only its owner can run.
-pub(crate) fn write_script(path: &Path, text: &str) -> Result<()> {
-    write_program(path, text.as_bytes(), 0o700)
-}
-
 fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> Result<()> {
     let part = path.with_extension("part");
     let write = || -> io::Result<()> {

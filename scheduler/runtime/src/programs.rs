@@ -6,12 +6,8 @@ use crate::CRIU_PLUGIN;
 use crate::command::run_ok;
 use crate::error::{Context, Result, SandboxError};
 use crate::files::{write_atomically, write_program};
-use std::env;
-use std::ffi::OsString;
 use std::fs;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::symlink;
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::process::Command;
 
@@ -68,31 +64,6 @@ pub(crate) async fn find_criu(program: &Path) -> std::result::Result<String, Str
              which can dump containers with TCP sockets"
         ))
     }
-}
-
-/// Returns a search path that leads to this CRIU. Newer versions of runc ignore `--criu`.
-pub(crate) fn link_criu(criu: &Path, state_dir: &Path) -> Result<OsString> {
-    let cannot_link = || format!("cannot link CRIU in {}", state_dir.display());
-    let system = env::var_os("PATH").unwrap_or_default();
-    // An absolute path stays as it is when it is joined.
-    let mut candidates = env::split_paths(&system).map(|dir| dir.join(criu));
-    let program = match candidates.find(|path| path.is_file()) {
-        Some(program) => program,
-        None => path::absolute(criu).context(cannot_link)?,
-    };
-    // Each program has its own directory, so that no link ever changes.
-    let digest = blake3::hash(program.as_os_str().as_encoded_bytes()).to_hex();
-    let dir = state_dir.join("criu").join(digest.as_str());
-    let link = || -> io::Result<OsString> {
-        fs::create_dir_all(&dir)?;
-        match symlink(&program, dir.join("criu")) {
-            Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
-            _ => {}
-        }
-        let paths = [dir.clone()].into_iter().chain(env::split_paths(&system));
-        env::join_paths(paths).map_err(io::Error::other)
-    };
-    link().context(cannot_link)
 }
 
 /// Has CRIU remember the features of the running kernel.

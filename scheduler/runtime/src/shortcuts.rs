@@ -24,7 +24,7 @@ pub enum Shortcut {
     TmpfsArchives,
     /// A dump reads only the pages that were written since the last one.
     WriteTracking,
-    /// CRIU restores without the OCI runtime.
+    /// CRIU restores without the OCI runtime. There is no other way, so it cannot be switched off.
     DirectRestore,
     /// Restored processes get their large memory when they touch it.
     LazyMemory,
@@ -70,7 +70,8 @@ impl Shortcuts {
     /// Starts with these shortcuts off for good.
     pub fn without(unwanted: &[Shortcut]) -> Self {
         let off = |shortcut: &Shortcut| (*shortcut, Err("switched off by an option".to_owned()));
-        Self(Arc::new(Mutex::new(unwanted.iter().map(off).collect())))
+        let unwanted = unwanted.iter().filter(|s| **s != Shortcut::DirectRestore);
+        Self(Arc::new(Mutex::new(unwanted.map(off).collect())))
     }
 
     /// Runs the trial of a shortcut, unless it is off already. Returns whether it is on.

@@ -154,7 +154,14 @@ struct Restored {
 }
 
 impl CriuOptions {
-    /// Returns the options of all dumps and restores, which `criu::CRIU_OPTIONS` explains.
+    /// Returns the options of all dumps and restores.
+    /// - `tcp_close`: CRIU restores connections as closed, and `tcp` rebuilds the inner ones. So
+    ///   nothing needs a `network_lock`. The running sandbox keeps all of them.
+    /// - `tcp_skip_in_flight`: ignores connections that nobody has accepted; `tcp` saves inner ones.
+    /// - `file_locks`: without it, every process that uses a database fails the dump.
+    /// - `link_remap`, `ghost_limit`: dump open files that have lost their name.
+    /// - `force_irmap`: finds watched files again by name.
+    /// - `manage_cgroups_mode`: without cgroups, hosts with version 1 and 2 share dumps.
     pub(crate) fn new(images: &File, work: &File, log_file: &str) -> Self {
         const IGNORE_CGROUPS: i32 = 0;
         const SKIP_LOCK: i32 = 3;

@@ -1,14 +1,14 @@
 //! Has CRIU create a container without the OCI runtime, for `restore`.
 //!
-//! The host then does the runtime's part: it names the external mounts and fills the cgroups.
+//! The host then does the runtime's part: it prepares the external mounts and fills the cgroups.
 
 use super::criu::CriuTarget;
 use super::criu_rpc::{
-    CriuOptions, CriuWorker, ExternalMount, Notification, Operation, Watch, WorkerKind, encode_path,
+    CriuOptions, CriuWorker, Notification, Operation, Watch, WorkerKind, encode_path,
 };
 use super::external_mounts::ContainerMounts;
-use super::frozen_sandbox::open_path;
 use crate::container::stage::Stage;
+use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, SandboxError};
 use std::fs::File;
 use std::path::Path;
@@ -16,22 +16,15 @@ use std::path::Path;
 /// A CRIU that waits for its restore.
 pub(super) struct DirectRestore {
     worker: CriuWorker,
-    mounts: Vec<ExternalMount>,
 }
 
 impl DirectRestore {
-    /// Returns nothing if a mount point is missing. The OCI runtime makes those.
-    pub(super) fn prepare(target: &CriuTarget) -> Result<Option<Self>> {
+    pub(super) fn prepare(target: &CriuTarget) -> Result<Self> {
         let (record, bundle) = (&target.record, &target.bundle);
-        let root = Stage(&record.stage).root();
-        let root = open_path(root).context(|| "cannot open the sandbox's root".into())?;
-        let Some(mounts) = ContainerMounts::read(bundle)?.list_sources(&root) else {
-            return Ok(None);
-        };
         let worker = target
             .criu
             .start_worker(record, bundle, WorkerKind::Restore)?;
-        Ok(Some(Self { worker, mounts }))
+        Ok(Self { worker })
     }
 
     /// Restores into the cgroups, which must exist. Returns the pid of init. The processes are
@@ -41,9 +34,11 @@ impl DirectRestore {
         let open =
             |dir: &Path| File::open(dir).context(|| format!("cannot open {}", dir.display()));
         let (images, work) = (open(images)?, open(work)?);
+        let root = Stage(&record.stage).root();
+        let mounts = ContainerMounts::read(&target.bundle)?;
         let options = CriuOptions {
-            root: Some(encode_path(&Stage(&record.stage).root())),
-            ext_mnt: self.mounts,
+            root: Some(encode_path(&root)),
+            ext_mnt: run_as_root_inside(record.ids, || mounts.prepare_sources(&root))?,
             evasive_devices: Some(true),
             ..CriuOptions::new(&images, &work, "restore.log")
         };

@@ -1,18 +1,26 @@
 //! The mounts of a container that CRIU must leave to the host, for `dump` and `direct_restore`.
 //!
-//! Their names in the images are those that the OCI runtime gives them, so that it can restore.
+//! Their names in the images are those that the OCI runtime gives them: older hosts restore by it.
 
 use super::criu_rpc::{ExternalMount, encode_path};
-use super::frozen_sandbox::{own_link, strip_deleted};
-use crate::error::Result;
+use super::frozen_sandbox::{open_path, own_link, strip_deleted};
+use crate::error::{Context, Result};
 use crate::files::read_json;
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
+use rustix::fs::{
+    FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, mknodat, openat2, readlinkat,
+};
+use rustix::io::Errno;
 use serde::Deserialize;
+use std::ffi::OsStr;
 use std::fs;
+use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
+/// The most missing entries and dangling links on the way to a mount point.
+const MAX_STEPS: u32 = 255;
 /// The devices that the OCI runtime mounts from the host, since a user namespace cannot make any.
 const DEVICES: [&str; 6] = [
     NULL_DEVICE,
@@ -79,31 +87,74 @@ impl ContainerMounts {
         external
     }
 
-    /// Lists the external mounts for a restore into `root`, unless that lacks a mount point.
-    pub(super) fn list_sources(&self, root: &OwnedFd) -> Option<Vec<ExternalMount>> {
+    /// Lists the external mounts for a restore into `root`, and makes missing mount points.
+    pub(super) fn prepare_sources(&self, root: &Path) -> Result<Vec<ExternalMount>> {
         let name = |name: &Path, source: &Path| ExternalMount {
             key: encode_path(name),
             value: encode_path(source),
         };
         let mut sources = Vec::from_iter(DEVICES.map(|d| name(d.as_ref(), d.as_ref())));
-        let outside = fs::read_link(own_link(root)).ok()?;
-        for Mount {
-            destination,
-            kind,
-            source,
-        } in &self.mounts
-        {
+        // The bind mounts so far, each with its mount point without links.
+        let mut bound: Vec<(&Mount, PathBuf)> = Vec::new();
+        for mount in &self.mounts {
+            let (path, is_bind) = (mount.destination.as_path(), mount.kind == "bind");
             // These lie on other mounts, which bring their mount points along.
-            let is_below = |top| destination.parent().is_some_and(|p| p.starts_with(top));
+            let is_below = |top| path.parent().is_some_and(|p| p.starts_with(top));
             let point = if ["/dev", "/sys"].into_iter().any(is_below) {
-                destination.clone()
+                path.to_owned()
             } else {
-                let found = find_real_path(root, destination)?;
-                Path::new("/").join(found.strip_prefix(&outside).ok()?)
+                let outer = bound.iter().rev().find_map(|(outer, point)| {
+                    let rest = path.strip_prefix(&outer.destination).ok()?;
+                    Some((outer.source.as_path(), point.as_path(), rest))
+                });
+                let (top, above, rest) = outer.unwrap_or((root, Path::new("/"), path));
+                let made = make_mount_point(top, rest, !is_bind || mount.source.is_dir());
+                let made = made.context(|| format!("cannot make the mount point {path:?}"))?;
+                above.iter().chain(&made).collect()
             };
-            sources.extend((kind == "bind").then(|| name(&point, source)));
+            bound.extend(is_bind.then_some((mount, point)));
         }
-        Some(sources)
+        sources.extend(bound.iter().map(|(bind, point)| name(point, &bind.source)));
+        Ok(sources)
+    }
+}
+
+/// Makes `path` below `top` unless it exists. Returns it without links, relative to `top`.
+fn make_mount_point(top: &Path, path: &Path, is_dir: bool) -> io::Result<PathBuf> {
+    if path.as_os_str().is_empty() {
+        return Ok(PathBuf::new());
+    }
+    let (top, path) = (open_path(top)?, Path::new("/").join(path));
+    let mut steps_left = MAX_STEPS;
+    make_in_root(&top, &path, is_dir, &mut steps_left)?;
+    let found = find_real_path(&top, &path).ok_or(Errno::NOENT)?;
+    let inside = found.strip_prefix(fs::read_link(own_link(&top))?);
+    inside.map(Path::to_owned).map_err(io::Error::other)
+}
+
+/// Makes a directory or an empty file with all above it. A dangling link gets its target.
+fn make_in_root(root: &OwnedFd, path: &Path, is_dir: bool, steps_left: &mut u32) -> io::Result<()> {
+    if open_in_root(root, path).is_some() {
+        return Ok(());
+    }
+    *steps_left = steps_left.checked_sub(1).ok_or(Errno::LOOP)?;
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::NOENT)?;
+    make_in_root(root, parent, true, steps_left)?;
+    let dir = open_in_root(root, parent).ok_or(Errno::NOENT)?;
+    if let Ok(target) = readlinkat(&dir, name, Vec::new()) {
+        let target = parent.join(OsStr::from_bytes(target.as_bytes()));
+        return make_in_root(root, &target, is_dir, steps_left);
+    }
+    let mode = Mode::from_raw_mode(0o755);
+    let made = if is_dir {
+        mkdirat(&dir, name, mode)
+    } else {
+        mknodat(&dir, name, FileType::RegularFile, mode, 0)
+    };
+    match made {
+        // Forks share the directories of the host.
+        Err(Errno::EXIST) => Ok(()),
+        made => Ok(made?),
     }
 }
 
@@ -119,13 +170,12 @@ fn open_in_root(root: &OwnedFd, path: &Path) -> Option<OwnedFd> {
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     // The kernel asks for a retry if anything on the host was mounted or renamed during a `..`.
     let tries = (0..16).map(|_| openat2(root, path, flags, Mode::empty(), resolve));
-    let mut tries = tries.skip_while(|result| matches!(result, Err(rustix::io::Errno::AGAIN)));
+    let mut tries = tries.skip_while(|result| matches!(result, Err(Errno::AGAIN)));
     tries.next()?.ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::frozen_sandbox::open_path;
     use super::*;
 
     #[test]
@@ -136,7 +186,7 @@ mod tests {
         let config = r#"{"linux": {},
             "mounts": [{"destination": "/link", "type": "bind", "source": "/host"}]}"#;
         let mounts: ContainerMounts = serde_json::from_str(config).unwrap();
-        let sources = mounts.list_sources(&open_path(dir.path()).unwrap());
+        let sources = mounts.prepare_sources(dir.path());
         let last = sources.unwrap().pop().unwrap();
         assert_eq!((last.key, last.value), (b"/real".into(), b"/host".into()));
     }

@@ -53,7 +53,7 @@ mod waiting_workers;
 
 pub use calls::use_wait_reader;
 pub(crate) use calls::{take_cut_calls, thaw_sandbox};
-pub(crate) use criu::{CriuTarget, write_criu_config};
+pub(crate) use criu::CriuTarget;
 pub(crate) use criu_rpc::{Criu, WORKER_LOG};
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};
 pub(crate) use image_size::estimate_images;

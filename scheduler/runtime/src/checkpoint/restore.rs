@@ -1,7 +1,7 @@
 //! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
 
 use super::calls::{self, SavedCall};
-use super::criu::{CriuTarget, explain_command, write_criu_config};
+use super::criu::{CriuTarget, explain_command};
 use super::direct_restore::DirectRestore;
 use super::lazy::{Handovers, LazyRestore};
 use super::mapped_images::MappedImages;
@@ -11,15 +11,9 @@ use super::record_locks::{self, MissingLock, RecordLock};
 use super::repair::{PendingRepairs, fail_restore};
 use super::sockets::run_on_own_thread;
 use super::{databases, link_remaps, names_aside, open_files};
-use crate::container::runc::CriuRun;
 use crate::error::{Result, SandboxError, blocking};
-use crate::files::write_script;
 use crate::mount_table::recreate_dir;
-use crate::shortcuts::Shortcut;
 use std::io;
-
-/// The file in the bundle by which CRIU's script tells that it has frozen the processes.
-const FROZEN_FILE: &str = "frozen-at-restore";
 
 /// The host's work on restored processes before they run.
 struct Completion {
@@ -33,7 +27,7 @@ struct Completion {
 /// Creates the container of a sandbox from process images and returns the pid of its init. Its
 /// processes are frozen, and have not run.
 ///
-/// With [`Shortcut::DirectRestore`], its cgroups must exist.
+/// Its cgroups must exist.
 #[tracing::instrument(name = "processes", level = "debug", skip_all)]
 pub(crate) async fn restore_processes(
     target: &CriuTarget,
@@ -41,12 +35,7 @@ pub(crate) async fn restore_processes(
 ) -> Result<i32> {
     let record = &target.record;
     let own = target.clone();
-    let direct = tokio::spawn(blocking(move || {
-        if own.shortcuts.is_on(Shortcut::DirectRestore) {
-            return DirectRestore::prepare(&own);
-        }
-        Ok(None)
-    }));
+    let direct = tokio::spawn(blocking(move || DirectRestore::prepare(&own)));
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
     let own = target.clone();
     let (completion, edited) = blocking(move || {
@@ -84,25 +73,13 @@ pub(crate) async fn restore_processes(
 #[tracing::instrument(name = "criu", level = "debug", skip_all)]
 async fn run_criu(
     target: &CriuTarget,
-    direct: Option<DirectRestore>,
+    direct: DirectRestore,
     images: &MappedImages,
 ) -> Result<i32> {
     let work = target.bundle.join("restore");
     recreate_dir(&work)?;
-    let restored = match direct {
-        Some(direct) => {
-            let (target, images, work) = (target.clone(), images.path().to_owned(), work.clone());
-            blocking(move || direct.run(&target, &images, &work)).await
-        }
-        None => {
-            let criu = CriuRun {
-                images: images.path(),
-                work: &work,
-                time_limit: target.record.criu_timeout,
-            };
-            run_oci_runtime(target, criu).await
-        }
-    };
+    let (target, images, own_work) = (target.clone(), images.path().to_owned(), work.clone());
+    let restored = blocking(move || direct.run(&target, &images, &own_work)).await;
     restored.or_else(|e| {
         let failure = explain_command(e, &work.join("restore.log"))?;
         Err(SandboxError::Restore {
@@ -110,35 +87,6 @@ async fn run_criu(
             log: failure.log,
         })
     })
-}
-
-async fn run_oci_runtime(target: &CriuTarget, criu: CriuRun<'_>) -> Result<i32> {
-    freeze_before_resume(target)?;
-    let init_pid = target
-        .runc
-        .restore(&target.record, &target.bundle, criu)
-        .await?;
-    // CRIU ignores the failure of that script.
-    if !target.bundle.join(FROZEN_FILE).exists() {
-        return Err(fail_restore(io::Error::other(
-            "CRIU let them run too early",
-        )));
-    }
-    Ok(init_pid)
-}
-
-/// Makes CRIU leave the processes frozen.
-fn freeze_before_resume(target: &CriuTarget) -> Result<()> {
-    let script = target.bundle.join("at-restore.sh");
-    let freeze = target.cgroups.build_freeze_script(&target.record.cgroup)?;
-    let only_then = "[ \"$CRTOOLS_SCRIPT_ACTION\" = pre-resume ] || exit 0";
-    let note = format!(": > \"${{0%/*}}/{FROZEN_FILE}\"");
-    write_script(
-        &script,
-        &format!("#!/bin/sh\n{only_then}\n{freeze} && {note}\n"),
-    )?;
-    let config = format!("action-script {}\n", script.display());
-    write_criu_config(&target.bundle, &config).map(drop)
 }
 
 fn fail_handover(error: io::Error) -> SandboxError {

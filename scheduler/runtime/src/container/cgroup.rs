@@ -145,24 +145,6 @@ impl Cgroups {
         Ok(())
     }
 
-    /// Returns shell commands with which CRIU freezes a cgroup at the end of a restore. CRIU and
-    /// its shell run inside that cgroup, so the commands first move both to the root cgroup.
-    pub(crate) fn build_freeze_script(&self, cgroup: &str) -> Result<String> {
-        let freezer = self.freezer(cgroup)?;
-        let (file, text) = freezer.request(true);
-        let root = match &freezer {
-            Freezer::V1(_) => self.freezer_v1.as_ref(),
-            Freezer::V2(_) => self.v2.as_ref(),
-        };
-        // In version 2 only the root cgroup may hold processes beside child cgroups.
-        let top = root.map(|r| r.join("cgroup.procs")).unwrap_or_default();
-        let top = top.display();
-        Ok(format!(
-            "echo $PPID > '{top}' || exit 1\necho $$ > '{top}' || exit 1\necho {text} > '{}'",
-            file.display()
-        ))
-    }
-
     /// Returns whether a freeze was requested. An absent cgroup is not frozen.
     /// In version 1 only a completed freeze counts.
     pub(crate) fn is_frozen(&self, cgroup: &str) -> Result<bool> {

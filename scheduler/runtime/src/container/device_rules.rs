@@ -1,10 +1,12 @@
-//! The devices that a sandbox may open, as a cgroup's eBPF program, for containers that the OCI
-//! runtime does not create. It is the second fence: no mount of a sandbox allows other devices.
+//! The devices that a restored sandbox may open: an eBPF program for version 2 of cgroups, and a
+//! list for version 1. It is the second fence: no mount of a sandbox allows other devices.
 
-use std::fs::File;
+use super::cgroup::Cgroups;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
+use std::sync::OnceLock;
 
 /// `null`, `zero`, `full`, `random`, `urandom`, `tty` and `ptmx`.
 const CHARACTER_DEVICES: [(i32, i32); 7] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
@@ -35,9 +37,9 @@ const EXIT: u8 = 0x95;
 #[derive(Clone, Copy)]
 struct Instruction(u8, u8, i16, i32);
 
-/// The loaded program.
-#[derive(Debug)]
-pub(crate) struct DeviceRules(OwnedFd);
+/// Keeps the program once it is loaded.
+#[derive(Debug, Default)]
+pub(crate) struct DeviceRules(OnceLock<OwnedFd>);
 
 fn build_program() -> Vec<Instruction> {
     let exit = Instruction(EXIT, 0, 0, 0);
@@ -72,20 +74,51 @@ fn call_bpf(command: i32, attributes: &[u64]) -> io::Result<i32> {
 }
 
 impl DeviceRules {
-    pub(crate) fn load() -> io::Result<Self> {
+    /// Restricts a new cgroup in each hierarchy that can do so. Fails if none can.
+    pub(crate) fn apply(&self, cgroups: &Cgroups, cgroup: &str) -> io::Result<()> {
+        let attached = match cgroups.v2_dir(cgroup) {
+            Some(dir) => self.attach(&dir),
+            None => Err(io::Error::other(
+                "mount cgroup version 2 or the version 1 controller `devices`",
+            )),
+        };
+        let dirs = cgroups.find_dirs(cgroup);
+        match dirs.iter().find(|dir| dir.join("devices.deny").exists()) {
+            Some(dir) => write_list(dir),
+            None => attached,
+        }
+    }
+
+    fn load(&self) -> io::Result<&OwnedFd> {
+        if let Some(loaded) = self.0.get() {
+            return Ok(loaded);
+        }
         let program = build_program();
         let kind_and_len = PROG_TYPE_CGROUP_DEVICE | (program.len() as u64) << 32;
         let attributes = [kind_and_len, program.as_ptr() as u64, c"".as_ptr() as u64];
         let fd = call_bpf(PROG_LOAD, &attributes)?;
         // SAFETY: the call has returned a new descriptor.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd) }))
+        let loaded = unsafe { OwnedFd::from_raw_fd(fd) };
+        Ok(self.0.get_or_init(|| loaded))
     }
 
     /// Applies the rules to a cgroup of version 2, until that is removed.
-    pub(crate) fn attach(&self, cgroup: &Path) -> io::Result<()> {
+    fn attach(&self, cgroup: &Path) -> io::Result<()> {
         let cgroup = File::open(cgroup)?;
-        let descriptors = cgroup.as_raw_fd() as u64 | (self.0.as_raw_fd() as u64) << 32;
+        let descriptors = cgroup.as_raw_fd() as u64 | (self.load()?.as_raw_fd() as u64) << 32;
         let mode = ATTACH_CGROUP_DEVICE | ALLOW_MULTI << 32;
         call_bpf(PROG_ATTACH, &[descriptors, mode]).map(drop)
     }
+}
+
+/// Applies the rules to a cgroup of version 1. The kernel takes one rule in each write.
+fn write_list(cgroup: &Path) -> io::Result<()> {
+    fs::write(cgroup.join("devices.deny"), "a")?;
+    let allow = |rule: &str| fs::write(cgroup.join("devices.allow"), rule);
+    allow("c *:* m")?;
+    allow("b *:* m")?;
+    for (major, minor) in CHARACTER_DEVICES {
+        allow(&format!("c {major}:{minor} rwm"))?;
+    }
+    allow(&format!("c {TERMINALS_MAJOR}:* rwm"))
 }

@@ -138,12 +138,7 @@ fn list_init_capabilities() -> Vec<&'static str> {
 /// Builds the content of `config.json`.
 ///
 /// It names no network namespace: the OCI runtime starts in that of the sandbox.
-pub(crate) fn build(
-    record: &Record,
-    spec: &SandboxSpec,
-    user_namespace: UserNamespace,
-    criu_config: &Path,
-) -> Value {
+pub(crate) fn build(record: &Record, spec: &SandboxSpec, user_namespace: UserNamespace) -> Value {
     let stage = Stage(&record.stage);
     let mounts = build_mounts(spec, stage, user_namespace);
     let capabilities = list_init_capabilities();
@@ -184,7 +179,6 @@ pub(crate) fn build(
         "root": {"path": stage.root(), "readonly": false},
         "hostname": spec.hostname_or(&record.name),
         "mounts": mounts,
-        "annotations": {"org.criu.config": criu_config},
         "linux": {
             "cgroupsPath": format!("/{}", record.cgroup),
             "uidMappings": map,

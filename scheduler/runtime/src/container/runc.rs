@@ -7,28 +7,21 @@ use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::network::netns;
 use crate::processes::has_ended;
-use crate::programs::{self, PLUGIN_DIR_VARIABLE, ROOT_ID_VARIABLE};
 use crate::record::Record;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::{Resource, getrlimit};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use std::ffi::OsString;
 use std::fs;
 use std::io::{self, PipeReader};
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
-/// Time limit of every command that does not restore processes.
+/// Time limit of every command.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The limit of open files in a sandbox, unless the host's own is lower.
 const MAX_OPEN_FILES: u64 = 1 << 20;
-/// Keeps the host's cgroup layout out of dumps, so that hosts with cgroup v1 and v2 share them.
-/// Restored processes inherit their cgroup from CRIU, which the OCI runtime puts there.
-const IGNORE_CGROUPS: [&str; 2] = ["--manage-cgroups-mode", "ignore"];
 
 const FOREIGN_INIT_FILE: &str = "restored-init.pid";
 
@@ -36,9 +29,6 @@ const FOREIGN_INIT_FILE: &str = "restored-init.pid";
 #[derive(Debug, Clone)]
 pub(crate) struct Runc {
     program: PathBuf,
-    /// The `PATH` in which the OCI runtime finds CRIU.
-    search_path: OsString,
-    criu_plugins: PathBuf,
     /// The directory in which the OCI runtime keeps its own state.
     root: PathBuf,
 }
@@ -49,23 +39,11 @@ pub(crate) struct ContainerState {
     pub(crate) init_pid: i32,
 }
 
-/// The directories and time limit of one run of CRIU.
-pub(crate) struct CriuRun<'a> {
-    pub(crate) images: &'a Path,
-    /// Receives CRIU's own log.
-    pub(crate) work: &'a Path,
-    pub(crate) time_limit: Duration,
-}
-
 impl Runc {
     /// Keeps the OCI runtime's own state in `root`.
-    pub(crate) fn new(config: &RuntimeConfig, root: PathBuf) -> Result<Self> {
-        Ok(Self {
-            program: config.runc.clone(),
-            search_path: programs::link_criu(&config.criu, &config.state_dir)?,
-            criu_plugins: programs::criu_plugin_dir(&config.state_dir),
-            root,
-        })
+    pub(crate) fn new(config: &RuntimeConfig, root: PathBuf) -> Self {
+        let program = config.runc.clone();
+        Self { program, root }
     }
 
     /// Creates a container. Its init reads `setup` from standard input and waits for
@@ -147,25 +125,6 @@ impl Runc {
         }))
     }
 
-    /// Creates a container from process images and returns the pid of its init.
-    pub(crate) async fn restore(
-        &self,
-        record: &Record,
-        bundle: &Path,
-        criu: CriuRun<'_>,
-    ) -> Result<i32> {
-        let (log, pid_file) = (bundle.join("restore.log"), bundle.join("init.pid"));
-        let mut command = self.command_inside(record, &log)?;
-        command.args(["restore", "--detach", "--file-locks", "--bundle"]);
-        command.arg(bundle).arg("--image-path").arg(criu.images);
-        command.args(IGNORE_CGROUPS);
-        command.arg("--work-path").arg(criu.work);
-        command.arg("--pid-file").arg(&pid_file);
-        command.arg(record.name.as_str());
-        run_logged("runc restore", &mut command, &log, criu.time_limit).await?;
-        read_pid(&pid_file)
-    }
-
     /// Makes the OCI runtime forget a container whose processes are gone.
     pub(crate) async fn delete(&self, name: &SandboxName, bundle: &Path) -> Result<()> {
         if !self.root.join(name.as_str()).exists() {
@@ -176,27 +135,6 @@ impl Runc {
         command.arg("delete").arg("--force").arg(name.as_str());
         // Its exit status does not matter: the caller removes everything that this command would.
         run("runc delete", &mut command, TIME_LIMIT).await.map(drop)
-    }
-
-    /// Returns a command that starts in the sandbox's network namespace, for a restore.
-    ///
-    /// The container stays in that namespace. The host owns it, so neither the container's root nor
-    /// CRIU could enter it from the sandbox's user namespace.
-    fn command_inside(&self, record: &Record, log: &PathBuf) -> Result<Command> {
-        let netns = &record.netns;
-        let namespace = fs::File::open(netns)
-            .context(|| format!("cannot open the network namespace {}", netns.display()))?;
-        let mut command = self.command(Some(log));
-        command.env(PLUGIN_DIR_VARIABLE, &self.criu_plugins);
-        command.env(ROOT_ID_VARIABLE, record.ids.root_id().to_string());
-        // SAFETY: the forked child only makes system calls.
-        unsafe {
-            command.pre_exec(move || {
-                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-                raise_hard_limits()
-            });
-        }
-        Ok(command)
     }
 
     /// Returns a command with the limit of open files that its container inherits.
@@ -217,7 +155,6 @@ impl Runc {
 
     fn complete_command(&self, mut command: Command, log: Option<&PathBuf>) -> Command {
         command.arg("--root").arg(&self.root);
-        command.env("PATH", &self.search_path);
         if let Some(log) = log {
             command.arg("--log").arg(log);
         }
@@ -256,22 +193,6 @@ fn release_init(path: &Path, init_pid: i32) -> io::Result<()> {
             return Err(io::ErrorKind::TimedOut.into());
         }
     }
-}
-
-/// Makes each hard limit unlimited; if the kernel refuses, that limit stays as it is.
-/// Restored processes lower the limits to their own.
-fn raise_hard_limits() -> io::Result<()> {
-    for resource in libc::RLIMIT_CPU..=libc::RLIMIT_RTTIME {
-        // SAFETY: the structure outlives both calls, which only concern this process.
-        unsafe {
-            let mut limit: libc::rlimit = std::mem::zeroed();
-            if libc::getrlimit(resource, &mut limit) == 0 {
-                limit.rlim_max = libc::RLIM_INFINITY;
-                libc::setrlimit(resource, &limit);
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Runs a command; an error carries the end of its log.

@@ -38,7 +38,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
 use tidepool_init::message::Setup;
@@ -99,8 +99,7 @@ pub struct Runtime {
     criu: Criu,
     waiting_workers: WaitingWorkers,
     memory: TrackedMemory,
-    /// Loaded if restores do without the OCI runtime.
-    device_rules: Arc<OnceLock<DeviceRules>>,
+    device_rules: Arc<DeviceRules>,
     /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
@@ -134,7 +133,7 @@ impl Runtime {
             memory: TrackedMemory::default(),
             device_rules: Arc::default(),
             cgroups: Cgroups::find()?,
-            runc: Runc::new(&config, records.runc_root())?,
+            runc: Runc::new(&config, records.runc_root()),
             config,
             records,
             creating_cgroups: Arc::default(),
@@ -440,8 +439,7 @@ impl Runtime {
             this.records.save(&record)?;
             netns::create(&record.netns)?;
             mount_stage(&record, &spec, &init, user_namespace)?;
-            let criu_config = checkpoint::write_criu_config(&bundle, "")?;
-            let config = oci_config::build(&record, &spec, user_namespace, &criu_config);
+            let config = oci_config::build(&record, &spec, user_namespace);
             let json = serde_json::to_vec_pretty(&config)
                 .context(|| "cannot encode the OCI configuration".into())?;
             write_unsynced(&bundle.join("config.json"), &json)?;

@@ -4,7 +4,6 @@ use super::restore_limits::widen_limits;
 use super::{Created, Runtime, find_created};
 use crate::checkpoint::{self, LazyRestore, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
-use crate::container::device_rules::DeviceRules;
 use crate::container::identity;
 use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
 use crate::container::runc::ContainerState;
@@ -89,14 +88,10 @@ impl Runtime {
         checkpoint::read_page_server_state(&self.records.dir(name))
     }
 
-    /// Creates the cgroups for a restore without the OCI runtime.
+    /// Creates the cgroups for a restore, as the OCI runtime does for a new container.
     fn create_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
-        let v2_dir = self.cgroups.v2_dir(&record.cgroup);
-        let Some((rules, v2_dir)) = self.device_rules.get().zip(v2_dir) else {
-            return Ok(());
-        };
         self.cgroups.create(&record.cgroup)?;
-        let attached = rules.attach(&v2_dir);
+        let attached = self.device_rules.apply(&self.cgroups, &record.cgroup);
         attached.context(|| "cannot restrict the devices of the sandbox".into())?;
         let limits = TotalLimits {
             memory_bytes: spec.memory_bytes.unwrap_or(ALL_MEMORY),
@@ -118,19 +113,9 @@ impl Runtime {
     }
 
     pub(super) fn prove_restore_shortcuts(&self) {
-        let try_direct = || {
-            let tried = self.require_criu();
-            let tried = tried.and_then(|()| self.criu.try_worker(&self.config.run_dir));
-            tried.map_err(|e| e.to_string())?;
-            let v2_dir = self.cgroups.v2_dir("");
-            v2_dir.ok_or("version 2 of cgroups is not mounted")?;
-            let rules = DeviceRules::load();
-            let rules = rules.map_err(|e| format!("cannot load the rules for devices: {e}"))?;
-            self.device_rules.get_or_init(|| rules);
-            Ok(())
-        };
+        let has_criu = || self.require_criu().map_err(|e| e.to_string());
         let shortcuts = self.shortcuts();
-        shortcuts.prove(Shortcut::DirectRestore, try_direct);
+        shortcuts.prove(Shortcut::DirectRestore, has_criu);
         shortcuts.prove(Shortcut::LazyMemory, checkpoint::try_lazy_memory);
     }
 }

@@ -235,43 +235,38 @@ fn evacuated_host_hands_over_its_sandboxes_and_commands() {
     assert_eq!(host_of(fleet.host(1), "b"), 2);
 }
 
-/// Writes a runc that restores no process with `unrestorable` in its memory. Returns the options
-/// with which a daemon restores through it.
-fn write_picky_runc(path: &Path) -> Vec<OsString> {
+/// Writes a CRIU that restores no sandbox with the file `/unrestorable`. Returns the options with
+/// which a daemon uses it.
+fn write_picky_criu(path: &Path) -> Vec<OsString> {
+    // Only the worker of a dump has TAR_OPTIONS. A worker's log lies in the sandbox's bundle.
     let script = r#"#!/bin/sh
-PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/runc:$PATH"
-case " $* " in *' restore '*)
-    for argument; do
-        [ ! -d "$argument" ] || ! grep -rqs unrestorable "$argument" || exit 1
-    done
-esac
-exec "${TIDEPOOL_RUNC:-runc}" "$@"
+if [ "$1" = swrk ] && [ -z "$TAR_OPTIONS" ]; then
+    config="$(dirname "$(readlink /proc/$$/fd/2)")/config.json"
+    root="$(sed -n 's/.*"path": "\(.*\)".*/\1/p' "$config")"
+    [ ! -e "$root/unrestorable" ] || exit 1
+fi
+PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/criu:$PATH"
+exec "${TIDEPOOL_CRIU:-criu}" "$@"
 "#;
     std::fs::write(path, script).expect("written");
     run_command("chmod", &["+x".as_ref(), path.as_os_str()]);
-    let no_shortcut = "--without-shortcut=direct-restore";
     // A host that is short of space would take the failure for a passing one.
     let space = "--keep-disk=1G";
-    vec![
-        no_shortcut.into(),
-        space.into(),
-        "--runc".into(),
-        path.into(),
-    ]
+    vec![space.into(), "--criu".into(), path.into()]
 }
 
 #[test]
 #[ignore = "takes minutes: ops/test --long"]
 fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = write_picky_runc(&dir.path().join("runc"));
+    let options = write_picky_criu(&dir.path().join("criu"));
     let mut fleet = Fleet::with_options(3, |_| options.clone());
     let create = ["sandbox", "create", "--image", "small"];
     let stays = &["stays", "--if-unrestorable=wait"][..];
     for arguments in [stays, &["goes-back", "--accept-older"], &["keeps-files"]] {
         fleet.host(0).cli([&create[..], arguments].concat()).json();
         fleet.host(0).exec(arguments[0], "echo 1 > /root/f");
-        let start = "echo 2 > /root/f; sh -c 'sleep 1000; true' unrestorable >/dev/null 2>&1 &";
+        let start = "echo 2 > /root/f; touch /unrestorable; sleep 1000 >/dev/null 2>&1 &";
         fleet.host(0).exec(arguments[0], start);
     }
     fleet.kill_machine(0);
@@ -330,13 +325,10 @@ fn sandbox_that_no_host_can_restore_goes_back_only_if_it_accepts_that() {
 #[test]
 fn running_sandbox_goes_on_if_the_processes_of_its_restore_fail() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut host = TestHost::with_options(write_picky_runc(&dir.path().join("runc")));
+    let mut host = TestHost::with_options(write_picky_criu(&dir.path().join("criu")));
     let id = id_of(&host.create("a"));
     start_counter(&host, "a");
-    host.exec(
-        "a",
-        "sh -c 'sleep 1000; true' unrestorable >/dev/null 2>&1 &",
-    );
+    host.exec("a", "touch /unrestorable; sleep 1000 >/dev/null 2>&1 &");
     let pids = host.processes(&id);
     for next in [2, 3] {
         let failed = host.cli(["restore", "--force", "a"]);

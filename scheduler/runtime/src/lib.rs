@@ -76,15 +76,14 @@ mod sandbox_freezer;
 mod shortcuts;
 mod userfault;
 
+pub use checkpoint::use_wait_reader;
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
-pub use checkpoint::use_wait_reader;
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
 pub use container::cgroup::Usage;
 pub use container::new_files::update_git_config;
-pub use sandbox_freezer::SandboxFreezer;
 pub use error::{Result, SandboxError};
 pub use init_client::refusals::find_refusal_reason;
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
@@ -98,6 +97,7 @@ pub use processes::{HeldFile, Hold, Process, open_files, read_age};
 pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;
 pub use runtime::{Capabilities, Created, Runtime, State};
+pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::auth::Key;

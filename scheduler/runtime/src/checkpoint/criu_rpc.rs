@@ -157,7 +157,7 @@ impl CriuOptions {
     /// Returns the options of all dumps and restores.
     /// - `tcp_close`: CRIU restores connections as closed, and `tcp` rebuilds the inner ones. So
     ///   nothing needs a `network_lock`. The running sandbox keeps all of them.
-    /// - `tcp_skip_in_flight`: ignores connections that nobody has accepted; `tcp` saves inner ones.
+    /// - `tcp_skip_in_flight`: ignores unaccepted connections; `tcp` saves inner ones.
     /// - `file_locks`: without it, every process that uses a database fails the dump.
     /// - `link_remap`, `ghost_limit`: dump open files that have lost their name.
     /// - `force_irmap`: finds watched files again by name.

@@ -9,6 +9,7 @@
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
 //! - [`store`]: a single store process; [`release`]: the programs of a released version
 //! - [`counter`]: a server whose memory tests follow
+//! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`signals`]: a clean shutdown of long runs on a signal
 //!
@@ -26,6 +27,7 @@ pub mod host;
 pub mod load;
 pub mod network;
 pub mod output;
+pub mod plain_runc;
 pub mod random;
 pub mod records;
 pub mod release;
@@ -35,6 +37,7 @@ pub mod store;
 pub use fleet::Fleet;
 pub use host::{EXHAUST_MEMORY, TestHost};
 pub use output::CommandOutput;
+pub use plain_runc::PlainContainer;
 pub use store::{StoreProcess, issue_certificate};
 
 use std::ffi::OsStr;

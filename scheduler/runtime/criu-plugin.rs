@@ -6,6 +6,8 @@
 //! This plugin gives CRIU's main process the effective user of the sandbox's root and keeps its
 //! capabilities. See `docs/design/45-user-namespaces.md`.
 //!
+//! It also gives restored processes a cgroup namespace: see `docs/design/47-visible-limits.md`.
+//!
 //! A dumping CRIU also preloads it, so that it stands in for the C library's `ioctl`: see
 //! `docs/design/57-fast-dumps.md`. A file in CRIU's work directory switches that on.
 //!
@@ -23,6 +25,9 @@ unsafe extern "C" {
     fn unsetenv(name: *const c_char) -> c_int;
     fn atol(text: *const c_char) -> c_long;
     fn getenv(name: *const c_char) -> *const c_char;
+    fn getpid() -> c_int;
+    fn unshare(flags: c_int) -> c_int;
+    fn _exit(status: c_int) -> !;
     fn prctl(option: c_int, ...) -> c_int;
     fn pthread_atfork(
         prepare: Option<extern "C" fn()>,
@@ -39,6 +44,7 @@ unsafe extern "C" {
 const ROOT_ID: &CStr = c"TIDEPOOL_ROOT_ID";
 /// Tells `setresuid` and `setresgid` to leave an id as it is.
 const UNCHANGED: c_uint = c_uint::MAX;
+const CLONE_NEWCGROUP: c_int = 0x0200_0000;
 const PR_SET_DUMPABLE: c_int = 4;
 const PR_SET_SECUREBITS: c_int = 28;
 /// Keeps the capabilities of a process that changes its user.
@@ -52,6 +58,7 @@ const NOT_DUMPED: u64 = 1 << 2 | 1 << 5;
 
 /// The host reads the private pages.
 static LEAVES_PAGES: AtomicBool = AtomicBool::new(false);
+static HAS_CGROUP_NAMESPACE: AtomicBool = AtomicBool::new(false);
 static REAL_IOCTL: AtomicPtr<c_void> = AtomicPtr::new(core::ptr::null_mut());
 
 /// The beginning of the kernel's `pm_scan_arg`.
@@ -153,9 +160,21 @@ extern "C" fn init(_stage: c_int) -> c_int {
             && setresuid(UNCHANGED, id, UNCHANGED) == 0
             // The change of user has made the process non-dumpable: undo that.
             && prctl(PR_SET_DUMPABLE, 1, 0, 0, 0) == 0
-            && pthread_atfork(None, None, Some(become_root)) == 0
+            && pthread_atfork(Some(unshare_cgroup), None, Some(become_root)) == 0
     };
     if changed { 0 } else { -1 }
+}
+
+/// Gives the restored init its cgroup namespace. Init forks `tar` to fill `/dev` when it has entered
+/// its cgroup and has no children yet. CRIU has no hook at such a moment.
+extern "C" fn unshare_cgroup() {
+    // SAFETY: no pointers.
+    unsafe {
+        let is_due = getpid() == 1 && !HAS_CGROUP_NAMESPACE.swap(true, Relaxed);
+        if is_due && unshare(CLONE_NEWCGROUP) != 0 {
+            _exit(1);
+        }
+    }
 }
 
 /// Makes CRIU's helpers root again, because only root may write the host's kernel settings.

@@ -162,6 +162,10 @@ pub struct SandboxInfo {
     /// Why processes that its last restore on this host brought back may not recognise their files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity_lost: Option<String>,
+    /// The programs that may go wrong after its last restore on this host, with the reasons: random
+    /// generators, start times of processes, CPU clocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub programs_at_risk: Option<String>,
     #[serde(default, skip_serializing_if = "ResultDurability::is_default")]
     pub durability: ResultDurability,
     /// A command ran again at its last restore on this host, and its result differed from the one

@@ -98,6 +98,14 @@ pub(crate) fn read_start_ticks(pid: i32) -> Option<u64> {
     fields.split(' ').nth(19)?.parse().ok()
 }
 
+/// Returns the CPU time of a process, unless it has ended.
+pub(crate) fn read_cpu_time(pid: i32) -> Option<Duration> {
+    let stat = read_lossy(format!("/proc/{pid}/stat"))?;
+    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
+    let ticks: f64 = times.filter_map(|time| time.parse::<f64>().ok()).sum();
+    Duration::try_from_secs_f64(ticks / TICKS_PER_SECOND).ok()
+}
+
 /// Returns for how long a process has existed, unless it has ended.
 pub fn read_age(pid: i32) -> Option<Duration> {
     let started = read_start_ticks(pid)? as f64;

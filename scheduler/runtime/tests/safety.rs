@@ -55,11 +55,13 @@ async fn dangerous_system_call_is_refused_and_io_uring_is_absent() {
     assert_eq!(
         output(
             &client,
-            "head -c 10 /proc/kcore | wc -c; ls /sys/fs/cgroup /sys/firmware | wc -w"
+            "head -c 10 /proc/kcore | wc -c; ls /sys/firmware | wc -w
+            find /sys/fs/cgroup -writable | wc -l
+            find /sys/fs/cgroup -name 'tp*' -o -name 'tidepool*' | wc -l"
         )
         .await,
-        // Both directories are empty: the two words are the headings that `ls` prints.
-        "0\n2"
+        // The cgroup is read-only, and none of other sandboxes lies below it.
+        "0\n0\n0\n0"
     );
     assert_ne!(
         exec(&client, "echo x > /.tidepool/init").await.status,

@@ -162,6 +162,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
     for fork in &forks.made {
         warn_about_lost_processes(fork, ui);
     }
+    warn_about_risks(&forks.made, ui);
     ui.print_result(&forks, || {
         let columns = [
             flexible("FORK"),
@@ -189,6 +190,16 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         human::escape(&first.reason)
     );
     Err(Failure::partial(text).already_reported())
+}
+
+/// Warns once of the risks that several forks share.
+fn warn_about_risks(restored: &[RestoreInfo], ui: Ui) {
+    let warnings = restored
+        .iter()
+        .filter_map(|r| r.sandbox.programs_at_risk.as_deref());
+    for warning in std::collections::BTreeSet::from_iter(warnings) {
+        ui.warn(&human::escape(warning));
+    }
 }
 
 fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
@@ -229,6 +240,7 @@ fn warn_about_losses(salvaged: &Salvaged, ui: Ui) {
 fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
     warn_about_gaps(&info.sandbox, ui);
     warn_about_lost_processes(info, ui);
+    warn_about_risks(std::slice::from_ref(info), ui);
     if let Some(salvaged) = &info.salvaged {
         warn_about_losses(salvaged, ui);
     }

@@ -392,6 +392,9 @@ fn describe(s: &SandboxInfo) -> String {
         let text = "raised until its restored processes fit";
         rows.push(("memory limit", text.to_owned()));
     }
+    if let Some(warning) = &s.programs_at_risk {
+        rows.push(("programs at risk", human::escape(warning)));
+    }
     if let Some(why) = &s.identity_lost {
         rows.push(("file identity lost", human::escape(why)));
     }

@@ -126,6 +126,8 @@ pub(crate) struct Started {
     pub(crate) pristine: Option<serde_json::Value>,
     /// Why restored processes may not recognise their files.
     pub(crate) identity_lost: Option<String>,
+    /// The restored programs that may go wrong, with the reasons.
+    pub(crate) programs_at_risk: Option<String>,
 }
 
 /// The result of looking for an instance of an earlier daemon.

@@ -67,6 +67,7 @@ impl<'a> Starter<'a> {
         self.reserve_inodes().await?;
         Ok(Started {
             identity_lost: lost.filter(|_| staged.images.is_some()),
+            programs_at_risk: runtime.describe_programs_at_risk(&launch.name),
             ..self.hand_over(running)?
         })
     }
@@ -193,6 +194,7 @@ impl<'a> Starter<'a> {
             init: runtime.build_init_client(&launch.name, &launch.init_key)?,
             pristine: pristine.transpose().map_err(HostError::caused_by)?,
             identity_lost: None,
+            programs_at_risk: None,
             instance: Arc::new(Container {
                 due_memory_limit: runtime.read_due_memory_limit(&launch.name).into(),
                 runtime: runtime.clone(),

@@ -99,12 +99,14 @@ impl Launcher {
         };
         let started = staged.start(&launch, report).await?;
         let identity_lost = started.identity_lost.clone();
+        let programs_at_risk = started.programs_at_risk.clone();
         let mut running = match self.start_services(sandbox, started, local).await {
             Err(e) if has_processes => return Err(offer_files_only(e)),
             running => running?,
         };
         drop(starting);
         sandbox.set_identity_lost(identity_lost);
+        sandbox.set_programs_at_risk(programs_at_risk);
         if let Some(since_ms) = paused_ms {
             let local = &mut running.local;
             (local.paused, local.paused_ms) = (true, since_ms);

@@ -91,6 +91,7 @@ struct Public {
     processes_lost: Option<String>,
     diverged: Option<String>,
     identity_lost: Option<String>,
+    programs_at_risk: Option<String>,
     instance: Option<Arc<dyn Instance>>,
     init: Option<InitClient>,
     proxy: Option<Proxy>,
@@ -210,6 +211,7 @@ impl Sandbox {
                 processes_lost: None,
                 diverged: None,
                 identity_lost: None,
+                programs_at_risk: None,
                 instance: None,
                 init: None,
                 proxy: None,
@@ -255,6 +257,7 @@ impl Sandbox {
             lacks_processes: p.lacks_processes,
             processes_lost: p.processes_lost,
             identity_lost: p.identity_lost,
+            programs_at_risk: p.programs_at_risk,
             durability: self.record.durability,
             diverged: p.diverged,
             not_covered,
@@ -339,6 +342,10 @@ impl Sandbox {
 
     pub(crate) fn set_processes_lost(&self, why: Option<String>) {
         self.public.lock().processes_lost = why;
+    }
+
+    pub(crate) fn set_programs_at_risk(&self, warning: Option<String>) {
+        self.public.lock().programs_at_risk = warning;
     }
 
     pub(crate) fn set_identity_lost(&self, why: Option<String>) {

@@ -4,6 +4,7 @@
 
 use super::criu_rpc::{ExternalMount, encode_path};
 use super::frozen_sandbox::{open_path, own_link, strip_deleted};
+use crate::container::cgroup_view::{CGROUP_ROOT, CgroupMount};
 use crate::error::{Context, Result};
 use crate::files::read_json;
 use rustix::fs::{
@@ -63,6 +64,16 @@ impl ContainerMounts {
     pub(super) fn list(&self, kind: &str) -> impl Iterator<Item = &Path> {
         let of_kind = self.mounts.iter().filter(move |mount| mount.kind == kind);
         of_kind.map(|mount| mount.destination.as_path())
+    }
+
+    /// Lists the mounts that show the sandbox its cgroup, the outermost first.
+    pub(super) fn list_cgroups(&self) -> Vec<CgroupMount> {
+        let below = (self.mounts.iter()).filter(|m| m.destination.starts_with(CGROUP_ROOT));
+        let describe = |mount: &Mount| CgroupMount {
+            source: mount.source.clone(),
+            point: mount.destination.clone(),
+        };
+        below.map(describe).collect()
     }
 
     /// Lists the external mounts for a dump. `root` is the root directory of init.

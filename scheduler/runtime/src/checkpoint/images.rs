@@ -20,6 +20,8 @@ const REMAPS_MAGIC: u32 = 0x5913_3954;
 /// The content of a file that is added to the images or replaces one of them.
 pub(super) enum Edit {
     Content(Image),
+    /// An image with raw data.
+    Bytes(Vec<u8>),
     /// The unedited file of this name.
     CopyOf(String),
 }
@@ -73,7 +75,7 @@ impl Images {
 
     /// Reads the description of a file without a name, but not its content.
     pub(super) fn read_ghost(&self, id: u64) -> io::Result<Message> {
-        let bytes = self.read_bytes(&format!("ghost-file-{id:x}.img"), MAX_HEAD_BYTES)?;
+        let bytes = self.read_bytes(&ghost::name(id), MAX_HEAD_BYTES)?;
         Ok(Image::decode(&bytes, 1)?.entries.pop().unwrap_or_default())
     }
 
@@ -99,6 +101,11 @@ impl Images {
         }
         self.insert(FILES.into(), Edit::Content(image));
         Ok(())
+    }
+
+    /// Writes the edited open files into the directory. Only a dump may, since it owns that.
+    pub(super) fn save_files(&self) -> io::Result<()> {
+        fs::write(self.dir.join(FILES), self.read(FILES)?.encode())
     }
 
     /// Reads the list of open files that CRIU cannot open by their own path.
@@ -132,6 +139,8 @@ pub(super) mod regular {
     pub(crate) const FLAGS: u32 = 2;
     pub(crate) const POSITION: u32 = 3;
     pub(crate) const NAME: u32 = 6;
+    /// The id of its mount. The lowest bit is the sign.
+    pub(crate) const MOUNT: u32 = 7;
     pub(crate) const SIZE: u32 = 8;
     pub(crate) const IS_EXTERNAL: u32 = 9;
     pub(crate) const MODE: u32 = 10;
@@ -150,9 +159,16 @@ pub(super) mod remap {
 
 /// `ghost_file_entry`: the head of a removed file's image.
 pub(super) mod ghost {
+    pub(crate) const MAGIC: u32 = 0x5258_3605;
+    pub(crate) const USER: u32 = 1;
+    pub(crate) const GROUP: u32 = 2;
     pub(crate) const MODE: u32 = 3;
     pub(crate) const DEVICE: u32 = 4;
     pub(crate) const INODE: u32 = 5;
+
+    pub(crate) fn name(id: u64) -> String {
+        format!("ghost-file-{id:x}.img")
+    }
 }
 
 /// `pstree_entry`: a process in the list of all.

@@ -91,6 +91,10 @@ impl MappedImages {
             let path = edited.join(name);
             match edit {
                 Edit::CopyOf(other) => symlink(all.join(other), path)?,
+                Edit::Bytes(bytes) => {
+                    fs::write(&path, bytes)?;
+                    set_mode(&path, 0o644)?;
+                }
                 Edit::Content(image) => {
                     fs::write(&path, image.encode())?;
                     set_mode(&path, 0o644)?;

@@ -4,6 +4,7 @@
 //! alone: see `docs/design/48-repairs.md`.
 
 mod calls;
+mod cgroup_mounts;
 mod cgroup_sets;
 mod criu;
 mod criu_freezer;
@@ -29,6 +30,7 @@ mod memory_scan;
 mod names_aside;
 mod open_files;
 mod proc_files;
+mod programs_at_risk;
 mod ptrace;
 mod queued_bytes;
 mod record_locks;
@@ -62,6 +64,7 @@ pub(crate) use lazy::{read_state as read_page_server_state, try_kernel as try_la
 pub(crate) use memory::{CALL_NOTE, TrackedMemory, try_write_tracking};
 pub use memory::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
 pub(crate) use open_files::read_warning as read_identity_warning;
+pub(crate) use programs_at_risk::{note_risks, read_risks};
 pub(crate) use restore::restore_processes;
 pub(crate) use vfork::freeze_for_dump;
 pub(crate) use waiting_workers::WaitingWorkers;

@@ -1,6 +1,7 @@
 //! The host's work around CRIU's restore: it edits the images before, and completes the frozen
 //! processes afterwards. `restore` calls this.
 
+use super::cgroup_mounts;
 use super::criu::CriuTarget;
 use super::frozen_sandbox::{FrozenSandbox, open_path};
 use super::images::Images;
@@ -45,6 +46,7 @@ impl PendingRepairs {
         };
         let mut images = Images::new(&target.images);
         this.edit_images(&mut images).map_err(fail_restore)?;
+        cgroup_mounts::edit_images(target, &mut images).map_err(fail_restore)?;
         Ok((this, images))
     }
 

@@ -15,6 +15,7 @@ use super::socket_files::FoundFiles;
 use super::stand_ins::PlannedTree;
 use super::terminals::TerminalQueues;
 use super::unix_clients::{self, AcceptQueue, WaitingClient};
+use super::{cgroup_mounts, programs_at_risk};
 use super::{inotify_paths, main_threads, proc_files, removed_files, tcp, unix_sockets};
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
@@ -125,6 +126,8 @@ impl Survey {
             QueuedBytes::new(&target.images),
         );
         let main_threads = self.processes.rename_images(&target.images)?;
+        cgroup_mounts::remove_from_dump(sandbox, &target.images)?;
+        programs_at_risk::save_cpu_users(sandbox, &target.images)?;
         for process in &main_threads {
             process.edit_images(&mut images)?;
         }

@@ -496,7 +496,7 @@ fn list_children(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Limit of nested cgroups. Sandboxes cannot create any, because they have no cgroup mount.
+/// Limit of nested cgroups. Sandboxes cannot create any, because their mount is read-only.
 const MAX_DEPTH: usize = 8;
 
 fn collect_pids(dir: &Path, depth: usize, pids: &mut Vec<i32>) -> Result<()> {

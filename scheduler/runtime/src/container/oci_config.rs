@@ -1,8 +1,8 @@
 //! The OCI configuration of a sandbox, which `Runtime` writes into its bundle as `config.json`.
 //!
-//! It follows the defaults of container engines, except that it has no cgroup mount, which CRIU
-//! cannot restore.
+//! It follows the defaults of container engines.
 
+use super::cgroup_view::CgroupMount;
 use super::device_number::DEVICE_PATH;
 use super::seccomp;
 use super::stage::Stage;
@@ -81,7 +81,12 @@ fn mounts_device_number(stage: Stage<'_>, user_namespace: UserNamespace) -> bool
     user_namespace == UserNamespace::Host || point.symlink_metadata().is_ok()
 }
 
-fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>, user_namespace: UserNamespace) -> Vec<Value> {
+fn build_mounts(
+    spec: &SandboxSpec,
+    stage: Stage<'_>,
+    user_namespace: UserNamespace,
+    cgroups: &[CgroupMount],
+) -> Vec<Value> {
     let mut mounts = vec![
         kernel_mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         kernel_mount(
@@ -116,6 +121,11 @@ fn build_mounts(spec: &SandboxSpec, stage: Stage<'_>, user_namespace: UserNamesp
         Path::new("/sys"),
         &["noexec", "ro"],
     ));
+    mounts.extend(
+        cgroups
+            .iter()
+            .map(|m| bind_with(&m.source, &m.point, &["noexec", "ro"])),
+    );
     let hidden = HIDDEN_DIRS.iter().map(Path::new).filter(|d| d.is_dir());
     mounts.extend(hidden.map(|dir| bind_with(&stage.empty(), dir, &["noexec", "ro"])));
     mounts.push(bind_with(&stage.init(), Path::new(INIT_PATH), &["ro"]));
@@ -138,9 +148,14 @@ fn list_init_capabilities() -> Vec<&'static str> {
 /// Builds the content of `config.json`.
 ///
 /// It names no network namespace: the OCI runtime starts in that of the sandbox.
-pub(crate) fn build(record: &Record, spec: &SandboxSpec, user_namespace: UserNamespace) -> Value {
+pub(crate) fn build(
+    record: &Record,
+    spec: &SandboxSpec,
+    user_namespace: UserNamespace,
+    cgroups: &[CgroupMount],
+) -> Value {
     let stage = Stage(&record.stage);
-    let mounts = build_mounts(spec, stage, user_namespace);
+    let mounts = build_mounts(spec, stage, user_namespace, cgroups);
     let capabilities = list_init_capabilities();
     let map = json!([{
         "containerID": 0,
@@ -189,6 +204,7 @@ pub(crate) fn build(record: &Record, spec: &SandboxSpec, user_namespace: UserNam
                 {"type": "ipc"},
                 {"type": "uts"},
                 {"type": "mount"},
+                {"type": "cgroup"},
             ],
             "resources": resources,
             "seccomp": seccomp::build_profile(spec.nested_namespaces),

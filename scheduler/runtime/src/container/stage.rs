@@ -47,6 +47,11 @@ impl Stage<'_> {
         self.0.join("sys")
     }
 
+    /// The mount points for the hierarchies of cgroup version 1.
+    pub(super) fn cgroups(self) -> PathBuf {
+        self.0.join("cgroups")
+    }
+
     /// An empty directory, to cover others with.
     pub(crate) fn empty(self) -> PathBuf {
         self.0.join("empty")

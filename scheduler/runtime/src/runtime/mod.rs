@@ -19,7 +19,7 @@ use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
 use crate::container::user_namespace::{self, run_as_root_inside};
-use crate::container::{boot_id, identity, overlay};
+use crate::container::{boot_id, cgroup_view, identity, overlay};
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::files::write_unsynced;
 use crate::id_range::IdRange;
@@ -100,7 +100,7 @@ pub struct Runtime {
     waiting_workers: WaitingWorkers,
     memory: TrackedMemory,
     device_rules: Arc<DeviceRules>,
-    /// Read-locked while the OCI runtime creates cgroups, so that nobody removes their parent.
+    /// Read-locked while cgroups are created, so that nobody removes their parent.
     creating_cgroups: Arc<RwLock<()>>,
     capabilities: Capabilities,
     inits: Inits,
@@ -426,6 +426,7 @@ impl Runtime {
     ) -> Result<Record> {
         let (this, spec) = (self.clone(), spec.clone());
         let (name, layers) = (name.clone(), layers.clone());
+        let creating = self.creating_cgroups.read().await;
         let record = blocking(move || {
             // Claim first: every error but `Exists` makes `clean_up_failure` destroy the sandbox
             // of this name, so it must be ours.
@@ -439,13 +440,18 @@ impl Runtime {
             this.records.save(&record)?;
             netns::create(&record.netns)?;
             mount_stage(&record, &spec, &init, user_namespace)?;
-            let config = oci_config::build(&record, &spec, user_namespace);
+            this.cgroups.create(&record.cgroup)?;
+            let view =
+                cgroup_view::prepare_mounts(&this.cgroups, &record.cgroup, Stage(&record.stage));
+            let view = view.context(|| "cannot show the sandbox its cgroup".into())?;
+            let config = oci_config::build(&record, &spec, user_namespace, &view);
             let json = serde_json::to_vec_pretty(&config)
                 .context(|| "cannot encode the OCI configuration".into())?;
             write_unsynced(&bundle.join("config.json"), &json)?;
             Ok(record)
         })
         .await?;
+        drop(creating);
         if record.network != Network::None {
             self.networks.connect(&record).await?;
         }
@@ -458,7 +464,6 @@ impl Runtime {
         spec: &SandboxSpec,
         key: &Key,
     ) -> Result<Created> {
-        let _creating = self.creating_cgroups.read().await;
         let setup = pipe_setup(spec, key)?;
         let bundle = self.records.dir(&record.name);
         let created = find_created(self.runc.create(record, &bundle, setup).await?);

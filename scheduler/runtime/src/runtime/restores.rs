@@ -59,9 +59,8 @@ impl Runtime {
             let record = self
                 .create_resources(name, &widened, layers, UserNamespace::Criu)
                 .await?;
-            let _creating = self.creating_cgroups.read().await;
             let (this, own_record) = (self.clone(), record.clone());
-            blocking(move || this.create_cgroups(&own_record, &widened)).await?;
+            blocking(move || this.restrict_cgroups(&own_record, &widened)).await?;
             let target = self.criu_target(record, images);
             if let Err(e) = identity::renew_random_numbers() {
                 tracing::warn!(
@@ -71,7 +70,13 @@ impl Runtime {
             }
             let init_pid = checkpoint::restore_processes(&target, lazy).await?;
             let (this, spec) = (self.clone(), spec.clone());
-            blocking(move || this.narrow_limits(&target.record, &spec)).await?;
+            blocking(move || {
+                let pids = this.cgroups.list_processes(&target.record.cgroup)?;
+                checkpoint::note_risks(&pids, &target.images, &target.bundle)
+                    .context(|| "cannot note the programs at risk".into())?;
+                this.narrow_limits(&target.record, &spec)
+            })
+            .await?;
             find_created(init_pid)
         };
         let restored = restore.await;
@@ -83,14 +88,18 @@ impl Runtime {
         checkpoint::read_identity_warning(&self.records.dir(name))
     }
 
+    /// Names the restored programs that may go wrong, with the reasons.
+    pub fn describe_programs_at_risk(&self, name: &SandboxName) -> Option<String> {
+        checkpoint::read_risks(&self.records.dir(name))
+    }
+
     /// Returns whether a sandbox depends on a page server. One that is absent does not.
     pub fn read_page_server_state(&self, name: &SandboxName) -> Result<PageServerState> {
         checkpoint::read_page_server_state(&self.records.dir(name))
     }
 
-    /// Creates the cgroups for a restore, as the OCI runtime does for a new container.
-    fn create_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
-        self.cgroups.create(&record.cgroup)?;
+    /// Restricts the cgroups for a restore, as the OCI runtime does for a new container.
+    fn restrict_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
         let attached = self.device_rules.apply(&self.cgroups, &record.cgroup);
         attached.context(|| "cannot restrict the devices of the sandbox".into())?;
         let limits = TotalLimits {

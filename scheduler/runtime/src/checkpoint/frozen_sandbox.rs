@@ -2,6 +2,7 @@
 //!
 //! `survey` reads it before a dump, and `repair` after a restore.
 
+use crate::container::descriptor_limit;
 use crate::processes::{find_field, find_living_thread, read_lossy};
 use rustix::fs::{Mode, OFlags, ResolveFlags, Stat, fstat, openat2};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -48,6 +49,7 @@ pub(super) struct FrozenSandbox {
     watches: OnceLock<Watches>,
     /// Descriptors whose path is marked as deleted.
     pub(super) deleted: Vec<Descriptor>,
+    highest: Descriptor,
 }
 
 /// The entries of epoll instances, by the inodes that they watch.
@@ -81,6 +83,10 @@ impl FrozenSandbox {
             epolls: Vec::new(),
             watches: OnceLock::new(),
             deleted: Vec::new(),
+            highest: Descriptor {
+                pid: INIT_PID,
+                fd: 0,
+            },
         };
         for (pid, host_pid) in &mut pids {
             let living = find_living_thread(*host_pid);
@@ -101,6 +107,7 @@ impl FrozenSandbox {
     }
 
     fn add_descriptor(&mut self, descriptor: Descriptor, target: &Path) {
+        self.highest = std::cmp::max_by_key(self.highest, descriptor, |open| open.fd);
         let text = target.to_str().unwrap_or_default();
         let socket = text.strip_prefix("socket:[");
         if let Some(inode) = socket.and_then(|rest| rest.strip_suffix(']')?.parse().ok()) {
@@ -188,6 +195,19 @@ impl FrozenSandbox {
                 path.display()
             ))),
         }
+    }
+
+    /// Fails for a descriptor that leaves no numbers for those of a restoring CRIU.
+    pub(super) fn refuse_high_descriptor(&self) -> io::Result<()> {
+        let Descriptor { pid, fd } = self.highest;
+        if descriptor_limit::can_restore(fd) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "{} holds descriptor {fd}, too near the host's limit of open files for a restore; \
+             start it with a lower `ulimit -n`",
+            self.describe_process(pid)
+        )))
     }
 
     /// Fails for a process in a user namespace of its own. CRIU cannot dump it, and its paths and

@@ -50,6 +50,7 @@ mod tmpfs_archives;
 mod tracee;
 mod unix_clients;
 mod unix_sockets;
+mod unmapped_vdso;
 mod vfork;
 mod waiting_workers;
 

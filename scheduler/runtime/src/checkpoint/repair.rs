@@ -1,7 +1,6 @@
 //! The host's work around CRIU's restore: it edits the images before, and completes the frozen
 //! processes afterwards. `restore` calls this.
 
-use super::cgroup_mounts;
 use super::criu::CriuTarget;
 use super::frozen_sandbox::{FrozenSandbox, open_path};
 use super::images::Images;
@@ -9,6 +8,7 @@ use super::ptrace::StoppedThreads;
 use super::queued_bytes::QueuedBytes;
 use super::repairs::Repairs;
 use super::stand_ins::PlannedTree;
+use super::{cgroup_mounts, unmapped_vdso};
 use super::{inotify_paths, proc_files, removed_dirs, removed_files, socket_files, tcp};
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Result, SandboxError};
@@ -58,6 +58,7 @@ impl PendingRepairs {
         let (dirs, moved) = (&repairs.removed_dirs, &repairs.moved_files);
         removed_dirs::edit_images(dirs, &self.dir_paths, moved, images)?;
         removed_files::merge_copies(images)?;
+        unmapped_vdso::edit_images(images)?;
         proc_files::edit_images(&repairs.proc_files, images)?;
         socket_files::edit_images(&repairs.socket_files, images)?;
         match PlannedTree::read(images) {

@@ -62,6 +62,7 @@ impl Survey {
     fn take_inside(target: &CriuTarget, pids: &[i32], work: &Path) -> io::Result<Self> {
         let (record, mut sandbox) = (&target.record, FrozenSandbox::read(pids)?);
         sandbox.refuse_nested_namespaces()?;
+        sandbox.refuse_high_descriptor()?;
         let hidden = main_threads::list_hidden_sockets(&sandbox)?;
         if !hidden.is_empty() {
             with_stopped_threads(target, |stopped| {

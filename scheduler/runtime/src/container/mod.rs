@@ -3,6 +3,7 @@
 pub(crate) mod boot_id;
 pub(crate) mod cgroup;
 pub(crate) mod cgroup_view;
+pub(crate) mod descriptor_limit;
 pub(crate) mod device_number;
 pub(crate) mod device_rules;
 pub(crate) mod identity;

@@ -2,6 +2,7 @@
 //!
 //! A container's bundle is its directory on this host. It also holds the logs of these commands.
 
+use super::descriptor_limit;
 use crate::command::{ERROR_TAIL_BYTES, Output, run, spawn, tail, wait};
 use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError, blocking};
@@ -10,7 +11,6 @@ use crate::processes::has_ended;
 use crate::record::Record;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
-use rustix::process::{Resource, getrlimit};
 use std::fs;
 use std::io::{self, PipeReader};
 use std::path::{Path, PathBuf};
@@ -20,8 +20,6 @@ use tokio::process::Command;
 
 /// Time limit of every command.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
-/// The limit of open files in a sandbox, unless the host's own is lower.
-const MAX_OPEN_FILES: u64 = 1 << 20;
 
 const FOREIGN_INIT_FILE: &str = "restored-init.pid";
 
@@ -141,8 +139,7 @@ impl Runc {
     ///
     /// The OCI runtime could set it only with CAP_SYS_RESOURCE, which some machines withhold.
     fn with_open_file_limit(&self, log: &PathBuf) -> Command {
-        let host = getrlimit(Resource::Nofile).maximum;
-        let limit = host.unwrap_or(MAX_OPEN_FILES).min(MAX_OPEN_FILES);
+        let limit = descriptor_limit::choose_limit();
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &format!(r#"ulimit -n {limit} && exec "$0" "$@""#)]);
         shell.arg(&self.program);

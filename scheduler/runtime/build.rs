@@ -1,4 +1,4 @@
-//! Builds the static `tidepool-init`, the CRIU plugin and the preloaded library that this crate
+//! Builds the static `tidepool-init`, the CRIU plugin and the preloaded libraries that this crate
 //! contains.
 //!
 //! Init comes from the same source tree, so that host and init speak the same protocol. A nested
@@ -25,6 +25,7 @@ fn main() {
         // Each process maps it, and each dump lists its segments.
         let small = ["-Clink-arg=-nostartfiles", "-Clto", "-Crelro-level=off"];
         build_library("constant-device", &small);
+        build_i386_library("narrow-inodes");
     }
     build_init();
 }
@@ -51,6 +52,25 @@ fn build_library(name: &str, flags: &[&str]) {
         Ok(status) if status.success() => {}
         Ok(status) => fail(&format!("rustc ended with {status} for {source}")),
         Err(e) => fail(&format!("rustc did not start: {e}")),
+    }
+}
+
+/// Compiles a library with the C compiler that rustc links with.
+fn build_i386_library(name: &str) {
+    let source = format!("{name}.c");
+    println!("cargo::rerun-if-changed={source}");
+    let flags = "-m32 -Os -s -shared -fPIC -nostdlib -ffreestanding -fno-stack-protector \
+                 -fno-strict-aliasing -ftls-model=initial-exec \
+                 -Wl,-Bsymbolic,-z,noseparate-code,-z,norelro";
+    let mut cc = Command::new("cc");
+    cc.args(flags.split(' ')).args([&source, "-o"]);
+    match cc
+        .arg(require_env("OUT_DIR").join(format!("{name}.so")))
+        .status()
+    {
+        Ok(status) if status.success() => {}
+        Ok(status) => fail(&format!("cc ended with {status} for {source}")),
+        Err(e) => fail(&format!("cc did not start: {e}")),
     }
 }
 

@@ -1,9 +1,9 @@
-//! The library that every dynamically linked program of a sandbox preloads. It reports one device
-//! number for the sandbox's files, whose real one changes with each restore and fork. See
+//! The library that every dynamically linked program of a sandbox preloads. It reports the first
+//! device number of the sandbox's files, whose real one changes with each restore and fork. See
 //! `docs/design/49-file-identity.md`.
 //!
-//! `build.rs` compiles this file by itself. It needs no symbol of the C library but `errno`, so it
-//! fits every version, and it makes the system calls that the replaced functions make.
+//! `build.rs` compiles this file by itself. It needs no symbol of the C library but `errno` and the
+//! program's name, so it fits every version. It makes the system calls of the replaced functions.
 
 #![no_std]
 
@@ -12,9 +12,13 @@ use core::sync::atomic::{AtomicPtr, AtomicU64, Ordering::Relaxed};
 
 /// The host writes the real number here. A restored process finds the new one in its mapping.
 const DEVICE_FILE: &CStr = c"/.tidepool/device";
-/// Major 0 and the last minor, which the kernel would give out after a million mounts.
-const CONSTANT_MINOR: u32 = 0xf_ffff;
-const CONSTANT_DEVICE: u64 = encode_device(0, CONSTANT_MINOR);
+/// For another file system that gets the first number. The kernel would give this minor out after a
+/// million mounts.
+const SPARE_DEVICE: u64 = encode_device(0, 0xf_ffff);
+/// The host finds the first word in this library, and writes the number into the second.
+static FIRST_DEVICE: [u64; 2] = [u64::from_ne_bytes(*b"1st dev:"), 0];
+/// These compare the results of `stat` with `/proc`, and remember nothing. They get real numbers.
+const PROC_TOOLS: [&[u8]; 4] = [b"fuser\0", b"lsof\0", b"lsfd\0", b"lslocks\0"];
 
 const SYS_CLOSE: usize = 3;
 const SYS_STAT: usize = 4;
@@ -45,6 +49,7 @@ static AT_START: extern "C" fn() -> u64 = read_real_device;
 
 unsafe extern "C" {
     safe fn __errno_location() -> *mut c_int;
+    static __progname: *const u8;
 }
 
 const fn encode_device(major: u32, minor: u32) -> u64 {
@@ -73,7 +78,32 @@ unsafe fn call_kernel(number: usize, arguments: [usize; 5]) -> isize {
     result
 }
 
+fn is_proc_tool() -> bool {
+    // SAFETY: the name is a C string, and a comparison ends at its zero at the latest.
+    let is_at =
+        |(at, byte): (usize, &u8)| unsafe { !__progname.is_null() && *__progname.add(at) == *byte };
+    PROC_TOOLS
+        .iter()
+        .any(|tool| tool.iter().enumerate().all(is_at))
+}
+
+/// Returns the number to report for `device`, while that of the root is `real`.
+fn translate_device(device: u64, real: u64) -> u64 {
+    // SAFETY: a static. The compiler must not assume its value.
+    let first = unsafe { (&raw const FIRST_DEVICE).read_volatile() }[1];
+    if device == real {
+        first
+    } else if device == first && real != 0 {
+        SPARE_DEVICE
+    } else {
+        device
+    }
+}
+
 fn map_device_file() -> Option<*mut AtomicU64> {
+    if is_proc_tool() {
+        return None;
+    }
     let path = DEVICE_FILE.as_ptr() as usize;
     // SAFETY: the path is a C string, and the kernel chooses the address.
     unsafe {
@@ -120,9 +150,7 @@ unsafe fn fill_stat(number: usize, arguments: [usize; 4], stat: usize) -> c_int 
     // SAFETY: the kernel has just written the structure.
     unsafe {
         call_and_replace(number, [a, b, c, d, 0], |real| {
-            if device.read_unaligned() == real {
-                device.write_unaligned(CONSTANT_DEVICE);
-            }
+            device.write_unaligned(translate_device(device.read_unaligned(), real));
         })
     }
 }
@@ -170,8 +198,10 @@ unsafe extern "C" fn statx(dir: usize, path: usize, flags: usize, mask: usize, t
     unsafe {
         call_and_replace(SYS_STATX, [dir, path, flags, mask, to], |real| {
             let [major, minor] = device.read_unaligned();
-            if encode_device(major, minor) == real {
-                device.write_unaligned([0, CONSTANT_MINOR]);
+            // Only file systems without a disk are concerned.
+            if major == 0 {
+                let seen = translate_device(encode_device(0, minor), real);
+                device.write_unaligned([0, (seen & 0xff | seen >> 12) as u32]);
             }
         })
     }

@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -103,17 +103,27 @@ fn list_files(process: &Process, root_device: Option<u64>) -> Vec<OpenFile> {
     entries.filter_map(describe).collect()
 }
 
+/// Reads the start of a process's binary.
+pub(super) fn read_header(pid: i32) -> io::Result<Vec<u8>> {
+    let (binary, mut header) = (File::open(format!("/proc/{pid}/exe"))?, Vec::new());
+    binary.take(HEADER_BYTES).read_to_end(&mut header)?;
+    Ok(header)
+}
+
+pub(super) fn is_go(header: &[u8]) -> bool {
+    header.windows(8).any(|note| note == b"\x04\0\0\0Go\0\0")
+}
+
 fn find_device_view(pid: i32) -> DeviceView {
-    let mut header = Vec::new();
-    let binary = File::open(format!("/proc/{pid}/exe"));
-    let read = binary.and_then(|binary| binary.take(HEADER_BYTES).read_to_end(&mut header));
+    let Ok(header) = read_header(pid) else {
+        return DeviceView::Real;
+    };
     if header.starts_with(b"\x7fELF\x01") {
         return DeviceView::RealIn32Bits;
     }
     // Go calls the kernel by itself, also where it has loaded the C library.
-    let is_go = header.windows(8).any(|note| note == b"\x04\0\0\0Go\0\0");
     let maps = read_lossy(format!("/proc/{pid}/maps"));
-    if read.is_ok() && !is_go && maps.is_some_and(|maps| maps.contains(LIBRARY_NAME)) {
+    if !is_go(&header) && maps.is_some_and(|maps| maps.contains(LIBRARY_NAME)) {
         return DeviceView::Constant;
     }
     DeviceView::Real

@@ -108,7 +108,7 @@ impl Completion {
             let completed = handovers.complete_processes(&pids, is_searched);
             completed.map_err(fail_handover)?;
         }
-        databases::renumber(&self.databases, &pids)?;
+        databases::renumber(&self.databases, &pids, &target.record.layers.merged)?;
         let missing = record_locks::find_missing(&self.locks, &pids)?;
         let thaw = || target.cgroups.set_frozen(cgroup, false);
         let is_whole = missing.is_empty() && self.calls.is_empty();

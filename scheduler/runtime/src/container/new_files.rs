@@ -52,7 +52,7 @@ pub(super) fn append_inside(root: &Path, path: &str, text: &str) -> io::Result<(
 }
 
 /// Opens a regular file. The image may have a dangling link, a directory or a fifo there instead.
-fn open_inside(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
+pub(super) fn open_inside(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
     let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     // A link in the image must not lead to a file of the host.
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;

@@ -39,7 +39,7 @@ pub fn find_ignorable_changes(
     let old_root = before.dirs.get(&before.root)?;
     let new_root = after.dirs.get(&after.root)?;
     // A directory's mtime changes with its entries, which are compared themselves.
-    if !old_root.meta.equals_except_mtime(&new_root.meta) {
+    if !old_root.meta.equals_except_mtime(&new_root.meta) || new_root.is_touched_since(old_root) {
         return None;
     }
     let mut queue = vec![(old_root, new_root, Vec::new())];
@@ -53,7 +53,7 @@ pub fn find_ignorable_changes(
             match (old_dir.children.get(name), new_dir.children.get(name)) {
                 (Some(Child::Dir(old)), Some(Child::Dir(new))) => {
                     let (old, new) = (before.dirs.get(old)?, after.dirs.get(new)?);
-                    if !old.meta.equals_except_mtime(&new.meta) {
+                    if !old.meta.equals_except_mtime(&new.meta) || new.is_touched_since(old) {
                         classifier.ignore(&at, &[true])?;
                     }
                     queue.push((old, new, at));

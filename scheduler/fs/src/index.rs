@@ -37,6 +37,8 @@ pub(crate) struct Dir {
     pub(crate) meta: Meta,
     /// The mtime as read last. `meta` keeps an earlier one if nothing else changed.
     pub(crate) mtime: (i64, u32),
+    /// Whether a program may have set that time, as `touch` does.
+    pub(crate) is_mtime_set: bool,
     pub(crate) children: BTreeMap<Name, Child>,
     /// The node of its children, or `None` if it is empty. Invalid while `stale`.
     pub(crate) node: Option<BlobRef>,
@@ -400,6 +402,11 @@ impl<'i> IndexNodes<'i> {
 }
 
 impl Dir {
+    /// Tells whether a program has set its mtime since an earlier capture.
+    pub(crate) fn is_touched_since(&self, old: &Self) -> bool {
+        self.is_mtime_set && self.mtime != old.mtime
+    }
+
     pub(crate) fn update_totals(&mut self) {
         (self.files, self.bytes) = (0, 0);
         for child in self.children.values() {

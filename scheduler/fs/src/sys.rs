@@ -41,6 +41,8 @@ pub(crate) struct Stat {
     /// Both times are seconds and nanoseconds since the Unix epoch.
     pub(crate) mtime: (i64, u32),
     pub(crate) ctime: (i64, u32),
+    /// The access time equals the modification time.
+    pub(crate) has_equal_times: bool,
     /// The major and minor number of a device file.
     pub(crate) rdev: (u32, u32),
 }
@@ -59,6 +61,8 @@ impl Stat {
             blocks: s.stx_blocks,
             mtime: (s.stx_mtime.tv_sec, s.stx_mtime.tv_nsec),
             ctime: (s.stx_ctime.tv_sec, s.stx_ctime.tv_nsec),
+            has_equal_times: (s.stx_atime.tv_sec, s.stx_atime.tv_nsec)
+                == (s.stx_mtime.tv_sec, s.stx_mtime.tv_nsec),
             rdev: (s.stx_rdev_major, s.stx_rdev_minor),
         }
     }
@@ -66,6 +70,12 @@ impl Stat {
     /// Tells whether this is an overlay's mark of a removed name.
     pub(crate) fn is_whiteout(&self) -> bool {
         self.kind == FileType::CharacterDevice && self.rdev == (0, 0)
+    }
+
+    /// Tells whether a program may have set a directory's mtime. A change of its entries gives it
+    /// an equal ctime, and leaves its atime.
+    pub(crate) fn is_mtime_set(&self) -> bool {
+        self.has_equal_times || self.mtime != self.ctime
     }
 
     /// Returns the metadata, without extended attributes and flags.

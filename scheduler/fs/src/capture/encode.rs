@@ -103,7 +103,7 @@ fn encode_stale_dirs(
     Ok(())
 }
 
-/// Returns a directory's metadata for the tree: with the previous mtime if nothing else changed.
+/// Returns a directory's metadata for the tree: with the previous mtime if entries only came and went.
 fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)>) -> Meta {
     let read = Meta {
         mtime_s: dir.mtime.0,
@@ -112,7 +112,9 @@ fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)
     };
     match previous {
         Some((previous, old))
-            if same_entries(index, dir, previous, old) && read.equals_except_mtime(&old.meta) =>
+            if !dir.is_touched_since(old)
+                && same_entries(index, dir, previous, old)
+                && read.equals_except_mtime(&old.meta) =>
         {
             Meta {
                 identity: read.identity,

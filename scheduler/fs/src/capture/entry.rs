@@ -156,9 +156,10 @@ impl CaptureContext<'_> {
         })?;
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
-            // `blocks` changes when data is written back.
+            // `blocks` changes when data is written back, and the access time by a read.
             let now = Stat {
                 blocks: stat.blocks,
+                has_equal_times: stat.has_equal_times,
                 ..now
             };
             match now == *stat {

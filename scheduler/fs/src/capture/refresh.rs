@@ -168,6 +168,7 @@ impl IndexRefresh<'_, '_> {
         };
         dir.meta = meta;
         dir.mtime = stat.mtime;
+        dir.is_mtime_set = stat.is_mtime_set();
         let known: HashMap<Name, Child> = dir
             .children
             .iter()

@@ -95,6 +95,7 @@ fn read_dir(
         generation: sys::read_generation(fd),
         meta: ctx.read_meta(fd, &stat, &path)?,
         mtime: stat.mtime,
+        is_mtime_set: stat.is_mtime_set(),
         children: Default::default(),
         node: None,
         files: 0,

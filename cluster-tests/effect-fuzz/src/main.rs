@@ -53,8 +53,8 @@ enum Mode {
     /// Kill and restore real sandboxes, and compare them with their earlier state. Needs root, runc
     /// and CRIU.
     Recover(RecoverArguments),
-    /// Run a seeded program with and without a restore after each turn, and compare what it sees.
-    /// Needs root, runc and CRIU.
+    /// Run a seeded program under plain runc and with a restore after each turn, and compare what
+    /// it sees. Needs root, runc and CRIU.
     Compare(CompareArguments),
 }
 

@@ -1,9 +1,10 @@
 //! The differential recovery fuzzer: a seeded program must observe the same with and without
 //! restores. `tidepool-effect-fuzz compare` runs it.
 //!
-//! The program is in `inside/`. One sandbox takes all its turns in a single command. Another takes
-//! them one by one, and is restored from its checkpoint after each: see [`Disturbance`].
+//! The program is in `inside/`. A plain runc container gives the expected results. A sandbox takes
+//! the same turns, and is restored from its checkpoint after each: see [`Disturbance`].
 
+mod program;
 mod sandbox;
 
 use std::ops::Range;
@@ -19,7 +20,7 @@ use crate::rng::Rng;
 use sandbox::Sandbox;
 
 /// The areas of operations that the program knows.
-pub const AREAS: [&str; 5] = ["files", "processes", "tcp", "unix", "memory"];
+pub const AREAS: [&str; 6] = ["files", "processes", "tcp", "unix", "memory", "calls"];
 
 /// The options of a run.
 #[derive(Clone, Debug)]
@@ -140,10 +141,8 @@ impl<'a> SeedRun<'a> {
 
     fn compare_turns(&mut self) -> Result<()> {
         let (seed, areas) = (self.seed, &self.plan.areas);
-        let undisturbed = Sandbox::start(&self.host, "undisturbed", seed, areas)?;
         // The last turn only observes the restore of the one before.
-        let expected = undisturbed.take_turns(&self.host, self.plan.turns + 1)?;
-        undisturbed.remove(&self.host)?;
+        let expected = program::run_undisturbed(seed, areas, self.plan.turns + 1)?;
         let mut lines = expected.iter().flatten();
         if let Some(crash) = lines.find(|line| line.starts_with("crashed:")) {
             bail!("the undisturbed program {crash}");
@@ -167,7 +166,7 @@ impl<'a> SeedRun<'a> {
     }
 
     fn check_turn(&self, sandbox: &Sandbox, expected: &[String]) -> Result<()> {
-        let seen = sandbox.take_turns(&self.host, 1)?.concat();
+        let seen = sandbox.take_turn(&self.host)?;
         self.count(|counts| counts.observations += expected.len() as u64);
         match expected.iter().zip(&seen).find(|(a, b)| a != b) {
             Some((expected, seen)) => bail!("undisturbed: {expected}; disturbed: {seen}"),

@@ -7,17 +7,7 @@ use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, wait_until};
 use tidepool_proto::turn::Evidence;
 
-const HOME: &str = "/opt/fuzz";
-const SOURCES: [(&str, &str); 6] = [
-    ("area.py", include_str!("inside/area.py")),
-    ("files.py", include_str!("inside/files.py")),
-    ("main.py", include_str!("inside/main.py")),
-    ("memory.py", include_str!("inside/memory.py")),
-    ("processes.py", include_str!("inside/processes.py")),
-    ("sockets.py", include_str!("inside/sockets.py")),
-];
-/// A limit for hangs, such as that of a request to a program that has died.
-const TURN_LIMIT: &str = "180s";
+use super::program::{TURN_LIMIT, build_start_script, build_turn_script, parse_turn};
 
 pub(super) struct Sandbox {
     name: String,
@@ -34,23 +24,15 @@ fn ask(host: &TestHost, arguments: &[&str]) -> Result<Value> {
 impl Sandbox {
     pub(super) fn start(host: &TestHost, name: &str, seed: u64, areas: &[String]) -> Result<Self> {
         ask(host, &["sandbox", "create", name, "--image", "small"])?;
-        let areas = areas.join(" ");
-        let script = format!(
-            r#"mkdir -p {HOME}; cd {HOME}
-            while [ $# -gt 0 ]; do printf %s "$2" > "$1"; shift 2; done
-            python3 -B main.py {seed} {areas} </dev/null >/dev/null 2>&1"#
-        );
-        let mut arguments = vec!["exec", name, "--", "sh", "-ec", &script, "sh"];
-        arguments.extend(SOURCES.iter().flat_map(|(file, text)| [file, text]));
-        let started = ask(host, &arguments)?;
+        let script = build_start_script(seed, areas);
+        let started = ask(host, &["exec", name, "--", "sh", "-ec", &script])?;
         ensure!(exit_code_of(&started) == Some(0), "{started}");
         Ok(Self { name: name.into() })
     }
 
-    /// Takes turns of the program in one command, and returns the lines of each.
-    pub(super) fn take_turns(&self, host: &TestHost, count: usize) -> Result<Vec<Vec<String>>> {
-        let script =
-            format!("for _ in $(seq {count}); do : > {HOME}/request; cat {HOME}/response; done");
+    /// Takes a turn of the program, and returns its lines.
+    pub(super) fn take_turn(&self, host: &TestHost) -> Result<Vec<String>> {
+        let script = build_turn_script();
         let name = &self.name;
         let arguments = [
             "exec",
@@ -67,11 +49,7 @@ impl Sandbox {
         if let Some(why) = evidence.lacks_processes() {
             bail!("the processes were not saved: {why}");
         }
-        let text = stdout_of(&done);
-        let turns = text.split_terminator("end of turn\n");
-        let turns = Vec::from_iter(turns.map(|turn| turn.lines().map(String::from).collect()));
-        ensure!(turns.len() == count, "the program in {name} has ended");
-        Ok(turns)
+        parse_turn(&stdout_of(&done))
     }
 
     pub(super) fn find_checkpoint(&self, host: &TestHost) -> Result<String> {

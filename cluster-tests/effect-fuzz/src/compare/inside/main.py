@@ -10,12 +10,20 @@ import traceback
 from collections.abc import Iterator
 
 from area import Area
+from calls import Calls
 from files import Files
 from memory import Memory
 from processes import Processes
 from sockets import Tcp, Unix
 
-AREAS = {"files": Files, "processes": Processes, "tcp": Tcp, "unix": Unix, "memory": Memory}
+AREAS = {
+    "files": Files,
+    "processes": Processes,
+    "tcp": Tcp,
+    "unix": Unix,
+    "memory": Memory,
+    "calls": Calls,
+}
 OPERATIONS_PER_TURN = 8
 
 

@@ -1,5 +1,5 @@
-//! A container of runc alone, which nothing freezes, dumps or restores. Tests compare the results of
-//! programs in a sandbox with their results here.
+//! A container of runc alone, which nothing freezes, dumps or restores. Tests compare the results
+//! of programs in a sandbox with their results here.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -165,8 +165,8 @@ extern "C" fn init(_stage: c_int) -> c_int {
     if changed { 0 } else { -1 }
 }
 
-/// Gives the restored init its cgroup namespace. Init forks `tar` to fill `/dev` when it has entered
-/// its cgroup and has no children yet. CRIU has no hook at such a moment.
+/// Gives the restored init its cgroup namespace. Init forks `tar` to fill `/dev` when it has
+/// entered its cgroup and has no children yet. CRIU has no hook at such a moment.
 extern "C" fn unshare_cgroup() {
     // SAFETY: no pointers.
     unsafe {

@@ -4,6 +4,8 @@
 //! builds state, and `check N` changes that state for the Nth time and compares it.
 
 mod blocked_calls;
+mod cpython;
+mod plain_results;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -103,7 +103,7 @@ fn encode_stale_dirs(
     Ok(())
 }
 
-/// Returns a directory's metadata for the tree: with the previous mtime if entries only came and went.
+/// Returns a directory's metadata for the tree: with the old mtime if entries only came and went.
 fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)>) -> Meta {
     let read = Meta {
         mtime_s: dir.mtime.0,

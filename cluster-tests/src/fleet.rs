@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::cleanup::try_quick_cleanup;
 use crate::network::{TestNetwork, ip, spawn_in};
 use crate::output::EXIT_NOT_FOUND;
+use crate::prepared::PreparedStates;
 use crate::release::Release;
-use crate::{CommandOutput, TestHost, issue_certificate};
+use crate::{CommandOutput, TestHost, issue_certificate, wait_until};
 
 /// How long the store may take to create its replicas.
 const COPY_TIME: Duration = Duration::from_secs(120);
@@ -33,10 +35,48 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts a cluster with a store node on each host. Imports the small root file system as
-    /// image `small`.
+    /// Starts a cluster with a store node on each host, and with the small root file system as
+    /// image `small`. Only host 0 has the image's files.
     pub fn new(hosts: usize) -> Self {
-        Self::with_options(hosts, |_| Vec::new())
+        let found_cluster = || Self::with_options(hosts, |_| Vec::new());
+        let states = PreparedStates::open(&format!("fleet-{hosts}"), &[], |states| {
+            let mut fleet = found_cluster();
+            let mut hosts = std::mem::take(&mut fleet.hosts);
+            hosts.iter_mut().for_each(TestHost::stop_for_good);
+            for (i, host) in hosts.iter().enumerate() {
+                states.save(i, host);
+            }
+        });
+        states.map_or_else(found_cluster, |states| Self::start_copy(hosts, states))
+    }
+
+    fn start_copy(hosts: usize, states: PreparedStates) -> Self {
+        let mut fleet = Self::make_network(hosts);
+        for i in 0..hosts {
+            let host = fleet.prepare(network_number(i), Vec::new());
+            states.copy_to(i, &host);
+            fleet.hosts.push(host);
+        }
+        drop(states);
+        fleet.start_daemons();
+        wait_until("all hosts are active", || {
+            let is_active = |host: &Value| host["state"] == "active";
+            fleet.hosts.iter().all(|host| {
+                let list = serde_json::from_str::<Vec<Value>>(&host.cli(["host", "list"]).stdout);
+                list.is_ok_and(|list| list.iter().all(is_active))
+            })
+        });
+        fleet.wait_for_replicas(hosts.min(3) as u64);
+        fleet
+    }
+
+    fn make_network(hosts: usize) -> Self {
+        Self {
+            hosts: Vec::new(),
+            // One spare machine, for `add_host_without_store`.
+            network: TestNetwork::new((1..=hosts as u64 + 1).chain([CLIENT_HOST])),
+            _alone: ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner),
+        }
     }
 
     /// Like [`Self::new`], with further options for the daemon of each host.
@@ -83,12 +123,7 @@ impl Fleet {
         options: impl Fn(usize) -> Vec<OsString>,
         prepare_first: impl Fn(&TestHost),
     ) -> Self {
-        let mut fleet = Self {
-            hosts: Vec::new(),
-            // One spare machine, for `add_host_without_store`.
-            network: TestNetwork::new((1..=hosts as u64 + 1).chain([CLIENT_HOST])),
-            _alone: ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner),
-        };
+        let mut fleet = Self::make_network(hosts);
         for i in 0..hosts {
             let join = match i {
                 0 => Vec::new(),
@@ -240,9 +275,9 @@ impl Fleet {
         for host in &mut self.hosts {
             host.spawn();
         }
-        let is_ready = |host: &TestHost| host.cli(["status"]).code == 0;
-        for _ in 0..600 {
-            if self.hosts.iter().all(is_ready) {
+        for _ in 0..1200 {
+            let are_listening = self.hosts.iter().all(TestHost::is_listening);
+            if are_listening && self.hosts.iter().all(TestHost::is_ready) {
                 return;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -309,6 +344,12 @@ impl Drop for Fleet {
     fn drop(&mut self) {
         // The hosts need each other to clean up.
         self.network.heal();
+        if try_quick_cleanup(&mut self.hosts) {
+            for host in &mut self.hosts {
+                host.needs_cleaning = false;
+            }
+            return;
+        }
         // The store needs a majority of its nodes, so all hosts clean up together.
         for host in &mut self.hosts {
             host.kill();

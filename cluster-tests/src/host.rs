@@ -3,6 +3,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,8 +13,10 @@ use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::health::Condition;
 
 use crate::api::{Api, calls};
+use crate::cleanup::try_quick_cleanup;
 use crate::network::spawn_in;
 use crate::output::{CommandOutput, id_of};
+use crate::prepared::PreparedStates;
 use crate::release::Release;
 use crate::{mount_disk, program, rootfs, run_command, wait_until};
 
@@ -52,11 +55,9 @@ pub struct TestHost {
 }
 
 impl TestHost {
-    /// Starts a daemon and imports the small root file system as image `small`.
+    /// Starts a daemon that has the small root file system as image `small`.
     pub fn new() -> Self {
-        let host = Self::empty();
-        host.import_small();
-        host
+        Self::with_options([])
     }
 
     /// Starts a daemon without images.
@@ -70,8 +71,7 @@ impl TestHost {
     pub fn with_criu(criu: &Path) -> Self {
         let mut host = Self::prepare();
         host.criu = Some(criu.to_owned());
-        host.start();
-        host.import_small();
+        host.start_with_image();
         host
     }
 
@@ -79,9 +79,22 @@ impl TestHost {
     pub fn with_options(options: impl IntoIterator<Item = OsString>) -> Self {
         let mut host = Self::prepare();
         host.options = options.into_iter().collect();
-        host.start();
-        host.import_small();
+        host.start_with_image();
         host
+    }
+
+    fn start_with_image(&mut self) {
+        let states = PreparedStates::open("host", &self.options, |states| {
+            let mut host = Self::empty();
+            host.import_small();
+            host.stop_for_good();
+            states.save(0, &host);
+        });
+        let is_copied = states.inspect(|states| states.copy_to(0, self)).is_some();
+        self.start();
+        if !is_copied {
+            self.import_small();
+        }
     }
 
     /// Like [`TestHost::new`], with the daemon and the command line of a release.
@@ -224,7 +237,7 @@ impl TestHost {
         self.spawn();
         let since = Instant::now();
         loop {
-            if self.cli(["status"]).code == 0 {
+            if self.is_ready() {
                 return;
             }
             let daemon = self.daemon.as_mut().expect("just started");
@@ -238,6 +251,15 @@ impl TestHost {
             );
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        UnixStream::connect(self.socket()).is_ok()
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        // A run of the command line costs far more than a refused connection.
+        self.is_listening() && self.cli(["status"]).code == 0
     }
 
     /// Starts the daemon, which must refuse to run. Returns its log.
@@ -540,7 +562,7 @@ impl Drop for TestHost {
         if std::thread::panicking() {
             eprintln!("--- log of the daemon:\n{}", self.log());
         }
-        if !self.needs_cleaning {
+        if !self.needs_cleaning || try_quick_cleanup(std::slice::from_mut(self)) {
             self.unmount_disk();
             return;
         }

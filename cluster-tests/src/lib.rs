@@ -12,6 +12,7 @@
 //! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
 //! - [`signals`]: a clean shutdown of long runs on a signal
+//! - `prepared`, `cleanup`: a quick start and a quick end of hosts
 //!
 //! All helpers panic on failure, unless they return a `Result`. Dropping a [`TestHost`] or a
 //! [`cluster::TestCluster`] removes all it created, also after a failed test. Dropping a
@@ -34,6 +35,9 @@ pub mod release;
 pub mod signals;
 pub mod store;
 
+mod cleanup;
+mod prepared;
+
 pub use fleet::Fleet;
 pub use host::{EXHAUST_MEMORY, TestHost};
 pub use output::CommandOutput;
@@ -48,6 +52,9 @@ use std::time::{Duration, Instant};
 
 /// How long a test waits for something to happen.
 const WAIT_TIME: Duration = Duration::from_secs(180);
+/// The bounds of the pause between two looks of [`wait_until`].
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(400);
 
 /// Finds a program of this workspace in the target directory of the running test.
 pub fn program(name: &str) -> PathBuf {
@@ -89,9 +96,15 @@ pub fn build_rootfs(name: &str) -> PathBuf {
 /// Waits until `done` returns true, for some minutes at most.
 pub fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let since = Instant::now();
-    while !done() {
+    loop {
+        let began = Instant::now();
+        if done() {
+            return;
+        }
         assert!(since.elapsed() < WAIT_TIME, "it never happened: {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        // In a long wait, costly looks would take the CPU from the awaited work.
+        let pause = (began.elapsed() * 8).min(since.elapsed() / 8);
+        std::thread::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE));
     }
 }
 

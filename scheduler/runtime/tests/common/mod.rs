@@ -130,7 +130,7 @@ fn build_rootfs(root: &Path) {
     let into = root.join(stdlib.strip_prefix("/").expect("absolute"));
     fs::create_dir_all(&into).expect("a directory");
     sh(&format!(
-        "cd {} && tar -c --exclude=__pycache__ --exclude=test --exclude=idlelib --exclude=tkinter --exclude=dist-packages . \
+        "cd {} && tar -c --exclude=test --exclude=idlelib --exclude=tkinter --exclude=dist-packages . \
          | tar -x -C {}",
         stdlib.display(),
         into.display()
@@ -167,7 +167,7 @@ pub fn rootfs() -> PathBuf {
     let sum = list.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
     });
-    let root = cache.join(format!("sandbox-{sum:016x}"));
+    let root = cache.join(format!("sandbox-2-{sum:016x}"));
     if !root.exists() {
         let part = cache.join(format!("part-{}", std::process::id()));
         let _ = fs::remove_dir_all(&part);

@@ -22,7 +22,6 @@ use bytes::Bytes;
 use stateright::{Model, Property};
 use tidepool_proto::wire::request;
 use tidepool_proto::{ChunkName, GcRound};
-use tidepool_store_state_machine::keys;
 use tidepool_store_state_machine::op::Op;
 
 use shard::{S, Shard, T, X, Y, Z, add_op, commit_op, shard_of};
@@ -165,7 +164,7 @@ impl Model for GcModel {
         let _ = shards[0].run(commit_op(S, 2, [Z, Z], GcRound::FIRST), |_| true);
         // Sessions are not part of the protocol.
         for shard in &mut shards {
-            shard.0.retain(|k, _| k[0] != keys::Table::Session as u8);
+            shard.forget_sessions();
         }
         vec![State {
             shards,
@@ -251,7 +250,7 @@ impl Model for GcModel {
             other => self.collect(&mut next, other)?,
         }
         for shard in &mut next.shards {
-            shard.0.retain(|k, _| k[0] != keys::Table::Session as u8);
+            shard.forget_sessions();
         }
         (next != *s).then_some(next)
     }

@@ -1,7 +1,7 @@
 //! Checks the model of chunk collection in every order of steps, and that safety needs each of its
 //! rules but one.
 
-use stateright::{Checker, Model};
+use stateright::{Checker, HasDiscoveries, Model};
 use tidepool_store_model::gc::{self, GcModel};
 
 const CHUNKS_EXIST: &str = "chunks of existing checkpoints exist";
@@ -34,7 +34,8 @@ fn collection_without_any_one_rule_deletes_a_chunk_in_use() {
             rounds: 2,
             without: Some(rule),
         };
-        let checked = model.checker().threads(2).spawn_bfs().join();
+        let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
+        let checked = checker.threads(2).spawn_bfs().join();
         eprintln!("without {rule:?}: {} states", checked.unique_state_count());
         assert!(
             checked.discovery(CHUNKS_EXIST).is_some(),

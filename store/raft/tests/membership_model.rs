@@ -49,7 +49,7 @@ enum Kind {
 /// Term and kind.
 type Entry = (u8, Kind);
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Node {
     term: u8,
     leads: bool,
@@ -60,11 +60,48 @@ struct Node {
     acked: [u8; NODES],
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct State {
     nodes: [Node; NODES],
     /// The longest log that was ever committed.
     chosen: Vec<Entry>,
+}
+
+impl State {
+    /// Packs the whole state into numbers, which are far cheaper to hash and to keep.
+    fn pack(&self) -> [u64; NODES + 1] {
+        let mut packed = [pack_log(&self.chosen); NODES + 1];
+        for (node, packed) in self.nodes.iter().zip(&mut packed) {
+            let Node {
+                term,
+                leads,
+                log,
+                commit,
+                acked,
+            } = node;
+            let own = [*term, u8::from(*leads), *commit]
+                .into_iter()
+                .fold(pack_log(log), push_digit);
+            *packed = acked.iter().copied().fold(own, push_digit);
+        }
+        packed
+    }
+}
+
+fn pack_log(log: &[Entry]) -> u64 {
+    // The leading 1 tells the length.
+    log.iter().fold(1, |packed, (term, kind)| {
+        let kind = match kind {
+            Kind::Value => 0,
+            Kind::Members(n) => n + 1,
+        };
+        push_digit(push_digit(packed, *term), kind)
+    })
+}
+
+fn push_digit(packed: u64, digit: u8) -> u64 {
+    assert!(digit < 8 && packed >> 61 == 0, "the model is too large");
+    (packed << 3) | u64::from(digit)
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -150,8 +187,9 @@ impl Model {
                 let others = (0..NODES).filter(|to| *to != i);
                 steps.extend(others.map(|to| Step::Replicate(i, to)));
                 steps.extend([Step::Propose(i), Step::Change(i), Step::Commit(i)]);
-            } else {
+            } else if node.term < self.terms {
                 let masks = (0..1 << NODES).filter(|m| m & (1 << i) != 0);
+                let masks = masks.filter(|voters| self.is_least_quorum(node, i, *voters));
                 steps.extend(masks.map(|m| Step::Elect(i, m)));
             }
         }
@@ -182,17 +220,17 @@ impl Model {
         (contradiction || next != *s).then_some((next, contradiction))
     }
 
+    /// Returns whether these voters are just enough to elect a node. More make no difference.
+    fn is_least_quorum(&self, node: &Node, node_id: usize, voters: u8) -> bool {
+        let conf = self.conf(node);
+        let mut others = (0..NODES).filter(|i| *i != node_id && voters & (1 << i) != 0);
+        voters & !(conf[0] | conf[1]) == 0
+            && has_quorum(conf, voters)
+            && !others.any(|i| has_quorum(conf, voters & !(1 << i)))
+    }
+
     fn elect(&self, s: &mut State, node_id: usize, voters: u8) -> Option<()> {
         let term = s.nodes[node_id].term + 1;
-        let conf = self.conf(&s.nodes[node_id]);
-        if term > self.terms || voters & !(conf[0] | conf[1]) != 0 || !has_quorum(conf, voters) {
-            return None;
-        }
-        // Votes beyond a quorum make no difference.
-        let mut spare = (0..NODES).filter(|i| *i != node_id && voters & (1 << i) != 0);
-        if spare.any(|i| has_quorum(conf, voters & !(1 << i))) {
-            return None;
-        }
         let end = |n: &Node| (n.log.last().map_or(0, |e| e.0), n.log.len());
         let mine = end(&s.nodes[node_id]);
         for (i, node) in s.nodes.iter_mut().enumerate() {
@@ -245,7 +283,7 @@ impl Model {
     fn search(&self) -> Found {
         let mut found = Found::default();
         let start = self.start();
-        let mut visited = HashSet::from([start.clone()]);
+        let mut visited = HashSet::from([start.pack()]);
         let mut waiting = VecDeque::from([start]);
         while let Some(s) = waiting.pop_front() {
             let change = last_change(&s.chosen);
@@ -261,7 +299,7 @@ impl Model {
                     found.states = visited.len();
                     return found;
                 }
-                if visited.insert(next.clone()) {
+                if visited.insert(next.pack()) {
                     waiting.push_back(next);
                 }
             }

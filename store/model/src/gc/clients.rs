@@ -2,6 +2,8 @@
 //!
 //! `GcModel::next_state` calls them. A step returns `None` if it is impossible in this state.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{ChunkName, GcRound};
@@ -145,7 +147,7 @@ impl GcModel {
                 let before = shard.0.len();
                 names
                     .iter()
-                    .for_each(|n| drop(shard.0.remove(&keys::chunk(n))));
+                    .for_each(|n| drop(Arc::make_mut(&mut shard.0).remove(&keys::chunk(n))));
                 // These may be the wrong names: `send` only checks whether there are any.
                 let gone = names[..before - shard.0.len()].to_vec();
                 return Some(Reply::Swept {

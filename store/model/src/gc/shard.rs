@@ -3,6 +3,7 @@
 //! The header of `gc.rs` describes the roles of the chunks and sandboxes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidepool_proto::manifest::Manifest;
@@ -22,9 +23,9 @@ pub(super) const Z: ChunkName = ChunkName([3; 32]);
 pub(super) const S: SandboxId = SandboxId([1; 16]);
 pub(super) const T: SandboxId = SandboxId([2; 16]);
 
-/// The state of one shard.
+/// The state of one shard. Most steps leave it as it is, so states share it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct Shard(pub(super) BTreeMap<Vec<u8>, Vec<u8>>);
+pub(super) struct Shard(pub(super) Arc<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl KvRead for Shard {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
@@ -37,13 +38,21 @@ impl Shard {
     pub(super) fn run(&mut self, op: Op, keep: impl Fn(&Write) -> bool) -> Result<Reply, Refusal> {
         let outcome = apply(GroupKind::Shard, self, &Command::new(0, op));
         for write in outcome.writes.into_iter().filter(keep) {
+            let rows = Arc::make_mut(&mut self.0);
             match write {
-                Write::Put { key, value } => drop(self.0.insert(key, value)),
-                Write::Delete { key } => drop(self.0.remove(&key)),
-                Write::DeletePrefix { prefix } => self.0.retain(|k, _| !k.starts_with(&prefix)),
+                Write::Put { key, value } => drop(rows.insert(key, value)),
+                Write::Delete { key } => drop(rows.remove(&key)),
+                Write::DeletePrefix { prefix } => rows.retain(|k, _| !k.starts_with(&prefix)),
             }
         }
         outcome.result
+    }
+
+    pub(super) fn forget_sessions(&mut self) {
+        let is_session = |key: &[u8]| key[0] == keys::Table::Session as u8;
+        if self.0.keys().any(|key| is_session(key)) {
+            Arc::make_mut(&mut self.0).retain(|key, _| !is_session(key));
+        }
     }
 
     pub(super) fn round(&self) -> GcRound {

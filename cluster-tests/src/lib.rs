@@ -11,6 +11,7 @@
 //! - [`counter`]: a server whose memory tests follow
 //! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
+//! - [`figures`]: quantiles and reports of the benches
 //! - [`signals`]: a clean shutdown of long runs on a signal
 //! - `prepared`, `cleanup`: a quick start and a quick end of hosts
 //!
@@ -23,6 +24,7 @@ pub mod api;
 pub mod clients;
 pub mod cluster;
 pub mod counter;
+pub mod figures;
 pub mod fleet;
 pub mod host;
 pub mod load;
@@ -91,6 +93,11 @@ pub fn build_rootfs(name: &str) -> PathBuf {
         .expect("ops/rootfs runs");
     assert!(out.status.success(), "ops/rootfs {name} failed");
     PathBuf::from(String::from_utf8(out.stdout).expect("a path").trim())
+}
+
+/// Returns whether tests take their long form, as in `ops/test --long`.
+pub fn is_long_run() -> bool {
+    std::env::var_os("TIDEPOOL_LONG").is_some()
 }
 
 /// Waits until `done` returns true, for some minutes at most.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use tidepool_cluster_tests::figures::ReportOptions;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
 static STOP: AtomicBool = AtomicBool::new(false);
@@ -22,9 +23,8 @@ struct Arguments {
     other: Option<Other>,
     #[command(flatten)]
     requests: requests::Options,
-    /// Print the result as one line of JSON at the end.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -44,12 +44,6 @@ fn main() -> Result<()> {
         Some(Other::Scale(options)) => scale::measure(&options)?,
     };
     anyhow::ensure!(!STOP.load(Ordering::Relaxed), "interrupted");
-    if arguments.json {
-        println!("{figures}");
-        return Ok(());
-    }
-    for (name, value) in figures.as_object().into_iter().flatten() {
-        println!("{name:<28}{value}");
-    }
+    arguments.output.print(&figures);
     Ok(())
 }

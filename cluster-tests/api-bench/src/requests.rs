@@ -9,11 +9,12 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::{Api, calls};
+use tidepool_cluster_tests::figures::round;
 use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::{TestHost, run_command};
 use tidepool_proto::api::CreateSandbox;
 
-use crate::timing::{Timings, round, run_turn};
+use crate::timing::{Timings, run_turn};
 
 const CREATIONS: usize = 15;
 const TRANSFERS: usize = 5;

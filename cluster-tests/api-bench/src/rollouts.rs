@@ -7,10 +7,11 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::{Api, calls};
+use tidepool_cluster_tests::figures::round;
 use tidepool_cluster_tests::{Fleet, TestHost};
 use tidepool_proto::api::ForkRequest;
 
-use crate::timing::{Timings, elapsed_ms, round, run_turn};
+use crate::timing::{Timings, elapsed_ms, run_turn};
 
 const HOSTS: usize = 2;
 /// Holds random memory. Each step rewrites 1 MB of it, writes a file, and tells the path so far.

@@ -10,10 +10,11 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::api::{Api, calls};
+use tidepool_cluster_tests::figures::round;
 use tidepool_cluster_tests::records::RecordedFleet;
 use tidepool_proto::api::{SandboxRange, SandboxState};
 
-use crate::timing::{Timings, elapsed_ms, round};
+use crate::timing::{Timings, elapsed_ms};
 
 const SAMPLES: usize = 200;
 const PAGE: u32 = 100;

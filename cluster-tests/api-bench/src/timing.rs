@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use tidepool_cluster_tests::api::Api;
+use tidepool_cluster_tests::figures::percentile;
 use tidepool_proto::api::ExecRequest;
 use tidepool_proto::turn::ExitStatus;
 
@@ -19,20 +20,12 @@ impl Timings {
     }
 
     pub(crate) fn percentile(&self, percent: usize) -> f64 {
-        let mut sorted = self.0.clone();
-        sorted.sort_by(f64::total_cmp);
-        let rank = sorted.len().saturating_sub(1) * percent / 100;
-        round(sorted.get(rank).copied().unwrap_or(f64::NAN))
+        percentile(self.0.iter().copied(), percent)
     }
 }
 
 pub(crate) fn elapsed_ms(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1000.0
-}
-
-/// Rounds to two decimal places.
-pub(crate) fn round(figure: f64) -> f64 {
-    (figure * 100.0).round() / 100.0
 }
 
 /// Runs a command that must succeed. Returns its stdout once its turn is committed.

@@ -13,6 +13,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use serde_json::json;
 use tidepool_cluster_tests::Fleet;
+use tidepool_cluster_tests::figures::{ReportOptions, percentile, report_outcome};
 use tidepool_cluster_tests::random::Random;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
@@ -39,9 +40,8 @@ struct Arguments {
     /// Seed of all random choices [default: from the clock].
     #[arg(long)]
     seed: Option<u64>,
-    /// Print the result as one line of JSON at the end.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
 }
 
 /// The steps of a failover, from the death of a host to the answer of the next command.
@@ -66,14 +66,7 @@ struct Report {
 }
 
 fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(e) => {
-            eprintln!("tidepool-failover-bench: error: {e:#}");
-            ExitCode::FAILURE
-        }
-    }
+    report_outcome(run(&Arguments::parse()))
 }
 
 /// Returns whether nothing was lost.
@@ -174,11 +167,10 @@ fn move_sandbox(fleet: &Fleet, task: &mut Task, target: usize) -> Option<Duratio
     Some(pause)
 }
 
-fn print_report(arguments: &Arguments, mut report: Report) {
-    let quantile = |times: &mut Vec<Duration>, percent: usize| {
-        times.sort_unstable();
-        let at = (times.len() * percent / 100).min(times.len().saturating_sub(1));
-        times.get(at).map(|time| time.as_millis() as u64)
+fn print_report(arguments: &Arguments, report: Report) {
+    let quantile = |times: &[Duration], percent| {
+        let ms = percentile(times.iter().map(|time| time.as_millis() as f64), percent);
+        ms.is_finite().then_some(ms as u64)
     };
     let mut result = json!({
         "kills": report.kills,
@@ -187,16 +179,12 @@ fn print_report(arguments: &Arguments, mut report: Report) {
         "lost_turns": report.lost_turns,
         "doubled_turns": report.doubled_turns,
         "digest_equal": report.wrong_states == 0,
-        "answer_ms_p50": quantile(&mut report.answers, 50),
-        "answer_ms_p99": quantile(&mut report.answers, 99),
-        "move_pause_ms_p50": quantile(&mut report.pauses, 50),
+        "answer_ms_p50": quantile(&report.answers, 50),
+        "answer_ms_p99": quantile(&report.answers, 99),
+        "move_pause_ms_p50": quantile(&report.pauses, 50),
     });
-    for (name, times) in STEPS.iter().zip(&mut report.steps) {
+    for (name, times) in STEPS.iter().zip(&report.steps) {
         result[format!("{name}_ms_p50")] = quantile(times, 50).into();
     }
-    if arguments.json {
-        println!("{result}");
-    } else {
-        println!("{result:#}");
-    }
+    arguments.output.print(&result);
 }

@@ -19,13 +19,14 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{median, round};
 use tidepool_inspector::{FileEffects, Inspector, InspectorOptions};
 
 use crate::disk::BenchDisk;
 use crate::kernel::{self, Runs};
 use crate::processors::MachineTime;
 use crate::sandbox::{BenchSandbox, measure_cpu_us, start_sandbox};
-use crate::stats::{Estimate, estimate, median};
+use crate::stats::{Estimate, estimate};
 use crate::tracer::Tracer;
 use crate::workloads::{Workload, prepare};
 
@@ -133,11 +134,6 @@ impl Compared {
             self.stolen,
         )
     }
-}
-
-/// Rounds to four decimals.
-pub(crate) fn round(v: f64) -> f64 {
-    (v * 1e4).round() / 1e4
 }
 
 /// Measures one workload in a sandbox of its own. `leave_out` names file hooks not to attach.

@@ -35,10 +35,9 @@ use std::time::Instant;
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
 use serde_json::{Map, Value, json};
+use tidepool_cluster_tests::figures::{ReportOptions, quantile, report_outcome, round};
 use tidepool_inspector_testing::is_inside;
 
-use crate::compare::round;
-use crate::stats::quantile;
 use crate::workloads::Workload;
 
 /// Measures the costs of the inspector. Needs root and eBPF.
@@ -64,9 +63,8 @@ struct Arguments {
     /// Measure nothing, but combine the results in these output files; repeatable.
     #[arg(long)]
     merge: Vec<PathBuf>,
-    /// Print the result as one line of JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -90,18 +88,13 @@ fn main() -> ExitCode {
     if words.next().is_some_and(|a| a == idle::FLAG) {
         return idle::run_inside(&words.next().unwrap_or_default().to_string_lossy());
     }
-    match bench(&Arguments::parse()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            eprintln!("tidepool-inspector-bench: {e:?}");
-            ExitCode::FAILURE
-        }
-    }
+    report_outcome(bench(&Arguments::parse()).map(|()| true))
 }
 
 fn bench(arguments: &Arguments) -> Result<()> {
     if !arguments.merge.is_empty() {
-        print_result(arguments, merge::merge_files(&arguments.merge)?);
+        let merged = merge::merge_files(&arguments.merge)?;
+        arguments.output.print(&merged.into());
         return Ok(());
     }
     disk::unshare_mounts()?;
@@ -154,16 +147,8 @@ fn bench(arguments: &Arguments) -> Result<()> {
     }
     set("quick", json!(quick));
     set("seconds", json!(began.elapsed().as_secs()));
-    print_result(arguments, result);
+    arguments.output.print(&result.into());
     Ok(())
-}
-
-fn print_result(arguments: &Arguments, result: Map<String, Value>) {
-    if arguments.json {
-        println!("{}", Value::Object(result));
-    } else {
-        println!("{:#}", Value::Object(result));
-    }
 }
 
 fn compare_workloads(

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
+use tidepool_cluster_tests::figures::round;
 
-use crate::compare::round;
 use crate::stats::geometric_mean;
 
 const WORKLOADS: &str = "workloads";

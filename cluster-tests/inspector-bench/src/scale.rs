@@ -5,15 +5,15 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{quantile, round};
 use tidepool_inspector::{
     FileEffects, Inspector, InspectorOptions, SandboxSlot, Target, pid_ns_inode,
 };
 
-use crate::compare::round;
 use crate::disk::BenchDisk;
 use crate::idle::{IdleSandboxes, PROCESSES};
 use crate::sandbox::{BenchSandbox, measure_cpu_us, start_sandbox};
-use crate::stats::{estimate, quantile};
+use crate::stats::estimate;
 
 /// Numbers of sandboxes, including the working one.
 pub(crate) const COUNTS: [u32; 4] = [1, 16, 64, 256];

@@ -1,8 +1,9 @@
-//! Quantiles, means, and medians with confidence intervals. The measurements summarise their
+//! Means, and medians with confidence intervals. The measurements summarise their
 //! samples with them.
 
 use std::fmt;
 
+use tidepool_cluster_tests::figures::{median, quantile};
 use tidepool_effect_fuzz::rng::Rng;
 
 const RESAMPLES: usize = 1000;
@@ -20,22 +21,6 @@ impl fmt::Display for Estimate {
         let Self { median, low, high } = self;
         write!(f, "{median:.4} ({low:.4}..{high:.4})")
     }
-}
-
-/// Returns the quantile at `part` (0 to 1), interpolated, or NaN for an empty list.
-pub(crate) fn quantile(values: &[f64], part: f64) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let Some(last) = sorted.len().checked_sub(1) else {
-        return f64::NAN;
-    };
-    let at = part * last as f64;
-    let (low, high) = (at.floor() as usize, at.ceil() as usize);
-    sorted[low] + (sorted[high] - sorted[low]) * at.fract()
-}
-
-pub(crate) fn median(values: &[f64]) -> f64 {
-    quantile(values, 0.5)
 }
 
 /// Estimates the median and its interval by bootstrapping with a fixed seed.
@@ -63,14 +48,6 @@ pub(crate) fn geometric_mean(values: &[f64]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn quantile_between_two_values_is_interpolated() {
-        let values = [4.0, 1.0, 3.0, 2.0];
-        assert_eq!(median(&values), 2.5);
-        assert_eq!(quantile(&values, 1.0), 4.0);
-        assert!(median(&[]).is_nan());
-    }
 
     #[test]
     fn interval_of_an_estimate_contains_the_median() {

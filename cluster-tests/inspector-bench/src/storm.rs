@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::round;
 use tidepool_inspector::{FileEffects, Inspector, InspectorOptions};
 
-use crate::compare::round;
 use crate::disk::BenchDisk;
 use crate::kernel;
 use crate::sandbox::{measure_cpu_us, start_sandbox};

@@ -11,16 +11,15 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{quantile, round};
 use tidepool_fs::capture::{self, CaptureOptions};
 use tidepool_fs::{DirtyInode, NullSink, TreeIndex};
 use tidepool_inspector::observation::{Baseline, Changed, observe};
 use tidepool_inspector::{FileEffects, Inspector, InspectorOptions, SandboxSlot};
 use tidepool_proto::DomainKey;
 
-use crate::compare::round;
 use crate::disk::BenchDisk;
 use crate::sandbox::start_sandbox;
-use crate::stats::quantile;
 use crate::workloads::{Workload, prepare};
 
 /// The kinds of turns and their lines for the sandbox.

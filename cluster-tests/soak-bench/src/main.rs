@@ -16,6 +16,7 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::Fleet;
+use tidepool_cluster_tests::figures::{ReportOptions, report_outcome, round};
 use tidepool_cluster_tests::signals::stop_on_signals;
 
 use crate::usage::Usage;
@@ -44,6 +45,9 @@ struct Arguments {
     /// How many times the capacity is written.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     times: u64,
+    /// End after so many turns, and do not judge the growth of disk and memory.
+    #[arg(long, conflicts_with = "times")]
+    turns: Option<u64>,
     /// Machines to kill, at even distances. The middle one is replaced, the others start again.
     #[arg(long, default_value_t = 5)]
     kills: u64,
@@ -53,9 +57,8 @@ struct Arguments {
     /// Lifetime of the hosts' certificates.
     #[arg(long, value_name = "TIME", default_value = "1m")]
     certificate_lifetime: String,
-    /// Print the result as one line of JSON at the end.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
 }
 
 impl Arguments {
@@ -66,19 +69,13 @@ impl Arguments {
     }
 
     fn count_turns(&self) -> u64 {
-        (self.disk * self.times).div_ceil(self.file)
+        let filling = (self.disk * self.times).div_ceil(self.file);
+        self.turns.unwrap_or(filling)
     }
 }
 
 fn main() -> ExitCode {
-    match run(&Arguments::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(e) => {
-            eprintln!("tidepool-soak-bench: error: {e:#}");
-            ExitCode::FAILURE
-        }
-    }
+    report_outcome(run(&Arguments::parse()))
 }
 
 /// Returns whether all turns succeeded, and disk and memory levelled off.
@@ -116,8 +113,7 @@ fn run(arguments: &Arguments) -> Result<bool> {
         && counts.failed + counts.lost + counts.doubled + counts.damaged == 0
         && [levels.disk_growth, levels.rss_growth]
             .iter()
-            .all(|g| *g <= MAX_GROWTH);
-    let round = |ratio: f64| (ratio * 1000.0).round() / 1000.0;
+            .all(|g| arguments.turns.is_some() || *g <= MAX_GROWTH);
     let result = json!({
         "turns": counts.turns,
         "failed_turns": counts.failed,
@@ -219,9 +215,5 @@ fn print_result(arguments: &Arguments, result: &Value, fleet: &Fleet, is_good: b
             eprintln!("host-{i}: {line}");
         }
     }
-    if arguments.json {
-        println!("{result}");
-    } else {
-        println!("{result:#}");
-    }
+    arguments.output.print(&result);
 }

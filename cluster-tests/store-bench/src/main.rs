@@ -24,20 +24,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{ReportOptions, report_outcome, round};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::Cluster;
 use crate::quic::Quic;
-use crate::stats::round;
 
 /// Compares the store with etcd, the raw disk, plain QUIC, and the latency of one sync and round
 /// trip.
 #[derive(Debug, Parser)]
 #[command(name = "ops/bench store")]
 pub(crate) struct Options {
-    /// Print all results as one line of JSON at the end
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
     /// Run short rounds, to check that the benchmark works
     #[arg(long)]
     quick: bool,
@@ -81,23 +80,8 @@ fn main() -> ExitCode {
         return quic::serve();
     }
     let options = Options::parse();
-    let runtime = match tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-    {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("error: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    match runtime.block_on(run_until_signal(&options)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    let run_bench = || tokio::runtime::Runtime::new()?.block_on(run_until_signal(&options));
+    report_outcome(run_bench().map(|()| true))
 }
 
 /// Ends the run on a signal like on an error, so that processes and files are removed.
@@ -146,7 +130,7 @@ async fn run(options: &Options) -> Result<()> {
             all["reads"] = value;
         }
     }
-    if options.json {
+    if options.output.json {
         println!("{all}");
     }
     Ok(())

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{median, quantile, round};
 
 use crate::Options;
 use crate::cluster::Cluster;
 use crate::etcd::Etcd;
 use crate::load::{Putter, Round, make_body, run_round};
 use crate::process::{Cost, Process};
-use crate::stats::{median, quantile, rate, ratios, round};
+use crate::stats::{rate, ratios};
 
 const CLIENTS: usize = 8;
 /// How long servers still write after a round: the store's index, etcd's database.

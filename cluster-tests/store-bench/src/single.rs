@@ -12,17 +12,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::{median, quantile, round};
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{ChunkName, Epoch, GcRound, SandboxId, SessionId, TurnNo};
+use tidepool_proto::{ChunkName, Epoch, GcRound, SandboxId, SessionId, TreeId, TurnNo};
 use tidepool_store_client::{Client, Commit};
-use tidepool_store_testing::turns::sample_record;
+use tidepool_store_testing::turns::{sample_manifest, sample_record};
 
 use crate::Options;
 use crate::cluster::Cluster;
 use crate::load::{FRAME_BYTES, make_body, random_name};
 use crate::process::Cost;
 use crate::quic::Quic;
-use crate::stats::{median, ms, quantile, rate, ratios, round};
+use crate::stats::{ms, rate, ratios};
 
 const BATCH_BYTES: usize = 16 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
@@ -34,6 +35,8 @@ const READERS: usize = 4;
 const SMALL_OPERATIONS: usize = 100;
 /// The approximate size of a log record with a commit.
 const RECORD_BYTES: usize = 4096;
+/// Brings a manifest to its usual size of about 600 bytes.
+const SPEC_BYTES: usize = 470;
 
 /// Results of writing batches to one node, and the same bytes to a file on the same file system.
 pub(crate) struct DiskResult {
@@ -224,6 +227,8 @@ pub(crate) async fn measure_commits(
     let client = cluster.client().await?;
     let sandbox = SandboxId(rand::random());
     client.create_sandbox(sandbox, "bench", vec![]).await?;
+    let (session, tree) = (SessionId(rand::random()), random_name());
+    client.put(session, vec![(tree, make_body(64))]).await?;
     let path = dir.join("log");
     let mut file = File::create(&path)?;
     let echo = UdpEcho::start()?;
@@ -233,7 +238,7 @@ pub(crate) async fn measure_commits(
     for _ in 0..=options.rounds {
         for _ in 0..SMALL_OPERATIONS {
             turn += 1;
-            let one = make_commit(sandbox, turn);
+            let one = make_commit(sandbox, TurnNo(turn), TreeId(tree.0));
             let begun = Instant::now();
             client.commit(one).await?;
             ours.push(ms(begun.elapsed()));
@@ -253,6 +258,7 @@ pub(crate) async fn measure_commits(
     }
     drop(file);
     std::fs::remove_file(path)?;
+    client.end_session(session).await?;
     let (sync, trip, plain) = (median(&syncs), median(&trips), median(&plain_trips));
     let (p50, p99) = (quantile(&ours, 0.5), quantile(&ours, 0.99));
     let value = json!({
@@ -263,11 +269,16 @@ pub(crate) async fn measure_commits(
     Ok(CommitResult { value, p50, p99 })
 }
 
-/// Makes a turn whose checkpoint has no chunks, to measure the commit alone.
-fn make_commit(sandbox: SandboxId, turn: u64) -> Commit {
-    let manifest = vec![turn as u8; 600];
+/// Makes a turn whose checkpoint has no new chunks, to measure the commit alone.
+fn make_commit(sandbox: SandboxId, turn: TurnNo, tree: TreeId) -> Commit {
+    let manifest = Manifest {
+        image: tree,
+        upper: tree,
+        spec: vec![b' '; SPEC_BYTES],
+        ..sample_manifest(sandbox, Epoch(1), turn)
+    };
+    let manifest = manifest.encode();
     let checkpoint = Manifest::id_of(&manifest);
-    let turn = TurnNo(turn);
     Commit {
         sandbox,
         epoch: Epoch(1),

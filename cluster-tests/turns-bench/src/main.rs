@@ -12,6 +12,7 @@ mod run;
 mod simulation;
 
 use clap::{Parser, Subcommand};
+use tidepool_cluster_tests::figures::ReportOptions;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
 /// Runs the same tasks with and without checkpoints. Needs root, runc and CRIU.
@@ -27,9 +28,8 @@ struct Arguments {
     /// Pairs of runs for each latency of the model. One takes about three minutes.
     #[arg(long, default_value_t = 3)]
     pairs: u64,
-    /// Print the result as one line of JSON at the end.
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    output: ReportOptions,
 }
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,10 @@ enum Mode {
         idle: u64,
     },
     /// Time 32 parallel streams of 2 s, with and without the proxy. The default mode does so too.
-    Parallel,
+    Parallel {
+        #[arg(long, default_value_t = parallel::PAIRS)]
+        pairs: usize,
+    },
     /// Simulate the queue of one large host with 100 to 10,000 sandboxes.
     Simulate,
 }
@@ -59,13 +62,9 @@ fn main() -> anyhow::Result<()> {
         None => overhead::measure_overhead(&arguments.agent, arguments.pairs)?,
         Some(Mode::Recovery { tasks }) => recovery::compare_strategies(tasks)?,
         Some(Mode::Density { active, idle }) => density::measure_density(active, idle)?,
-        Some(Mode::Parallel) => parallel::measure_parallel_streams()?,
+        Some(Mode::Parallel { pairs }) => parallel::measure_parallel_streams(pairs)?,
         Some(Mode::Simulate) => simulation::compare_policies(),
     };
-    if arguments.json {
-        println!("{result}");
-    } else {
-        println!("{result:#}");
-    }
+    arguments.output.print(&result);
     Ok(())
 }

@@ -8,9 +8,10 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::agents::{Task, TestAgent};
+use tidepool_cluster_tests::figures::percentile;
 
-use crate::parallel::measure_parallel_streams;
-use crate::run::{Outcome, REALISTIC, Run, Strategy, find_quantile};
+use crate::parallel::{PAIRS, measure_parallel_streams};
+use crate::run::{Outcome, REALISTIC, Run, Strategy};
 
 /// The latency of a fast model.
 const FAST: Duration = Duration::from_millis(200);
@@ -22,7 +23,7 @@ pub(crate) fn measure_overhead(profile: &str, pairs: u64) -> Result<Value> {
     let mut result = measure_pairs(&agent, REALISTIC, pairs)?;
     result["agent"] = profile.into();
     result["at_200_ms"] = fast;
-    let parallel = measure_parallel_streams()?;
+    let parallel = measure_parallel_streams(PAIRS)?;
     result["parallel_ratio"] = parallel["parallel_ratio"].clone();
     result["parallel"] = parallel;
     Ok(result)
@@ -61,7 +62,7 @@ fn measure_pairs(
     }
     let mut result = summarize_costs(&outcomes);
     // The whole time with checkpoints over that without: 1.0 means that they added nothing.
-    result["added_time_ratio"] = find_quantile(ratios, 50).into();
+    result["added_time_ratio"] = percentile(ratios, 50).into();
     Ok(result)
 }
 
@@ -70,7 +71,7 @@ fn measure_pairs(
 pub(crate) fn summarize_costs(outcomes: &[Outcome]) -> Value {
     let delays = || outcomes.iter().flat_map(|o| o.exposed_ms.clone());
     let share = |bytes: fn(&Outcome) -> u64| {
-        find_quantile(
+        percentile(
             outcomes
                 .iter()
                 .map(|o| bytes(o) as f64 / o.full_bytes as f64),
@@ -80,8 +81,8 @@ pub(crate) fn summarize_costs(outcomes: &[Outcome]) -> Value {
     json!({
         "answers": delays().count(),
         "unprotected_answers": outcomes.iter().map(|o| o.unprotected_answers).sum::<u64>(),
-        "exposed_ms_p50": find_quantile(delays(), 50),
-        "exposed_ms_p99": find_quantile(delays(), 99),
+        "exposed_ms_p50": percentile(delays(), 50),
+        "exposed_ms_p99": percentile(delays(), 99),
         "sent_ratio_no_dedup": share(|o| o.captured_bytes),
         "sent_ratio": share(|o| o.sent_bytes),
     })

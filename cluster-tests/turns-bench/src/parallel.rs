@@ -8,16 +8,17 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::agents::ScriptedModel;
+use tidepool_cluster_tests::figures::percentile;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_model_server::script::Script;
 use tidepool_model_server::server::Behavior;
 use tidepool_scheduler_core::agents::PROXY_PORT;
 
-use crate::run::{STOP, find_quantile};
+use crate::run::STOP;
 
 const STREAMS: usize = 32;
 const STREAM_TIME: Duration = Duration::from_secs(2);
-const PAIRS: usize = 7;
+pub(crate) const PAIRS: usize = 7;
 
 struct Sample {
     seconds: f64,
@@ -26,14 +27,14 @@ struct Sample {
     unprotected_answers: u64,
 }
 
-pub(crate) fn measure_parallel_streams() -> Result<Value> {
+pub(crate) fn measure_parallel_streams(pairs: usize) -> Result<Value> {
     let host = TestHost::new();
     let model = ScriptedModel::start(Behavior {
         stream_time: STREAM_TIME,
         ..Behavior::new(Script::parse("true"), Duration::ZERO..=Duration::ZERO)
     });
     let (mut ratios, mut samples) = (Vec::new(), Vec::new());
-    for _ in 0..PAIRS {
+    for _ in 0..pairs {
         ensure!(!STOP.load(Ordering::Relaxed), "interrupted");
         let without = run_sampler(&host, &model, false)?.seconds;
         let with = run_sampler(&host, &model, true)?;
@@ -44,8 +45,8 @@ pub(crate) fn measure_parallel_streams() -> Result<Value> {
     }
     Ok(json!({
         "streams": STREAMS,
-        "parallel_ratio": find_quantile(ratios, 50),
-        "checkpoints": find_quantile(samples.iter().map(|s| s.checkpoints as f64), 50),
+        "parallel_ratio": percentile(ratios, 50),
+        "checkpoints": percentile(samples.iter().map(|s| s.checkpoints as f64), 50),
         "unprotected_answers": samples.iter().map(|s| s.unprotected_answers).sum::<u64>(),
     }))
 }

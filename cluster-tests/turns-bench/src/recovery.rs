@@ -6,9 +6,10 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::agents::{Task, TestAgent};
+use tidepool_cluster_tests::figures::percentile;
 use tidepool_cluster_tests::random::Random;
 
-use crate::run::{Kill, Outcome, Run, Strategy, find_quantile};
+use crate::run::{Kill, Outcome, Run, Strategy};
 
 const LATENCY: Duration = Duration::from_millis(500);
 const TASKS: [Task; 2] = [Task::Files, Task::Server];
@@ -51,8 +52,8 @@ pub(crate) fn compare_strategies(tasks: u64) -> Result<Value> {
         result[name] = json!({
             "tasks": tasks,
             "correct": outcomes.iter().filter(|o| o.is_correct).count(),
-            "time_ratio": find_quantile(pairs.map(|(o, free)| o.seconds / free.seconds), 50),
-            "bytes": find_quantile(bytes, 50),
+            "time_ratio": percentile(pairs.map(|(o, free)| o.seconds / free.seconds), 50),
+            "bytes": percentile(bytes, 50),
         });
         eprintln!("{name}: {}", result[name]);
     }

@@ -189,11 +189,3 @@ impl Run<'_> {
         })
     }
 }
-
-/// Returns a quantile, rounded to four decimals. None without values, or if `percent` is 100.
-pub(crate) fn find_quantile(values: impl IntoIterator<Item = f64>, percent: usize) -> Option<f64> {
-    let mut values: Vec<f64> = values.into_iter().collect();
-    values.sort_by(f64::total_cmp);
-    let value = values.get(values.len() * percent / 100)?;
-    Some((value * 1e4).round() / 1e4)
-}

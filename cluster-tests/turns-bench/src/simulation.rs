@@ -8,10 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 
 use serde_json::{Value, json};
+use tidepool_cluster_tests::figures::percentile;
 use tidepool_cluster_tests::random::Random;
 use tidepool_scheduler_core::engine::{ModelLatencies, StageQueue, Ticket, Urgency};
-
-use crate::run::find_quantile;
 
 const SECOND: u64 = 1_000_000;
 const CORES: usize = 64;
@@ -111,7 +110,7 @@ impl Simulation {
         json!({
             "sandboxes": self.sandboxes.len(),
             "exposed_ms_mean": mean.round(),
-            "exposed_ms_p99": find_quantile(self.exposed_ms, 99),
+            "exposed_ms_p99": percentile(self.exposed_ms, 99),
         })
     }
 

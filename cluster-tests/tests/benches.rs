@@ -1,0 +1,85 @@
+//! A tiny run of each bench, with the tests' build. It must yield its figures, whatever they are.
+
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+use tidepool_cluster_tests::figures::{median, percentile, quantile};
+use tidepool_cluster_tests::{is_long_run, program};
+
+/// Runs a bench that must succeed and report positive `figures`. Returns its report.
+fn run_command(mut bench: Command, options: &str, figures: &str) -> Value {
+    bench.args(options.split(' ')).arg("--json");
+    let output = bench.stderr(Stdio::inherit()).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}");
+    let report: Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
+    for name in figures.split(' ') {
+        assert!(report[name].as_f64() > Some(0.0), "{name}: {report:#}");
+    }
+    report
+}
+
+fn run_bench(name: &str, options: &str, figures: &str) -> Value {
+    let bench = Command::new(program(&format!("tidepool-{name}-bench")));
+    run_command(bench, options, figures)
+}
+
+#[test]
+fn quantile_between_two_values_is_interpolated_and_that_of_none_is_null() {
+    let values = [4.0, 1.0, 3.0, 2.0];
+    assert_eq!((median(&values), quantile(&values, 1.0)), (2.5, 4.0));
+    assert_eq!(percentile([1.0 / 3.0], 99), 0.3333);
+    assert_eq!(Value::from(percentile([], 50)), Value::Null);
+}
+
+#[test]
+fn api_bench_times_commands_creations_and_transfers() {
+    let figures = "exec_ratio_vs_runc create_ms_p50 upload_mb_s download_mb_s";
+    run_bench("api", "--execs=2 --file-mb=1", figures);
+}
+
+#[test]
+fn checkpoint_bench_times_dumps_and_restores() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["checkpoint", "--binaries"]);
+    bench.arg(program("tidepool-host").with_file_name(""));
+    let parts = if is_long_run() {
+        "small,1gib,durable,fork,forks,create,image,upload"
+    } else {
+        "1gib,upload"
+    };
+    let options = format!("--scale=0.01 --rounds=1 --parts={parts}");
+    run_command(
+        bench,
+        &options,
+        "frozen_ratio_1gib restore_ratio_1gib upload_ratio",
+    );
+}
+
+#[test]
+fn failover_bench_recovers_from_a_kill() {
+    let report = run_bench("failover", "--kills=1 --memory=1 --seed=1", "recovered");
+    assert_eq!(report["digest_equal"], true);
+}
+
+#[test]
+fn inspector_bench_times_verdicts() {
+    run_bench("inspector", "--quick --only=verdicts", "verdict_ms_p50");
+}
+
+#[test]
+fn soak_bench_writes_and_follows_the_disks() {
+    let options = "--turns=6 --file=1 --kills=0 --certificate-lifetime=1h";
+    run_bench("soak", options, "turns disk_peak_ratio rss_mib");
+}
+
+#[test]
+fn store_bench_times_commits_puts_and_reads() {
+    let figures = "commit_ms_p50 disk_bytes_per_replica_byte ratio_vs_raw_disk read_ratio_vs_quic";
+    run_bench("store", "--quick --rounds=1 --no-etcd", figures);
+}
+
+#[test]
+fn turns_bench_times_parallel_streams() {
+    run_bench("turns", "parallel --pairs=1", "parallel_ratio checkpoints");
+}

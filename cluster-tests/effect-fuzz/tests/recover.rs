@@ -5,6 +5,7 @@ mod common;
 
 use anyhow::{Result, ensure};
 use common::{FuzzerRun, run_fuzzer};
+use tidepool_cluster_tests::is_long_run;
 
 /// Launchers are left to long runs: on a busy machine they need more time than a test has.
 const KINDS: &str = "actors,links,keys,rollbacks,forks";
@@ -15,16 +16,19 @@ fn run_recover(arguments: &[&str]) -> Result<FuzzerRun> {
 }
 
 #[test]
-#[ignore = "takes minutes: ops/test --long"]
 fn sound_daemon_gives_no_finding() -> Result<()> {
-    let run = run_recover(&["--seeds", "0..8", "--turns", "60"])?;
+    let seeds: u64 = if is_long_run() { 8 } else { 1 };
+    let run = run_recover(&["--seeds", &format!("0..{seeds}"), "--turns", "60"])?;
     let counts = run.counts;
     ensure!(run.found_nothing, "{}", run.text);
-    ensure!(counts["turns"] == 480, "{counts}");
+    ensure!(counts["turns"] == 60 * seeds, "{counts}");
     // A run that does nothing would find nothing.
-    ensure!(counts["restores"].as_u64() >= Some(8), "{counts}");
-    ensure!(counts["dumps"].as_u64() > Some(20), "{counts}");
-    ensure!(counts["operations_done"].as_u64() > Some(400), "{counts}");
+    ensure!(counts["restores"].as_u64() >= Some(seeds), "{counts}");
+    ensure!(counts["dumps"].as_u64() > Some(5 * seeds / 2), "{counts}");
+    ensure!(
+        counts["operations_done"].as_u64() > Some(50 * seeds),
+        "{counts}"
+    );
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
+use tidepool_cluster_tests::network::TestNetwork;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
 
@@ -117,7 +118,23 @@ fn imported_key_never_replaces_one_that_the_store_needs() {
 }
 
 #[test]
-#[ignore = "needs SeaweedFS, and two clusters of three machines"]
+fn forgotten_sandbox_comes_back_from_s3_over_a_faulty_link() {
+    let (s3, network) = (S3Server::start(), TestNetwork::new([1]));
+    s3.serve_in(&network.open(1).unwrap());
+    let mut host = TestHost::in_network(network.open(1).unwrap(), s3.list_options());
+    host.start();
+    host.import_small();
+    let journaled = prepare_web(&host);
+    run(&host, "backup create").json();
+    run(&host, "sandbox rm --forget web").json();
+    assert_eq!(run(&host, "backup verify").json()["damaged"], json!([]));
+    run(&host, "backup restore web").json();
+    check_web(&host, &journaled);
+    check_faults_were_met(&s3);
+}
+
+#[test]
+#[ignore = "needs two clusters of three machines"]
 fn new_cluster_restores_all_sandboxes_from_s3_after_three_machines_are_destroyed() {
     let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
     let serve = |fleet: &Fleet| (0..3).for_each(|i| s3.serve_in(&fleet.open_host_network(i)));
@@ -164,6 +181,10 @@ fn new_cluster_restores_all_sandboxes_from_s3_after_three_machines_are_destroyed
         assert_eq!(ask_counter(host, name), Some(2), "{name}");
     }
     host.create("of-the-restored-image");
+    check_faults_were_met(&s3);
+}
+
+fn check_faults_were_met(s3: &S3Server) {
     let traffic = &s3.traffic;
     eprintln!("{traffic:?}");
     let faults = [

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use tidepool_cluster_tests::clients::run_client;
 use tidepool_cluster_tests::records::RecordedFleet;
-use tidepool_cluster_tests::{program, run_command};
+use tidepool_cluster_tests::{TestHost, program, run_command};
 
 /// Installs what the tests in `ops/console/tests` need, and returns the command for one file.
 fn prepare_browser_test(name: &str) -> Command {
@@ -21,13 +21,21 @@ fn prepare_browser_test(name: &str) -> Command {
 }
 
 #[test]
-#[ignore = "installs Chromium"]
+fn browser_on_a_lone_host_opens_a_diff_and_rolls_back_while_markup_stays_text() {
+    let (mut test, host) = (prepare_browser_test("cluster"), TestHost::new());
+    test.env_remove("TIDEPOOL_HOSTS");
+    test.env("TIDEPOOL_SOCKET", host.socket());
+    assert!(test.status().unwrap().success());
+}
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
 fn browser_follows_a_failover_opens_a_diff_and_rolls_back_while_markup_stays_text() {
     assert!(run_client(&mut prepare_browser_test("cluster")).success());
 }
 
 #[test]
-#[ignore = "installs Chromium, and writes 20,000 records"]
+#[ignore = "writes 20,000 records"]
 fn views_of_ten_thousand_sandboxes_and_turns_load_only_what_they_show() {
     let mut test = prepare_browser_test("scale");
     let mut fleet = RecordedFleet::start().unwrap();

@@ -2,18 +2,19 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
+use std::time::Duration;
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ASK, start_counter};
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
-use tidepool_cluster_tests::{CommandOutput, Fleet, wait_until};
+use tidepool_cluster_tests::{CommandOutput, Fleet, is_long_run, wait_until};
 
 use crate::{LAST, SECOND, upgrade_daemon};
 
 const HOSTS: usize = 3;
-/// The turns that each client takes between two steps of the upgrade.
-const TURNS_PER_STEP: u64 = 5;
+/// In the short form, clients leave the CPU to other tests for this time after each turn.
+const THINKING_TIME: Duration = Duration::from_secs(1);
 
 /// One client for each sandbox. Each turn counts in memory, and appends the number to a file.
 #[derive(Default)]
@@ -40,12 +41,16 @@ impl Load {
             let output = CommandOutput::from(command.output().unwrap());
             let expected = self.turns[i].fetch_add(1, Ordering::Relaxed) + 2;
             assert_eq!(stdout_of(&output.json()), format!("{expected}\n"), "s{i}");
+            if !is_long_run() {
+                std::thread::sleep(THINKING_TIME);
+            }
         }
     }
 
     fn wait_for_turns(&self, clients: &[ScopedJoinHandle<'_, ()>]) {
+        let turns_per_step = if is_long_run() { 5 } else { 1 };
         for (turns, client) in self.turns.iter().zip(clients) {
-            let wanted = turns.load(Ordering::Relaxed) + TURNS_PER_STEP;
+            let wanted = turns.load(Ordering::Relaxed) + turns_per_step;
             wait_until("the clients work on", || {
                 assert!(!client.is_finished(), "a client has failed");
                 turns.load(Ordering::Relaxed) >= wanted
@@ -72,7 +77,6 @@ fn replace_machine(fleet: &mut Fleet, i: usize, wait_for_turns: impl Fn()) {
 }
 
 #[test]
-#[ignore = "takes minutes: ops/test --long"]
 fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
     let release = Release::find(LAST);
     let mut fleet = Fleet::of_release(HOSTS, &release);
@@ -100,7 +104,9 @@ fn cluster_is_upgraded_host_by_host_and_no_turn_is_lost_or_doubled() {
                     .cli(["sandbox", "move", "s0", &name])
                     .json();
                 load.wait_for_turns(&clients);
-                replace_machine(&mut fleet, *lost, || load.wait_for_turns(&clients));
+                if i == 0 || is_long_run() {
+                    replace_machine(&mut fleet, *lost, || load.wait_for_turns(&clients));
+                }
             }
         }
     });

@@ -1,4 +1,4 @@
-// The console in Chromium against three real hosts. The tests build on each other.
+// The console in Chromium against three real hosts, or one. The tests build on each other.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -16,6 +16,7 @@ import {
 
 const MARKUP = "<img src=x onerror=alert(1)><b class=injected>bold";
 const SOCKETS = process.env.TIDEPOOL_TEST_SOCKETS;
+const clusterTest = SOCKETS ? test : test.skip;
 
 // The first host runs the sandbox and serves the console, so both lose it at once.
 tidepool("sandbox", "create", "web", "--image", "small");
@@ -24,7 +25,7 @@ exec("web", "sed -i s/^10$/ten/ /root/list");
 exec("web", `echo '${MARKUP}' | tee '/root/${MARKUP}'; printf 'a\\342\\200\\256b' >&2`);
 
 const user = await startConsole();
-const operator = await startConsole("--hosts", SOCKETS);
+const operator = SOCKETS && (await startConsole("--hosts", SOCKETS));
 const browser = await startBrowser();
 const { page, faults } = await openPage(browser, user.url);
 const details = region(page, "Chosen turn");
@@ -119,7 +120,7 @@ function tryRequests([origin, token]) {
   return Promise.all(requests.map(read));
 }
 
-await test("a host dies, and its sandbox comes back with the steps of its failover", async () => {
+await clusterTest("a host dies, and its sandbox comes back with the failover's steps", async () => {
   await page.keyboard.press("c");
   const row = region(page, "Sandboxes").getByRole("row", { name: "web" });
   await row.getByText("host-0").waitFor();
@@ -139,6 +140,8 @@ await test("a host dies, and its sandbox comes back with the steps of its failov
 });
 
 await test("a rollback and a fork start from the chosen turn", async () => {
+  await page.keyboard.press("c");
+  await region(page, "Sandboxes").waitFor();
   await page.getByRole("link", { name: "web" }).last().click();
   await chooseTurn(2);
   await page.keyboard.press("b");
@@ -160,7 +163,7 @@ await test("a rollback and a fork start from the chosen turn", async () => {
   assert.equal(exec("twin", "sed -n 10p /root/list"), "ten\n");
 });
 
-await test("an operator sees what a rule keeps before it is set, and a user sees no rules", async () => {
+await clusterTest("an operator previews a rule and sets it, and a user sees no rules", async () => {
   await page.keyboard.press("r");
   await page.getByText("needs an operator's certificate").waitFor();
   const own = await openPage(browser, operator.url);
@@ -181,4 +184,4 @@ await test("an operator sees what a rule keeps before it is set, and a user sees
 
 await browser.close();
 user.stop();
-operator.stop();
+operator?.stop();

@@ -43,6 +43,14 @@ claim_target_dir() {
     mkdir -p "$CARGO_TARGET_DIR" && printf '%s\n' "$TIDEPOOL_ROOT" >"$owner"
 }
 
+# run_nextest OPTION...: runs the workspace's tests.
+run_nextest() {
+    local tools
+    tools="$("$TIDEPOOL_OPS/linters/install")" || return 1
+    # Only nextest comes from there: the linters' Python must not become that of the tests.
+    "$(PATH="$tools" command -v cargo-nextest)" nextest run --workspace "$@"
+}
+
 # version_at_least HAVE WANT: compares dotted versions numerically.
 version_at_least() { [ "$(printf '%s\n%s\n' "$2" "$1" | sort -V | head -n 1)" = "$2" ]; }
 

@@ -1,7 +1,5 @@
 //! Clients in other languages, and the commands for files and ports.
 
-mod console;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;

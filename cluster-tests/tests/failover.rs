@@ -1,12 +1,8 @@
 //! Sandboxes that outlive their host: failover, a host that comes back, moves and drains.
 
-#[path = "failover/departures.rs"]
 mod departures;
-#[path = "failover/leases.rs"]
 mod leases;
-#[path = "failover/links.rs"]
 mod links;
-#[path = "failover/repair.rs"]
 mod repair;
 
 use std::ffi::OsStr;

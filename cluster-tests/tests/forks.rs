@@ -1,6 +1,5 @@
 //! Many sandboxes that share state over several hosts, and requests that come twice.
 
-#[path = "forks/lazy_memory.rs"]
 mod lazy_memory;
 
 use std::collections::BTreeSet;

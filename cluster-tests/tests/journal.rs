@@ -1,7 +1,6 @@
 //! The journal of commands: a repeated key returns the recorded result, but only to the same
 //! command.
 
-#[path = "journal/durability.rs"]
 mod durability;
 
 use std::process::{Child, Stdio};

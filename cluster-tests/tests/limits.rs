@@ -2,11 +2,8 @@
 //!
 //! Each gets errors of its own, and the turns of a neighbour are committed meanwhile.
 
-#[path = "limits/computing.rs"]
 mod computing;
-#[path = "limits/restores.rs"]
 mod restores;
-#[path = "limits/retention.rs"]
 mod retention;
 
 use std::process::Stdio;

@@ -1,8 +1,6 @@
 //! A host as a machine: its check, its shutdown and its reboot. `guests/` does the same with real
 //! reboots of stock kernels.
 
-mod backups;
-
 use std::process::Command;
 
 use serde_json::Value;

@@ -1,8 +1,6 @@
 //! The basic features through the command line on one host: verdicts, restores, keys, forks,
 //! rollbacks, removal and exit codes.
 
-mod images;
-
 use std::ffi::OsStr;
 use std::process::Stdio;
 use std::time::Duration;

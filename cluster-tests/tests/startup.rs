@@ -1,7 +1,6 @@
 //! The start of a host as a service: from a configuration file, with host names, before its peers,
 //! and as a lone host that founds or joins a cluster.
 
-#[path = "startup/large_fleet.rs"]
 mod large_fleet;
 
 use std::path::Path;

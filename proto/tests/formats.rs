@@ -1,8 +1,6 @@
 //! Stored formats with arbitrary values and arbitrary bytes: values survive a round trip, and no
 //! input panics.
 
-mod common;
-
 use proptest::prelude::*;
 use tidepool_proto::body::check;
 use tidepool_proto::manifest::Manifest;
@@ -11,6 +9,8 @@ use tidepool_proto::sealed::SealedRecord;
 use tidepool_proto::tree::{TreeNode, valid_name};
 use tidepool_proto::turn::{TurnHeader, TurnRecord};
 use tidepool_proto::{DomainKey, SandboxId};
+
+use crate::common;
 
 /// Decodes `bytes` as every format. A decoded value must encode to the same bytes: equal values
 /// have equal names.

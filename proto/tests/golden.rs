@@ -4,8 +4,6 @@
 //! `TIDEPOOL_WRITE_GOLDEN=1` writes the files. Use it only for a new version of a format: a changed
 //! file means that existing stores cannot be read.
 
-mod common;
-
 use std::fmt::Debug;
 use std::path::PathBuf;
 
@@ -16,6 +14,8 @@ use tidepool_proto::sealed::SealedRecord;
 use tidepool_proto::tree::{Meta, TreeNode};
 use tidepool_proto::turn::{Conversation, TurnHeader, TurnRecord, hide_key};
 use tidepool_proto::{DomainKey, FormatError, SandboxId};
+
+use crate::common;
 
 /// Reads a golden file. With `TIDEPOOL_WRITE_GOLDEN` set, first overwrites it with `now`.
 fn read_golden(file: &str, now: &[u8]) -> Vec<u8> {

@@ -1,10 +1,9 @@
 //! The fuzzer catches each broken inspector within 2,000 turns, and reports nothing for a sound
 //! one. Needs root and eBPF.
 
-mod common;
-
 use anyhow::{Result, ensure};
-use common::run_fuzzer;
+
+use crate::common::run_fuzzer;
 
 fn expect_caught(broken: &str) -> Result<()> {
     let arguments = [

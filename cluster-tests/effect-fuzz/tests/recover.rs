@@ -1,11 +1,10 @@
 //! The recovery fuzzer finds nothing in a sound daemon, and sees damage done on purpose. Needs
 //! root, runc, CRIU and `cargo build --workspace`.
 
-mod common;
-
 use anyhow::{Result, ensure};
-use common::{FuzzerRun, run_fuzzer};
 use tidepool_cluster_tests::is_long_run;
+
+use crate::common::{FuzzerRun, run_fuzzer};
 
 /// Launchers are left to long runs: on a busy machine they need more time than a test has.
 const KINDS: &str = "actors,links,keys,rollbacks,forks";

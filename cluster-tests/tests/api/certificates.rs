@@ -5,8 +5,8 @@ use std::process::Stdio;
 
 use tidepool_cluster_tests::{TestHost, program, run_command, wait_until};
 
-use crate::operators::{run, run_as};
-use crate::{ADDR, issue, with_listening_host};
+use super::operators::{run, run_as};
+use super::{ADDR, issue, with_listening_host};
 
 /// Issues a certificate that soon expires. A user's warns in its last third, which must outlast
 /// the age of the leader's survey.

@@ -11,7 +11,7 @@ use tidepool_cluster_tests::{TestHost, run_command};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{CreateSandbox, ImageKind, ImportImage};
 
-use crate::{ADDR, issue, repository, with_listening_host};
+use super::{ADDR, issue, repository, with_listening_host};
 
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
                       response_schema_conformance,lines_conform,OperationsAreReached";

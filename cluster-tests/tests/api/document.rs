@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tidepool_cluster_tests::{CommandOutput, program};
 
-use crate::repository;
+use super::repository;
 
 pub(crate) fn read_committed() -> Value {
     let text = std::fs::read(repository().join("docs/reference/openapi.json"));

@@ -9,8 +9,8 @@ use tidepool_cluster_tests::output::{EXIT_INVALID, id_of};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 use tidepool_proto::api::events::{EventPage, LoggedEvent};
 
-use crate::operators::{run, run_as};
-use crate::{issue, with_listening_host};
+use super::operators::{run, run_as};
+use super::{issue, with_listening_host};
 
 /// Far more than any event takes; only to end a hang.
 const HANG_TIMEOUT: Duration = Duration::from_secs(180);

@@ -8,9 +8,9 @@ use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::{Fleet, TestHost, program, wait_until};
 use tidepool_proto::api::health::{ConditionKind, Severity, condense_conditions};
 
-use crate::events::{Follower, list_events, list_kinds};
-use crate::operators::run;
-use crate::repository;
+use super::events::{Follower, list_events, list_kinds};
+use super::operators::run;
+use super::repository;
 
 /// Returns the kind and the subject of each condition.
 pub(crate) fn list_conditions(host: &TestHost) -> Vec<(String, String)> {

@@ -11,8 +11,8 @@ use tidepool_proto::api::store::{InviteNodes, RunGc, SetNodeState, StartScrub, W
 use tidepool_proto::api::{CreateSandbox, ExecRequest, InviteHosts};
 use tidepool_proto::{ErrorKind, NodeId};
 
-use crate::document::read_committed;
-use crate::{ADDR, issue, with_listening_host};
+use super::document::read_committed;
+use super::{ADDR, issue, with_listening_host};
 
 /// Runs `tidepool LINE` through the socket, without a certificate.
 pub(crate) fn run(host: &TestHost, line: &str) -> CommandOutput {

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::network::{ip, run_in, spawn_in};
 use tidepool_cluster_tests::{Fleet, program, run_command, wait_until};
 
-use crate::events::list_events;
-use crate::repository;
-use crate::webhooks::{Receiver, list_options};
+use super::events::list_events;
+use super::repository;
+use super::webhooks::{Receiver, list_options};
 
 const SERVER: &str = "127.0.0.1:9090";
 const NODE: &str = "127.0.0.1:9480";

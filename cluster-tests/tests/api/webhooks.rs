@@ -14,9 +14,9 @@ use tidepool_cluster_tests::network::{TestNetwork, run_in};
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 use tidepool_proto::api::events::LoggedEvent;
 
-use crate::events::list_events;
-use crate::monitoring::list_conditions;
-use crate::operators::run;
+use super::events::list_events;
+use super::monitoring::list_conditions;
+use super::operators::run;
 
 const SECRET: &str = "whsec_YSBzZWNyZXQgb2YgdGhpcnR5LXR3byBieXRlcy4uLi4=";
 /// Checks the signatures with another implementation of HMAC.

@@ -6,7 +6,7 @@ use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 
-use crate::{IS_TICKING, host_of};
+use super::{IS_TICKING, host_of};
 
 /// Writes without a rest, so that any moment of running shows. Its memory is restored lazily.
 const WRITER: &str = r#"python3 -c '

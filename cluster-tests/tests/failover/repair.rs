@@ -6,7 +6,7 @@ use serde_json::Value;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, program, run_command, wait_until};
 
-use crate::{IS_TICKING, TICKER, host_of};
+use super::{IS_TICKING, TICKER, host_of};
 
 fn short_certificates() -> Vec<OsString> {
     vec!["--certificate-lifetime".into(), "10s".into()]

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, id_of, stdout_of};
 use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 
-use crate::run;
+use super::run;
 
 /// Holds a checkpoint back while the test wants that.
 const INSTALL_HOOK: &str = "mkdir -p /etc/tidepool; cd /etc/tidepool

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
-use crate::{create_with, run};
+use super::{create_with, run};
 
 /// Reads how often the kernel has held a sandbox back for its CPU limit.
 fn count_throttlings(host: &TestHost, id: &str) -> u64 {

@@ -5,7 +5,7 @@ use std::fs;
 use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, wait_until};
 
-use crate::{create_with, run};
+use super::{create_with, run};
 
 /// Takes every inode that becomes free.
 const TAKE_INODES: &str = r#"mkdir /root/d; cd /root/d; python3 -c '

@@ -11,7 +11,7 @@ use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{DomainKey, body};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
 
-use crate::rig::{Providers, create_sandbox, run_program};
+use super::rig::{Providers, create_sandbox, run_program};
 
 const FILE_KEY: &str = "sk-marker-in-a-file-of-the-host";
 const VARIABLE_KEY: &str = "sk-marker-in-a-variable-of-the-host";

@@ -1,4 +1,4 @@
-"""Cases with the OpenAI SDK. They run inside a sandbox; `main.rs` names them as arguments."""
+"""Cases with the OpenAI SDK. They run inside a sandbox; `mod.rs` names them as arguments."""
 
 import json
 import socket

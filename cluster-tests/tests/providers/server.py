@@ -1,4 +1,4 @@
-"""A stand-in for all providers and for an egress proxy, on the loopback. `main.rs` starts it.
+"""A stand-in for all providers and for an egress proxy, on the loopback. `mod.rs` starts it.
 
 It writes its private CA to the directory in its argument, and prints its two ports: one for HTTP
 and CONNECT, one for WebSockets. The prompt of a request is its plan, `PLAN tag=a&seconds=2`:

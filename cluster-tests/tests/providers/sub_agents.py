@@ -1,4 +1,4 @@
-"""An agent with parallel sub-agents. It runs inside a sandbox, which `main.rs` kills now and then.
+"""An agent with parallel sub-agents. It runs inside a sandbox, which `mod.rs` kills now and then.
 
 Each sub-agent streams one response for each step, checks that it is its own, and logs it. Two twins
 send equal requests. Its argument is the number of steps. The last step waits for its release.

@@ -7,7 +7,7 @@ use tidepool_cluster_tests::output::id_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
-use crate::{LAST, upgrade_daemon};
+use super::{LAST, upgrade_daemon};
 
 const LATENCY: Duration = Duration::from_millis(100);
 /// The step in which the sandbox dies.

@@ -11,8 +11,8 @@ use tidepool_cluster_tests::{Fleet, TestHost, wait_until};
 use tidepool_proto::DomainKey;
 use tidepool_proto::sealed::SealedRecord;
 
-use crate::operator::Operator;
-use crate::{LAST, upgrade_daemon};
+use super::operator::Operator;
+use super::{LAST, upgrade_daemon};
 
 const CREATE: &str = "sandbox create picky small --need datasets";
 

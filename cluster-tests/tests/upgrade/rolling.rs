@@ -10,7 +10,7 @@ use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, Fleet, is_long_run, wait_until};
 
-use crate::{LAST, SECOND, upgrade_daemon};
+use super::{LAST, SECOND, upgrade_daemon};
 
 const HOSTS: usize = 3;
 /// In the short form, clients leave the CPU to other tests for this time after each turn.

@@ -9,7 +9,7 @@ use tidepool_cluster_tests::output::{exit_code_of, id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{CommandOutput, TestHost, run_command};
 
-use crate::operator::Operator;
+use super::operator::Operator;
 
 const MAKE_FILES: &str = "cd /root; mkdir -p d/e; seq 100000 > d/large; ln d/large hard; \
     ln -s d link; chown 7:8 d/e; chmod 2750 d/e; truncate -s 1G sparse; rm /etc/issue";

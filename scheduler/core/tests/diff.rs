@@ -1,16 +1,15 @@
 //! The diff of two trees against a comparison path by path.
 
-mod common;
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use common::{Model, Nodes, root};
 use proptest::prelude::*;
 use tidepool_proto::api::ChangeKind;
 use tidepool_proto::tree::TreeNode;
 use tidepool_scheduler_core::diff::{TreeDiff, diff, printable};
+
+use crate::common::{Model, Nodes, root};
 
 fn flatten_tree(prefix: &str, model: &Model, out: &mut BTreeMap<String, Model>) {
     if let Model::Dir(_, children) = model {

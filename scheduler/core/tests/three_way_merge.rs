@@ -1,16 +1,15 @@
 //! The merge of three trees against the same merge done path by path.
 
-mod common;
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use common::{Model, Nodes, OPAQUE, root};
 use proptest::prelude::*;
 use tidepool_proto::api::{ChangeKind, MergeSide};
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 use tidepool_scheduler_core::merge::{EditAction, Merge, Versions, merge};
+
+use crate::common::{Model, Nodes, OPAQUE, root};
 
 /// A merge of the uppers `base`, `ours` and `theirs` over an image.
 fn run(image: &Model, uppers: [&Model; 3], prefer: Option<MergeSide>) -> Merge {

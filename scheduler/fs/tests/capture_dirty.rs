@@ -4,19 +4,18 @@
 //! directories of created, removed and renamed names, and the written, linked or moved inode, but
 //! nothing inside a moved directory.
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use common::{Chunks, Scratch, capture_all, key, noise};
 use proptest::prelude::*;
 use tidepool_fs::capture::capture_dirty;
 use tidepool_fs::restore::{RestoreOptions, restore_tree, verify_tree};
 use tidepool_fs::{CaptureOptions, DirtyInode, TreeIndex, TreeKind};
+
+use crate::common::{Chunks, Scratch, capture_all, key, noise};
 
 /// An operation on files. Its first number picks an existing entry. Further numbers pick a target
 /// directory or a new name, or give an offset, length or value: see [`World::apply`].

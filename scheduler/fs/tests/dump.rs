@@ -1,15 +1,14 @@
 //! Dumps share memory pages and are restored byte for byte.
 
-mod common;
-
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use common::{Chunks, Scratch, key, noise};
 use tidepool_fs::restore::{RestoreOptions, restore_tree};
 use tidepool_fs::{dump, load_node, load_root, walk_chunks};
 use tidepool_proto::tree::{Content, Kind};
 use tidepool_scheduler_core::pages::{PAGE, PageIndex};
+
+use crate::common::{Chunks, Scratch, key, noise};
 
 fn assert_same_files(a: &Path, b: &Path) {
     let list = |d: &Path| {

@@ -1,15 +1,14 @@
 //! Edits of a merge on a directory. Needs root.
 
-mod common;
-
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
-use common::{Chunks, Scratch, capture_all, noise};
 use tidepool_fs::restore::{apply_edits, fetch_contents};
 use tidepool_fs::{load_node, load_root};
 use tidepool_proto::tree::{Meta, TreeNode};
 use tidepool_scheduler_core::merge::{Merge, Versions, merge};
+
+use crate::common::{Chunks, Scratch, capture_all, noise};
 
 /// The host's ids of the sandbox.
 const IDS: std::ops::Range<u32> = 1 << 20..(1 << 20) + 65536;

@@ -1,18 +1,18 @@
 //! Imports of directories, tars and OCI layouts, and refusals of unsafe ones.
 
-mod common;
 mod layers;
 
 use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use common::{Chunks, Scratch, key, noise};
 use tar::{EntryType, Header};
 use tidepool_fs::images::{ImageError, ImportLimits, Imported, detect, import};
 use tidepool_fs::restore::{RestoreOptions, restore_tree, verify_tree};
 use tidepool_fs::{CaptureOptions, TreeKind, capture};
 use tidepool_proto::api::ImageKind;
+
+use crate::common::{Chunks, Scratch, key, noise};
 
 fn import_image(source: &Path, dest: &Path, chunks: &mut Chunks) -> Result<Imported, ImageError> {
     let limits = ImportLimits::default();

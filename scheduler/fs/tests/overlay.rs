@@ -1,17 +1,17 @@
 //! A restored upper layer shows the same files under the same lower layer of a real overlay. Needs
 //! root.
 
-mod common;
 mod erofs;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use common::{Chunks, Scratch, capture_all, key, noise};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 use tidepool_fs::capture::capture_dirty;
 use tidepool_fs::restore::{RestoreOptions, remove_tree, restore_tree, verify_tree};
 use tidepool_fs::{CaptureOptions, DirtyInode, TreeKind};
+
+use crate::common::{Chunks, Scratch, capture_all, key, noise};
 
 struct Overlay(PathBuf);
 

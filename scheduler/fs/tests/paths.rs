@@ -1,14 +1,11 @@
 //! Path safety: no archive or tree changes anything outside its destination, whatever names it
 //! holds.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use common::{Chunks, Scratch, key};
 use proptest::prelude::*;
 use tar::{EntryType, Header};
 use tidepool_fs::images::{ImportLimits, import};
@@ -18,6 +15,8 @@ use tidepool_proto::TreeId;
 use tidepool_proto::codec::Linked;
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
+
+use crate::common::{Chunks, Scratch, key};
 
 /// Returns the visible state of a directory: names, types, link counts, owners, modes, times and
 /// contents.

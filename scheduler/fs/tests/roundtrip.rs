@@ -1,14 +1,11 @@
 //! Round trips of every kind of file, odd names and any depth, and trees that were tampered with.
 
-mod common;
-
 use std::ffi::{CString, OsStr};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use common::{Chunks, Scratch, capture_all, key, noise};
 use rustix::fs::{AtFlags, CWD, FileType, IFlags, Mode, OFlags, XattrFlags};
 use tidepool_fs::capture::capture_tree;
 use tidepool_fs::restore::{RestoreError, RestoreOptions, remove_tree, restore_tree, verify_tree};
@@ -20,6 +17,8 @@ use tidepool_proto::codec::Linked;
 use tidepool_proto::recipe::{BlobRef, Recipe, Segment};
 use tidepool_proto::tree::{Content, Entry, Kind, Meta, TreeNode};
 use tidepool_proto::{ChunkName, TreeId};
+
+use crate::common::{Chunks, Scratch, capture_all, key, noise};
 
 fn make_node(path: &Path, kind: FileType, dev: u64) {
     let name = CString::new(path.as_os_str().as_bytes()).unwrap();

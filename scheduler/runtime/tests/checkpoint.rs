@@ -1,12 +1,11 @@
 //! Checkpoints and restores of processes.
 
-mod common;
-
-use common::{Host, KEY, eventually, exec, output, script, unique};
 use tidepool_runtime::{
     ExitStatus, HostMount, InitClient, Job, JobEvent, JobRequest, Runtime, RuntimeConfig,
     SandboxError, State,
 };
+
+use crate::common::{self, Host, KEY, eventually, exec, output, script, unique};
 
 /// A server that raises its count in memory for each connection, and answers with it.
 const COUNTER: &str = r#"

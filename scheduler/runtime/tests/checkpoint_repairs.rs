@@ -2,12 +2,12 @@
 //!
 //! Each program in `programs/` builds such state, calls `checkpoint()`, and then checks it.
 
-mod common;
 mod write_tracking;
 
-use common::{Host, KEY, eventually, exec, job, output, unique};
 use std::path::PathBuf;
 use tidepool_runtime::{ExitStatus, InitClient, SandboxError, SandboxName};
+
+use crate::common::{self, Host, KEY, eventually, exec, job, output, unique};
 
 const PRELUDE: &str = include_str!("programs/prelude.py");
 

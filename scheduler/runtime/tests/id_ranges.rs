@@ -1,11 +1,10 @@
 //! Sandboxes run in user namespaces, each with host ids of its own.
 
-mod common;
-
-use common::{Host, KEY, eventually, exec, output, unique};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use tidepool_runtime::{ExitStatus, HostMount, InitClient, SandboxName, SandboxSpec};
+
+use crate::common::{self, Host, KEY, eventually, exec, output, unique};
 
 /// Files and other objects of root and of another user, held by a process of that user.
 const OBJECTS: &str = r#"

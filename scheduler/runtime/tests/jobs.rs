@@ -1,12 +1,11 @@
 //! Jobs: streams, exit status, time limits, terminals, idempotency and background processes.
 
-mod common;
-
-use common::{Host, eventually, exec, job, output, script};
 use std::time::Duration;
 use tidepool_runtime::{
     ErrorKind, ExitStatus, Job, JobEvent, JobRequest, SandboxError, SandboxSpec, SignalScope,
 };
+
+use crate::common::{self, Host, eventually, exec, job, output, script};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()

@@ -1,13 +1,12 @@
 //! The network of a sandbox: the outside, services that the host offers inside it, and nothing
 //! else.
 
-#[path = "network/changing_host.rs"]
 mod changing_host;
-mod common;
 
-use common::{Host, KEY, exec, output, unique};
 use std::process::{Child, Command, Stdio};
 use tidepool_runtime::{ExitStatus, Network, Runtime, RuntimeConfig, SandboxSpec};
+
+use crate::common::{self, Host, KEY, exec, output, unique};
 
 /// Held while there is an [`Outside`], whose addresses are fixed.
 static ADDRESSES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -211,7 +210,7 @@ fn run_alone(test: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn last_sandbox_with_nat_restores_forwarding_of_the_host() {
     if std::env::var_os(ALONE).is_none() {
-        return run_alone("last_sandbox_with_nat_restores_forwarding_of_the_host");
+        return run_alone("network::last_sandbox_with_nat_restores_forwarding_of_the_host");
     }
     // The host forwards for one interface only, and refuses redirects.
     common::sh(

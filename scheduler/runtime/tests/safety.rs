@@ -1,12 +1,11 @@
 //! A sandbox confines its processes, reports its state, and leaves only its layers when destroyed.
 
-mod common;
-
-use common::{Host, KEY, exec, output, script, unique};
 use std::fs;
 use tidepool_runtime::{
     ExitStatus, Hold, HostMount, Layers, SandboxError, SandboxSpec, State, open_files,
 };
+
+use crate::common::{self, Host, KEY, exec, output, script, unique};
 
 /// Makes raw system calls and prints their errno.
 const CALLS: &str = r#"python3 -c '

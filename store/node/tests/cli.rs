@@ -1,13 +1,12 @@
 //! The commands of `tidepool-store`.
 
-mod common;
-
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use common::{Process, chunk, connect, session};
 use tidepool_store_client::ClientIdentity;
+
+use crate::common::{Process, chunk, connect, session};
 
 fn run_store(args: &[&str], data: &Path) -> Output {
     Command::new(env!("CARGO_BIN_EXE_tidepool-store"))

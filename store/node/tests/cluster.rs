@@ -1,14 +1,9 @@
 //! A store in this process, with real QUIC and disks, grows from one node, loses a node, replaces
 //! it and shrinks. `cluster-tests` covers killed processes, network partitions and full disks.
 
-#[path = "cluster/certificates.rs"]
 mod certificates;
-mod common;
-#[path = "cluster/growth.rs"]
 mod growth;
-#[path = "cluster/integrity.rs"]
 mod integrity;
-#[path = "cluster/refounding.rs"]
 mod refounding;
 
 use std::collections::BTreeMap;
@@ -17,12 +12,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use common::{chunk, commit, operator, sandbox_id, session};
 use tidepool_proto::cluster::{NodeState, TopologyRequest};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{ChunkName, Epoch, ErrorKind, NodeId, TurnNo};
 use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{Node, NodeConfig};
+
+use crate::common::{self, chunk, commit, operator, sandbox_id, session};
 
 /// Shards of an embedded store.
 const SHARDS: u32 = 4;

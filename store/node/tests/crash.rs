@@ -1,19 +1,18 @@
 //! Kills the real program at random moments during writes. Everything acknowledged must survive.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{DAY, Process, chunk, commit, connect, sandbox_id};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tidepool_proto::{ChunkName, DomainId, Epoch, SessionId, TurnNo};
 use tidepool_store_client::Client;
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tokio::task::JoinSet;
+
+use crate::common::{DAY, Process, chunk, commit, connect, sandbox_id};
 
 const ROUNDS: u64 = 40;
 const SANDBOXES: u8 = 3;

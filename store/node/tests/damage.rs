@@ -1,19 +1,18 @@
 //! Damage to bodies, records, RocksDB write-ahead log and `node.json`. The node reports it,
 //! and the next upload repairs a damaged body.
 
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use common::{DAY, Process, chunk, client, commit, connect, sandbox_id, session, start};
 use tidepool_proto::{DomainId, Epoch, ErrorKind, GcRound, GroupId, TurnNo};
 use tidepool_store_node::bodies::BodyStore;
 use tidepool_store_node::db::Db;
 use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, NodeConfig, Role};
 use tidepool_store_state_machine::{ShardMap, keys};
+
+use crate::common::{DAY, Process, chunk, client, commit, connect, sandbox_id, session, start};
 
 /// Replaces the first `old` in each file with this extension. Returns the number of changed files.
 fn replace(dir: &Path, extension: &str, old: &[u8], new: &[u8]) -> usize {

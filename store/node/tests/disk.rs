@@ -1,17 +1,18 @@
 //! Full and failing disks. Needs root, for real file systems on loop devices.
 
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use common::{DAY, Process, chunk, client, commit, connect, fast, sandbox_id, session};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{DomainId, Epoch, ErrorKind, SandboxId};
 use tidepool_store_client::{Client, ClientConfig, Commit};
 use tidepool_store_node::{Node, NodeConfig, Role};
+
+use crate::common::{
+    self, DAY, Process, chunk, client, commit, connect, fast, sandbox_id, session,
+};
 
 fn run(program: &str, args: &[&str]) {
     let out = Command::new(program).args(args).output().unwrap();

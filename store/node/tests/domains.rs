@@ -1,18 +1,17 @@
 //! Domains: a host neither sees nor changes the sandboxes, images and hosts of others.
 
-mod common;
-#[path = "domains/events.rs"]
 mod events;
 
 use std::slice;
 
 use bytes::Bytes;
-use common::{DAY, commit, connect, operator, sandbox_id, start};
 use tidepool_proto::hosts::{Host, HostState};
 use tidepool_proto::wire::request;
 use tidepool_proto::{Epoch, ErrorKind, GcRound, HostId, HostRun, SandboxId, TurnNo};
 use tidepool_store_client::{Client, ClientError};
 use tidepool_store_node::{Node, Role};
+
+use crate::common::{DAY, commit, connect, operator, sandbox_id, start};
 
 const SANDBOX: SandboxId = SandboxId([1; 16]);
 

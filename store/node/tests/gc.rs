@@ -1,17 +1,13 @@
 //! Garbage collection on a real node: sweeps unneeded chunks, keeps needed ones, and refuses
 //! commits that rest on a round before the GC fence.
 
-mod common;
-#[path = "gc/integrity.rs"]
 mod integrity;
-#[path = "gc/upkeep.rs"]
 mod upkeep;
 
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{client, key, noise, record, sandbox_id, session, start};
 use prost::Message as _;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::wire::request;
@@ -23,6 +19,8 @@ use tidepool_store_node::Node;
 use tidepool_store_node::gc::{GcReport, Phase};
 use tidepool_store_state_machine::{Command, op};
 use tidepool_store_testing::turns::sample_manifest;
+
+use crate::common::{self, client, key, noise, record, sandbox_id, session, start};
 
 /// Builds a chunk with links, like a tree node.
 fn linked(links: &[ChunkName], seed: u64) -> (ChunkName, Bytes) {

@@ -1,13 +1,12 @@
 //! Hosts with leases: the sandboxes of a silent host go to another one.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{client, sandbox_id, start};
 use tidepool_proto::hosts::{Assignment, Host, HostState, Lease};
 use tidepool_proto::{ErrorKind, HostId, HostRun};
 use tidepool_store_client::Client;
+
+use crate::common::{self, client, sandbox_id, start};
 
 const RENEWAL: Duration = Duration::from_millis(300);
 

@@ -1,14 +1,13 @@
 //! Certificates, the permissions of roles, join tokens, and joining.
 
-mod common;
-
 use std::time::Duration;
 
-use common::{chunk, client, fast, operator, session, start};
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::{DomainId, ErrorKind, NodeId};
 use tidepool_store_client::Client;
 use tidepool_store_node::{Node, NodeConfig, Role};
+
+use crate::common::{chunk, client, fast, operator, session, start};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -1,10 +1,9 @@
 //! The client API against a node, over real QUIC, before and after a restart.
 
-mod common;
-
-use common::{chunk, client, commit, record, sandbox_id, session, start};
 use tidepool_proto::{CheckpointId, ChunkName, Epoch, ErrorKind, GcRound, TurnNo};
 use tidepool_store_client::Commit;
+
+use crate::common::{self, chunk, client, commit, record, sandbox_id, session, start};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chunk_can_be_read_after_pin_and_put() {

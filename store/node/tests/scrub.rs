@@ -1,8 +1,6 @@
 //! Scrubbing: repairs damaged bodies from a peer or quarantines them, and deletes *orphans*,
 //! which are bodies without a chunk row.
 
-mod common;
-
 use std::collections::HashMap;
 use std::fs;
 use std::future::ready;
@@ -12,13 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{chunk, client, operator, session, start};
 use tidepool_proto::ChunkName;
 use tidepool_store_client::Client;
 use tidepool_store_node::bodies::BodyStore;
 use tidepool_store_node::db::Db;
 use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, NodeConfig, PeerBodies, ScrubReport};
+
+use crate::common::{chunk, client, operator, session, start};
 
 /// The bodies of another node.
 struct Copies(HashMap<ChunkName, Bytes>);

@@ -1,13 +1,10 @@
 //! Invalid certificates, frames and requests are refused and counted, and do not disturb others.
 
-mod common;
-
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{chunk, client, fast, session, start};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::pem::PemObject;
@@ -18,6 +15,8 @@ use tidepool_store_client::{
     Client, ClientConfig, ClientError, ClientIdentity, frame, tls_config, transport,
 };
 use tidepool_store_node::{Node, Role};
+
+use crate::common::{self, chunk, client, fast, session, start};
 
 async fn expect_refusal(cfg: ClientConfig) -> ClientError {
     match Client::connect(cfg).await {

@@ -1,9 +1,6 @@
 //! Commands of hosts touch only their domain, whatever the node that proposed them had read.
 
-mod common;
-
 use bytes::Bytes;
-use common::Memory;
 use tidepool_proto::hosts::{Host, LeaveSandbox, RegisterHost};
 use tidepool_proto::wire::request;
 use tidepool_proto::{DomainId, Epoch, ErrorKind};
@@ -12,11 +9,13 @@ use tidepool_store_state_machine::{
     Command, DomainScope, GroupKind, Refusal, Reply, SandboxState, apply, keys,
 };
 
+use crate::common::Memory;
+
 const ID: Bytes = Bytes::from_static(&[1; 16]);
 
 impl Memory {
     /// Applies a command of a host of `domain`, or of an operator if it is empty.
-    fn run(&mut self, group: GroupKind, domain: &str, op: Op) -> Result<Reply, Refusal> {
+    fn run_as(&mut self, group: GroupKind, domain: &str, op: Op) -> Result<Reply, Refusal> {
         let scope = domain.parse().map_or(DomainScope::All, DomainScope::Only);
         let outcome = apply(group, self, &Command::from(op).within(&scope));
         self.write(outcome.writes);
@@ -69,18 +68,18 @@ fn assign(host: u8) -> Op {
 #[test]
 fn sandbox_of_another_domain_does_not_exist_for_a_host() {
     let mut shard = Memory::default();
-    shard.run(GroupKind::Shard, "a", create()).unwrap();
+    shard.run_as(GroupKind::Shard, "a", create()).unwrap();
     let before = shard.clone();
     for op in [acquire(), remove()] {
         for domain in ["b", "default"] {
-            let refused = shard.run(GroupKind::Shard, domain, op.clone());
+            let refused = shard.run_as(GroupKind::Shard, domain, op.clone());
             assert_eq!(refused.unwrap_err().kind, ErrorKind::NotFound);
         }
     }
-    let refused = shard.run(GroupKind::Shard, "b", create());
+    let refused = shard.run_as(GroupKind::Shard, "b", create());
     assert_eq!(refused.unwrap_err().kind, ErrorKind::Conflict);
     assert_eq!(shard, before);
-    let acquired = shard.run(GroupKind::Shard, "a", acquire());
+    let acquired = shard.run_as(GroupKind::Shard, "a", acquire());
     assert_eq!(acquired, Ok(Reply::Epoch(Epoch(2))));
 }
 
@@ -88,14 +87,14 @@ fn sandbox_of_another_domain_does_not_exist_for_a_host() {
 fn sandbox_without_a_domain_belongs_to_the_default_one() {
     let mut shard = Memory::default();
     // Commands of older versions have no domain either.
-    shard.run(GroupKind::Shard, "", create()).unwrap();
+    shard.run_as(GroupKind::Shard, "", create()).unwrap();
     let row = &shard.0[&keys::sandbox(&tidepool_proto::SandboxId([1; 16]))];
     assert_eq!(
         SandboxState::decode(row).unwrap().domain,
         DomainId::default()
     );
-    assert!(shard.run(GroupKind::Shard, "b", remove()).is_err());
-    shard.run(GroupKind::Shard, "default", remove()).unwrap();
+    assert!(shard.run_as(GroupKind::Shard, "b", remove()).is_err());
+    shard.run_as(GroupKind::Shard, "default", remove()).unwrap();
 }
 
 #[test]
@@ -108,28 +107,28 @@ fn image_of_another_domain_is_neither_replaced_nor_removed() {
     let remove = Op::RemoveImage(request::Image {
         name: "image".into(),
     });
-    meta.run(GroupKind::Meta, "a", put.clone()).unwrap();
-    meta.run(GroupKind::Meta, "a", put.clone()).unwrap();
-    let refused = meta.run(GroupKind::Meta, "b", put);
+    meta.run_as(GroupKind::Meta, "a", put.clone()).unwrap();
+    meta.run_as(GroupKind::Meta, "a", put.clone()).unwrap();
+    let refused = meta.run_as(GroupKind::Meta, "b", put);
     assert_eq!(refused.unwrap_err().kind, ErrorKind::Conflict);
-    let refused = meta.run(GroupKind::Meta, "b", remove.clone());
+    let refused = meta.run_as(GroupKind::Meta, "b", remove.clone());
     assert_eq!(refused.unwrap_err().kind, ErrorKind::NotFound);
-    meta.run(GroupKind::Meta, "", remove).unwrap();
+    meta.run_as(GroupKind::Meta, "", remove).unwrap();
 }
 
 #[test]
 fn sandbox_is_assigned_to_hosts_of_its_domain_only() {
     let mut meta = Memory::default();
-    meta.run(GroupKind::Meta, "a", register(1)).unwrap();
-    meta.run(GroupKind::Meta, "b", register(2)).unwrap();
-    meta.run(GroupKind::Meta, "a", assign(1)).unwrap();
+    meta.run_as(GroupKind::Meta, "a", register(1)).unwrap();
+    meta.run_as(GroupKind::Meta, "b", register(2)).unwrap();
+    meta.run_as(GroupKind::Meta, "a", assign(1)).unwrap();
     let before = meta.clone();
     // The last two come from an operator, and from a host that gives its sandbox away.
     for (domain, host) in [("b", 2), ("b", 1), ("", 2), ("a", 2)] {
-        let refused = meta.run(GroupKind::Meta, domain, assign(host));
+        let refused = meta.run_as(GroupKind::Meta, domain, assign(host));
         assert_eq!(refused.unwrap_err().kind, ErrorKind::NotFound, "{domain}");
     }
-    let refused = meta.run(GroupKind::Meta, "b", register(1));
+    let refused = meta.run_as(GroupKind::Meta, "b", register(1));
     assert_eq!(refused.unwrap_err().kind, ErrorKind::Conflict);
     let leave = Op::LeaveSandbox(LeaveSandbox {
         sandbox: ID,
@@ -137,9 +136,9 @@ fn sandbox_is_assigned_to_hosts_of_its_domain_only() {
         version: 1,
         ..LeaveSandbox::default()
     });
-    let left = meta.run(GroupKind::Meta, "b", leave.clone());
+    let left = meta.run_as(GroupKind::Meta, "b", leave.clone());
     assert_eq!(left, Ok(Reply::Done));
     assert_eq!(meta, before);
-    meta.run(GroupKind::Meta, "a", leave).unwrap();
+    meta.run_as(GroupKind::Meta, "a", leave).unwrap();
     assert_ne!(meta, before);
 }

@@ -1,43 +1,26 @@
 //! Collection rounds and fences, removals, retention rules and labels.
 
-mod common;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use common::Memory;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
 use tidepool_proto::wire::{join_names, request};
 use tidepool_proto::{CheckpointId, ChunkName, ErrorKind, GcRound, SandboxId, TurnNo};
 use tidepool_store_state_machine::op::Op;
 use tidepool_store_state_machine::retention::{Keep, RetentionRules, Scope, encode_labels};
-use tidepool_store_state_machine::{
-    Command, GroupKind, ManifestRow, Refusal, Reply, SandboxState, apply, keys, op,
-};
+use tidepool_store_state_machine::{ManifestRow, Refusal, Reply, SandboxState, keys, op};
+
+use crate::common::Memory;
 
 impl Memory {
-    fn run_in(&mut self, group: GroupKind, op: Op) -> Result<Reply, Refusal> {
-        let outcome = apply(group, self, &Command::new(0, op));
-        assert!(outcome.result.is_ok() || outcome.writes.is_empty());
-        self.write(outcome.writes);
-        outcome.result
-    }
-
-    fn run(&mut self, op: Op) -> Result<Reply, Refusal> {
-        self.run_in(GroupKind::Shard, op)
-    }
-
-    fn run_meta(&mut self, op: Op) -> Result<Reply, Refusal> {
-        self.run_in(GroupKind::Meta, op)
-    }
-
     fn begin_round(&mut self, round: u64) {
-        self.run(Op::BeginRound(op::Round { round })).unwrap();
+        self.run_shard(Op::BeginRound(op::Round { round })).unwrap();
     }
 
     fn advance_fence(&mut self, round: u64) {
-        self.run(Op::AdvanceFence(op::Round { round })).unwrap();
+        self.run_shard(Op::AdvanceFence(op::Round { round }))
+            .unwrap();
     }
 
     /// Counts the changes of the history. A removal must name the current count.
@@ -102,14 +85,14 @@ fn remove(changes: u64, turns: &[u64]) -> Op {
 
 fn sandbox_with(turns: u64) -> Memory {
     let mut m = Memory::default();
-    m.run(Op::CreateSandbox(request::CreateSandbox {
+    m.run_shard(Op::CreateSandbox(request::CreateSandbox {
         id: id(),
         name: "a".into(),
         meta: Bytes::new(),
     }))
     .unwrap();
     for turn in 1..=turns {
-        m.run(commit(turn, 1, None)).unwrap();
+        m.run_shard(commit(turn, 1, None)).unwrap();
     }
     m
 }
@@ -119,36 +102,39 @@ fn commit_based_on_round_before_fence_is_refused() {
     let mut m = sandbox_with(1);
     // Without a round and without a base.
     assert_eq!(
-        m.run(commit(2, 0, None)).unwrap_err().kind,
+        m.run_shard(commit(2, 0, None)).unwrap_err().kind,
         ErrorKind::Invalid
     );
     m.begin_round(2);
     // The round has begun, but the fence has not advanced.
-    m.run(commit(2, 1, None)).unwrap();
+    m.run_shard(commit(2, 1, None)).unwrap();
     m.advance_fence(2);
-    let refused = m.run(commit(3, 1, None)).unwrap_err();
+    let refused = m.run_shard(commit(3, 1, None)).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Conflict);
     assert!(refused.upload_again);
     // A repeated commit is accepted, whatever the fence is.
-    m.run(commit(2, 1, None)).unwrap();
-    m.run(commit(3, 2, None)).unwrap();
+    m.run_shard(commit(2, 1, None)).unwrap();
+    m.run_shard(commit(3, 2, None)).unwrap();
     // The round may be ahead of this group.
-    m.run(commit(4, 9, None)).unwrap();
+    m.run_shard(commit(4, 9, None)).unwrap();
     // An existing base is enough. If the commit also has a round, both are checked.
     m.begin_round(5);
     m.advance_fence(5);
-    m.run(commit(5, 0, Some(4))).unwrap();
-    assert!(m.run(commit(6, 2, Some(5))).unwrap_err().upload_again);
-    m.run(remove(m.changes(), &[4])).unwrap();
-    assert!(m.run(commit(6, 0, Some(4))).unwrap_err().upload_again);
-    m.run(commit(6, 5, Some(5))).unwrap();
+    m.run_shard(commit(5, 0, Some(4))).unwrap();
+    assert!(m.run_shard(commit(6, 2, Some(5))).unwrap_err().upload_again);
+    m.run_shard(remove(m.changes(), &[4])).unwrap();
+    assert!(m.run_shard(commit(6, 0, Some(4))).unwrap_err().upload_again);
+    m.run_shard(commit(6, 5, Some(5))).unwrap();
 }
 
 #[test]
 fn sweep_of_any_but_the_fenced_round_is_refused() {
     let mut m = Memory::default();
     let advance = |round| Op::AdvanceFence(op::Round { round });
-    assert_eq!(m.run(advance(2)).unwrap_err().kind, ErrorKind::Invalid);
+    assert_eq!(
+        m.run_shard(advance(2)).unwrap_err().kind,
+        ErrorKind::Invalid
+    );
     m.begin_round(3);
     m.begin_round(2);
     m.advance_fence(3);
@@ -156,8 +142,8 @@ fn sweep_of_any_but_the_fenced_round_is_refused() {
         round: GcRound(3),
         fence: GcRound(3),
     };
-    assert_eq!(m.run(advance(2)), Ok(now.clone()));
-    assert_eq!(m.run(Op::BeginRound(op::Round { round: 1 })), Ok(now));
+    assert_eq!(m.run_shard(advance(2)), Ok(now.clone()));
+    assert_eq!(m.run_shard(Op::BeginRound(op::Round { round: 1 })), Ok(now));
     let sweep = |round| {
         Op::Sweep(op::Sweep {
             round,
@@ -165,13 +151,19 @@ fn sweep_of_any_but_the_fenced_round_is_refused() {
         })
     };
     for round in [0, 2, 4] {
-        assert_eq!(m.run(sweep(round)).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(
+            m.run_shard(sweep(round)).unwrap_err().kind,
+            ErrorKind::Conflict
+        );
     }
-    m.run(sweep(3)).unwrap();
+    m.run_shard(sweep(3)).unwrap();
     // No sweep is valid between the begin of a round and its fence.
     m.begin_round(4);
     for round in [3, 4] {
-        assert_eq!(m.run(sweep(round)).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(
+            m.run_shard(sweep(round)).unwrap_err().kind,
+            ErrorKind::Conflict
+        );
     }
 }
 
@@ -195,7 +187,7 @@ fn repeated_start_with_the_same_token_gets_the_same_round() {
     assert_eq!(m.run_meta(start(2)), at_round(3));
     // A token of zeros is invalid, and only the meta group starts rounds (`run` uses a shard).
     assert!(m.run_meta(start(0)).is_err());
-    assert!(m.run(start(1)).is_err());
+    assert!(m.run_shard(start(1)).is_err());
     let report = |round| {
         Op::ReportGc(op::ReportGc {
             round,
@@ -216,19 +208,25 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
             keep,
         })
     };
-    m.run(kept(true)).unwrap();
-    m.run(kept(true)).unwrap();
+    m.run_shard(kept(true)).unwrap();
+    m.run_shard(kept(true)).unwrap();
     let changes = m.changes();
     assert_eq!(changes, 5, "four commits and one keep; a repeat is none");
     let kind = |r: Result<Reply, Refusal>| r.unwrap_err().kind;
     // The head, a kept checkpoint, an unknown checkpoint, an outdated plan.
-    assert_eq!(kind(m.run(remove(changes, &[4]))), ErrorKind::Invalid);
-    assert_eq!(kind(m.run(remove(changes, &[2]))), ErrorKind::Invalid);
-    assert_eq!(kind(m.run(remove(changes, &[9]))), ErrorKind::NotFound);
-    assert_eq!(kind(m.run(remove(changes - 1, &[1]))), ErrorKind::Conflict);
-    m.run(remove(changes, &[1, 3])).unwrap();
+    assert_eq!(kind(m.run_shard(remove(changes, &[4]))), ErrorKind::Invalid);
+    assert_eq!(kind(m.run_shard(remove(changes, &[2]))), ErrorKind::Invalid);
+    assert_eq!(
+        kind(m.run_shard(remove(changes, &[9]))),
+        ErrorKind::NotFound
+    );
+    assert_eq!(
+        kind(m.run_shard(remove(changes - 1, &[1]))),
+        ErrorKind::Conflict
+    );
+    m.run_shard(remove(changes, &[1, 3])).unwrap();
     let after = m.clone();
-    m.run(remove(changes, &[1, 3])).unwrap();
+    m.run_shard(remove(changes, &[1, 3])).unwrap();
     assert_eq!(m, after);
     let row = |m: &Memory, turn| {
         m.0.get(&keys::manifest(&SandboxId([1; 16]), TurnNo(turn)))
@@ -252,16 +250,16 @@ fn removed_checkpoint_keeps_its_manifest_until_the_next_fence() {
         })
     };
     m.begin_round(2);
-    m.run(purge()).unwrap();
+    m.run_shard(purge()).unwrap();
     assert!(row(&m, 1).is_some());
     m.advance_fence(2);
-    m.run(purge()).unwrap();
+    m.run_shard(purge()).unwrap();
     assert!(row(&m, 1).is_none() && row(&m, 3).is_none());
     assert!(row(&m, 2).is_some());
     // The record of the turn stays.
     assert!(m.0.contains_key(&keys::turn(&SandboxId([1; 16]), TurnNo(1))));
-    m.run(kept(false)).unwrap();
-    m.run(remove(m.changes(), &[2])).unwrap();
+    m.run_shard(kept(false)).unwrap();
+    m.run_shard(remove(m.changes(), &[2])).unwrap();
 }
 
 #[test]
@@ -364,8 +362,8 @@ fn repeated_retention_rules_and_labels_change_nothing() {
             labels: encode_labels(&labels).into(),
         })
     };
-    m.run(label()).unwrap();
-    m.run(label()).unwrap();
+    m.run_shard(label()).unwrap();
+    m.run_shard(label()).unwrap();
     assert_eq!(m.changes(), before + 1);
 }
 

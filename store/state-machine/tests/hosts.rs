@@ -1,19 +1,17 @@
 //! Races between a command about hosts and the read on which its proposer based it.
 
-mod common;
-#[path = "hosts/needs.rs"]
 mod needs;
-#[path = "hosts/outages.rs"]
 mod outages;
 
 use bytes::Bytes;
-use common::Memory;
 use tidepool_proto::hosts::{Assignment, Host, HostState, LeaveSandbox, RegisterHost};
 use tidepool_proto::{ErrorKind, HostId, SandboxId};
 use tidepool_store_state_machine::hosts::{load_assignment, load_host, load_list_number};
 use tidepool_store_state_machine::op::{AssignSandbox, Op, SetHostState};
 use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
 use tidepool_store_state_machine::{Command, GroupKind, apply};
+
+use crate::common::Memory;
 
 const SANDBOX: u8 = 9;
 

@@ -1,12 +1,9 @@
 //! Epochs, turns, names, sessions and chunk stamps, with fixed and with random commands. Commands
 //! are also applied twice and late.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use common::Memory;
 use proptest::prelude::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, TurnRecord, TurnStats, Verdict};
@@ -16,37 +13,12 @@ use tidepool_proto::{
 };
 use tidepool_store_state_machine::op::Op;
 use tidepool_store_state_machine::{
-    ChunkState, Command, GroupKind, Outcome, Refusal, Reply, SandboxState, ShardStats, apply, keys,
-    op,
+    ChunkState, Command, GroupKind, Refusal, Reply, SandboxState, ShardStats, apply, keys, op,
 };
 
+use crate::common::Memory;
+
 impl Memory {
-    fn run_at(&mut self, group: GroupKind, now_ms: u64, op: Op) -> Result<Reply, Refusal> {
-        let command = Command::new(now_ms, op);
-        // The log stores encoded commands.
-        let bytes = prost::Message::encode_to_vec(&command);
-        let command = <Command as prost::Message>::decode(&*bytes).unwrap();
-        let Outcome { result, writes } = apply(group, self, &command);
-        assert_eq!(
-            apply(group, self, &command),
-            Outcome {
-                result: result.clone(),
-                writes: writes.clone()
-            }
-        );
-        assert!(result.is_ok() || writes.is_empty());
-        self.write(writes);
-        result
-    }
-
-    fn run(&mut self, op: Op) -> Result<Reply, Refusal> {
-        self.run_at(GroupKind::Shard, 0, op)
-    }
-
-    fn run_meta(&mut self, op: Op) -> Result<Reply, Refusal> {
-        self.run_at(GroupKind::Meta, 0, op)
-    }
-
     fn sandbox(&self, id: SandboxId) -> SandboxState {
         SandboxState::decode(&self.0[&keys::sandbox(&id)]).unwrap()
     }
@@ -175,25 +147,25 @@ fn expire(session: u8) -> Op {
 #[test]
 fn acquired_sandbox_fences_all_other_epochs() {
     let mut m = Memory::default();
-    m.run(create(1, "a")).unwrap();
-    assert_eq!(m.run(acquire(1, 7)), Ok(Reply::Epoch(Epoch(2))));
-    assert_eq!(m.run(acquire(1, 7)), Ok(Reply::Epoch(Epoch(2))));
-    assert_eq!(m.run(acquire(1, 8)), Ok(Reply::Epoch(Epoch(3))));
-    assert_eq!(kind(m.run(acquire(2, 7))), ErrorKind::NotFound);
-    assert_eq!(kind(m.run(acquire(1, 0))), ErrorKind::Invalid);
+    m.run_shard(create(1, "a")).unwrap();
+    assert_eq!(m.run_shard(acquire(1, 7)), Ok(Reply::Epoch(Epoch(2))));
+    assert_eq!(m.run_shard(acquire(1, 7)), Ok(Reply::Epoch(Epoch(2))));
+    assert_eq!(m.run_shard(acquire(1, 8)), Ok(Reply::Epoch(Epoch(3))));
+    assert_eq!(kind(m.run_shard(acquire(2, 7))), ErrorKind::NotFound);
+    assert_eq!(kind(m.run_shard(acquire(1, 0))), ErrorKind::Invalid);
     for epoch in [0, 1, 2, 4] {
         assert_eq!(
-            kind(m.run(Op::Commit(commit(1, epoch, 1, 0, None)))),
+            kind(m.run_shard(Op::Commit(commit(1, epoch, 1, 0, None)))),
             ErrorKind::Fenced
         );
     }
-    m.run(Op::Commit(commit(1, 3, 1, 0, None))).unwrap();
+    m.run_shard(Op::Commit(commit(1, 3, 1, 0, None))).unwrap();
 }
 
 #[test]
 fn commit_with_inconsistent_parts_is_refused() {
     let mut m = Memory::default();
-    m.run(create(1, "a")).unwrap();
+    m.run_shard(create(1, "a")).unwrap();
     let good = commit(1, 1, 1, 0, None);
     let bad = [
         request::Commit {
@@ -227,40 +199,40 @@ fn commit_with_inconsistent_parts_is_refused() {
         commit(1, 1, 1, 0, Some(CheckpointId([5; 32]))),
     ];
     for c in bad {
-        assert_eq!(kind(m.run(Op::Commit(c))), ErrorKind::Invalid);
+        assert_eq!(kind(m.run_shard(Op::Commit(c))), ErrorKind::Invalid);
     }
     assert_eq!(
-        kind(m.run(Op::Commit(commit(1, 1, 2, 0, None)))),
+        kind(m.run_shard(Op::Commit(commit(1, 1, 2, 0, None)))),
         ErrorKind::Conflict
     );
-    m.run(Op::Commit(good.clone())).unwrap();
+    m.run_shard(Op::Commit(good.clone())).unwrap();
     // An idempotency key belongs to one turn.
     let mut again = commit(1, 1, 2, 0, None);
     let mut record = TurnRecord::decode(&again.record).unwrap();
     record.key = good.key.clone();
     again.key = good.key;
     again.record = record.encode().into();
-    assert_eq!(kind(m.run(Op::Commit(again))), ErrorKind::Conflict);
+    assert_eq!(kind(m.run_shard(Op::Commit(again))), ErrorKind::Conflict);
 }
 
 #[test]
 fn repeated_commit_of_a_known_manifest_is_accepted() {
     let mut m = Memory::default();
-    m.run(create(1, "a")).unwrap();
+    m.run_shard(create(1, "a")).unwrap();
     let first = commit(1, 1, 1, 0, None);
-    m.run(Op::Commit(first.clone())).unwrap();
+    m.run_shard(Op::Commit(first.clone())).unwrap();
     let mut second = commit(1, 1, 2, 0, Some(Manifest::id_of(&first.manifest)));
     second.checkpoint = first.checkpoint.clone();
     second.manifest = first.manifest.clone();
-    m.run(Op::Commit(second.clone())).unwrap();
-    m.run(Op::Commit(second)).unwrap();
+    m.run_shard(Op::Commit(second.clone())).unwrap();
+    m.run_shard(Op::Commit(second)).unwrap();
     assert_eq!(m.sandbox(id(1)).turns, 2);
 }
 
 #[test]
 fn late_metadata_update_is_refused() {
     let mut m = Memory::default();
-    m.run(create(1, "a")).unwrap();
+    m.run_shard(create(1, "a")).unwrap();
     let update = |version, text: &'static str| {
         Op::UpdateSandboxMeta(request::UpdateSandboxMeta {
             id: bytes16(1),
@@ -269,10 +241,10 @@ fn late_metadata_update_is_refused() {
             meta: Bytes::from_static(text.as_bytes()),
         })
     };
-    m.run(update(1, "b")).unwrap();
-    m.run(update(1, "b")).unwrap();
-    m.run(update(2, "c")).unwrap();
-    assert_eq!(kind(m.run(update(1, "b"))), ErrorKind::Conflict);
+    m.run_shard(update(1, "b")).unwrap();
+    m.run_shard(update(1, "b")).unwrap();
+    m.run_shard(update(2, "c")).unwrap();
+    assert_eq!(kind(m.run_shard(update(1, "b"))), ErrorKind::Conflict);
     assert_eq!(m.0[&keys::meta(&id(1))], b"c");
     assert_eq!(m.sandbox(id(1)).meta_version, 3);
 }
@@ -280,27 +252,27 @@ fn late_metadata_update_is_refused() {
 #[test]
 fn removed_sandbox_cannot_be_created_or_committed_again() {
     let mut m = Memory::default();
-    m.run(create(1, "a")).unwrap();
-    m.run(Op::Commit(commit(1, 1, 1, 0, None))).unwrap();
+    m.run_shard(create(1, "a")).unwrap();
+    m.run_shard(Op::Commit(commit(1, 1, 1, 0, None))).unwrap();
     let before_other = {
         let mut other = Memory::default();
-        other.run(create(2, "b")).unwrap();
+        other.run_shard(create(2, "b")).unwrap();
         other
     };
-    m.run(create(2, "b")).unwrap();
+    m.run_shard(create(2, "b")).unwrap();
     let remove = |epoch| {
         Op::RemoveSandbox(request::RemoveSandbox {
             id: bytes16(1),
             epoch,
         })
     };
-    assert_eq!(kind(m.run(remove(2))), ErrorKind::Fenced);
+    assert_eq!(kind(m.run_shard(remove(2))), ErrorKind::Fenced);
     let gone = Ok(Reply::Removed { name: "a".into() });
-    assert_eq!(m.run(remove(1)), gone);
-    assert_eq!(m.run(remove(1)), gone);
-    assert_eq!(kind(m.run(create(1, "a"))), ErrorKind::Conflict);
+    assert_eq!(m.run_shard(remove(1)), gone);
+    assert_eq!(m.run_shard(remove(1)), gone);
+    assert_eq!(kind(m.run_shard(create(1, "a"))), ErrorKind::Conflict);
     assert_eq!(
-        kind(m.run(Op::Commit(commit(1, 1, 2, 0, None)))),
+        kind(m.run_shard(Op::Commit(commit(1, 1, 2, 0, None)))),
         ErrorKind::Fenced
     );
     // Manifests and turns can be purged after the next fence.
@@ -311,11 +283,12 @@ fn removed_sandbox_cannot_be_created_or_committed_again() {
         })
     };
     let whole = m.clone();
-    m.run(purge()).unwrap();
+    m.run_shard(purge()).unwrap();
     assert_eq!(m, whole);
-    m.run(Op::BeginRound(op::Round { round: 2 })).unwrap();
-    m.run(Op::AdvanceFence(op::Round { round: 2 })).unwrap();
-    m.run(purge()).unwrap();
+    m.run_shard(Op::BeginRound(op::Round { round: 2 })).unwrap();
+    m.run_shard(Op::AdvanceFence(op::Round { round: 2 }))
+        .unwrap();
+    m.run_shard(purge()).unwrap();
     m.0.remove(&keys::tombstone(&id(1)));
     m.0.remove(&keys::gc());
     assert_eq!(m, before_other);
@@ -335,13 +308,13 @@ fn name_of_a_sandbox_that_was_never_created_can_be_replaced() {
     assert_eq!(meta.run_meta(reserve(1, None)), Ok(Reply::Done));
     // The creator died here. Another client blocks the id and takes the name.
     assert_eq!(meta.run_meta(reserve(2, None)), Ok(Reply::TakenBy(id(1))));
-    assert_eq!(shard.run(tombstone(1)), Ok(Reply::Exists(false)));
+    assert_eq!(shard.run_shard(tombstone(1)), Ok(Reply::Exists(false)));
     assert_eq!(meta.run_meta(reserve(2, Some(1))), Ok(Reply::Done));
     // The late command of the dead creator is refused.
-    assert_eq!(kind(shard.run(create(1, "x"))), ErrorKind::Conflict);
-    shard.run(create(2, "x")).unwrap();
+    assert_eq!(kind(shard.run_shard(create(1, "x"))), ErrorKind::Conflict);
+    shard.run_shard(create(2, "x")).unwrap();
     assert_eq!(meta.run_meta(reserve(3, None)), Ok(Reply::TakenBy(id(2))));
-    assert_eq!(shard.run(tombstone(2)), Ok(Reply::Exists(true)));
+    assert_eq!(shard.run_shard(tombstone(2)), Ok(Reply::Exists(true)));
     assert_eq!(
         meta.run_meta(reserve(3, Some(1))),
         Ok(Reply::TakenBy(id(2)))
@@ -361,10 +334,10 @@ fn name_of_a_sandbox_that_was_never_created_can_be_replaced() {
 #[test]
 fn session_expires_at_its_latest_renewal() {
     let mut m = Memory::default();
-    m.run(pin(1, &[1, 2], 100)).unwrap();
-    m.run(add(1, &[1], 200)).unwrap();
+    m.run_shard(pin(1, &[1, 2], 100)).unwrap();
+    m.run_shard(add(1, &[1], 200)).unwrap();
     // A late, shorter renewal changes nothing.
-    m.run(pin(1, &[3], 50)).unwrap();
+    m.run_shard(pin(1, &[3], 50)).unwrap();
     let key = keys::session(&SessionId([1; 16]));
     m.run_at(GroupKind::Shard, 150, expire(1)).unwrap();
     assert!(m.0.contains_key(&key));
@@ -383,7 +356,7 @@ fn command_for_the_other_kind_of_group_is_refused() {
         record: Bytes::new(),
         ..request::PutImage::default()
     });
-    assert_eq!(kind(m.run(image.clone())), ErrorKind::Invalid);
+    assert_eq!(kind(m.run_shard(image.clone())), ErrorKind::Invalid);
     m.run_meta(image).unwrap();
     let empty = Command::default();
     assert!(apply(GroupKind::Meta, &m, &empty).result.is_err());
@@ -426,7 +399,7 @@ proptest! {
     #[test]
     fn random_commits_keep_epochs_growing_and_turns_unchanged(steps in steps()) {
         let mut m = Memory::default();
-        m.run(create(1, "a")).unwrap();
+        m.run_shard(create(1, "a")).unwrap();
         let mut sent: Vec<(Op, Result<Reply, Refusal>)> = Vec::new();
         let mut turns: BTreeMap<u64, (Bytes, Bytes)> = BTreeMap::new();
         for step in steps {
@@ -434,7 +407,7 @@ proptest! {
             match step {
                 Step::Acquire { token } => {
                     let op = acquire(1, token);
-                    let result = m.run(op.clone());
+                    let result = m.run_shard(op.clone());
                     let after = m.sandbox(id(1));
                     let wanted = before.epoch.0 + u64::from(before.token != [token; 16]);
                     prop_assert_eq!(after.epoch.0, wanted);
@@ -449,7 +422,7 @@ proptest! {
                     let c = commit(1, epoch, turn, variant, previous);
                     let content = (c.record.clone(), c.checkpoint.clone());
                     let op = Op::Commit(c.clone());
-                    let result = m.run(op.clone());
+                    let result = m.run_shard(op.clone());
                     match &result {
                         Err(e) if e.kind == ErrorKind::Fenced => prop_assert_ne!(epoch, before.epoch.0),
                         Err(e) => {
@@ -468,7 +441,7 @@ proptest! {
                     if let Some((op, _)) = sent.len().checked_sub(back + 1).map(|i| sent[i].clone()) {
                         let is_acquire = matches!(op, Op::AcquireSandbox(_));
                         let state = m.clone();
-                        let result = m.run(op.clone());
+                        let result = m.run_shard(op.clone());
                         // A commit that was too early before may be next in order now.
                         if let (Op::Commit(c), Ok(_)) = (op, result) {
                             let content = (c.record, c.checkpoint);
@@ -505,10 +478,10 @@ proptest! {
         for (action, session, names) in steps {
             match action {
                 0 => {
-                    m.run(end(session)).unwrap();
+                    m.run_shard(end(session)).unwrap();
                 }
                 1 => {
-                    let missing = m.run(pin(session, &names, 1)).unwrap();
+                    let missing = m.run_shard(pin(session, &names, 1)).unwrap();
                     let wanted = (0..names.len() as u32).filter(|i| !chunks.contains_key(&names[*i as usize]));
                     prop_assert_eq!(missing, Reply::Missing { names: wanted.collect(), round });
                     for n in &names {
@@ -517,12 +490,12 @@ proptest! {
                 }
                 2 => {
                     round = round.next();
-                    let begun = m.run(Op::BeginRound(op::Round { round: round.0 })).unwrap();
+                    let begun = m.run_shard(Op::BeginRound(op::Round { round: round.0 })).unwrap();
                     prop_assert_eq!(begun, Reply::Gc { round, fence });
                 }
                 3 => {
                     fence = round;
-                    let advanced = m.run(Op::AdvanceFence(op::Round { round: round.0 })).unwrap();
+                    let advanced = m.run_shard(Op::AdvanceFence(op::Round { round: round.0 })).unwrap();
                     prop_assert_eq!(advanced, Reply::Gc { round, fence });
                 }
                 4 => {
@@ -530,7 +503,7 @@ proptest! {
                         round: round.0,
                         names: join_names(&names.iter().map(|n| name(*n)).collect::<Vec<_>>()),
                     });
-                    let result = m.run(sweep);
+                    let result = m.run_shard(sweep);
                     if round != fence {
                         prop_assert_eq!(kind(result), ErrorKind::Conflict);
                     } else {
@@ -546,12 +519,12 @@ proptest! {
                         // A chunk that is assumed to exist and does not: the whole command is
                         // refused.
                         let before = m.clone();
-                        let refused = m.run(add_kind(session, &names, 1, 0)).unwrap_err();
+                        let refused = m.run_shard(add_kind(session, &names, 1, 0)).unwrap_err();
                         prop_assert!(refused.again && !refused.upload_again);
                         prop_assert_eq!(&before, &m);
                     }
                     let bytes = new.iter().map(|n| u64::from(*n)).sum();
-                    let added = m.run(add(session, &names, 1)).unwrap();
+                    let added = m.run_shard(add(session, &names, 1)).unwrap();
                     prop_assert_eq!(added, Reply::Added { chunks: new.len() as u64, bytes, round });
                     chunks.extend(names.iter().map(|n| (*n, round)));
                 }

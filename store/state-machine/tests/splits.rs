@@ -1,10 +1,7 @@
 //! Splits of shards and the balanced placement, through the commands of the state machine.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::Memory;
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::wire::join_names;
 use tidepool_proto::{ChunkName, ErrorKind, GroupId, NodeId};
@@ -12,6 +9,8 @@ use tidepool_store_state_machine::op::{self, Op};
 use tidepool_store_state_machine::{
     ClusterState, GroupKind, NodeRecord, Refusal, Reply, apply, keys, placement,
 };
+
+use crate::common::Memory;
 
 fn run(state: &mut Memory, kind: GroupKind, op: Op) -> Result<Reply, Refusal> {
     let outcome = apply(kind, state, &op.into());

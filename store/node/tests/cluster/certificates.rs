@@ -9,8 +9,8 @@ use tidepool_store_client::certificate::CertificateFacts;
 use tidepool_store_client::operator::certificates::{list_certificates, revoke_certificate};
 use tidepool_store_node::{CertificateOrder, Node, Role};
 
+use super::{TIMEOUT, config, free_port, join};
 use crate::common::{DAY, connect, operator, start};
-use crate::{TIMEOUT, config, free_port, join};
 
 async fn wait_until(what: &str, done: impl AsyncFn() -> bool) {
     let began = Instant::now();

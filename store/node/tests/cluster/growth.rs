@@ -11,8 +11,8 @@ use tidepool_proto::{ChunkName, NodeId};
 use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 
+use super::{TIMEOUT, Worker, config, free_port, host, join, wait_until_settled};
 use crate::common::{self, chunk, operator, session};
-use crate::{TIMEOUT, Worker, config, free_port, host, join, wait_until_settled};
 
 const STORED_CHUNKS: u64 = 2000;
 const POLL: Duration = Duration::from_millis(200);

@@ -15,8 +15,8 @@ use tidepool_store_node::segments::{SegmentOptions, Segments};
 use tidepool_store_node::{Node, RefoundOrder, RefoundOutcome, StoreError, refound};
 use tidepool_store_testing::turns::sample_manifest;
 
+use super::{HOUR, config, free_port, host, join, wait_until_settled};
 use crate::common::{chunk, client, commit, fast, key, operator, record, sandbox_id, session};
-use crate::{HOUR, config, free_port, host, join, wait_until_settled};
 
 /// The chunk that only one turn of one sandbox needs.
 fn leaf_of(sandbox: u8, turn: u64) -> (ChunkName, Bytes) {

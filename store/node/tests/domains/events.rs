@@ -6,8 +6,8 @@ use tidepool_proto::events::{
 };
 use tidepool_store_client::Client;
 
+use super::{host_in, kind};
 use crate::common::start;
-use crate::{host_in, kind};
 
 const BATCH: u64 = 250;
 

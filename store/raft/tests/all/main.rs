@@ -5,5 +5,6 @@ mod catching_up;
 mod cluster;
 mod full_disk;
 mod groups;
+mod membership_model;
 mod replicas;
 mod votes;

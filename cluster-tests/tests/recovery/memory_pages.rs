@@ -4,7 +4,7 @@ use serde_json::Value;
 use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::stdout_of;
 
-use crate::run_turn;
+use super::run_turn;
 
 /// Holds 16 MiB of noise. For each request it changes 20 pages, if asked to, and tells the digest.
 const HEAP: &str = r#"mkfifo /tmp/ask /tmp/answer; python3 -c '

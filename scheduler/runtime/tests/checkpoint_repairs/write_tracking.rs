@@ -1,7 +1,7 @@
 //! Dumps that read only written pages equal those that CRIU writes whole.
 
+use super::{make_images_path, start_program};
 use crate::common::{Host, KEY, output, unique};
-use crate::{make_images_path, start_program};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

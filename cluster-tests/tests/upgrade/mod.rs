@@ -16,8 +16,8 @@ use tidepool_cluster_tests::output::{id_of, stdout_of};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::{StoreProcess, TestHost, issue_certificate, run_command};
 
-use crate::operator::Operator;
-use crate::state::WrittenState;
+use self::operator::Operator;
+use self::state::WrittenState;
 
 /// The release without user namespaces and sealed records, with init protocol 1.
 const FIRST: &str = "1415aa3";

@@ -13,8 +13,8 @@ use tidepool_fs::images::{
 use tidepool_proto::TreeId;
 use tidepool_proto::api::ImageKind;
 
-use super::common::{Chunks, Scratch, key, noise};
 use super::{Tar, gzip, import_image, root_tar, write_layout};
+use crate::common::{Chunks, Scratch, key, noise};
 
 fn compute_digest(bytes: &[u8]) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, bytes);

@@ -12,7 +12,7 @@ use tidepool_fs::erofs::{ContentTarget, ImageTree, write_contents, write_metadat
 use tidepool_fs::restore::verify_tree;
 use tidepool_fs::{CaptureOptions, TreeKind};
 
-use crate::Overlay;
+use super::Overlay;
 use crate::common::{Chunks, Scratch, key, noise};
 
 /// Checkpoints hold such numbers. If this list has to change, the change is wrong.

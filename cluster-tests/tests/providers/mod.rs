@@ -10,7 +10,7 @@ use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::random::Random;
 use tidepool_cluster_tests::{CommandOutput, TestHost, wait_until};
 
-use crate::rig::{
+use self::rig::{
     Providers, count_turns, create_sandbox, expect_success, prepare_program, run_program,
 };
 

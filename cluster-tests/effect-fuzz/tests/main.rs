@@ -1,0 +1,5 @@
+//! Runs of the fuzzers. They need root.
+
+mod common;
+mod finds;
+mod recover;

@@ -1,0 +1,32 @@
+//! Tests with real daemons and sandboxes. They need root, runc, CRIU and `cargo build --workspace`.
+
+mod agents;
+mod api;
+mod backups;
+mod benches;
+mod clients;
+mod cluster;
+mod commands;
+mod console;
+mod crash_loop;
+mod effects;
+mod failover;
+mod faults;
+mod files_only;
+mod forks;
+mod identity;
+mod images;
+mod isolation;
+mod journal;
+mod lifecycle;
+mod limits;
+mod machine;
+mod merge;
+mod one_host;
+mod operator;
+mod programs;
+mod providers;
+mod recovery;
+mod separate_store;
+mod startup;
+mod upgrade;

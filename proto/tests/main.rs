@@ -1,0 +1,6 @@
+//! Tests of stored formats and wire messages. `bounded.rs` has its own allocator and binary.
+
+mod common;
+mod formats;
+mod golden;
+mod messages;

@@ -1,0 +1,10 @@
+//! Tests of the scheduler's pure parts.
+
+mod capture_policy;
+mod chunking;
+mod common;
+mod diff;
+mod engine;
+mod pages;
+mod three_way_merge;
+mod turn;

@@ -1,0 +1,9 @@
+//! Tests with real containers. They need root, runc and CRIU.
+
+mod checkpoint;
+mod checkpoint_repairs;
+mod common;
+mod id_ranges;
+mod jobs;
+mod network;
+mod safety;

@@ -1,0 +1,10 @@
+//! Tests of commands and their effects on the state.
+
+mod commands;
+mod common;
+mod domains;
+mod gc;
+mod hosts;
+mod model;
+mod retention;
+mod splits;

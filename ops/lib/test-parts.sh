@@ -1,0 +1,18 @@
+# shellcheck shell=bash
+# The parts of `ops/test --long`, which sources this file. Each step and each test is in one of them.
+
+# The parts that are made of tests, with their filters for nextest.
+declare -A PART_FILTERS=(
+    [agents]='binary(end_to_end) & test(/^(agents|providers)::/)'
+    [api]='binary(end_to_end) & test(/^(api|console)::/)'
+    [chaos]='package(tidepool-chaos-bench)'
+    [clients]='binary(end_to_end) & test(/^clients::/)'
+    [clusters]='binary(end_to_end) & test(/^(backups|cluster|failover)::/)'
+    [fuzzers]='package(tidepool-effect-fuzz)'
+    [hostile]='package(tidepool-hostile-fuzz)'
+    [programs]='binary(end_to_end) & test(/^(images|programs)::/)'
+    [upgrades]='binary(end_to_end) & test(/^upgrade::/)'
+)
+PART_FILTERS[rest]="not ($(printf '(%s) | ' "${PART_FILTERS[@]}")none())"
+
+list_parts() { printf '%s\n' checks demo packages "${!PART_FILTERS[@]}" | sort; }

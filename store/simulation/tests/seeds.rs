@@ -77,25 +77,32 @@ fn same_seeds_have_the_same_trace_hash() {
 
 #[test]
 fn deliberate_bugs_are_found_within_a_number_of_seeds() {
-    for (bug, seeds) in [
-        (Bug::AckBeforeFsync, 10),
-        (Bug::AppendBeforeBodies, 10),
-        (Bug::NoFence, 100),
-        (Bug::ApplyReadsClock, 10),
-        (Bug::ForgetTruncation, 100),
-        (Bug::StaleRead, 80),
-        (Bug::RefoundWithoutLog, 300),
-        (Bug::RefoundWithHoles, 100),
-        (Bug::InstallBeforeBodies, 60),
-        (Bug::SweepNamed, 100),
-        (Bug::NoLeaseGrace, 100),
-        (Bug::ShortLeaseGrace, 100),
-        (Bug::MoveWithoutLeaving, 30),
-        (Bug::NoFailover, 30),
-        (Bug::AcceptMovedChunks, 60),
-        (Bug::StaleRetention, 100),
+    // The seed that found a bug last time comes first. A stale one costs only time.
+    for (bug, seeds, likely) in [
+        (Bug::AckBeforeFsync, 10, 0),
+        (Bug::AppendBeforeBodies, 10, 0),
+        (Bug::NoFence, 100, 0),
+        (Bug::ApplyReadsClock, 10, 1),
+        (Bug::ForgetTruncation, 100, 0),
+        (Bug::StaleRead, 80, 10),
+        (Bug::RefoundWithoutLog, 300, 274),
+        (Bug::RefoundWithHoles, 100, 43),
+        (Bug::InstallBeforeBodies, 60, 1),
+        (Bug::SweepNamed, 100, 12),
+        (Bug::NoLeaseGrace, 100, 0),
+        (Bug::ShortLeaseGrace, 100, 4),
+        (Bug::MoveWithoutLeaving, 30, 6),
+        (Bug::NoFailover, 30, 0),
+        (Bug::AcceptMovedChunks, 60, 3),
+        (Bug::StaleRetention, 100, 27),
     ] {
+        assert!(likely < seeds);
+        let (_, violations) = run_plan(&new_plan(likely..likely + 1, Some(bug)));
+        if !violations.is_empty() {
+            continue;
+        }
         let (summary, violations) = run_plan(&new_plan(0..seeds, Some(bug)));
         assert!(!violations.is_empty(), "{bug:?} was not found: {summary:?}");
+        eprintln!("{bug:?} is found by {}", violations[0]);
     }
 }

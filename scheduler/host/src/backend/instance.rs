@@ -60,6 +60,9 @@ pub(crate) trait Instance: Send + Sync {
     /// Lowers a raised memory limit, if the instance fits its own by now.
     async fn retry_memory_limit(&self);
 
+    /// Describes the system calls that freezes have cut short since the last call, if any.
+    fn take_cut_calls(&self) -> Option<String>;
+
     /// Notes that its directory was renamed while it is frozen. It resumes only at its own place.
     fn note_moved_dir(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()>;
 }

@@ -121,6 +121,10 @@ impl Instance for Container {
         self.due_memory_limit.lock().is_some()
     }
 
+    fn take_cut_calls(&self) -> Option<String> {
+        self.runtime.take_cut_calls(&self.name)
+    }
+
     async fn retry_memory_limit(&self) {
         let Some(limit) = *self.due_memory_limit.lock() else {
             return;

@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::TurnInfo;
-use tidepool_proto::turn::ExecResult;
+use tidepool_proto::turn::{Evidence, ExecResult};
 
 use crate::backend::capturer::{Capture, CaptureRequest};
 use crate::clock::now_ms;
@@ -128,6 +128,13 @@ impl Sandbox {
         let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
         running.capturer.allow_commit(&capture).await?;
         running.instance.retry_memory_limit().await;
+        // Nobody reads the turn of an interval: the end of its command tells of these calls.
+        if (command.must_commit || running.proxy.is_some())
+            && let Some(calls) = running.instance.take_cut_calls()
+        {
+            let line = Evidence::describe_cut_calls(&calls);
+            capture.happened.insert(0, line);
+        }
         let oom_kills = note_oom_kills(host, self, running);
         capture.happened.splice(..0, oom_kills);
 

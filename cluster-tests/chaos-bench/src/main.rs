@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
-use crate::plan::generate::draw_script;
+use crate::plan::generate::{add_unreleased_options, draw_script};
 use crate::plan::script::{Script, Step, name_variant};
 use crate::plan::shrink::shrink;
 use crate::rig::client::STOP;
@@ -93,9 +93,16 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
+    let draw = |seed| {
+        let mut script = draw_script(seed, arguments.steps, arguments.fault_weight);
+        if arguments.release.is_none() {
+            add_unreleased_options(&mut script.setup, seed);
+        }
+        script
+    };
     if arguments.dry_run {
         for seed in arguments.seeds {
-            let script = draw_script(seed, arguments.steps, arguments.fault_weight);
+            let script = draw(seed);
             writeln!(std::io::stdout(), "{script}")?;
         }
         return Ok(ExitCode::SUCCESS);
@@ -146,7 +153,7 @@ fn run_seeds(arguments: &Arguments) -> Result<Report> {
         while let Some(seed) = take_seed() {
             let script = given
                 .clone()
-                .unwrap_or_else(|| draw_script(seed, arguments.steps, arguments.fault_weight));
+                .unwrap_or_else(|| draw(seed));
             run_seed(&runner, seed, script, arguments.shrink, &report);
         }
     };

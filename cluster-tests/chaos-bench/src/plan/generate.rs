@@ -118,6 +118,12 @@ const SANDBOX_OPTIONS: &[(&str, u64)] = &[
     ("--if-unrestorable=wait", 4),
 ];
 
+/// Options that the newest release lacks: those of the hosts, and of the sandboxes to go with them.
+const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
+    ("--feature=chaos", "--need=chaos", 3),
+    ("--network-range=198.18.0.0/20", "--network", 8),
+];
+
 /// Operations that start a sandbox from its checkpoint.
 const RECOVERIES: &[Operation] = &[
     Operation::Restore,
@@ -144,6 +150,19 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64) -> Script
         }
     }
     Script { setup, steps }
+}
+
+/// Draws these options apart, so that a seed has the same steps for a release and for main.
+pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
+    let random = &mut Random::new(!seed);
+    for &(of_host, of_sandbox, rarity) in UNRELEASED_OPTIONS {
+        if random.one_in(rarity) {
+            setup.host_options.push(of_host.into());
+            let options = &mut setup.sandbox_options[random.below(SANDBOXES as u64) as usize];
+            options.retain(|option| option != of_sandbox);
+            options.push(of_sandbox.into());
+        }
+    }
 }
 
 fn draw_setup(random: &mut Random) -> Setup {

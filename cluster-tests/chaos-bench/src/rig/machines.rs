@@ -104,7 +104,10 @@ impl Machines {
 
     /// Starts a host that has nothing but the store and the domain key. Returns its socket.
     pub(crate) fn start_auditor(&mut self) -> PathBuf {
-        let machine = self.start_machine(AUDITOR, vec!["--chunk-cache=0".into()], true);
+        let mut options = self.setup.host_options.clone();
+        options.retain(|option| option.starts_with("--feature="));
+        options.push("--chunk-cache=0".into());
+        let machine = self.start_machine(AUDITOR, options, true);
         self.auditor.insert(machine).host.socket()
     }
 

@@ -6,11 +6,12 @@ import platform
 import subprocess
 import tarfile
 import uuid
+from pathlib import Path
 
 import pytest
-from cluster import IMAGE, inject_fault, long
+from cluster import IMAGE, SOCKETS, inject_fault, long
 
-from tidepool import BuildError, InvalidError, NotFoundError
+from tidepool import BuildError, Client, InvalidError, NotFoundError
 
 STAGES = f"""\
 # syntax=docker/dockerfile:1
@@ -30,7 +31,7 @@ RUN useradd -m app && rm -r /usr/share/doc /etc/issue && mkdir /usr/share/doc \\
     && echo $COLOUR >/colour && (sleep 999 >/dev/null 2>&1 &)
 RUN ! pgrep sleep
 COPY --from=tools /out /opt/bin
-COPY --chown=app --chmod=640 *.txt /data/
+COPY --chown=app --chmod=750 *.txt /data/
 COPY tree /
 ADD pack.tar.gz plain.gz /added/
 COPY <<END /etc/greeting
@@ -56,8 +57,8 @@ CMD ["true"]
 CHECK = """
 cat /colour who; echo; echo $A/$B/$OLD/${COLOUR-unset}; id -un
 stat -c '%n %u:%g %h' /opt/bin/t*; readlink /opt/bin/link
-stat -c '%n %U %a' /data/* . ; readlink /bin; cat /usr/bin/extra /etc/greeting /one /two; echo
-find /added /usr/share/doc -mindepth 1 | sort; ls /etc/issue 2>&-; grep -c build- /etc/hosts
+stat -c '%n %U %a' /data /data/* . ; readlink /bin; cat /usr/bin/extra /etc/greeting /one /two; echo
+find /added /usr/share/doc -mindepth 1 | sort; ls /etc/issue 2>&-; grep -c tidepool-build /etc/hosts
 """
 
 EXPECTED = """\
@@ -70,7 +71,8 @@ app
 /opt/bin/tool 7:8 2
 /opt/bin/twin 7:8 2
 tool
-/data/a.txt app 640
+/data app 750
+/data/a.txt app 750
 . app 755
 usr/bin
 extra
@@ -95,8 +97,9 @@ def run_script(client, image, script):
         return sandbox.exec(script).text
 
 
-def assert_no_build_sandbox(client):
-    assert not [info for info in client.list_sandboxes() if info.name.startswith("build-")]
+def assert_no_build_container():
+    for socket in SOCKETS:
+        assert not list(Path(socket).parent.glob("*/sandboxes/build-*"))
 
 
 def test_stages_give_the_files_and_settings_of_a_container_engine(client, tmp_path):
@@ -106,7 +109,7 @@ def test_stages_give_the_files_and_settings_of_a_container_engine(client, tmp_pa
         tar.addfile(tarfile.TarInfo("packed"), io.BytesIO())
     client.build_image("stages", tmp_path, args={"COLOUR": "blue"})
     assert run_script(client, "stages", CHECK) == EXPECTED
-    assert_no_build_sandbox(client)
+    assert_no_build_container()
 
 
 def test_argument_beats_a_variable_of_the_base_and_a_tar_spares_unlisted_parents(client, tmp_path):
@@ -168,15 +171,15 @@ def test_ignored_paths_are_not_copied(client, tmp_path, tool):
     ("line", "error", "words"),
     [
         ("RUN echo reason; exit 3", BuildError, "status 3\nreason"),
-        ("RUN --mount=type=cache,target=/x true", InvalidError, "RUN --mount"),
-        ("ONBUILD RUN true", InvalidError, "ONBUILD"),
-        ("ADD http://localhost/x /", InvalidError, "ADD from a URL"),
+        ("RUN --mount=type=ssh,required true", InvalidError, "RUN --mount=type=ssh"),
+        ("ONBUILD FROM other", InvalidError, "ONBUILD"),
+        ("ADD http://localhost/x /", InvalidError, "ADD from a URL needs --network"),
         ("FLY away", InvalidError, "FLY"),
         ("COPY outside /", InvalidError, 'no "outside"'),
         ("COPY ../../../etc/passwd /", InvalidError, "etc/passwd"),
         ("COPY --chown=nemo Dockerfile /", NotFoundError, "nemo"),
         ("COPY --from=0 / /", InvalidError, "circle"),
-        ("ENV A=${B%x}", InvalidError, "substitution"),
+        ("ENV A=${B:1}", InvalidError, "substitution"),
         ("RUN cat <<END", InvalidError, "has no end"),
     ],
 )
@@ -186,7 +189,7 @@ def test_failure_names_its_line_and_leaves_nothing(client, tmp_path, line, error
     with pytest.raises(error, match=f"line 3: .*{words}"):
         client.build_image("failed", tmp_path)
     assert "failed" not in [image.name for image in client.list_images()]
-    assert_no_build_sandbox(client)
+    assert_no_build_container()
 
 
 @long
@@ -199,10 +202,12 @@ def test_build_goes_on_from_its_cache_when_its_host_dies(client, tmp_path):
         log.append(text)
         if text.startswith("at ") and not killed:
             killed.append(text.split()[1])
+            # No sandbox has this name, so the first host dies.
             inject_fault(f"kill-host {killed[0]}")
 
-    client.build_image("survivor", tmp_path, on_log=watch)
+    with Client(SOCKETS) as on_first_host:
+        on_first_host.build_image("survivor", tmp_path, on_log=watch)
     inject_fault("revive-host any")
-    client.get(killed[0]).remove()
+    assert_no_build_container()
     assert log.count("from the cache\n") == 1
     assert run_script(client, "survivor", "cat /b") == "done\n"

@@ -4,12 +4,14 @@ Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
 """
 
 import asyncio
+from base64 import b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
 from .api import Api, make_key
+from .build_context import locate_dockerfile
 from .builds import build_image
 from .commands import format_env
 from .endpoints import find_endpoints
@@ -132,6 +134,8 @@ class AsyncClient:
         *,
         dockerfile: str | Path | None = None,
         args: Mapping[str, str] | None = None,
+        secrets: Mapping[str, str | bytes] | None = None,
+        logins: Mapping[str, tuple[str, str]] | None = None,
         target: str | None = None,
         cache: bool = True,
         pull: bool = False,
@@ -144,10 +148,21 @@ class AsyncClient:
 
         Replaces an image with this name. `network` allows commands to connect to public addresses.
         `on_log` gets the steps and their output. A command that fails raises `BuildError`.
+
+        `secrets` has the values for `RUN --mount=type=secret`, by id. `logins` has a user and a
+        password for each private registry, such as `ghcr.io`.
         """
         request = {
             "name": name,
             "args": dict(args or {}),
+            "secrets": {
+                id: b64encode(value.encode() if isinstance(value, str) else value).decode()
+                for id, value in (secrets or {}).items()
+            },
+            "logins": {
+                registry: {"username": user, "password": password}
+                for registry, (user, password) in (logins or {}).items()
+            },
             "target": target,
             "fresh_from": None if cache else 0,
             "pull": pull,
@@ -155,7 +170,7 @@ class AsyncClient:
             "memory_bytes": memory_bytes,
             "disk_bytes": disk_bytes,
         }
-        dockerfile = Path(dockerfile or Path(context, "Dockerfile"))
+        dockerfile = Path(dockerfile or locate_dockerfile(Path(context)))
         return await build_image(self._api, request, Path(context), dockerfile, on_log)
 
     async def get(self, name: str) -> AsyncSandbox:

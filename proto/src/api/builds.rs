@@ -30,11 +30,27 @@ pub struct BuildImage {
     pub pull: bool,
     /// For the registry of `base`.
     pub credentials: Option<RegistryCredentials>,
-    /// These apply to the sandboxes in which commands run, as in [`super::CreateSandbox`].
+    /// Accounts for the images that a Dockerfile names, by registry, such as `ghcr.io`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub logins: BTreeMap<String, RegistryCredentials>,
+    /// For `RUN --mount=type=secret`, by id. The host keeps them in memory, until the build ends.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, BuildSecret>,
+    /// These apply to the containers in which commands run, as in [`super::CreateSandbox`].
     pub network: bool,
     pub private_networks: bool,
     pub memory_bytes: Option<u64>,
     pub disk_bytes: Option<u64>,
+}
+
+/// The bytes of a secret in base64, at most 500 KiB.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BuildSecret(pub String);
+
+impl std::fmt::Debug for BuildSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BuildSecret")
+    }
 }
 
 /// The start of a build without a Dockerfile.

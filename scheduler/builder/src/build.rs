@@ -1,31 +1,35 @@
 //! One build, from its request to its recorded image.
 
-use tidepool_host_client::HostClient;
 use tidepool_proto::api::{BuildBase, BuildEvent, BuildImage, BuildStep, ImageInfo};
 use tidepool_proto::tree::Kind;
 use tokio::sync::mpsc;
 
-use crate::copy::{Placement, select_path};
+use crate::copy::{CopySource, Placement, copy_files};
 use crate::dockerfile::build_dockerfile;
 use crate::error::{BuildError, Result};
-use crate::runner::Runner;
-use crate::stage::{Builder, CopyStep, RunStep, Stage};
+use crate::executor::Executor;
+use crate::mode::Mode;
+use crate::run::RunStep;
+use crate::selection::select_path;
+use crate::stage::{Builder, Events, Stage};
 use crate::store::BuildStore;
 use crate::words::{Expander, set_variable};
 
 /// Builds an image, and sends all events but the last. Ends early if their receiver is dropped.
 ///
-/// It blocks, and needs a thread that has entered a tokio runtime.
+/// It blocks.
 pub fn build_image(
     request: &BuildImage,
     store: &dyn BuildStore,
-    host: &HostClient,
+    executor: &mut dyn Executor,
     events: &mpsc::Sender<BuildEvent>,
 ) -> Result<ImageInfo> {
     let mut builder = Builder {
         store,
         request,
-        runner: Runner::new(host, request, events),
+        executor,
+        events: Events(events),
+        saved_caches: Default::default(),
         step: 0,
     };
     let built = match (&request.base, request.dockerfile.is_empty()) {
@@ -100,9 +104,10 @@ fn apply_step(
             let step = RunStep {
                 argv: argv.clone(),
                 user: user.clone(),
+                is_login: true,
                 ..RunStep::default()
             };
-            builder.run_command(stage, step)?;
+            step.apply(builder, stage)?;
         }
         BuildStep::Copy {
             context,
@@ -115,17 +120,18 @@ fn apply_step(
             let file = builder.read_layer(&context, |tree| select_path(tree, path))?;
             let owner =
                 builder.find_account(stage, owner.as_ref().unwrap_or(&stage.config.user))?;
-            let step = CopyStep {
-                files: vec![(context, file)],
-                placement: Placement {
-                    target: builder.locate_path(stage, &expand_home(builder, stage, to)?)?,
-                    owner: Some((owner.uid, owner.gid)),
-                    mode: mode.map(|mode| mode & 0o7777),
-                    keeps_dirs: true,
-                },
+            let placement = Placement {
+                target: builder.locate_path(stage, &expand_home(builder, stage, to)?)?,
+                owner: Some((owner.uid, owner.gid)),
+                mode: mode.map(|mode| Mode::Octal(mode & 0o7777)),
+                keeps_dirs: true,
+            };
+            let source = CopySource {
+                layer: context,
+                file,
                 unpacks: false,
             };
-            builder.copy_files(stage, step)?;
+            copy_files(builder, stage, vec![source], &placement)?;
         }
         BuildStep::Env { name, value } => {
             let expander = Expander {

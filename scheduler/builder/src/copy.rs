@@ -1,176 +1,125 @@
-//! `COPY` and `ADD`: selects files in one tree, and places them in another. `stage` calls it.
+//! The step of `COPY` and `ADD`: places selected files in a tree. `build` and `dockerfile` call it.
 
-use std::ffi::OsStr;
-use std::io::{Read, Seek};
-use std::os::unix::ffi::OsStrExt;
+use serde::Serialize;
+use serde_json::json;
+use tidepool_proto::tree::Kind;
 
-use tempfile::NamedTempFile;
-use tidepool_fs::ChunkSource;
-use tidepool_proto::tree::{Entry, Kind, Meta, TreeNode};
-
-use crate::context::compile_pattern;
+use crate::archive::fetch_archive;
 use crate::error::{BuildError, Result};
-use crate::store::BuildStore;
-use crate::trees::paths::{Names, OpenTree, show_path, split_path};
-use crate::trees::{Node, copy_content};
+use crate::mode::Mode;
+use crate::selection::Selected;
+use crate::stage::{Builder, Stage, describe_new_dir};
+use crate::store::{Layer, Origin};
+use crate::trees::Node;
+use crate::trees::paths::{Names, OpenTree, clean_path, show_path, split_path};
 
-const TAR_HEADER_BYTES: usize = 512;
-/// The most memory for the start of an xz file.
-const XZ_MEMORY_KIB: u32 = 256 << 10;
-
-/// A file or directory to copy.
-#[derive(Clone)]
-pub(crate) struct Selected {
-    pub(crate) name: Vec<u8>,
-    pub(crate) node: Node,
-}
-
-/// Selects the files that match a pattern, and follows links to them. Only a pattern with
-/// wildcards may match nothing.
-pub(crate) fn select_matches(tree: &mut OpenTree<'_>, pattern: &str) -> Result<Vec<Selected>> {
-    let has_wildcards = |text: &str| text.contains(['*', '?', '[']);
-    let mut paths = vec![Names::new()];
-    for part in pattern.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        if !has_wildcards(part) {
-            paths.iter_mut().for_each(|path| path.push(part.into()));
-            continue;
-        }
-        let matcher = compile_pattern(part).map_err(BuildError::invalid)?;
-        for dir in std::mem::take(&mut paths) {
-            let resolved = tree.resolve_path(&dir)?;
-            let mut names = tree.list_names(&resolved)?;
-            names.retain(|name| matcher.is_match(OsStr::from_bytes(name)));
-            let join = |name| dir.iter().cloned().chain([name]).collect::<Names>();
-            paths.extend(names.into_iter().map(join));
-        }
-    }
-    let mut selected = Vec::new();
-    for path in paths {
-        let resolved = tree.resolve_path(&path)?;
-        let name = path.last().cloned().unwrap_or_default();
-        let node = tree.find_node(&resolved)?.cloned();
-        selected.extend(node.map(|node| Selected { name, node }));
-    }
-    if selected.is_empty() && !has_wildcards(pattern) {
-        return Err(describe_absence(pattern));
-    }
-    Ok(selected)
-}
-
-/// Selects the file at a path, even if it is a link.
-pub(crate) fn select_path(tree: &mut OpenTree<'_>, path: &str) -> Result<Selected> {
-    let names = tree.resolve_parent(&split_path(path.as_bytes()))?;
-    let node = tree.find_node(&names)?.cloned();
-    Ok(Selected {
-        name: names.last().cloned().unwrap_or_default(),
-        node: node.ok_or_else(|| describe_absence(path))?,
-    })
-}
-
-fn describe_absence(path: &str) -> BuildError {
-    BuildError::invalid(format!(
-        "there is no {path:?} to copy; is it outside of the context, or in .dockerignore?"
-    ))
-}
-
-impl Selected {
-    /// Hashes names, metadata and contents, but no times: a new checkout keeps the cache.
-    pub(crate) fn compute_digest(&mut self, source: &mut dyn ChunkSource) -> Result<String> {
-        let mut hasher = blake3::Hasher::new();
-        let top = &self.name;
-        self.node.walk(source, &mut |name, depth, node| {
-            let entry = Entry {
-                name: if depth == 0 { top.clone() } else { name.into() },
-                meta: Meta {
-                    mtime_s: 0,
-                    mtime_ns: 0,
-                    ..node.meta.clone()
-                },
-                kind: match &node.kind {
-                    Kind::Dir { .. } => Kind::Dir { children: None },
-                    other => other.clone(),
-                },
-            };
-            let entries = vec![entry];
-            hasher.update(&(depth as u64).to_le_bytes());
-            hasher.update(&TreeNode { entries }.encode());
-        })?;
-        Ok(hasher.finalize().to_string())
-    }
-
-    /// Writes the content to a file and returns that, if it is a tar, compressed or not.
-    pub(crate) fn fetch_archive(&self, store: &dyn BuildStore) -> Result<Option<NamedTempFile>> {
-        let Kind::File { content, .. } = &self.node.kind else {
-            return Ok(None);
-        };
-        let mut scratch = store.create_scratch_file()?;
-        copy_content(&mut *store.open_chunks(), content, &mut scratch)?;
-        let (mut file, mut magic) = (scratch.as_file(), Vec::new());
-        file.rewind()?;
-        file.take(6).read_to_end(&mut magic)?;
-        file.rewind()?;
-        let mut plain: Box<dyn Read + '_> = match magic[..] {
-            [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(file)),
-            [b'B', b'Z', b'h', ..] => Box::new(bzip2::read::MultiBzDecoder::new(file)),
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::new(file)?),
-            [0xfd, b'7', b'z', b'X', b'Z', 0] => Box::new(lzma_rust2::XzReader::new_mem_limit(
-                std::io::BufReader::new(file),
-                true,
-                XZ_MEMORY_KIB,
-            )),
-            _ => Box::new(file),
-        };
-        let mut header = [0; TAR_HEADER_BYTES];
-        let is_tar = plain.read_exact(&mut header).is_ok() && has_checksum(&header);
-        drop(plain);
-        Ok(is_tar.then_some(scratch))
-    }
-}
-
-fn has_checksum(block: &[u8]) -> bool {
-    let header = tar::Header::from_byte_slice(block);
-    let mut expected = header.clone();
-    expected.set_cksum();
-    header.cksum().is_ok() && header.cksum().ok() == expected.cksum().ok()
+pub(crate) struct CopySource {
+    pub(crate) layer: Layer,
+    pub(crate) file: Selected,
+    /// If the file is an archive, its entries take its place.
+    pub(crate) unpacks: bool,
 }
 
 /// Where and how selected files enter a tree.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(crate) struct Placement {
     /// Absolute. With a slash at its end, it names a directory.
     pub(crate) target: String,
     /// The user and the group. `None` keeps those of the source.
     pub(crate) owner: Option<(u32, u32)>,
-    pub(crate) mode: Option<u32>,
-    /// Directories that exist keep their owner and mode.
+    pub(crate) mode: Option<Mode>,
+    /// Directories that exist keep their owner and mode, and new parents ignore `mode`.
     pub(crate) keeps_dirs: bool,
 }
 
+pub(crate) fn copy_files(
+    builder: &mut Builder<'_>,
+    stage: &mut Stage,
+    mut sources: Vec<CopySource>,
+    placement: &Placement,
+) -> Result<()> {
+    let (mut chunks, mut digests) = (builder.store.open_chunks(), Vec::new());
+    for source in &mut sources {
+        digests.push((source.file.compute_digest(&mut *chunks)?, source.unpacks));
+    }
+    let inputs = json!(["copy", digests, placement]);
+    builder.apply_step(stage, &inputs, |builder, layer, key| {
+        for (source, (digest, unpacks)) in sources.iter_mut().zip(&digests) {
+            source.unpacks = *unpacks && unpack_archive(builder, source, digest)?;
+        }
+        let mut layers: Vec<&Layer> = sources.iter().map(|s| &s.layer).chain([layer]).collect();
+        layers.dedup();
+        let origins: Vec<Origin<'_>> = layers.into_iter().map(Origin::Layer).collect();
+        builder.store.save_layer(&origins, &|trees| {
+            let mut tree = OpenTree::load(trees.source, layer.tree)?;
+            for (index, source) in sources.iter().enumerate() {
+                let copier = Copier {
+                    placement,
+                    is_archive: source.unpacks,
+                    salt: format!("{key}{index}"),
+                };
+                copier.place_file(&mut tree, source.file.clone())?;
+            }
+            let root = tree.root;
+            trees.store_tree(root)
+        })
+    })?;
+    if sources.len() > 1 && !builder.read_layer(&stage.layer, |t| placement.is_directory(t))? {
+        let (target, count) = (clean_path(&placement.target), sources.len());
+        let text = format!("{target} has only the last of {count} files; end it with a slash");
+        builder.events.warn(text)?;
+    }
+    Ok(())
+}
+
+/// Replaces a tar by a directory with its entries. Returns whether the source was one.
+fn unpack_archive(builder: &Builder<'_>, source: &mut CopySource, digest: &str) -> Result<bool> {
+    let Some(archive) = fetch_archive(&source.file.node, builder.store)? else {
+        return Ok(false);
+    };
+    let key = format!("archive {digest}");
+    let (layer, notes) = builder.store.import_context(&key, archive.path())?;
+    notes
+        .iter()
+        .try_for_each(|note| builder.events.warn(note))?;
+    source.file.node = builder.read_layer(&layer, |tree| Ok(tree.root.clone()))?;
+    source.layer = layer;
+    Ok(true)
+}
+
 impl Placement {
+    fn split_target(&self) -> Names {
+        split_path(clean_path(&self.target).as_bytes())
+    }
+
+    fn is_directory(&self, tree: &mut OpenTree<'_>) -> Result<bool> {
+        let target = tree.resolve_path(&self.split_target())?;
+        Ok(self.target.ends_with('/') || self.target.ends_with("/.") || tree.is_dir(&target)?)
+    }
+}
+
+/// Places one source.
+struct Copier<'a> {
+    placement: &'a Placement,
+    /// The entries of an archive keep their modes, and replace files of any kind.
+    is_archive: bool,
+    salt: String,
+}
+
+impl Copier<'_> {
     /// Places a file at the target or in it. The entries of a directory join those of the target.
-    pub(crate) fn place(
-        &self,
-        tree: &mut OpenTree<'_>,
-        Selected { name, mut node }: Selected,
-        salt: &str,
-    ) -> Result<()> {
-        node.walk(tree.source, &mut |_, _, node| {
-            node.separate_links(salt.as_bytes());
-            if let Some(owner) = self.owner {
-                (node.meta.uid, node.meta.gid) = owner;
-            }
-            if !matches!(node.kind, Kind::Symlink { .. }) {
-                node.meta.mode = self.mode.unwrap_or(node.meta.mode);
-            }
-        })?;
-        let new_dir = describe_new_dir(self.owner.unwrap_or_default());
-        let written = split_path(self.target.as_bytes());
+    fn place_file(&self, tree: &mut OpenTree<'_>, Selected { name, node }: Selected) -> Result<()> {
+        let mut new_dir = describe_new_dir(self.placement.owner.unwrap_or_default());
+        if let Some(Mode::Octal(mode)) = self.find_mode().filter(|_| !self.placement.keeps_dirs) {
+            new_dir.mode = mode & 0o777;
+        }
+        let written = self.placement.split_target();
         let mut target = tree.resolve_path(&written)?;
         if node.is_dir() {
             tree.make_dirs(&target, &new_dir)?;
             return self.merge_entries(tree, &target, node);
         }
-        if self.is_directory(tree)? {
+        if self.placement.is_directory(tree)? {
             target.push(name);
         } else if matches!(node.kind, Kind::Symlink { .. }) {
             target = tree.resolve_parent(&written)?;
@@ -179,9 +128,25 @@ impl Placement {
         self.merge_node(tree, target, node)
     }
 
-    pub(crate) fn is_directory(&self, tree: &mut OpenTree<'_>) -> Result<bool> {
-        let target = tree.resolve_path(&split_path(self.target.as_bytes()))?;
-        Ok(self.target.ends_with('/') || self.target.ends_with("/.") || tree.is_dir(&target)?)
+    fn find_mode(&self) -> Option<&Mode> {
+        self.placement.mode.as_ref().filter(|_| !self.is_archive)
+    }
+
+    /// Returns whether an import has made up this parent, which has no entry in its archive.
+    fn is_implied(&self, node: &Node) -> bool {
+        self.is_archive && node.is_dir() && (node.meta.mode, node.meta.mtime_s) == (0o755, 0)
+    }
+
+    fn adjust_node(&self, node: &mut Node) {
+        node.separate_links(self.salt.as_bytes());
+        if let Some(owner) = self.placement.owner.filter(|_| !self.is_implied(node)) {
+            (node.meta.uid, node.meta.gid) = owner;
+        }
+        if let Some(mode) = self.find_mode()
+            && !matches!(node.kind, Kind::Symlink { .. })
+        {
+            node.meta.mode = mode.apply(node.meta.mode, node.is_dir());
+        }
     }
 
     fn merge_entries(&self, tree: &mut OpenTree<'_>, dir: &Names, mut node: Node) -> Result<()> {
@@ -191,39 +156,34 @@ impl Placement {
         Ok(())
     }
 
-    fn merge_node(&self, tree: &mut OpenTree<'_>, path: Names, node: Node) -> Result<()> {
-        if !node.is_dir() {
-            if tree.is_dir(&path)? {
-                let path = show_path(&path);
-                let text = format!("cannot replace the directory {path} by a file");
-                return Err(BuildError::invalid(text));
-            }
-            return tree.insert_node(&path, node);
-        }
+    fn merge_node(&self, tree: &mut OpenTree<'_>, path: Names, mut node: Node) -> Result<()> {
+        let is_implied = self.is_implied(&node);
         // A directory goes through a link to one, such as `/bin` to `usr/bin`.
-        let resolved = tree.resolve_path(&path)?;
-        match tree.find_node(&resolved)? {
-            Some(existing) if existing.is_dir() => {
-                // An import gives this to a parent that has no entry in its archive.
-                let is_implied = (node.meta.mode, node.meta.mtime_s) == (0o755, 0);
-                if !self.keeps_dirs && !is_implied && resolved == path {
+        let follows_link = node.is_dir() && (is_implied || !self.is_archive);
+        let resolved = if follows_link {
+            tree.resolve_path(&path)?
+        } else {
+            path.clone()
+        };
+        match tree.find_node(&resolved)?.filter(|found| found.is_dir()) {
+            Some(existing) if node.is_dir() => {
+                let changes_dir = !self.placement.keeps_dirs && !is_implied && resolved == path;
+                if changes_dir && node.is_only_parent {
+                    existing.meta.mode = node.meta.mode;
+                } else if changes_dir {
+                    self.adjust_node(&mut node);
                     existing.meta = node.meta.clone();
                 }
                 self.merge_entries(tree, &resolved, node)
             }
-            _ => tree.insert_node(&path, node),
+            Some(_) if !self.is_archive => Err(BuildError::invalid(format!(
+                "cannot replace the directory {} by a file",
+                show_path(&path)
+            ))),
+            _ => {
+                node.walk(tree.source, &mut |_, _, node| self.adjust_node(node))?;
+                tree.insert_node(&path, node)
+            }
         }
-    }
-}
-
-/// Returns the metadata of a directory that a step makes now.
-pub(crate) fn describe_new_dir((uid, gid): (u32, u32)) -> Meta {
-    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    Meta {
-        mode: 0o755,
-        uid,
-        gid,
-        mtime_s: now.as_secs() as i64,
-        ..Meta::default()
     }
 }

@@ -2,8 +2,7 @@
 
 use std::fmt::Display;
 
-use tidepool_fs::{SinkError, SourceError};
-use tidepool_host_client::ClientError;
+use tidepool_fs::{CaptureError, SinkError, SourceError};
 use tidepool_proto::api::{ApiError, BuildEvent};
 use tidepool_proto::{ErrorKind, FormatError};
 
@@ -30,6 +29,10 @@ impl BuildError {
 
     pub(crate) fn unsupported(feature: impl Display) -> Self {
         Self::invalid(format!("Tidepool cannot build {feature}"))
+    }
+
+    pub fn cancelled() -> Self {
+        Self::new(ErrorKind::Failed, "the client of the build is gone")
     }
 
     /// Names the line of a Dockerfile, unless the error comes from another stage's line.
@@ -60,11 +63,11 @@ impl From<ApiError> for BuildError {
     }
 }
 
-impl From<ClientError> for BuildError {
-    fn from(e: ClientError) -> Self {
+impl From<CaptureError> for BuildError {
+    fn from(e: CaptureError) -> Self {
         match e {
-            ClientError::Api { error, .. } => error.into(),
-            e => Self::new(e.kind(), e),
+            CaptureError::Sink(e) => e.into(),
+            e => Self::new(ErrorKind::Failed, e),
         }
     }
 }

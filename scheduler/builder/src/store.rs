@@ -4,7 +4,7 @@ use std::path::Path;
 
 use tempfile::NamedTempFile;
 use tidepool_fs::ChunkSource;
-use tidepool_proto::api::{ImageConfig, ImageInfo, PullImage};
+use tidepool_proto::api::{BuildImage, ImageConfig, ImageInfo};
 use tidepool_proto::{CheckpointId, SandboxId, TreeId};
 
 use crate::error::Result;
@@ -23,7 +23,6 @@ pub struct Checkpoint {
     pub sandbox: SandboxId,
     pub id: CheckpointId,
     pub image: TreeId,
-    pub upper: TreeId,
     /// The variables of the sandbox.
     pub env: Vec<String>,
 }
@@ -46,15 +45,16 @@ pub enum Origin<'a> {
 pub type MakeTree<'a> = &'a dyn Fn(&mut Trees<'_>) -> Result<TreeId>;
 
 pub trait BuildStore {
-    /// Finds an image by its name, or pulls it.
-    fn load_base(&self, name: &str, pull: PullImage) -> Result<Base>;
+    /// Finds an image by its name, or pulls it with the request's account.
+    fn load_base(&self, name: &str, request: &BuildImage) -> Result<Base>;
 
     fn load_checkpoint(&self, sandbox: &str) -> Result<Checkpoint>;
 
     fn find_context(&self, key: &str) -> Result<Option<Layer>>;
 
-    /// Unpacks a tar as a context, unless the key has one.
-    fn import_context(&self, key: &str, archive: &Path) -> Result<Layer>;
+    /// Unpacks a tar as a context, unless the key has one. Also returns the notes on entries that
+    /// were changed or left out.
+    fn import_context(&self, key: &str, archive: &Path) -> Result<(Layer, Vec<String>)>;
 
     fn remove_context(&self, key: &str) -> Result<()>;
 

@@ -4,9 +4,8 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 use crate::error::{BuildError, Result};
+use crate::substitution::{check_length, replace_matches, trim_match};
 
-/// The most bytes of a text after expansion. Variables that repeat each other grow exponentially.
-const MAX_EXPANDED: usize = 1 << 20;
 const MAX_NESTING: usize = 32;
 
 type Input<'t> = Peekable<Chars<'t>>;
@@ -15,8 +14,12 @@ type Input<'t> = Peekable<Chars<'t>>;
 enum Quoting {
     Unquoted,
     Double,
-    /// Quotes are ordinary characters, as in a here-document.
-    Ignored,
+    /// Like `Unquoted`, but escapes stay for the wildcards.
+    Pattern,
+    /// Quotes are ordinary characters.
+    Document,
+    /// Besides, only a `$` can be escaped, and `$$` and its kin are no variables.
+    Text,
 }
 
 pub(crate) struct Expander<'a> {
@@ -31,9 +34,23 @@ impl Expander<'_> {
         self.read(&mut text.chars().peekable(), Quoting::Unquoted, None, 0)
     }
 
+    /// Expands the value of a flag. An empty result counts as none.
+    pub(crate) fn expand_option(&self, text: Option<&str>) -> Result<Option<String>> {
+        Ok(Some(self.expand_word(text.unwrap_or_default())?).filter(|word| !word.is_empty()))
+    }
+
+    /// Removes the backslashes of a here-document, and replaces its variables.
+    pub(crate) fn expand_document(&self, text: &str) -> Result<String> {
+        let expander = Expander {
+            escape: '\\',
+            ..*self
+        };
+        expander.read(&mut text.chars().peekable(), Quoting::Document, None, 0)
+    }
+
     /// Replaces variables, and leaves quotes as they are.
     pub(crate) fn expand_text(&self, text: &str) -> Result<String> {
-        self.read(&mut text.chars().peekable(), Quoting::Ignored, None, 0)
+        self.read(&mut text.chars().peekable(), Quoting::Text, None, 0)
     }
 
     fn read(
@@ -44,45 +61,51 @@ impl Expander<'_> {
         depth: usize,
     ) -> Result<String> {
         let mut out = String::new();
+        let has_quotes = matches!(quoting, Quoting::Unquoted | Quoting::Pattern);
         while let Some(c) = input.next() {
             match c {
                 c if Some(c) == end => return Ok(out),
-                '$' => out += &self.read_variable(input, depth + 1)?,
-                '\'' if quoting == Quoting::Unquoted => loop {
+                '$' => out += &self.read_variable(input, quoting, depth + 1)?,
+                '\'' if has_quotes => loop {
                     match input.next().ok_or_else(|| describe_unclosed('\''))? {
                         '\'' => break,
                         c => out.push(c),
                     }
                 },
-                '"' if quoting == Quoting::Unquoted => {
+                '"' if has_quotes => {
                     out += &self.read(input, Quoting::Double, Some('"'), depth)?;
                 }
-                c if c == self.escape => {
-                    let is_escaped = |next: &char| match quoting {
-                        Quoting::Unquoted => true,
-                        Quoting::Double => ['$', '"', c].contains(next),
-                        Quoting::Ignored => *next == '$',
-                    };
-                    out.push(input.next_if(is_escaped).unwrap_or(c));
-                }
+                c if c == self.escape => match quoting {
+                    Quoting::Unquoted | Quoting::Document => out.extend(input.next()),
+                    Quoting::Pattern => out.extend([c].into_iter().chain(input.next())),
+                    Quoting::Double => {
+                        out.push(
+                            input
+                                .next_if(|next| ['$', '"', c].contains(next))
+                                .unwrap_or(c),
+                        );
+                    }
+                    Quoting::Text => out.push(input.next_if_eq(&'$').unwrap_or(c)),
+                },
                 c => out.push(c),
             }
-            if out.len() > MAX_EXPANDED {
-                let text = format!("a text has over {MAX_EXPANDED} bytes with its variables");
-                return Err(BuildError::invalid(text));
-            }
+            check_length(&out)?;
         }
         end.map_or(Ok(out), |end| Err(describe_unclosed(end)))
     }
 
     /// Reads the rest of a variable after its `$`, and returns its value.
-    fn read_variable(&self, input: &mut Input<'_>, depth: usize) -> Result<String> {
+    fn read_variable(
+        &self,
+        input: &mut Input<'_>,
+        quoting: Quoting,
+        depth: usize,
+    ) -> Result<String> {
         if depth > MAX_NESTING {
             return Err(BuildError::invalid("variables are nested too deeply"));
         }
         let has_braces = input.next_if_eq(&'{').is_some();
-        let is_in_name = |c: &char| c.is_alphanumeric() || *c == '_';
-        let name: String = std::iter::from_fn(|| input.next_if(is_in_name)).collect();
+        let name = read_name(input, quoting != Quoting::Text);
         if name.is_empty() && !has_braces {
             return Ok("$".into());
         }
@@ -90,11 +113,27 @@ impl Expander<'_> {
         if !has_braces || input.next_if_eq(&'}').is_some() {
             return Ok(value.unwrap_or_default().to_owned());
         }
+        if let Some(operator) = input.next_if(|c| "#%/".contains(*c)) {
+            let (value, is_doubled) = (
+                value.unwrap_or_default(),
+                input.next_if_eq(&operator).is_some(),
+            );
+            let mut read_to = |end| self.read(input, Quoting::Pattern, Some(end), depth);
+            return match operator {
+                '/' => replace_matches(value, &read_to('/')?, &read_to('}')?, is_doubled),
+                _ => trim_match(value, &read_to('}')?, operator == '%', is_doubled),
+            };
+        }
         if input.next_if_eq(&':').is_some() {
             value = value.filter(|value| !value.is_empty());
         }
         let operator = input.next().ok_or_else(|| describe_unclosed('}'))?;
-        let word = self.read(input, Quoting::Unquoted, Some('}'), depth)?;
+        let inner = if quoting == Quoting::Document {
+            quoting
+        } else {
+            Quoting::Unquoted
+        };
+        let word = self.read(input, inner, Some('}'), depth)?;
         match (operator, value) {
             ('-' | '?', Some(value)) => Ok(value.to_owned()),
             ('-', None) | ('+', Some(_)) => Ok(word),
@@ -105,6 +144,16 @@ impl Expander<'_> {
             ))),
         }
     }
+}
+
+/// With `as_shell`, a number or a sign such as `@` is a whole name.
+fn read_name(input: &mut Input<'_>, as_shell: bool) -> String {
+    if let Some(sign) = input.next_if(|c| as_shell && "@*#?-$!".contains(*c)) {
+        return sign.into();
+    }
+    let is_number = as_shell && input.peek().is_some_and(char::is_ascii_digit);
+    let is_in_name = |c: &char| c.is_numeric() || !is_number && (c.is_alphabetic() || *c == '_');
+    std::iter::from_fn(|| input.next_if(is_in_name)).collect()
 }
 
 fn describe_unclosed(end: char) -> BuildError {
@@ -123,8 +172,10 @@ pub(crate) fn set_variable(variables: &mut Vec<String>, name: &str, value: &str)
         )));
     }
     let prefix = format!("{name}=");
-    variables.retain(|variable| !variable.starts_with(&prefix));
-    variables.push(prefix + value);
+    match variables.iter().rposition(|old| old.starts_with(&prefix)) {
+        Some(index) => variables[index] = prefix + value,
+        None => variables.push(prefix + value),
+    }
     Ok(())
 }
 

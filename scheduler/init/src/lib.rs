@@ -27,6 +27,9 @@ pub const SHIELD_CAPABILITY_NAME: &str = "CAP_WAKE_ALARM";
 /// In the variables of a request, this makes the job last until its output streams close, and its
 /// time limit kill only its first process. It is a variable because older inits ignore those.
 pub const END_WITH_STREAMS: &str = "TIDEPOOL_JOB_END=streams";
+/// In the variables of a request, this starts the job as BuildKit would: without defaults for
+/// `USER` and `LOGNAME`, and with its own group among the supplementary ones.
+pub const WITHOUT_LOGIN: &str = "TIDEPOOL_JOB_LOGIN=no";
 /// Limit of a frame's payload in bytes.
 pub const MAX_FRAME: usize = 4 * 1024 * 1024;
 /// Limit of job output or input in one frame, in bytes.

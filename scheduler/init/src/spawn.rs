@@ -7,8 +7,8 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use tidepool_init::END_WITH_STREAMS;
 use tidepool_init::message::{ErrorKind, SpawnRequest};
+use tidepool_init::{END_WITH_STREAMS, WITHOUT_LOGIN};
 
 const DEFAULT_PATH: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -121,6 +121,10 @@ fn set_variable(env: &mut Vec<Vec<u8>>, var: Vec<u8>, replace: bool) {
     }
 }
 
+fn is_login(request: &SpawnRequest) -> bool {
+    !request.env.iter().any(|v| v == WITHOUT_LOGIN.as_bytes())
+}
+
 fn build_environment(
     defaults: &Defaults,
     request: &SpawnRequest,
@@ -128,7 +132,8 @@ fn build_environment(
 ) -> Vec<Vec<u8>> {
     let mut env = Vec::new();
     let given = defaults.env.iter().chain(&request.env);
-    for var in given.filter(|var| *var != END_WITH_STREAMS.as_bytes()) {
+    let options = [END_WITH_STREAMS, WITHOUT_LOGIN].map(str::as_bytes);
+    for var in given.filter(|var| !options.contains(&var.as_slice())) {
         set_variable(&mut env, var.clone(), true);
     }
     set_variable(&mut env, [b"PATH=", DEFAULT_PATH].concat(), false);
@@ -137,7 +142,9 @@ fn build_environment(
         format!("HOME={}", identity.home).into_bytes(),
         false,
     );
-    if let Some(name) = &identity.name {
+    if is_login(request)
+        && let Some(name) = &identity.name
+    {
         set_variable(&mut env, format!("USER={name}").into_bytes(), false);
         set_variable(&mut env, format!("LOGNAME={name}").into_bytes(), false);
     }
@@ -213,7 +220,10 @@ pub(crate) fn spawn(request: &SpawnRequest, defaults: &Defaults) -> Result<Spawn
         .as_deref()
         .or(defaults.user.as_deref())
         .unwrap_or("0");
-    let identity = users::find_user(user).map_err(|why| Refusal::invalid(&why))?;
+    let mut identity = users::find_user(user).map_err(|why| Refusal::invalid(&why))?;
+    if !is_login(request) && !identity.groups.contains(&identity.gid) {
+        identity.groups.push(identity.gid);
+    }
     let env = build_environment(defaults, request, &identity);
     let cwd = resolve_cwd(request, defaults, &env);
     let no_streams = |e| Refusal::failed(format!("cannot create the streams of the job: {e}"));

@@ -82,6 +82,7 @@ pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
+pub use container::call_watch::CallWatch;
 pub use container::cgroup::Usage;
 pub use container::new_files::update_git_config;
 pub use error::{Result, SandboxError};
@@ -94,12 +95,14 @@ pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age};
+pub use runtime::builds::{MemoryMount, MemorySource};
 pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;
 pub use runtime::{Capabilities, Created, Runtime, State};
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;
+pub use tidepool_init::WITHOUT_LOGIN;
 pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SignalScope};
 

@@ -1,7 +1,7 @@
 //! `tidepool image build` and `image prune`. The daemon builds; this sends the files and shows the
 //! steps.
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds};
 use tokio::net::unix::pipe;
 use tokio_util::io::ReaderStream;
 
-use crate::args::{parse_not_empty, parse_variable};
+use super::build_inputs::{SecretArg, find_logins, parse_build_arg, parse_secret, read_build_arg};
+use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
@@ -25,7 +26,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(crate) const BUILD_AFTER: &str = "\
 Examples:
   tidepool image build app . --network
-  tidepool image build app:test . -f ci/Dockerfile --target test --build-arg VERSION=2";
+  tidepool image build app:test . -f ci/Dockerfile --target test --build-arg VERSION=2
+  tidepool image build app . --network --secret id=npmrc,src=.npmrc";
 
 pub(crate) const PRUNE_AFTER: &str = "\
 Examples:
@@ -42,9 +44,12 @@ pub(crate) struct BuildArgs {
     /// The Dockerfile, or - for stdin [default: CONTEXT/Dockerfile]
     #[arg(short, long, value_name = "PATH")]
     file: Option<PathBuf>,
-    /// Set an ARG of the Dockerfile
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_variable)]
+    /// Set an ARG of the Dockerfile; KEY alone takes the value from the environment
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_build_arg)]
     build_arg: Vec<String>,
+    /// Give RUN --mount=type=secret a file or a variable: id=ID,src=FILE or id=ID,env=VARIABLE
+    #[arg(long, value_name = "SECRET", value_parser = parse_secret)]
+    secret: Vec<SecretArg>,
     /// Stage to build [default: the last]
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
@@ -80,20 +85,22 @@ pub(crate) struct PruneArgs {
 }
 
 pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let file = args.file.unwrap_or_else(|| args.context.join("Dockerfile"));
-    let dockerfile = if file == Path::new("-") {
-        io::read_to_string(io::stdin())
-    } else {
-        std::fs::read_to_string(&file)
-    };
-    let dockerfile = dockerfile.map_err(|e| describe_unreadable(&file, &e))?;
+    let file = args
+        .file
+        .unwrap_or_else(|| locate_dockerfile(&args.context));
+    let dockerfile = read_text(&file).map_err(|e| describe_unreadable(&file, &e))?;
     let ignore = read_ignore_file(&args.context, &file)?;
-    let pairs = args.build_arg.iter().filter_map(|arg| arg.split_once('='));
-    let request = BuildImage {
+    let secrets = args.secret.iter().map(SecretArg::read_value);
+    let mut request = BuildImage {
         name: args.name,
         dockerfile,
+        secrets: secrets.collect::<Result<_, _>>()?,
         context: Some(upload_context(args.context, ignore, client).await?),
-        args: pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),
+        args: args
+            .build_arg
+            .iter()
+            .filter_map(|arg| read_build_arg(arg))
+            .collect(),
         target: args.target,
         fresh_from: args.no_cache.then_some(0),
         pull: args.pull,
@@ -103,6 +110,7 @@ pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Res
         disk_bytes: args.disk,
         ..BuildImage::default()
     };
+    request.logins = find_logins(&request, ui).await;
     let image = follow_build(&request, client, ui).await?;
     ui.print_result(&image, || {
         format!(
@@ -112,6 +120,26 @@ pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Res
             human::size(image.bytes),
         )
     })
+}
+
+fn locate_dockerfile(context: &Path) -> PathBuf {
+    let [usual, lower] = ["Dockerfile", "dockerfile"].map(|name| context.join(name));
+    if !usual.exists() && lower.exists() {
+        lower
+    } else {
+        usual
+    }
+}
+
+/// Comments may have any encoding. The daemon warns of replaced bytes in an instruction.
+fn read_text(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if path == Path::new("-") {
+        io::stdin().read_to_end(&mut bytes)?;
+    } else {
+        bytes = std::fs::read(path)?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn describe_unreadable(path: &Path, e: &io::Error) -> Failure {
@@ -128,7 +156,7 @@ fn read_ignore_file(context: &Path, dockerfile: &Path) -> Result<String, Failure
     let mut own = dockerfile.as_os_str().to_owned();
     own.push(".dockerignore");
     for path in [own.into(), context.join(".dockerignore")] {
-        match std::fs::read_to_string(&path) {
+        match read_text(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             read => return read.map_err(|e| describe_unreadable(&path, &e)),
         }

@@ -80,7 +80,7 @@ fn read_password() -> Result<String, Failure> {
 
 /// Returns the account that `docker login` has stored for the registry of an image. A broken
 /// helper causes only a warning, since the image may be public.
-async fn find_own_credentials(image: &str, ui: Ui) -> Option<RegistryCredentials> {
+pub(super) async fn find_own_credentials(image: &str, ui: Ui) -> Option<RegistryCredentials> {
     let logins = locate_own_logins().filter(|file| file.exists())?;
     let reference = ImageReference::parse(image).ok()?;
     let found = find_credentials(&logins, reference.registry()).await;

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod build;
+mod build_inputs;
 pub(crate) mod certificate;
 mod changes;
 pub(crate) mod checkpoint;

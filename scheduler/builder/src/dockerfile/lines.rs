@@ -1,7 +1,4 @@
 //! Cuts a Dockerfile into the texts of its instructions.
-//!
-//! `parse_dockerfile` knows a here-document only at the start of a command, and leaves comments
-//! within commands. So it gets one instruction at a time, without either.
 
 use crate::error::{BuildError, Result};
 use crate::words::split_words;
@@ -23,8 +20,24 @@ pub(super) struct HereDocument {
     pub(super) expands: bool,
 }
 
+/// Reads the escape character from the directives, which end at the first line that is none.
+pub(super) fn find_escape(text: &str) -> Result<char> {
+    let directives = text
+        .lines()
+        .map_while(|line| line.trim().strip_prefix('#')?.split_once('='));
+    for (name, value) in directives {
+        match (name.trim().to_lowercase().as_str(), value.trim()) {
+            ("escape", "`") => return Ok('`'),
+            ("escape", "\\") | ("syntax" | "check", _) => {}
+            ("escape", _) => return Err(BuildError::invalid("the escape character is \\ or `")),
+            _ => break,
+        }
+    }
+    Ok('\\')
+}
+
 pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> {
-    let mut lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
+    let mut lines = (1..).zip(text.split('\n'));
     let has_content = |(_, line): &(u32, &str)| {
         let line = line.trim_start();
         !line.is_empty() && !line.starts_with('#')
@@ -34,12 +47,17 @@ pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> 
         let (mut text, mut next) = (String::new(), Some(first.trim_start()));
         while let Some(line) = next.take() {
             let continued = line.trim_end().strip_suffix(escape);
+            let continued = continued.filter(|rest| !rest.ends_with(escape));
             text += continued.unwrap_or(line);
             if continued.is_some() {
                 next = lines.find(has_content).map(|(_, line)| line);
             }
         }
         let mut documents = find_documents(&text);
+        // A copied file keeps its line ends. A shell would stumble over those of Windows.
+        let is_script = text
+            .get(..3)
+            .is_some_and(|word| word.eq_ignore_ascii_case("RUN"));
         for document in &mut documents {
             let strips_tabs = document.marker.contains("<<-");
             loop {
@@ -50,15 +68,18 @@ pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> 
                 if strips_tabs {
                     line = line.trim_start_matches('\t');
                 }
-                if line == document.name {
+                let bare = line.trim_end_matches('\r');
+                if bare == document.name {
                     break;
                 }
-                document.content.extend([line, "\n"]);
+                document
+                    .content
+                    .extend([if is_script { bare } else { line }, "\n"]);
             }
         }
         instructions.push(LogicalLine {
             number,
-            text: text.trim_end().to_owned(),
+            text: text.trim().to_owned(),
             documents,
         });
     }
@@ -68,13 +89,14 @@ pub(super) fn split_lines(text: &str, escape: char) -> Result<Vec<LogicalLine>> 
 /// Lists the here-documents that an instruction announces, still without their contents.
 fn find_documents(text: &str) -> Vec<HereDocument> {
     let mut words = split_words(text, '\\').into_iter();
-    let keyword = words.next().unwrap_or_default().to_ascii_uppercase();
+    let keyword = words.find(|word| !word.eq_ignore_ascii_case("ONBUILD"));
+    let keyword = keyword.unwrap_or_default().to_ascii_uppercase();
     let mut documents = Vec::new();
-    let mut is_arithmetic = false;
+    let mut open_parens = 0;
     while let Some(mut marker) = words.next() {
         // Within `$(( ))`, `<<` is a shift.
-        is_arithmetic = (is_arithmetic || marker.contains("((")) && !marker.contains("))");
-        if is_arithmetic {
+        open_parens = count_arithmetic_parens(&marker, open_parens);
+        if open_parens > 0 {
             continue;
         }
         if matches!(marker.as_str(), "<<" | "<<-") {
@@ -88,7 +110,7 @@ fn find_documents(text: &str) -> Vec<HereDocument> {
         let name = quoted.replace(['"', '\'', '\\'], "");
         if matches!(&*keyword, "RUN" | "COPY" | "ADD") && !name.is_empty() && !name.contains('<') {
             documents.push(HereDocument {
-                expands: name == quoted,
+                expands: !quoted.contains(['"', '\'']),
                 marker,
                 name,
                 content: String::new(),
@@ -96,4 +118,20 @@ fn find_documents(text: &str) -> Vec<HereDocument> {
         }
     }
     documents
+}
+
+/// Counts the parentheses of an arithmetic expression that are open after a word.
+fn count_arithmetic_parens(word: &str, mut open: usize) -> usize {
+    let (mut input, mut quote) = (word.chars().peekable(), None);
+    while let Some(c) = input.next() {
+        match c {
+            '\\' if quote != Some('\'') => _ = input.next(),
+            c if quote.is_some() => quote = quote.filter(|quote| *quote != c),
+            '"' | '\'' => quote = Some(c),
+            '(' if open > 0 || input.peek() == Some(&'(') => open += 1,
+            ')' => open = open.saturating_sub(1),
+            _ => {}
+        }
+    }
+    open
 }

@@ -1,33 +1,33 @@
 //! Carries out a Dockerfile: replaces its variables, and builds the stages that its target needs.
+//!
+//! `lines`, `flags` and `syntax` read the text. `plan`, `arguments` and `mount_flag` decide without
+//! IO. This file and `sources` turn instructions into steps.
 
+mod arguments;
+mod flags;
 mod lines;
+mod mount_flag;
+pub(crate) mod plan;
+mod sources;
 mod syntax;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use tidepool_proto::api::BuildEvent;
-
-use self::lines::HereDocument;
-use self::syntax::{CopyText, Dockerfile, Instruction, Line, Program, parse_text, refuse_url};
-use crate::copy::{Placement, Selected, select_matches, select_path};
+use self::arguments::{declare_args, list_proxies};
+use self::mount_flag::parse_mount;
+use self::plan::{Plan, Source, check_secret};
+use self::sources::gather_sources;
+use self::syntax::{CopyText, Instruction, Line, Program, RunText, parse_trigger};
+use crate::copy::{Placement, copy_files};
 use crate::error::{BuildError, Result};
-use crate::stage::{Builder, CopyStep, RunStep, Stage};
+use crate::mode::Mode;
+use crate::mounts::{MountKind, MountStep};
+use crate::run::RunStep;
+use crate::selection::select_followed;
+use crate::stage::{Builder, Stage};
 use crate::store::Layer;
-use crate::words::{Expander, find_variable, set_variable};
-
-/// Arguments that reach commands without an `ARG`, also in lower case.
-const PROXY_ARGS: [&str; 5] = [
-    "HTTP_PROXY",
-    "HTTPS_PROXY",
-    "FTP_PROXY",
-    "ALL_PROXY",
-    "NO_PROXY",
-];
-const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") {
-    "arm64"
-} else {
-    "amd64"
-};
+use crate::trees::paths::clean_path;
+use crate::words::{Expander, set_variable};
 
 /// A stage, with the parts that only a Dockerfile has.
 #[derive(Clone)]
@@ -41,106 +41,33 @@ struct StageState {
 
 struct Interpreter<'a, 'b> {
     builder: &'a mut Builder<'b>,
-    file: &'a Dockerfile,
-    /// The `ARG`s before the first stage.
-    globals: Vec<String>,
+    plan: &'a Plan,
     /// `None` while a stage is being built.
     stages: BTreeMap<usize, Option<StageState>>,
 }
 
 pub(crate) fn build_dockerfile(builder: &mut Builder<'_>) -> Result<Stage> {
-    let request = builder.request;
-    let file = parse_text(&request.dockerfile)?;
-    let target = match &request.target {
-        Some(name) => file.find_stage(name).ok_or_else(|| {
-            BuildError::invalid(format!("the Dockerfile has no stage called {name:?}"))
-        })?,
-        None => file.stages.len() - 1,
-    };
-    let declared = list_declared_args(&file);
-    for name in request.args.keys() {
-        if !declared.contains(name.as_str()) && !is_proxy_arg(name) {
-            let text = format!("no ARG uses the argument {name}");
-            builder.runner.tell(BuildEvent::Warning { text })?;
-        }
+    let plan = &Plan::new(builder.request)?;
+    for text in &plan.warnings {
+        builder.events.warn(text)?;
     }
+    let stages = BTreeMap::new();
     let mut interpreter = Interpreter {
         builder,
-        file: &file,
-        globals: list_platform_args(),
-        stages: BTreeMap::new(),
+        plan,
+        stages,
     };
-    for line in &file.globals {
-        if let Instruction::Arg(args) = &line.instruction {
-            let mut globals = interpreter.globals.clone();
-            let declared = interpreter.declare_args(args, &mut globals, &[]);
-            declared.map_err(|e| e.at_line(line.number))?;
-            interpreter.globals = globals;
-        }
-    }
-    Ok(interpreter.build_stage(target)?.stage)
-}
-
-fn list_declared_args(file: &Dockerfile) -> BTreeSet<&str> {
-    let lines = file.stages.iter().flat_map(|stage| &stage.lines);
-    let args = lines
-        .chain(&file.globals)
-        .flat_map(|line| match &line.instruction {
-            Instruction::Arg(args) => args.as_slice(),
-            _ => &[],
-        });
-    args.map(|(name, _)| name.as_str()).collect()
-}
-
-fn list_platform_args() -> Vec<String> {
-    let describe = |side| {
-        [
-            format!("{side}PLATFORM=linux/{ARCHITECTURE}"),
-            format!("{side}OS=linux"),
-            format!("{side}ARCH={ARCHITECTURE}"),
-            format!("{side}VARIANT="),
-        ]
-    };
-    ["BUILD", "TARGET"].into_iter().flat_map(describe).collect()
-}
-
-fn is_proxy_arg(name: &str) -> bool {
-    PROXY_ARGS.contains(&name.to_ascii_uppercase().as_str())
+    Ok(interpreter.build_stage(plan.target)?.stage)
 }
 
 impl Interpreter<'_, '_> {
-    fn expand_word(&self, variables: &[String], word: &str) -> Result<String> {
-        let escape = self.file.escape;
-        Expander { escape, variables }.expand_word(word)
-    }
-
-    /// Gives each argument the value of the request, or else its default, or else the global one.
-    fn declare_args(
-        &self,
-        declared: &[(String, Option<String>)],
-        args: &mut Vec<String>,
-        env: &[String],
-    ) -> Result<()> {
-        for (name, default) in declared {
-            let value = match (self.builder.request.args.get(name), default) {
-                (Some(given), _) => Some(given.clone()),
-                (None, Some(word)) => Some(self.expand_word(&[env, &args[..]].concat(), word)?),
-                (None, None) => find_variable(&self.globals, name).map(String::from),
-            };
-            if let Some(value) = value {
-                set_variable(args, name, &value)?;
-            }
-        }
-        Ok(())
-    }
-
     fn build_stage(&mut self, index: usize) -> Result<StageState> {
         if let Some(known) = self.stages.get(&index) {
             let circle = || BuildError::invalid("stages depend on each other in a circle");
             return known.clone().ok_or_else(circle);
         }
         self.stages.insert(index, None);
-        let text = &self.file.stages[index];
+        let text = &self.plan.file.stages[index];
         let mut state = self
             .start_stage(index)
             .map_err(|e| e.at_line(text.number))?;
@@ -153,56 +80,45 @@ impl Interpreter<'_, '_> {
     }
 
     fn start_stage(&mut self, index: usize) -> Result<StageState> {
-        let text = &self.file.stages[index];
-        if let Some(platform) = &text.platform {
-            let platform = self.expand_word(&self.globals, platform)?;
-            let usual = platform.replace("x86_64", "amd64");
-            let usual = usual.replace("aarch64", "arm64");
-            if !usual.starts_with(&format!("linux/{ARCHITECTURE}")) {
-                let feature = format!("for {platform} on linux/{ARCHITECTURE}");
-                return Err(BuildError::unsupported(feature));
-            }
-        }
-        let image = self.expand_word(&self.globals, &text.image)?;
-        let parent = self.file.find_stage(&image).filter(|other| *other < index);
-        let parent = parent.map(|other| self.build_stage(other)).transpose()?;
-        self.builder
-            .begin_step(text.number, &format!("FROM {image}"))?;
+        let number = self.plan.file.stages[index].number;
+        let (name, base) = self.plan.find_base(index)?;
+        let parent = match base {
+            Source::Stage(other) => Some(self.build_stage(other)?),
+            Source::Image(_) => None,
+        };
+        self.builder.begin_step(number, &format!("FROM {name}"))?;
         let (stage, args) = match parent {
             Some(parent) => (parent.stage, parent.args),
-            None => (self.builder.start_image(&image)?, Vec::new()),
+            None => (self.builder.start_image(&name)?, Vec::new()),
         };
-        if !stage.config.on_build.is_empty() {
-            let feature = format!("on {image}, which has ONBUILD instructions");
-            return Err(BuildError::unsupported(feature));
-        }
-        Ok(StageState {
+        let mut state = StageState {
             stage,
             args,
             has_cmd: false,
-        })
+        };
+        for trigger in std::mem::take(&mut state.stage.config.on_build) {
+            self.apply_line(&mut state, &parse_trigger(&trigger, number)?)?;
+        }
+        Ok(state)
     }
 
     fn apply_line(&mut self, state: &mut StageState, line: &Line) -> Result<()> {
-        let variables = [&state.stage.config.env[..], &state.args].concat();
-        // The steps of another stage come before this one.
-        let other = match &line.instruction {
-            Instruction::Copy(CopyText {
-                from: Some(from), ..
-            }) => Some(self.load_source(&self.expand_word(&variables, from)?)?),
-            _ => None,
-        };
-        self.builder.begin_step(line.number, &line.text)?;
-        let escape = self.file.escape;
         let expander = Expander {
-            escape,
-            variables: &variables,
+            escape: self.plan.file.escape,
+            variables: &[&state.stage.config.env[..], &state.args].concat(),
         };
+        // Those two begin after the steps of the stages that they read.
+        if !matches!(line.instruction, Instruction::Run(_) | Instruction::Copy(_)) {
+            self.builder.begin_step(line.number, &line.text)?;
+        }
         let expand = |word: &str| expander.expand_word(word);
         let stage = &mut state.stage;
         match &line.instruction {
             Instruction::Arg(args) => {
-                self.declare_args(args, &mut state.args, &stage.config.env)?
+                let (request, globals) = (self.builder.request, &self.plan.globals);
+                state
+                    .args
+                    .extend(declare_args(request, args, &expander, globals)?);
             }
             Instruction::Env(pairs) => {
                 for (name, value) in pairs {
@@ -218,26 +134,8 @@ impl Interpreter<'_, '_> {
                     stage.config.labels.insert(expand(name)?, expand(value)?);
                 }
             }
-            Instruction::Run {
-                program,
-                is_offline,
-            } => {
-                let proxies = self
-                    .builder
-                    .request
-                    .args
-                    .iter()
-                    .filter(|a| is_proxy_arg(a.0));
-                let step = RunStep {
-                    argv: list_argv(program, stage),
-                    user: None,
-                    args: state.args.clone(),
-                    proxies: proxies.map(|(name, url)| format!("{name}={url}")).collect(),
-                    is_offline: *is_offline,
-                };
-                self.builder.run_command(stage, step)?;
-            }
-            Instruction::Copy(copy) => self.copy_files(stage, copy, other, &expander)?,
+            Instruction::Run(run) => self.run_command(state, line, run, &expander)?,
+            Instruction::Copy(copy) => self.copy_files(stage, line, copy, &expander)?,
             Instruction::Workdir(path) => self.builder.enter_directory(stage, &expand(path)?)?,
             Instruction::User(user) => stage.config.user = expand(user)?,
             Instruction::Shell(shell) => stage.config.shell = shell.clone(),
@@ -251,116 +149,121 @@ impl Interpreter<'_, '_> {
                     stage.config.cmd.clear();
                 }
             }
-            Instruction::Volume(paths) => {
-                for path in paths {
-                    self.builder.make_directory(stage, &expand(path)?)?;
-                }
-            }
+            Instruction::OnBuild(trigger) => stage.config.on_build.push(trigger.clone()),
+            Instruction::Refused(feature) => return Err(BuildError::unsupported(feature)),
             Instruction::WithoutEffect => {}
         }
         Ok(())
     }
 
-    /// Finds the files of `COPY --from`: a stage by its name or number, or else an image.
     fn load_source(&mut self, from: &str) -> Result<Layer> {
-        let stage = match from.parse().ok().or_else(|| self.file.find_stage(from)) {
-            Some(index) if index < self.file.stages.len() => self.build_stage(index)?.stage,
-            Some(index) => return Err(BuildError::invalid(format!("there is no stage {index}"))),
-            None => self.builder.start_image(from)?,
+        Ok(match self.plan.find_source(from)? {
+            Source::Stage(index) => self.build_stage(index)?.stage.layer,
+            Source::Image(name) => self.builder.start_image(&name)?.layer,
+        })
+    }
+
+    fn run_command(
+        &mut self,
+        state: &mut StageState,
+        line: &Line,
+        run: &RunText,
+        expander: &Expander<'_>,
+    ) -> Result<()> {
+        let mut step = RunStep {
+            argv: list_argv(&run.program, &state.stage),
+            args: state.args.clone(),
+            proxies: list_proxies(self.builder.request),
+            is_offline: run.is_offline,
+            ..RunStep::default()
         };
-        Ok(stage.layer)
+        for text in &run.mounts {
+            self.add_mount(&mut step, &state.stage, text, expander)?;
+        }
+        if let Program::File { path, content } = &run.program {
+            step.mounts.push(MountStep {
+                kind: MountKind::Script(content.clone()),
+                target: Some(path.clone()),
+                is_writable: false,
+                mode: 0o755,
+                owner: (0, 0),
+                files: None,
+            });
+        }
+        self.builder.begin_step(line.number, &line.text)?;
+        step.apply(self.builder, &mut state.stage)
+    }
+
+    fn add_mount(
+        &mut self,
+        step: &mut RunStep,
+        stage: &Stage,
+        text: &str,
+        expander: &Expander<'_>,
+    ) -> Result<()> {
+        let events = self.builder.events;
+        let Some(mut mount) = parse_mount(text, expander)? else {
+            return events.warn("RUN --mount=type=ssh gets no agent; pass a key as a secret");
+        };
+        if let MountKind::Secret { id, variable } = &mount.step.kind
+            && !check_secret(self.builder.request, id, mount.is_required)?
+        {
+            step.args
+                .extend(variable.as_ref().map(|name| format!("{name}=")));
+            return events.warn(format!("the optional secret {id} is not given"));
+        }
+        let layer = match (&mount.step.kind, &mount.from) {
+            (MountKind::Bind | MountKind::Cache { .. }, Some(from)) => {
+                Some(self.load_source(from)?)
+            }
+            (MountKind::Bind, None) => Some(self.builder.load_own_context()?),
+            _ => None,
+        };
+        if let Some(layer) = layer {
+            let file = self
+                .builder
+                .read_layer(&layer, |tree| select_followed(tree, &mount.source))?;
+            mount.step.files = Some((layer, file));
+        }
+        if let Some(target) = &mut mount.step.target {
+            *target = clean_path(&self.builder.locate_path(stage, target)?);
+        }
+        step.mounts.push(mount.step);
+        Ok(())
     }
 
     fn copy_files(
         &mut self,
         stage: &mut Stage,
+        line: &Line,
         copy: &CopyText,
-        other: Option<Layer>,
         expander: &Expander<'_>,
     ) -> Result<()> {
-        let mut files = Vec::new();
-        if !copy.patterns.is_empty() {
-            let layer = match (other, &self.builder.request.context) {
-                (Some(layer), _) => layer,
-                (None, Some(key)) => self.builder.load_context(key)?,
-                (None, None) => return Err(BuildError::invalid("the build has no context")),
-            };
-            self.builder.read_layer(&layer, |tree| {
-                for pattern in &copy.patterns {
-                    let pattern = expander.expand_word(pattern)?;
-                    refuse_url(&pattern)?;
-                    let matches = select_matches(tree, &pattern)?.into_iter();
-                    files.extend(matches.map(|file| (layer.clone(), file)));
-                }
-                Ok(())
-            })?;
-        }
-        for document in &copy.documents {
-            files.push(self.import_document(document, expander)?);
-        }
-        let expand = |word: &Option<String>| word.as_ref().map(|w| expander.expand_word(w));
-        let owner = expand(&copy.owner).transpose()?;
+        let from = expander.expand_option(copy.from.as_deref())?;
+        let from = from.map(|name| self.load_source(&name)).transpose()?;
+        self.builder.begin_step(line.number, &line.text)?;
+        let owner = expander.expand_option(copy.owner.as_deref())?;
         let owner = owner.map(|owner| self.builder.find_account(stage, &owner));
+        let mode = expander.expand_option(copy.mode.as_deref())?;
+        let target = expander.expand_word(&copy.target)?;
         let placement = Placement {
-            target: self
-                .builder
-                .locate_path(stage, &expander.expand_word(&copy.target)?)?,
+            target: self.builder.locate_path(stage, &target)?,
             owner: owner.transpose()?.map(|owner| (owner.uid, owner.gid)),
-            mode: expand(&copy.mode).map(|m| parse_mode(&m?)).transpose()?,
+            mode: mode.as_deref().map(Mode::parse).transpose()?,
             keeps_dirs: false,
         };
-        let step = CopyStep {
-            files,
-            placement,
-            unpacks: copy.is_add,
-        };
-        self.builder.copy_files(stage, step)
-    }
-
-    /// Stores a here-document as the only file of a context.
-    fn import_document(
-        &self,
-        document: &HereDocument,
-        expander: &Expander<'_>,
-    ) -> Result<(Layer, Selected)> {
-        let mut content = document.content.clone();
-        if document.expands {
-            content = expander.expand_text(&content)?;
-        }
-        let mut header = tar::Header::new_gnu();
-        header.set_size(content.len() as u64);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(
-            std::time::UNIX_EPOCH
-                .elapsed()
-                .unwrap_or_default()
-                .as_secs(),
-        );
-        let mut archive = tar::Builder::new(self.builder.store.create_scratch_file()?);
-        archive.append_data(&mut header, "document", content.as_bytes())?;
-        let (archive, store) = (archive.into_inner()?, self.builder.store);
-        let key = format!("document {}", blake3::hash(content.as_bytes()));
-        let layer = store.import_context(&key, archive.path())?;
-        let mut file = self
-            .builder
-            .read_layer(&layer, |tree| select_path(tree, "document"))?;
-        file.name = document.name.clone().into_bytes();
-        Ok((layer, file))
+        let sources = gather_sources(self.builder, copy, from.as_ref(), expander)?;
+        copy_files(self.builder, stage, sources, &placement)
     }
 }
 
 fn list_argv(program: &Program, stage: &Stage) -> Vec<String> {
-    match (program, &stage.config.shell[..]) {
-        (Program::Argv(argv), _) => argv.clone(),
-        (Program::Script(script), []) => vec!["/bin/sh".into(), "-c".into(), script.clone()],
-        (Program::Script(script), shell) => shell.iter().chain([script]).cloned().collect(),
+    let script = match program {
+        Program::Argv(argv) => return argv.clone(),
+        Program::Script(script) | Program::File { path: script, .. } => script,
+    };
+    match &stage.config.shell[..] {
+        [] => vec!["/bin/sh".into(), "-c".into(), script.clone()],
+        shell => shell.iter().chain([script]).cloned().collect(),
     }
-}
-
-fn parse_mode(text: &str) -> Result<u32> {
-    let mode = u32::from_str_radix(text, 8).ok();
-    mode.filter(|mode| *mode <= 0o7777)
-        .ok_or_else(|| BuildError::unsupported(format!("--chmod={text}; use an octal mode")))
 }

@@ -1,13 +1,12 @@
-//! The stages and instructions of a Dockerfile, before variables are replaced. Everything that
-//! cannot be built is refused here, before the first step.
+//! The stages and instructions of a Dockerfile, before variables are replaced.
 
-use parse_dockerfile::{Command, Flag, Instruction as Parsed, JsonOrStringArray, Source};
-
-use super::lines::{HereDocument, LogicalLine, split_lines};
+use super::flags::{Flags, split_assignment};
+use super::lines::{HereDocument, LogicalLine, find_escape, split_lines};
 use crate::error::{BuildError, Result};
 use crate::words::split_words;
 
 const MAX_STAGES: usize = 200;
+const MAX_MOUNTS: usize = 64;
 
 pub(super) struct Dockerfile {
     pub(super) escape: char,
@@ -29,23 +28,24 @@ pub(super) struct Line {
     pub(super) number: u32,
     pub(super) text: String,
     pub(super) instruction: Instruction,
+    /// A client has replaced bytes of it that were not UTF-8.
+    pub(super) has_lost_bytes: bool,
 }
 
 pub(super) enum Instruction {
     Arg(Vec<(String, Option<String>)>),
     Env(Vec<(String, String)>),
     Label(Vec<(String, String)>),
-    Run {
-        program: Program,
-        is_offline: bool,
-    },
+    Run(RunText),
     Copy(CopyText),
     Workdir(String),
     User(String),
     Shell(Vec<String>),
     Cmd(Program),
     Entrypoint(Program),
-    Volume(Vec<String>),
+    OnBuild(String),
+    /// It has this feature, and fails a build that needs its stage.
+    Refused(String),
     /// It concerns only a container engine.
     WithoutEffect,
 }
@@ -54,6 +54,17 @@ pub(super) enum Program {
     Argv(Vec<String>),
     /// For the stage's shell.
     Script(String),
+    /// A script with `#!`, which the stage's shell starts.
+    File {
+        path: String,
+        content: String,
+    },
+}
+
+pub(super) struct RunText {
+    pub(super) program: Program,
+    pub(super) mounts: Vec<String>,
+    pub(super) is_offline: bool,
 }
 
 #[derive(Default)]
@@ -64,16 +75,17 @@ pub(super) struct CopyText {
     pub(super) from: Option<String>,
     pub(super) owner: Option<String>,
     pub(super) mode: Option<String>,
+    pub(super) excluded: Vec<String>,
+    pub(super) keeps_parents: bool,
+    pub(super) checksum: Option<String>,
+    pub(super) unpacks: Option<bool>,
     pub(super) is_add: bool,
 }
 
 pub(super) fn parse_text(text: &str) -> Result<Dockerfile> {
-    let head: Vec<&str> = text.lines().take_while(|line| is_comment(line)).collect();
-    let head = format!("{}\nFROM a", head.join("\n"));
-    let directives = parse_dockerfile::parse(&head).map_err(BuildError::invalid)?;
-    let escape = directives.parser_directives.escape;
+    let text = text.trim_start_matches('\u{feff}');
     let mut file = Dockerfile {
-        escape: escape.map_or('\\', |directive| directive.value.value),
+        escape: find_escape(text)?,
         globals: Vec::new(),
         stages: Vec::new(),
     };
@@ -87,160 +99,199 @@ pub(super) fn parse_text(text: &str) -> Result<Dockerfile> {
     Ok(file)
 }
 
-fn is_comment(line: &str) -> bool {
-    line.trim_start_matches('\u{feff}').starts_with('#')
+/// Reads an `ONBUILD` instruction of the base in this line.
+pub(super) fn parse_trigger(text: &str, number: u32) -> Result<Line> {
+    match <[LogicalLine; 1]>::try_from(split_lines(text, '\\')?) {
+        Ok([line]) => parse_line(LogicalLine { number, ..line }, '\\'),
+        Err(_) => Err(BuildError::invalid(format!(
+            "ONBUILD {text:.200} is not one instruction"
+        ))),
+    }
 }
 
 impl Dockerfile {
     fn add_line(&mut self, line: LogicalLine) -> Result<()> {
-        // With a prefix, the parser takes the marker of a here-document for an ordinary word.
-        let mut hidden = line.text.clone();
-        if !line.documents.is_empty() {
-            hidden = hidden.replace("<<", "/<<");
+        let (keyword, rest) = split_keyword(&line.text);
+        if keyword == "FROM" {
+            return self.add_stage(line.number, rest);
         }
-        let alone = format!("# escape={}\nFROM a\n{hidden}\n", self.escape);
-        let parsed = parse_dockerfile::parse(&alone).map_err(|e| {
-            let keyword = line.text.split_whitespace().next().unwrap_or_default();
-            BuildError::invalid(format!("cannot read {keyword}: {e:#}"))
-        })?;
-        let instruction = match parsed.instructions.get(1) {
-            Some(Parsed::From(from)) => {
-                let [platform] = read_flags("FROM", &from.options, ["platform"])?;
-                return self.add_stage(StageText {
-                    number: line.number,
-                    image: from.image.value.to_string(),
-                    platform,
-                    name: from.as_.as_ref().map(|(_, name)| name.value.to_lowercase()),
-                    lines: Vec::new(),
-                });
-            }
-            Some(other) => convert_instruction(other, &line, self.escape)?,
-            None => return Err(BuildError::invalid("this is no instruction")),
-        };
-        let lines = match (self.stages.last_mut(), &instruction) {
-            (Some(stage), _) => &mut stage.lines,
-            (None, Instruction::Arg(_)) => &mut self.globals,
+        let line = parse_line(line, self.escape)?;
+        match (self.stages.last_mut(), &line.instruction) {
+            (Some(stage), _) => stage.lines.push(line),
+            (None, Instruction::Arg(_)) => self.globals.push(line),
             (None, _) => return Err(BuildError::invalid("only ARG may come before FROM")),
-        };
-        lines.push(Line {
-            number: line.number,
-            text: line.text,
-            instruction,
-        });
+        }
         Ok(())
     }
 
-    fn add_stage(&mut self, stage: StageText) -> Result<()> {
-        if let Some(name) = &stage.name
-            && self.find_stage(name).is_some()
-        {
-            return Err(BuildError::invalid(format!("two stages are called {name}")));
-        }
+    fn add_stage(&mut self, number: u32, text: &str) -> Result<()> {
         if self.stages.len() == MAX_STAGES {
             return Err(BuildError::unsupported(format!("over {MAX_STAGES} stages")));
         }
-        self.stages.push(stage);
-        Ok(())
+        let (mut flags, text) = Flags::split_off(text, self.escape);
+        let (image, name) = match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+            [image] => (image, None),
+            [image, word, name] if word.eq_ignore_ascii_case("as") => (image, Some(name)),
+            _ => {
+                return Err(BuildError::invalid(
+                    "write FROM IMAGE, or FROM IMAGE AS NAME",
+                ));
+            }
+        };
+        self.stages.push(StageText {
+            number,
+            image: image.into(),
+            platform: flags.take("platform")?,
+            name: name.map(str::to_lowercase),
+            lines: Vec::new(),
+        });
+        flags.finish("FROM")
     }
 
-    pub(super) fn find_stage(&self, name: &str) -> Option<usize> {
+    /// Finds the last stage with this name among the first `count`.
+    pub(super) fn find_stage(&self, name: &str, count: usize) -> Option<usize> {
         let name = Some(name.to_lowercase());
-        self.stages.iter().position(|stage| stage.name == name)
+        self.stages[..count]
+            .iter()
+            .rposition(|stage| stage.name == name)
     }
 }
 
-fn convert_instruction(
-    parsed: &Parsed<'_>,
-    line: &LogicalLine,
-    escape: char,
-) -> Result<Instruction> {
-    let to_text = |word: &parse_dockerfile::UnescapedString<'_>| word.value.to_string();
-    Ok(match parsed {
-        Parsed::Arg(arg) => {
-            let split = |word: String| match word.split_once('=') {
-                Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-                None => (word, None),
-            };
-            let words = split_words(&arg.arguments.value, escape);
-            Instruction::Arg(words.into_iter().map(split).collect())
+fn split_keyword(text: &str) -> (String, &str) {
+    let (keyword, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    (keyword.to_uppercase(), rest.trim())
+}
+
+fn parse_line(line: LogicalLine, escape: char) -> Result<Line> {
+    let (keyword, rest) = split_keyword(&line.text);
+    let (mut flags, text) = Flags::split_off(rest, escape);
+    let documents = &line.documents;
+    let instruction = match keyword.as_str() {
+        "ARG" => {
+            let words = split_words(text, escape);
+            Instruction::Arg(words.iter().map(|word| split_assignment(word)).collect())
         }
-        Parsed::Env(env) => Instruction::Env(split_pairs(&env.arguments.value, escape)?),
-        Parsed::Label(label) => Instruction::Label(split_pairs(&label.arguments.value, escape)?),
-        Parsed::Run(run) => {
-            let [network] = read_flags("RUN", &run.options, ["network"])?;
-            if let Some(other) = network.as_ref().filter(|n| *n != "none" && *n != "default") {
-                return Err(BuildError::unsupported(format!("RUN --network={other}")));
+        "ENV" => Instruction::Env(split_pairs(text, escape)?),
+        "LABEL" => Instruction::Label(split_pairs(text, escape)?),
+        "RUN" => parse_run(&mut flags, text, documents)?,
+        "COPY" | "ADD" => parse_copy(&keyword, &mut flags, text, documents)?,
+        "WORKDIR" => Instruction::Workdir(text.into()),
+        "USER" => Instruction::User(text.into()),
+        "SHELL" => match parse_list(text)? {
+            Some(shell) if !shell.is_empty() => Instruction::Shell(shell),
+            _ => {
+                return Err(BuildError::invalid(
+                    r#"SHELL takes a list, such as ["bash", "-c"]"#,
+                ));
             }
-            Instruction::Run {
-                program: convert_program(&run.arguments, &line.documents)?,
-                is_offline: network.as_deref() == Some("none"),
+        },
+        "CMD" => Instruction::Cmd(parse_program(text, &[])?),
+        "ENTRYPOINT" => Instruction::Entrypoint(parse_program(text, &[])?),
+        "ONBUILD" => match split_keyword(text).0.as_str() {
+            inner @ ("ONBUILD" | "FROM" | "MAINTAINER") => {
+                return Err(BuildError::invalid(format!("ONBUILD cannot have {inner}")));
             }
+            _ => Instruction::OnBuild(append_documents(text, documents)),
+        },
+        "EXPOSE" | "HEALTHCHECK" | "MAINTAINER" | "STOPSIGNAL" | "VOLUME" => {
+            flags.0.clear();
+            Instruction::WithoutEffect
         }
-        Parsed::Copy(copy) => {
-            // `--link` changes only how a container engine caches the step.
-            let known = ["from", "chown", "chmod", "link"];
-            let [from, owner, mode, _] = read_flags("COPY", &copy.options, known)?;
-            Instruction::Copy(CopyText {
-                from,
-                owner,
-                mode,
-                ..convert_paths(&copy.src, &copy.dest.value, line)
-            })
-        }
-        Parsed::Add(add) => {
-            let [owner, mode, _] = read_flags("ADD", &add.options, ["chown", "chmod", "link"])?;
-            let paths = convert_paths(&add.src, &add.dest.value, line);
-            paths.patterns.iter().try_for_each(|p| refuse_url(p))?;
-            Instruction::Copy(CopyText {
-                owner,
-                mode,
-                is_add: true,
-                ..paths
-            })
-        }
-        Parsed::Workdir(workdir) => Instruction::Workdir(to_text(&workdir.arguments)),
-        Parsed::User(user) => Instruction::User(to_text(&user.arguments)),
-        Parsed::Shell(shell) => Instruction::Shell(shell.arguments.iter().map(to_text).collect()),
-        Parsed::Cmd(cmd) => Instruction::Cmd(convert_program(&cmd.arguments, &[])?),
-        Parsed::Entrypoint(e) => Instruction::Entrypoint(convert_program(&e.arguments, &[])?),
-        Parsed::Volume(volume) => Instruction::Volume(match &volume.arguments {
-            JsonOrStringArray::Json(list) => list.value.iter().map(to_text).collect(),
-            JsonOrStringArray::String(list) => list.iter().map(to_text).collect(),
-        }),
-        Parsed::Expose(_)
-        | Parsed::Healthcheck(_)
-        | Parsed::Maintainer(_)
-        | Parsed::Stopsignal(_) => Instruction::WithoutEffect,
         _ => {
-            let keyword = line.text.split_whitespace().next().unwrap_or_default();
-            return Err(BuildError::unsupported(keyword.to_uppercase()));
+            return Err(BuildError::invalid(format!(
+                "{keyword:.40} is no instruction"
+            )));
         }
+    };
+    flags.finish(&keyword)?;
+    if text.is_empty() && !matches!(keyword.as_str(), "RUN" | "CMD" | "ENTRYPOINT") {
+        return Err(BuildError::invalid(format!("{keyword} needs an argument")));
+    }
+    Ok(Line {
+        number: line.number,
+        has_lost_bytes: append_documents(rest, documents).contains(char::REPLACEMENT_CHARACTER),
+        text: line.text,
+        instruction,
     })
 }
 
-pub(super) fn refuse_url(source: &str) -> Result<()> {
-    if source.contains("://") || source.starts_with("git@") {
-        let feature = "ADD from a URL; fetch it in a RUN instead";
-        return Err(BuildError::unsupported(feature));
+fn parse_run(flags: &mut Flags, text: &str, documents: &[HereDocument]) -> Result<Instruction> {
+    let (network, security) = (flags.take("network")?, flags.take("security")?);
+    let (device, mounts) = (flags.take("device")?, flags.take_all("mount")?);
+    let is_offline = network.as_deref() == Some("none");
+    let refused = [
+        (
+            "network",
+            network.filter(|value| !is_offline && value != "default"),
+        ),
+        ("security", security.filter(|value| value != "sandbox")),
+        ("device", device),
+    ];
+    if let Some((name, Some(value))) = refused.iter().find(|(_, value)| value.is_some()) {
+        let feature = format!("RUN --{name}={value}: commands have no rights on their host");
+        return Ok(Instruction::Refused(feature));
     }
-    Ok(())
+    if mounts.len() > MAX_MOUNTS {
+        return Ok(Instruction::Refused(format!(
+            "a RUN with over {MAX_MOUNTS} mounts"
+        )));
+    }
+    let program = parse_program(text, documents)?;
+    Ok(Instruction::Run(RunText {
+        program,
+        mounts,
+        is_offline,
+    }))
 }
 
-/// Returns the values of the known flags, and refuses all others.
-fn read_flags<const N: usize>(
+fn parse_copy(
     keyword: &str,
-    flags: &[Flag<'_>],
-    known: [&str; N],
-) -> Result<[Option<String>; N]> {
-    let mut values = [const { None }; N];
-    for flag in flags {
-        let name = flag.name.value.as_ref();
-        let Some(index) = known.iter().position(|known| *known == name) else {
-            return Err(BuildError::unsupported(format!("{keyword} --{name}")));
-        };
-        values[index] = Some(flag.value.as_ref().map_or("", |v| &*v.value).to_owned());
+    flags: &mut Flags,
+    text: &str,
+    documents: &[HereDocument],
+) -> Result<Instruction> {
+    let split = || text.split_ascii_whitespace().map(String::from).collect();
+    let mut patterns = parse_list(text)?.unwrap_or_else(split);
+    // In `<< EOF`, the name is a word of its own.
+    while let Some(at) = patterns.iter().position(|word| word.starts_with("<<")) {
+        if matches!(patterns.remove(at).as_str(), "<<" | "<<-") && at < patterns.len() {
+            patterns.remove(at);
+        }
     }
-    Ok(values)
+    let target = patterns
+        .pop()
+        .filter(|_| patterns.len() + documents.len() > 0);
+    let lacking = || BuildError::invalid(format!("{keyword} needs a source and a destination"));
+    // `--link` changes only how a container engine caches the step.
+    flags.take_switch("link")?;
+    let mut copy = CopyText {
+        patterns,
+        documents: documents.to_vec(),
+        target: target.ok_or_else(lacking)?,
+        owner: flags.take("chown")?,
+        mode: flags.take("chmod")?,
+        excluded: flags.take_all("exclude")?,
+        is_add: keyword == "ADD",
+        ..CopyText::default()
+    };
+    if copy.is_add {
+        flags.take_switch("keep-git-dir")?;
+        copy.checksum = flags.take("checksum")?;
+        copy.unpacks = flags.take_switch("unpack")?;
+    } else {
+        copy.from = flags.take("from")?;
+        copy.keeps_parents = flags.take_switch("parents")? == Some(true);
+    }
+    Ok(Instruction::Copy(copy))
+}
+
+/// Reads the JSON form of arguments. Any other text, such as `[ -e x ]`, gives nothing.
+fn parse_list(text: &str) -> Result<Option<Vec<String>>> {
+    match serde_json::from_str(text) {
+        Ok(list @ serde_json::Value::Array(_)) => serde_json::from_value(list)
+            .map_err(|_| BuildError::invalid("a list of arguments may have only strings")),
+        _ => Ok(None),
+    }
 }
 
 /// Splits `A=1 B=2`, or the older form `A 1`.
@@ -259,49 +310,27 @@ fn split_pairs(text: &str, escape: char) -> Result<Vec<(String, String)>> {
     words.iter().map(split).collect()
 }
 
-fn convert_paths(sources: &[Source<'_>], target: &str, line: &LogicalLine) -> CopyText {
-    let patterns = sources.iter().filter_map(|source| match source {
-        Source::Path(path) if !path.value.starts_with("/<<") => Some(path.value.to_string()),
-        _ => None,
-    });
-    // In `<< EOF`, the name is a word of its own.
-    let is_name = |word: &String| {
-        let is_marker = |d: &HereDocument| d.marker.trim_start_matches(['<', '-']) == word;
-        line.documents.iter().any(is_marker)
-    };
-    CopyText {
-        patterns: patterns.filter(|word| !is_name(word)).collect(),
-        documents: line.documents.clone(),
-        target: target.to_owned(),
-        ..CopyText::default()
+fn parse_program(text: &str, documents: &[HereDocument]) -> Result<Program> {
+    if let Some(argv) = parse_list(text)? {
+        return Ok(Program::Argv(argv));
     }
+    Ok(match documents {
+        [document] if text.replace([' ', '\t'], "") == document.marker => {
+            let content = document.content.clone();
+            if !content.starts_with("#!") {
+                return Ok(Program::Script(content));
+            }
+            let path = format!("/dev/pipes/{}", document.name);
+            Program::File { path, content }
+        }
+        _ => Program::Script(append_documents(text, documents)),
+    })
 }
 
-fn convert_program(command: &Command<'_>, documents: &[HereDocument]) -> Result<Program> {
-    let mut script = match command {
-        Command::Exec(argv) => {
-            let argv = argv.value.iter().map(|word| word.value.to_string());
-            return Ok(Program::Argv(argv.collect()));
-        }
-        Command::Shell(script) if documents.is_empty() => script.value.to_owned(),
-        Command::Shell(script) => script.value.replace("/<<", "<<"),
-        _ => return Err(BuildError::unsupported("this form of a command")),
-    };
-    if let [document] = documents
-        && script.replace(' ', "") == document.marker
-    {
-        let HereDocument { name, content, .. } = document;
-        let first = content.lines().next().unwrap_or_default();
-        return Ok(match first.strip_prefix("#!") {
-            None => Program::Script(content.clone()),
-            Some(interpreter) => {
-                let script = format!("exec {interpreter} /dev/fd/3 3<<'{name}'\n{content}{name}\n");
-                Program::Argv(vec!["/bin/sh".into(), "-c".into(), script])
-            }
-        });
-    }
+fn append_documents(text: &str, documents: &[HereDocument]) -> String {
+    let mut whole = text.to_owned();
     for HereDocument { name, content, .. } in documents {
-        script.extend(["\n", content, name]);
+        whole.extend(["\n", content, name]);
     }
-    Ok(Program::Script(script))
+    whole
 }

@@ -44,12 +44,18 @@ pub(crate) fn find_account(tree: &mut OpenTree<'_>, owner: &str) -> Result<Accou
     Ok(Account { uid, gid, home })
 }
 
+pub(crate) fn check_id(id: u32, kind: &str) -> Result<u32> {
+    if id > MAX_ID {
+        return Err(BuildError::unsupported(format!(
+            "for the {kind} {id}: a sandbox's user namespace has ids up to {MAX_ID}; choose a lower one"
+        )));
+    }
+    Ok(id)
+}
+
 fn parse_id(text: &str, kind: &str) -> Result<u32> {
     match text.parse() {
-        Ok(id) if id <= MAX_ID => Ok(id),
-        Ok(id) => Err(BuildError::unsupported(format!(
-            "for the {kind} {id}: a sandbox has ids up to {MAX_ID}"
-        ))),
+        Ok(id) => check_id(id, kind),
         Err(_) => Err(BuildError::new(
             ErrorKind::NotFound,
             format!("the image has no {kind} {text:?}"),

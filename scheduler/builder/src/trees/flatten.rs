@@ -1,32 +1,70 @@
-//! Turns a checkpoint into an image: applies its upper to its image, as the overlay shows them.
+//! Applies the changes of a command to the tree on which it ran, as an overlay shows them.
+
+use std::collections::BTreeSet;
 
 use tidepool_fs::ChunkSource;
 use tidepool_proto::TreeId;
 use tidepool_proto::tree::Kind;
 
+use super::paths::{Names, OpenTree, split_path};
 use super::{Node, check_depth};
 use crate::error::Result;
 
 const OVERLAY_XATTRS: &[u8] = b"trusted.overlay.";
 const OPAQUE: (&[u8], &[u8]) = (b"trusted.overlay.opaque", b"y");
 const WHITEOUT: Kind = Kind::CharDevice { major: 0, minor: 0 };
-/// The host writes these into `/etc` of every sandbox. In an image they would hide the next one's.
-const NETWORK_FILES: [&[u8]; 3] = [b"hostname", b"hosts", b"resolv.conf"];
 
-pub(crate) fn flatten_checkpoint(
+/// Lists the paths that a container has to make for mounts at these resolved targets.
+pub(crate) fn list_mount_points(
+    tree: &mut OpenTree<'_>,
+    targets: &[&str],
+) -> Result<BTreeSet<Names>> {
+    let mut points = BTreeSet::new();
+    // That directory is a mount itself.
+    for target in targets.iter().filter(|target| !target.starts_with("/dev/")) {
+        let mut path = split_path(target.as_bytes());
+        while tree.find_node(&path)?.is_none() {
+            points.insert(path.clone());
+            path.pop();
+        }
+    }
+    Ok(points)
+}
+
+/// The result lacks those of the `mount_points` that are empty.
+pub(crate) fn flatten_changes(
     source: &mut dyn ChunkSource,
     image: TreeId,
     upper: TreeId,
+    mount_points: &BTreeSet<Names>,
 ) -> Result<Node> {
     let mut changes = Node::load_root(source, upper)?;
-    let top = changes.open(source)?;
-    top.remove(b".tidepool".as_slice());
-    if let Some(etc) = top.get_mut(b"etc".as_slice()) {
-        etc.open(source)?
-            .retain(|name, _| !NETWORK_FILES.contains(&name.as_slice()));
+    changes.open(source)?.remove(b".tidepool".as_slice());
+    let mut below = Node::load_root(source, image)?;
+    // Every container gets this directory for its network files.
+    let etc = vec![b"etc".to_vec()];
+    let etc = (!below.open(source)?.contains_key(&etc[0])).then_some(&etc);
+    let mut root = apply_changes(source, Some(below), changes, &image.0, 0)?;
+    for path in mount_points.iter().rev().chain(etc) {
+        remove_if_empty(source, &mut root, path)?;
     }
-    let below = Node::load_root(source, image)?;
-    apply_changes(source, Some(below), changes, &image.0, 0)
+    Ok(root)
+}
+
+fn remove_if_empty(source: &mut dyn ChunkSource, dir: &mut Node, path: &[Vec<u8>]) -> Result<()> {
+    let entries = dir.open(source)?;
+    let Some(node) = path.first().and_then(|name| entries.get_mut(name)) else {
+        return Ok(());
+    };
+    let is_empty = match &node.kind {
+        _ if path.len() > 1 => return remove_if_empty(source, node, &path[1..]),
+        Kind::File { content, .. } => content.is_empty(),
+        _ => node.is_dir() && node.open(source)?.is_empty(),
+    };
+    if is_empty {
+        entries.remove(&path[0]);
+    }
+    Ok(())
 }
 
 fn apply_changes(

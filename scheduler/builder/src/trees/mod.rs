@@ -27,6 +27,8 @@ pub(crate) type Children = BTreeMap<Vec<u8>, Node>;
 pub(crate) struct Node {
     pub(crate) meta: Meta,
     pub(crate) kind: Kind,
+    /// A selection has this directory only for the sake of files below it.
+    pub(crate) is_only_parent: bool,
     /// Once loaded, they count instead of the children in `kind`.
     children: Option<Children>,
 }
@@ -36,6 +38,7 @@ impl Node {
         Self {
             meta,
             kind,
+            is_only_parent: false,
             children: None,
         }
     }
@@ -105,7 +108,7 @@ impl Node {
     }
 }
 
-fn check_depth(depth: usize) -> Result<()> {
+pub(crate) fn check_depth(depth: usize) -> Result<()> {
     if depth > MAX_DEPTH {
         let feature = format!("over {MAX_DEPTH} levels of directories");
         return Err(BuildError::unsupported(feature));

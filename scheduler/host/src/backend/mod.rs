@@ -9,16 +9,21 @@ pub(crate) mod instance;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tidepool_proto::api::HostStatus;
+use tidepool_builder::Executor;
+use tidepool_proto::api::{BuildEvent, HostStatus};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_runtime::{InitClient, Key, NetworkProblem, SandboxName, SandboxSpec};
+use tokio::sync::mpsc;
 
 use crate::backend::capturer::Capturer;
 use crate::backend::instance::Instance;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::progress::Reporter;
+
+/// Begins the names of the instances in which builds run.
+pub(crate) const BUILD_PREFIX: &str = "build-";
 
 /// A way to run sandboxes. Its instances outlive the daemon, so it also finds them by name.
 #[async_trait]
@@ -36,6 +41,13 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Takes over an instance of an earlier daemon, and leaves it frozen only if it is `paused`.
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption>;
+
+    /// Prepares for the commands of one build. They end when `client` closes.
+    fn open_executor(
+        &self,
+        spec: SandboxSpec,
+        client: mpsc::Sender<BuildEvent>,
+    ) -> Box<dyn Executor>;
 
     /// Lists all instances on this host, including dead and damaged ones.
     fn list_instances(&self) -> Result<Vec<SandboxName>>;

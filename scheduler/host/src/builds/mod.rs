@@ -11,12 +11,14 @@ use futures::StreamExt;
 use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
 use tidepool_host_client::HostClient;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds, PrunedBuilds};
+use tidepool_runtime::{Network, SandboxSpec};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use self::cache::{Cache, Entry};
 use self::store::HostBuildStore;
+use crate::backend::BUILD_PREFIX;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
@@ -77,16 +79,42 @@ async fn run_builder(
             let _ = progress.try_send(BuildEvent::Progress(now));
         });
         let store = HostBuildStore::new(&host, report);
-        let client = HostClient::on_socket(&host.config.socket);
-        let _ = done.send(tidepool_builder::build_image(
-            &request, &store, &client, &events,
-        ));
+        let mut executor = host
+            .backend
+            .open_executor(build_spec(&request), events.clone());
+        let built = tidepool_builder::build_image(&request, &store, &mut *executor, &events);
+        drop(executor);
+        let _ = done.send(built);
     };
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
     let started = thread.name("build".into()).spawn(build);
     started.context("starting a thread for the build")?;
     let ended = |_| HostError::failed("the builder panicked; see the daemon's log");
     result.await.map_err(ended)?
+}
+
+fn build_spec(request: &BuildImage) -> SandboxSpec {
+    SandboxSpec {
+        network: match (request.network, request.private_networks) {
+            (false, _) => Network::None,
+            (true, false) => Network::Nat,
+            (true, true) => Network::PrivateNat,
+        },
+        memory_bytes: request.memory_bytes,
+        disk_bytes: request.disk_bytes,
+        ..SandboxSpec::default()
+    }
+}
+
+/// Ends the commands of all builds when the daemon stops, since no later one adopts them.
+pub(crate) async fn end_commands(host: &Host) {
+    for name in host.backend.list_instances().unwrap_or_default() {
+        if name.as_str().starts_with(BUILD_PREFIX)
+            && let Err(error) = host.backend.destroy(&name).await
+        {
+            tracing::warn!(%name, %error, "cannot end the command of a build");
+        }
+    }
 }
 
 fn sweep_if_due(host: &Host) {

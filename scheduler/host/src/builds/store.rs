@@ -5,7 +5,8 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 use tidepool_builder::{Base, BuildError, BuildStore, Checkpoint, Layer, MakeTree, Origin, Trees};
 use tidepool_fs::ChunkSource;
-use tidepool_proto::api::{ImageInfo, PullImage};
+use tidepool_image_registry::ImageReference;
+use tidepool_proto::api::{BuildImage, ImageInfo, PullImage};
 use tidepool_proto::{ErrorKind, GcRound};
 use tidepool_scheduler_core::engine::Urgency;
 use tokio::runtime::Handle;
@@ -71,7 +72,14 @@ impl<'a> HostBuildStore<'a> {
 }
 
 impl BuildStore for HostBuildStore<'_> {
-    fn load_base(&self, name: &str, pull: PullImage) -> BuildResult<Base> {
+    fn load_base(&self, name: &str, request: &BuildImage) -> BuildResult<Base> {
+        let reference = ImageReference::parse(name).ok();
+        let login = reference.and_then(|reference| request.logins.get(reference.registry()));
+        let pull = PullImage {
+            if_missing: !request.pull,
+            credentials: request.credentials.as_ref().or(login).cloned(),
+            ..PullImage::default()
+        };
         let info = self.wait_for(self.host.images.pull_image(name, pull, &self.report))?;
         Ok(Base {
             layer: convert_to_layer(&info),
@@ -89,7 +97,6 @@ impl BuildStore for HostBuildStore<'_> {
                 sandbox,
                 id,
                 image: manifest.image,
-                upper: manifest.upper,
                 env: self.host.store.open_spec(&manifest)?.env,
             })
         })
@@ -100,9 +107,9 @@ impl BuildStore for HostBuildStore<'_> {
         Ok(found.as_ref().map(convert_to_layer))
     }
 
-    fn import_context(&self, key: &str, archive: &Path) -> BuildResult<Layer> {
+    fn import_context(&self, key: &str, archive: &Path) -> BuildResult<(Layer, Vec<String>)> {
         let info = self.wait_for(self.cache.import_context(key, archive))?;
-        Ok(convert_to_layer(&info))
+        Ok((convert_to_layer(&info), info.notes))
     }
 
     fn remove_context(&self, key: &str) -> BuildResult<()> {

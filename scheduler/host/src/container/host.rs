@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tidepool_inspector::Inspector;
+use tidepool_outbound::Outbound;
 use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
 
@@ -21,6 +22,8 @@ pub(crate) struct ContainerHost {
     pub(crate) store: Store,
     pub(crate) images: Arc<Images>,
     pub(crate) disks: Arc<Disks>,
+    /// Has the root certificates for the downloads of builds.
+    pub(crate) outbound: Outbound,
     pub(crate) limits: Limits,
     /// The directory of all sandboxes, in which staged files become theirs by a rename.
     pub(crate) staging_dir: PathBuf,

@@ -6,9 +6,11 @@
 //! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
 //! | [`instance`], [`init_process`], [`sockets`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
+//! | [`builds`] | the short-lived containers of builds |
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
 
+mod builds;
 mod capture;
 mod capturer;
 pub mod check;
@@ -33,11 +35,14 @@ mod start;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use tidepool_builder::Executor;
 use tidepool_proto::SandboxId;
-use tidepool_proto::api::{HostStatus, ShortcutStatus};
+use tidepool_proto::api::{BuildEvent, HostStatus, ShortcutStatus};
 use tidepool_proto::manifest::Manifest;
-use tidepool_runtime::{NetworkProblem, SandboxName};
+use tidepool_runtime::{NetworkProblem, SandboxName, SandboxSpec};
+use tokio::sync::mpsc;
 
+use self::builds::ContainerExecutor;
 use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
@@ -67,6 +72,14 @@ impl Backend for Containers {
 
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
         Starter::new(&self.0, launch).adopt(paused).await
+    }
+
+    fn open_executor(
+        &self,
+        spec: SandboxSpec,
+        client: mpsc::Sender<BuildEvent>,
+    ) -> Box<dyn Executor> {
+        Box::new(ContainerExecutor::new(self.0.clone(), spec, client))
     }
 
     fn list_instances(&self) -> Result<Vec<SandboxName>> {

@@ -27,6 +27,7 @@ use tidepool_store_node::Node;
 use self::health::HealthMonitor;
 use self::stop::Stop;
 use crate::backup::Backups;
+use crate::builds::end_commands;
 use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
@@ -67,6 +68,7 @@ impl Daemon {
             // A command that still runs does not end with the daemon.
             let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
         }
+        end_commands(&self.host).await;
         self.host.events.flush().await;
         let node = self.node.lock().await.take();
         if let Some(node) = node {

@@ -197,6 +197,7 @@ async fn build_context(
         images: images.clone(),
         disks: disks.clone(),
         limits,
+        outbound: outbound.clone(),
         staging_dir: state.sandboxes(),
         lazy_memory_from: config.lazy_memory_from,
     };

@@ -12,10 +12,13 @@ mod sparse_copy;
 pub(crate) mod staged_disks;
 pub mod trash;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::disks::free_space::DiskSpace;
 use crate::disks::sandbox_dir::SandboxDir;
+use crate::disks::sandbox_disk::Disk;
 use crate::disks::spare_disks::SpareDisks;
 use crate::disks::staged_disks::StagedDisks;
 use crate::disks::trash::Trash;
@@ -28,6 +31,7 @@ pub(crate) struct Disks {
     pub(crate) staged: Arc<StagedDisks>,
     pub(crate) trash: Trash,
     spares: Arc<SpareDisks>,
+    of_builds: Mutex<Vec<Weak<SandboxDir>>>,
 }
 
 impl Disks {
@@ -35,9 +39,24 @@ impl Disks {
         Ok(Self {
             space: Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes)),
             staged: Arc::default(),
+            of_builds: Mutex::default(),
             trash: Trash::open(state.trash())?,
             spares: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         })
+    }
+
+    /// Lets the disk of a build share the free space like that of a sandbox, while `dir` lives.
+    pub(crate) fn add_build(&self, dir: &Arc<SandboxDir>) {
+        self.of_builds.lock().push(Arc::downgrade(dir));
+    }
+
+    pub(crate) fn list_builds(&self) -> Vec<Disk> {
+        let mut dirs = self.of_builds.lock();
+        dirs.retain(|dir| dir.strong_count() > 0);
+        dirs.iter()
+            .filter_map(Weak::upgrade)
+            .map(|dir| dir.disk())
+            .collect()
     }
 
     /// Makes the disk of a sandbox, unless it has one.

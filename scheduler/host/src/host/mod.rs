@@ -97,7 +97,8 @@ impl Host {
         let mut sandboxes = self.sandboxes.list_on_disk()?;
         // A start needs room for the overlay's directories, also on a full disk.
         sandboxes.retain(|s| s.state() != SandboxState::Starting);
-        let disks: Vec<_> = sandboxes.iter().map(|s| s.dir.disk()).collect();
+        let mut disks = self.disks.list_builds();
+        disks.extend(sandboxes.iter().map(|s| s.dir.disk()));
         let space = self.disks.space.clone();
         tokio::task::spawn_blocking(move || space.share(&disks)).await?
     }

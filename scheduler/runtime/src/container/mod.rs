@@ -1,6 +1,7 @@
 //! The container of a sandbox: its root file system, cgroup, OCI configuration and the OCI runtime.
 
 pub(crate) mod boot_id;
+pub(crate) mod call_watch;
 pub(crate) mod cgroup;
 pub(crate) mod cgroup_view;
 pub(crate) mod descriptor_limit;

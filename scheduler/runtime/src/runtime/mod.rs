@@ -2,6 +2,7 @@
 //!
 //! The host daemon does all of this through [`Runtime`].
 
+pub(crate) mod builds;
 mod destroy;
 pub(crate) mod dumps;
 mod interrupted;

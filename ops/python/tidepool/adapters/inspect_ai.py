@@ -4,10 +4,14 @@ import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
+import yaml
+from dotenv import dotenv_values
 from inspect_ai.solver import TaskState
 from inspect_ai.util import (
+    ComposeConfig,
     ExecResult,
     OutputLimitExceededError,
     ResumeReport,
@@ -15,6 +19,7 @@ from inspect_ai.util import (
     SandboxEnvironmentConfigType,
     SandboxTimeoutError,
     SandboxUnavailableError,
+    is_dockerfile,
     sandbox,
     sandboxenv,
 )
@@ -23,9 +28,14 @@ from pydantic import BaseModel
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
 from ..sandbox import make_name
+from .compose import Service, read_service
+from .service import ServiceImages, start_service
 
 NAME_PREFIX = "inspect"
 STORE_KEY = "tidepool:checkpoint"
+COMPOSE_FILES = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"]
+
+_images_by_task: dict[str, ServiceImages] = {}
 
 
 class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
@@ -37,6 +47,41 @@ class TidepoolConfig(BaseModel, frozen=True, extra="forbid"):
     network: bool = False
     memory_bytes: int | None = None
     disk_bytes: int | None = None
+
+
+class ComposeLoader(yaml.SafeLoader):
+    """Leaves values as text. By YAML 1.1, `no` would be a boolean and `1:30` a number."""
+
+    yaml_implicit_resolvers = {
+        first: [(tag, form) for tag, form in resolvers if tag.endswith((":null", ":merge"))]
+        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    }
+
+
+def read_env_file(path: Path) -> dict[str, str]:
+    with path.open(encoding="utf-8-sig") as file:
+        return {key: text for key, text in dotenv_values(stream=file).items() if text is not None}
+
+
+def load_service(config: str | ComposeConfig, metadata: dict[str, str]) -> Service:
+    if isinstance(config, ComposeConfig):
+        document = config.model_dump(by_alias=True, exclude_none=True)
+        return read_service(document, Path.cwd(), os.environ, read_env_file)
+    path = Path(config).absolute()
+    if is_dockerfile(path.name):
+        # The same settings as in inspect_ai's Docker sandbox.
+        build = {"dockerfile": path.name}
+        service = {"build": build, "command": "tail -f /dev/null", "network_mode": "none"}
+        return read_service({"services": {"default": service}}, path.parent, {}, read_env_file)
+    defaults = path.with_name(".env")
+    variables = (read_env_file(defaults) if defaults.is_file() else {}) | dict(os.environ)
+    for key, value in metadata.items():
+        variables[f"SAMPLE_METADATA_{key.replace(' ', '_').upper()}"] = str(value)
+    try:
+        document = yaml.load(path.read_bytes(), ComposeLoader)
+        return read_service(document, path.parent, variables, read_env_file)
+    except (ValueError, yaml.YAMLError) as error:
+        raise ValueError(f"{path}: {error}") from None
 
 
 @sandboxenv(name="tidepool")
@@ -52,19 +97,39 @@ class TidepoolEnvironment(SandboxEnvironment):
         return TidepoolConfig(**config)
 
     @classmethod
+    def config_files(cls) -> list[str]:
+        return [*COMPOSE_FILES, "Dockerfile"]
+
+    @classmethod
+    async def task_cleanup(
+        cls, task_name: str, config: SandboxEnvironmentConfigType | None, cleanup: bool
+    ) -> None:
+        # The files may change before the next evaluation of this process.
+        _images_by_task.clear()
+
+    @classmethod
     async def sample_init(
         cls, task_name: str, config: SandboxEnvironmentConfigType | None, metadata: dict[str, str]
     ) -> dict[str, SandboxEnvironment]:
-        if config is None and (image := os.getenv("TIDEPOOL_IMAGE")):
+        if not isinstance(config, TidepoolConfig) and (image := os.getenv("TIDEPOOL_IMAGE")):
             config = TidepoolConfig(image=image)
-        if not isinstance(config, TidepoolConfig):
+        if not isinstance(config, TidepoolConfig | ComposeConfig | str):
             raise ValueError(
                 f"{task_name} has the sandbox configuration {config!r}; "
-                "pass a TidepoolConfig, or pass none and set TIDEPOOL_IMAGE"
+                "pass a Dockerfile, a Compose file or a TidepoolConfig, or set TIDEPOOL_IMAGE"
             )
-        client = AsyncClient()
-        created = await client.create(name=make_name(NAME_PREFIX), **config.model_dump())
-        return {"default": cls(client, created)}
+        client, name = AsyncClient(), make_name(NAME_PREFIX)
+        try:
+            if isinstance(config, TidepoolConfig):
+                created = await client.create(name=name, **config.model_dump())
+                return {"default": cls(client, created)}
+            service = load_service(config, metadata)
+            images = _images_by_task.setdefault(task_name, ServiceImages())
+            provided = await images.provide_image(client, service)
+            return {service.name: cls(client, await start_service(client, service, provided, name))}
+        except BaseException:
+            await client.close()
+            raise
 
     @classmethod
     async def sample_cleanup(
@@ -74,7 +139,7 @@ class TidepoolEnvironment(SandboxEnvironment):
         environments: dict[str, SandboxEnvironment],
         interrupted: bool,
     ) -> None:
-        environment = environments["default"].as_type(cls)
+        environment = next(iter(environments.values())).as_type(cls)
         async with environment.client:
             # A provider is not told whether the sample failed and will be resumed.
             await environment.sandbox.remove(keep_checkpoints=environment.is_resumable)

@@ -1,0 +1,75 @@
+"""Starts a service of a Compose document as a sandbox. The adapter of inspect_ai calls it."""
+
+import asyncio
+import logging
+import time
+from weakref import WeakValueDictionary
+
+from .. import AsyncClient, AsyncSandbox, ImageInfo
+from .compose import Healthcheck, Service
+
+# Their only purpose is to keep a container alive, which a sandbox does not need.
+IDLE_COMMANDS = [["tail", "-f", "/dev/null"], ["sleep", "infinity"]]
+MAX_CHECK_PAUSE_S = 1.0
+
+logger = logging.getLogger(__name__)
+
+
+class ServiceImages:
+    """Builds or pulls each image of a task once, however many samples wait for it."""
+
+    def __init__(self) -> None:
+        self._images: dict[str, ImageInfo] = {}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def provide_image(self, client: AsyncClient, service: Service) -> ImageInfo:
+        key = repr([service.image, service.pull, service.build])
+        async with self._locks.setdefault(key, asyncio.Lock()):
+            if key not in self._images:
+                self._images[key] = await fetch_image(client, service)
+            return self._images[key]
+
+
+async def fetch_image(client: AsyncClient, service: Service) -> ImageInfo:
+    if service.ignored:
+        logger.warning("Tidepool ignores %s of %s", ", ".join(service.ignored), service.name)
+    if service.build is None:
+        return await client.pull_image(service.image or "", **service.pull)
+    # An image without a name is known by its content, so other evaluations cannot replace it.
+    return await client.build_image("", on_log=logger.debug, **service.build)
+
+
+def choose_argv(service: Service, image: ImageInfo) -> list[str]:
+    if service.entrypoint is not None:
+        return service.entrypoint + (service.command or [])
+    command = image.cmd if service.command is None else service.command
+    return (image.entrypoint or []) + (command or [])
+
+
+async def start_service(
+    client: AsyncClient, service: Service, image: ImageInfo, name: str
+) -> AsyncSandbox:
+    sandbox = await client.create(image.name, name=name, **service.create)
+    try:
+        if service.hosts:
+            files = sandbox.files.as_user("0")
+            added = "\n".join(["", *service.hosts, ""]).encode()
+            await files.write("/etc/hosts", await files.read("/etc/hosts") + added)
+        if (argv := choose_argv(service, image)) and argv not in IDLE_COMMANDS:
+            await sandbox.start(argv, stdin=service.has_stdin)
+        if service.healthcheck:
+            await wait_until_healthy(sandbox, service.healthcheck)
+    except BaseException:
+        await sandbox.remove()
+        raise
+    return sandbox
+
+
+async def wait_until_healthy(sandbox: AsyncSandbox, check: Healthcheck) -> None:
+    """Gives a service at least the time and the tries that Docker would, but looks more often."""
+    tries, deadline = 0, time.monotonic() + check.start_period + check.interval * check.retries
+    while (result := await sandbox.exec(check.command, timeout=check.timeout or None)).code != 0:
+        tries += 1
+        if tries > check.retries and time.monotonic() > deadline:
+            raise RuntimeError(f"the healthcheck keeps failing: {result.text}{result.error_text}")
+        await asyncio.sleep(min(check.interval, MAX_CHECK_PAUSE_S))

@@ -151,9 +151,7 @@ fn run_seeds(arguments: &Arguments) -> Result<Report> {
     let report = Mutex::new(Report::default());
     let work = || {
         while let Some(seed) = take_seed() {
-            let script = given
-                .clone()
-                .unwrap_or_else(|| draw(seed));
+            let script = given.clone().unwrap_or_else(|| draw(seed));
             run_seed(&runner, seed, script, arguments.shrink, &report);
         }
     };

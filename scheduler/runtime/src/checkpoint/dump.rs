@@ -1,21 +1,22 @@
 //! Dumps the processes of a frozen sandbox with CRIU, for [`crate::Runtime::checkpoint`].
 
-use super::criu::{CriuTarget, explain_command};
-use super::criu_freezer::CriuFreezer;
-use super::criu_log::{CriuFailure, DumpObstacle, read_obstacle};
-use super::criu_rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, encode_path};
-use super::external_mounts::ContainerMounts;
-use super::frozen_sandbox::{FrozenSandbox, INIT_PID};
-use super::lazy::{ServedMemory, wait_for_held_processes};
-use super::mapped_images::give_images_to;
+use super::criu::external_mounts::ContainerMounts;
+use super::criu::freezer::CriuFreezer;
+use super::criu::log::{CriuFailure, DumpObstacle, read_obstacle};
+use super::criu::rpc::{CriuOptions, Notification, Operation, Watch, WorkerKind, encode_path};
+use super::criu::target::{CriuTarget, explain_command};
+use super::criu::tmpfs_archives::TmpfsArchives;
+use super::frozen::sandbox::{FrozenSandbox, INIT_PID};
+use super::frozen::sockets::run_on_own_thread;
+use super::images::cgroup_sets;
+use super::images::mapped::give_images_to;
+use super::memory::lazy::{ServedMemory, wait_for_held_processes};
 use super::memory::{DumpedPages, Reuse};
-use super::sockets::run_on_own_thread;
-use super::survey::{Survey, refuse, with_stopped_threads};
-use super::tmpfs_archives::TmpfsArchives;
-use super::unix_sockets::find_outside_connection;
-use super::{
-    calls, cgroup_sets, dev_tty, link_remaps, names_aside, open_files, record_locks, tcp, vfork,
-};
+use super::repairs::files::{dev_tty, link_remaps, names_aside, open_files, record_locks};
+use super::repairs::processes::{calls, vfork};
+use super::repairs::sockets::tcp;
+use super::repairs::sockets::unix_sockets::find_outside_connection;
+use super::repairs::survey::{Survey, refuse, with_stopped_threads};
 use crate::container::cgroup::Cgroups;
 use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};

@@ -1,16 +1,16 @@
 //! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
 
-use super::calls::{self, SavedCall};
-use super::criu::{CriuTarget, explain_command};
-use super::direct_restore::DirectRestore;
-use super::lazy::{Handovers, LazyRestore};
-use super::mapped_images::MappedImages;
-use super::open_files::OpenFile;
-use super::ptrace::StoppedThreads;
-use super::record_locks::{self, MissingLock, RecordLock};
-use super::repair::{PendingRepairs, fail_restore};
-use super::sockets::run_on_own_thread;
-use super::{databases, link_remaps, names_aside, open_files};
+use super::criu::direct_restore::DirectRestore;
+use super::criu::target::{CriuTarget, explain_command};
+use super::frozen::ptrace::StoppedThreads;
+use super::frozen::sockets::run_on_own_thread;
+use super::images::mapped::MappedImages;
+use super::memory::lazy::{Handovers, LazyRestore};
+use super::repairs::apply::{PendingRepairs, fail_restore};
+use super::repairs::files::open_files::OpenFile;
+use super::repairs::files::record_locks::{self, MissingLock, RecordLock};
+use super::repairs::files::{databases, link_remaps, names_aside, open_files};
+use super::repairs::processes::calls::{self, SavedCall};
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
 use std::io;

@@ -1,8 +1,8 @@
 //! The kernel's write tracking: a userfaultfd with asynchronous write protection marks the pages
 //! that are written, and `PAGEMAP_SCAN` reads and clears the marks. Linux 6.7 has both.
 
-use crate::checkpoint::criu_freezer::is_stopped;
-use crate::checkpoint::sockets::run_on_own_thread;
+use crate::checkpoint::criu::freezer::is_stopped;
+use crate::checkpoint::frozen::sockets::run_on_own_thread;
 use crate::processes::{find_field, read_lossy};
 use crate::userfault::{PAGE, PageScan, Userfault};
 use linux_raw_sys::general::{
@@ -184,7 +184,7 @@ fn wait_for_release(pid: i32, tracer: i32) {
 
 /// Tries write tracking on three pages of this process. Returns the reason if it does not work.
 pub(crate) fn try_write_tracking() -> Result<(), String> {
-    if rustix::param::page_size() as u64 != PAGE || !crate::checkpoint::ptrace::CAN_CALL {
+    if rustix::param::page_size() as u64 != PAGE || !crate::checkpoint::frozen::ptrace::CAN_CALL {
         return Err("it needs x86-64".into());
     }
     let (len, protection) = (3 * PAGE as usize, libc::PROT_READ | libc::PROT_WRITE);

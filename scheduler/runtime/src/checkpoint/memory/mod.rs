@@ -2,10 +2,11 @@
 //! written since the last dump: see `docs/design/57-fast-dumps.md`. `dump` calls this.
 //!
 //! Layers: `sandbox` (all processes), `page_images` and `trackers` (one process), `layout` (pure),
-//! `kernel` (system calls).
+//! `kernel` (system calls). `lazy` is the side of a restore.
 
 mod kernel;
 mod layout;
+pub(crate) mod lazy;
 mod page_images;
 mod sandbox;
 mod trackers;

@@ -3,8 +3,8 @@
 
 use super::kernel::AddressSpace;
 use super::layout::{PageSource, Run, join_ranges};
-use crate::checkpoint::image_format::{Image, Message};
-use crate::checkpoint::images::Images;
+use crate::checkpoint::images::edits::Images;
+use crate::checkpoint::images::format::{Image, Message};
 use crate::userfault::PAGE;
 use std::fs::{self, File};
 use std::io;

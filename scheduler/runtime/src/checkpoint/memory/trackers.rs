@@ -1,11 +1,11 @@
 //! Gets trackers for frozen processes. Only a process itself can make a userfaultfd of its memory.
 
 use super::kernel::{TRACKER_FLAGS, Tracker};
-use crate::checkpoint::criu::CriuTarget;
-use crate::checkpoint::frozen_sandbox::duplicate_from;
-use crate::checkpoint::ptrace::StoppedThreads;
-use crate::checkpoint::sockets::run_on_own_thread;
-use crate::checkpoint::survey::with_stopped_threads;
+use crate::checkpoint::criu::target::CriuTarget;
+use crate::checkpoint::frozen::ptrace::StoppedThreads;
+use crate::checkpoint::frozen::sandbox::duplicate_from;
+use crate::checkpoint::frozen::sockets::run_on_own_thread;
+use crate::checkpoint::repairs::survey::with_stopped_threads;
 use std::fs;
 use std::io;
 

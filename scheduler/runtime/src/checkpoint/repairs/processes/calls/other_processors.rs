@@ -1,0 +1,21 @@
+//! Stands in for `sandbox` where the host does not know the registers.
+
+use super::saved::SavedCall;
+use super::shared::report_cut_call;
+use crate::checkpoint::frozen::ptrace::StoppedThreads;
+use crate::container::cgroup::Cgroups;
+use crate::error::Result;
+
+pub(crate) fn thaw_sandbox(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
+    cgroups.set_frozen(cgroup, false)
+}
+
+pub(crate) fn continue_calls(
+    cgroup: &str,
+    _: &StoppedThreads,
+    _: &[i32],
+    _: Option<&[SavedCall]>,
+) -> Vec<SavedCall> {
+    report_cut_call(cgroup, "any blocked call: the host is no x86-64".into());
+    Vec::new()
+}

@@ -1,0 +1,157 @@
+//! Names the restored programs that depend on state which Linux lets nobody restore or renew.
+//!
+//! `survey` notes the CPU times at a dump, and `Runtime` asks for the warning after a restore. See
+//! `docs/design/38-programs-at-risk.md`.
+
+use crate::checkpoint::frozen::sandbox::{FrozenSandbox, INIT_PID};
+use crate::files::read_json;
+use crate::processes::{find_field, find_living_thread, read_cpu_time, read_lossy, read_process};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::Duration;
+
+/// The file beside the images with the pids that have used [`NOTABLE_CPU_TIME`], if any have.
+const FILE: &str = "cpu-users.json";
+const MAX_FILE_BYTES: u64 = 64 << 20;
+/// The file in the bundle with the warnings of the restore, one on each line.
+const WARNING_FILE: &str = "programs-at-risk";
+const NOTABLE_CPU_TIME: Duration = Duration::from_millis(500);
+const MAX_NAMED: usize = 8;
+/// Parts of the paths of mapped files that have a cryptographic generator in the process's memory.
+const GENERATORS: [&str; 9] = [
+    "/libcrypto.so",
+    "/libcrypto-",
+    "/libgnutls.so",
+    "/libnss3.so",
+    "/libnode.so",
+    "/libjvm.so",
+    "/node\n",
+    "/bun\n",
+    "/deno\n",
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Risk {
+    RandomNumbers,
+    StartTimes,
+    CpuClocks,
+}
+
+impl Risk {
+    fn describe(self, programs: &str) -> String {
+        match self {
+            Self::RandomNumbers => format!(
+                "{programs} may draw the same random numbers in every instance of this checkpoint: \
+                 restart programs that make keys or tokens"
+            ),
+            Self::StartTimes => format!(
+                "{programs} may take running processes for ended, since their start times are new: \
+                 end those by their pid"
+            ),
+            Self::CpuClocks => {
+                format!("the CPU clocks of {programs} began again at zero: repeat measurements")
+            }
+        }
+    }
+}
+
+/// Notes the processes whose CPU clocks a restore would set back notably.
+pub(crate) fn save_cpu_users(sandbox: &FrozenSandbox, images: &Path) -> io::Result<()> {
+    let programs = sandbox.pids.iter().filter(|(pid, _)| **pid != INIT_PID);
+    let busy = programs.filter(|(_, host_pid)| read_cpu_time(**host_pid) >= Some(NOTABLE_CPU_TIME));
+    let pids = Vec::from_iter(busy.map(|(pid, _)| pid));
+    if pids.is_empty() {
+        return Ok(());
+    }
+    fs::write(images.join(FILE), serde_json::to_vec(&pids)?)
+}
+
+/// Examines restored, frozen processes, and leaves the warnings in `bundle`.
+pub(crate) fn note_risks(host_pids: &[i32], images: &Path, bundle: &Path) -> io::Result<()> {
+    let busy: BTreeSet<i32> = read_json(&images.join(FILE), MAX_FILE_BYTES).unwrap_or_default();
+    let parents = BTreeSet::from_iter(host_pids.iter().filter_map(|pid| read_parent(*pid)));
+    let mut found = BTreeMap::<Risk, Vec<String>>::new();
+    for process in host_pids.iter().filter_map(|pid| read_process(*pid)) {
+        let maps = read_lossy(format!("/proc/{}/maps", find_living_thread(process.pid)));
+        let mut risks = judge_mappings(&maps.unwrap_or_default(), parents.contains(&process.pid));
+        risks.extend(
+            busy.contains(&process.inside_pid)
+                .then_some(Risk::CpuClocks),
+        );
+        for risk in risks {
+            let name = format!("{:?} (pid {})", process.comm, process.inside_pid);
+            found.entry(risk).or_default().push(name);
+        }
+    }
+    let mut found = found.iter();
+    found.try_for_each(|(risk, names)| append_warning(bundle, &risk.describe(&join_names(names))))
+}
+
+fn read_parent(pid: i32) -> Option<i32> {
+    let status = read_lossy(format!("/proc/{pid}/status"))?;
+    find_field(&status, "PPid:")?.parse().ok()
+}
+
+/// Finds the risks of a process by the text of its `/proc/PID/maps`.
+fn judge_mappings(maps: &str, has_children: bool) -> Vec<Risk> {
+    let mut risks = Vec::new();
+    if GENERATORS.iter().any(|name| maps.contains(name)) {
+        risks.push(Risk::RandomNumbers);
+    }
+    if maps.contains("/_psutil_linux.") || has_children && maps.contains("/libjvm.so") {
+        risks.push(Risk::StartTimes);
+    }
+    risks
+}
+
+/// Warns of open files of the cgroup that this host lacks, if there are any.
+pub(crate) fn note_missing_cgroup_files(bundle: &Path, paths: &[String]) -> io::Result<()> {
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let paths = join_names(paths);
+    let text = format!(
+        "the cgroups of this host lack {paths}, which processes hold open: restart programs that \
+         follow their use of memory or CPU there"
+    );
+    append_warning(bundle, &text)
+}
+
+fn join_names(names: &[String]) -> String {
+    match names.split_at(names.len().min(MAX_NAMED)) {
+        (all, []) => all.join(", "),
+        (first, more) => format!("{} and {} more", first.join(", "), more.len()),
+    }
+}
+
+fn append_warning(bundle: &Path, text: &str) -> io::Result<()> {
+    let path = bundle.join(WARNING_FILE);
+    let mut file = File::options().create(true).append(true).open(path)?;
+    writeln!(file, "{text}")
+}
+
+/// Reads the warnings that the restore of a sandbox left.
+pub(crate) fn read_risks(bundle: &Path) -> Option<String> {
+    let text = fs::read_to_string(bundle.join(WARNING_FILE)).ok()?;
+    Some(text.trim_end().replace('\n', "; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Risk::{RandomNumbers, StartTimes};
+    use super::*;
+
+    #[test]
+    fn risks_follow_from_the_mapped_files() {
+        let judge = |path: &str, has_children| {
+            judge_mappings(&format!("1000-2000 r-xp 0 00:2a 7 {path}\n"), has_children)
+        };
+        assert_eq!(judge("/opt/bin/node", true), [RandomNumbers]);
+        assert!(judge("/home/node/bin/sh", true).is_empty());
+        assert_eq!(judge("/jdk/libjvm.so", false), [RandomNumbers]);
+        assert_eq!(judge("/jdk/libjvm.so", true), [RandomNumbers, StartTimes]);
+        assert_eq!(judge("/psutil/_psutil_linux.abi3.so", false), [StartTimes]);
+    }
+}

@@ -2,7 +2,8 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use tidepool_cluster_tests::output::{exit_code_of, stdout_of};
-use tidepool_cluster_tests::{TestHost, wait_until};
+use tidepool_cluster_tests::plain_runc::PlainContainer;
+use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
 
 const TABLE: &str = include_str!("blocked_calls.py");
 /// The results under plain runc. The guests compare with them too.
@@ -49,6 +50,15 @@ fn assert_plain_results(host: &TestHost, sandbox: &str) {
     let wrong = found.lines().zip(RESULTS.lines()).filter(|(a, b)| a != b);
     let wrong = Vec::from_iter(wrong);
     assert!(found == RESULTS, "{sandbox}: {wrong:#?}\n{}", host.log());
+}
+
+#[test]
+fn expected_results_are_those_of_plain_runc() {
+    let plain = PlainContainer::start(rootfs());
+    let run = |step| plain.command(&["python3", "-c", TABLE, step]).output();
+    assert!(run("start").unwrap().status.success());
+    let found = run("finish").unwrap().stdout;
+    assert_eq!(String::from_utf8_lossy(&found), RESULTS);
 }
 
 #[test]

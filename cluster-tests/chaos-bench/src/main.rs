@@ -91,18 +91,21 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
     Ok(seeds)
 }
 
-fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
-    let draw = |seed| {
-        let mut script = draw_script(seed, arguments.steps, arguments.fault_weight);
-        if arguments.release.is_none() {
+impl Arguments {
+    fn draw(&self, seed: u64) -> Script {
+        let mut script = draw_script(seed, self.steps, self.fault_weight);
+        if self.release.is_none() {
             add_unreleased_options(&mut script.setup, seed);
         }
         script
-    };
+    }
+}
+
+fn main() -> Result<ExitCode> {
+    let arguments = Arguments::parse();
     if arguments.dry_run {
-        for seed in arguments.seeds {
-            let script = draw(seed);
+        for seed in arguments.seeds.clone() {
+            let script = arguments.draw(seed);
             writeln!(std::io::stdout(), "{script}")?;
         }
         return Ok(ExitCode::SUCCESS);
@@ -151,7 +154,7 @@ fn run_seeds(arguments: &Arguments) -> Result<Report> {
     let report = Mutex::new(Report::default());
     let work = || {
         while let Some(seed) = take_seed() {
-            let script = given.clone().unwrap_or_else(|| draw(seed));
+            let script = given.clone().unwrap_or_else(|| arguments.draw(seed));
             run_seed(&runner, seed, script, arguments.shrink, &report);
         }
     };

@@ -215,5 +215,5 @@ fn print_result(arguments: &Arguments, result: &Value, fleet: &Fleet, is_good: b
             eprintln!("host-{i}: {line}");
         }
     }
-    arguments.output.print(&result);
+    arguments.output.print(result);
 }

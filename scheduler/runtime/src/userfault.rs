@@ -115,8 +115,8 @@ impl Userfault {
         let [_, first, second, third] = message.map(u64::from_ne_bytes);
         Ok(Some(match u32::from(message[0][0]) {
             sys::UFFD_EVENT_PAGEFAULT => Event::Fault(second & !(PAGE - 1)),
-            // SAFETY: the kernel has just made this descriptor for the reader.
             sys::UFFD_EVENT_FORK => {
+                // SAFETY: the kernel has just made this descriptor for the reader.
                 Event::Fork(Self(unsafe { OwnedFd::from_raw_fd(first as i32) }))
             }
             sys::UFFD_EVENT_REMAP => Event::Change(Change::Moved {

@@ -3,11 +3,11 @@
 use super::Runtime;
 use crate::config::{Layers, Network, SandboxName, SandboxSpec};
 use crate::container::call_watch::CallWatch;
-use crate::container::oci_config::{self, UserNamespace};
+use crate::container::oci_config::UserNamespace;
 use crate::container::overlay;
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, blocking};
-use crate::files::write_unsynced;
+use crate::files::{read_json, write_unsynced};
 use crate::network::netns;
 use crate::record::Record;
 use rustix::mount::MountFlags;
@@ -16,6 +16,8 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 use std::{fs, io};
 use tidepool_init::auth::Key;
+
+const MAX_CONFIG_BYTES: u64 = 16 << 20;
 
 /// A mount that lies on no disk.
 pub struct MemoryMount {
@@ -85,7 +87,7 @@ fn prepare_bundle(
         }
         overlay::write_network_files(root, hostname, spec.network)
     })?;
-    let mut config = oci_config::build(record, spec, UserNamespace::Host);
+    let mut config: Value = read_json(&bundle.join("config.json"), MAX_CONFIG_BYTES)?;
     if let Some(all) = config["mounts"].as_array_mut() {
         for (index, mount) in mounts.iter().enumerate() {
             let provided = provide_mount(record, mount, index);

@@ -58,8 +58,8 @@ def test_forked_process_can_use_a_new_client(sandbox):
 
 def test_imported_image_is_listed(client, tmp_path):
     (tmp_path / "file").write_text("12345")
-    assert client.import_image("tiny", tmp_path).bytes == 5
-    assert "tiny" in [image.name for image in client.list_images()]
+    assert client.import_image("five-bytes", tmp_path).bytes == 5
+    assert "five-bytes" in [image.name for image in client.list_images()]
 
 
 def test_uploaded_image_is_tagged_moved_and_removed(client, tmp_path):

@@ -10,7 +10,7 @@ use super::sandbox::duplicate_from;
 #[cfg(target_arch = "x86_64")]
 use super::tracee::InjectedCall;
 use super::tracee::{
-    STOP_POLL, STOP_TIME, check_errno, wait_for_change, wait_for_stop, wait_unless,
+    STOP_POLL, STOP_TIME, check_errno, is_exiting, wait_for_change, wait_for_stop, wait_unless,
 };
 use crate::checkpoint::criu::freezer::is_stopped;
 use crate::checkpoint::repairs::files::record_locks::RecordLock;
@@ -86,7 +86,7 @@ impl StoppedThreads {
         this.seize_all(pids, thaw, |this, tid| this.seize(tid).or(Ok(())))?;
         for &tid in &this.threads {
             // A thread that was not frozen may stop with a signal, which it must not lose.
-            while let Ok(status) = wait_unless(tid, || is_held(tid))
+            while let Ok(status) = wait_unless(tid, || is_exiting(tid) || is_held(tid))
                 && libc::WIFSTOPPED(status)
                 && status >> 16 != libc::PTRACE_EVENT_STOP
             {

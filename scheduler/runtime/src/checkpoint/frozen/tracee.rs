@@ -1,5 +1,6 @@
 //! One traced thread: its stops, and a system call that the host makes in it. `ptrace` uses this.
 
+use crate::processes::read_lossy;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -32,10 +33,21 @@ pub(crate) fn check_errno(r: libc::c_long) -> io::Result<libc::c_long> {
 
 /// Waits until a traced thread stops, and returns its status.
 pub(crate) fn wait_for_stop(tid: i32) -> io::Result<libc::c_int> {
-    match wait_for_change(tid)? {
+    match wait_unless(tid, || is_exiting(tid))? {
         status if libc::WIFSTOPPED(status) => Ok(status),
         _ => Err(io::Error::other("it ended instead of stopping")),
     }
+}
+
+/// The end of a killed init or main thread is reported only after that of all other traced ones.
+pub(crate) fn is_exiting(tid: i32) -> bool {
+    let stat = read_lossy(format!("/proc/{tid}/task/{tid}/stat")).unwrap_or_default();
+    let flags = stat
+        .rsplit(") ")
+        .next()
+        .and_then(|rest| rest.split(' ').nth(6));
+    let flags = flags.and_then(|flags| flags.parse::<u32>().ok());
+    flags.is_none_or(|flags| flags & libc::PF_EXITING as u32 != 0)
 }
 
 /// Waits until a traced thread stops or ends, and returns its status.
@@ -43,7 +55,7 @@ pub(crate) fn wait_for_change(tid: i32) -> io::Result<libc::c_int> {
     wait_unless(tid, || false)
 }
 
-/// As [`wait_for_change`], but ends as after its time limit once `gives_up` says so.
+/// As [`wait_for_change`], but fails once `gives_up` says so.
 pub(crate) fn wait_unless(tid: i32, gives_up: impl Fn() -> bool) -> io::Result<libc::c_int> {
     let until = Instant::now() + STOP_TIME;
     let mut status = 0;
@@ -51,7 +63,9 @@ pub(crate) fn wait_unless(tid: i32, gives_up: impl Fn() -> bool) -> io::Result<l
         // SAFETY: `status` is a valid place for the result.
         let found = unsafe { libc::waitpid(tid, &mut status, libc::__WALL | libc::WNOHANG) };
         match check_errno(found.into())? {
-            0 if gives_up() => break,
+            0 if gives_up() => {
+                return Err(io::Error::other("it is ending, or the kernel holds it"));
+            }
             0 => std::thread::sleep(STOP_POLL),
             _ => return Ok(status),
         }

@@ -11,13 +11,14 @@ use crate::checkpoint::frozen::sockets::run_on_own_thread;
 use crate::checkpoint::frozen::tracee::CODE_64;
 use crate::container::cgroup::Cgroups;
 use crate::error::{Context, Result};
-use crate::processes::{list_threads, read_lossy, read_task_state};
+use crate::processes::{find_field, list_threads, read_lossy, read_task_state};
 use std::collections::HashMap;
 use std::path::Path;
 use tidepool_inspector::ThreadWait;
 
 /// `write` and `sendto` in 32-bit programs.
 const WRITES_32: [i64; 2] = [4, 369];
+const TRACED: &str = "a debugger traces it";
 
 /// Thaws a cgroup, so that the calls which its freeze or a failed dump has cut short go on.
 pub(crate) fn thaw_sandbox(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
@@ -30,6 +31,7 @@ pub(crate) fn thaw_sandbox(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
     if !pids.iter().any(has_cut_call) {
         return thaw();
     }
+    report_traced_calls(cgroup, &pids);
     // The end of their tracer releases the threads that have not stopped.
     let thawed = run_on_own_thread(|| {
         let stopped = StoppedThreads::stop_reachable(&pids, thaw, is_held_by_kernel);
@@ -62,20 +64,14 @@ pub(crate) fn continue_calls(
         return Vec::new();
     };
     for (host_pid, process) in &others {
-        let report = |number: i64, reason: &str| {
-            let StoppedProcess { name, pid, .. } = process;
-            report_cut_call(
-                cgroup,
-                format!("system call {number} of {name:?} (pid {pid}): {reason}"),
-            );
-        };
+        let report = |number, reason: &str| report_call(cgroup, process, number, reason);
         let is_traced = stopped.require_all_of(&[*host_pid]).is_err();
         for tid in list_threads(&[*host_pid]) {
             let wait = WAITS.get().and_then(|waits| waits.take(tid as u32));
             let registers = stopped.read_registers(tid).ok();
             let Some(registers) = registers.filter(|r| r.cs == CODE_64 && !is_traced) else {
                 match wait.filter(is_surely_cut) {
-                    Some(wait) if wait.is_64_bit => report(wait.number, "a debugger traces it"),
+                    Some(wait) if wait.is_64_bit => report(wait.number, TRACED),
                     Some(wait) => report(wait.number, "it is a 32-bit program"),
                     None => {}
                 }
@@ -108,6 +104,31 @@ pub(crate) fn continue_calls(
         }
     }
     calls
+}
+
+/// Threads under a debugger run at the thaw, so their results can be read only before it.
+fn report_traced_calls(cgroup: &str, pids: &[i32]) {
+    let is_traced = |tid: i32| {
+        let status = read_lossy(format!("/proc/{tid}/status")).unwrap_or_default();
+        find_field(&status, "TracerPid:").is_some_and(|tracer| tracer != "0")
+    };
+    for pid in pids {
+        for tid in list_threads(&[*pid]) {
+            if let Some(wait) = WAITS.get().and_then(|waits| waits.read(tid as u32))
+                && is_surely_cut(&wait)
+                && is_traced(tid)
+                && let Some(process) = StoppedProcess::read(*pid)
+            {
+                report_call(cgroup, &process, wait.number, TRACED);
+            }
+        }
+    }
+}
+
+fn report_call(cgroup: &str, process: &StoppedProcess, number: i64, reason: &str) {
+    let StoppedProcess { name, pid, .. } = process;
+    let text = format!("system call {number} of {name:?} (pid {pid}): {reason}");
+    report_cut_call(cgroup, text);
 }
 
 /// Returns whether a thread needs a look. Most frozen threads restart their calls by themselves.

@@ -209,79 +209,57 @@ impl Watched {
     }
 }
 
-/// Ways to wait: name, program, and whether one of its threads gets `EINTR` after a dump.
-const IDLE: &[(&str, &str, bool)] = &[
+/// Programs that only wait: their names and their Python.
+const IDLE: &[(&str, &str)] = &[
     (
         "accept",
-        "s = socket.socket(); s.bind(('127.0.0.1', 8000)); s.listen(); ready(); s.accept()",
-        false,
-    ),
+        "s = socket.socket(); s.bind(('127.0.0.1', 8000)); s.listen(); ready(); s.accept()"),
     // The shell waits in wait4, and its child sleeps with a time limit.
     (
         "shell",
-        "ready(); os.execvp('bash', ['bash', '-c', 'sleep 100000; true'])",
-        true,
-    ),
+        "ready(); os.execvp('bash', ['bash', '-c', 'sleep 100000; true'])"),
     (
         "poll",
-        "p = select.poll(); p.register(os.pipe()[0]); ready(); p.poll()",
-        true,
-    ),
+        "p = select.poll(); p.register(os.pipe()[0]); ready(); p.poll()"),
     (
         "poll-limit",
-        "p = select.poll(); p.register(os.pipe()[0]); ready(); p.poll(100000000)",
-        true,
-    ),
+        "p = select.poll(); p.register(os.pipe()[0]); ready(); p.poll(100000000)"),
     (
         "epoll",
-        "p = select.epoll(); p.register(os.pipe()[0]); ready(); p.poll()",
-        true,
-    ),
+        "p = select.epoll(); p.register(os.pipe()[0]); ready(); p.poll()"),
     (
         "epoll-limit",
-        "p = select.epoll(); p.register(os.pipe()[0]); ready(); p.poll(100000)",
-        true,
-    ),
+        "p = select.epoll(); p.register(os.pipe()[0]); ready(); p.poll(100000)"),
     (
         "select",
-        "ready(); select.select([os.pipe()[0]], [], [])",
-        false,
-    ),
+        "ready(); select.select([os.pipe()[0]], [], [])"),
     (
         "select-limit",
-        "ready(); select.select([os.pipe()[0]], [], [], 100000)",
-        false,
-    ),
-    ("pause", "ready(); signal.pause()", false),
-    ("sleep", "ready(); time.sleep(100000)", false),
-    ("sigwait", "ready(); signal.sigwait([signal.SIGUSR1])", true),
-    ("pipe", "r, w = os.pipe(); ready(); os.read(r, 1)", false),
-    ("tty", "a, b = os.openpty(); ready(); os.read(b, 100)", false),
+        "ready(); select.select([os.pipe()[0]], [], [], 100000)"),
+    ("pause", "ready(); signal.pause()"),
+    ("sleep", "ready(); time.sleep(100000)"),
+    ("sigwait", "ready(); signal.sigwait([signal.SIGUSR1])"),
+    ("pipe", "r, w = os.pipe(); ready(); os.read(r, 1)"),
+    ("tty", "a, b = os.openpty(); ready(); os.read(b, 100)"),
     (
         "recv",
-        "a, b = socket.socketpair(); ready(); a.recv(100)",
-        false,
-    ),
+        "a, b = socket.socketpair(); ready(); a.recv(100)"),
     (
         "zombie",
-        "os.posix_spawn('/bin/true', ['true'], {}); ready(); signal.pause()",
-        false,
-    ),
+        "os.posix_spawn('/bin/true', ['true'], {}); ready(); signal.pause()"),
     (
         "threads",
         "a, b = socket.socketpair()
 held = threading.Lock(); held.acquire()
 for wait in [held.acquire, threading.Event().wait, lambda: threading.Event().wait(100000), lambda: a.recv(10)]:
     threading.Thread(target=wait).start()
-ready(); threading.Event().wait()",
-        true,
-    ),
+ready(); threading.Event().wait()"),
 ];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_processes_have_not_run_after_many_dumps() {
     let watched = Watched::new("idle").await;
-    for (name, python, _) in IDLE {
+    for (name, python) in IDLE {
         watched.start(name, python).await;
     }
     watched.settle();
@@ -290,7 +268,7 @@ async fn idle_processes_have_not_run_after_many_dumps() {
     assert!(threads >= IDLE.len() + 5, "{threads}");
     for round in 0..20 {
         let (tasks, resumed) = watched.expect_quiet_after_dump().await;
-        assert_eq!(resumed, IDLE.iter().filter(|i| i.2).count());
+        assert_eq!(resumed, 0, "a program saw EINTR");
         // The reading is a good baseline: nothing moves any more.
         std::thread::sleep(Duration::from_millis(20));
         let mut ran = watched

@@ -3,31 +3,43 @@
 Prints a JSON object with the outcome of each test, and the message if it did not pass.
 """
 
+import faulthandler
 import json
 import os
-import subprocess
+import signal
 import sys
-from xml.etree import ElementTree
+import tempfile
+import unittest
+
+from test import support
 
 # A limit for hangs, in seconds.
 PATIENCE = 3600
+outcomes = {}
 
 
-def main() -> None:
-    suite = f"test_{sys.argv[1]}"
-    report = f"/tmp/{suite}.xml"
-    command = [sys.executable, "-m", "test", f"--timeout={PATIENCE}", "--junit-xml", report, suite]
-    with open(f"/tmp/{suite}.log", "w+", errors="replace") as log:
-        code = subprocess.call(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        log.seek(0)
-        outcomes = {suite: ("ended" if code in (0, 2) else f"exit {code}", log.read()[-2000:])}
-    for case in ElementTree.parse(report).iter("testcase") if os.path.exists(report) else []:
-        # A test with a failed subtest has no name in the report, and so is missing.
-        if not (name := case.get("name")):
-            continue
-        marks = [(part.tag, part.text or "") for part in case if not part.tag.startswith("system-")]
-        outcomes[name] = marks[0] if marks else ("passed", "")
-    json.dump(outcomes, sys.stdout)
+class Result(unittest.TestResult):
+    def addSuccess(self, test):
+        outcomes[test.id()] = "passed", ""
+
+
+def main():
+    suite, report = f"test_{sys.argv[1]}", os.fdopen(os.dup(1), "w")
+    os.chdir(tempfile.mkdtemp())
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    for fd in 1, 2:
+        os.dup2(os.open(f"/tmp/{suite}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND), fd)
+    faulthandler.dump_traceback_later(PATIENCE, exit=True)
+    # runc passes it on if its caller ignores this signal.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    # Without a list, tests would use the network.
+    support.use_resources = []
+    result = unittest.defaultTestLoader.loadTestsFromName(f"test.{suite}").run(Result())
+    for kind in "errors", "failures", "skipped":
+        outcomes.update((test.id(), (kind, text)) for test, text in getattr(result, kind))
+    json.dump({suite: ("ended", ""), **outcomes}, report)
+    report.close()
+    os._exit(0)
 
 
 main()

@@ -14,7 +14,11 @@ const SUITES: &str = "io,os,select,socket,signal,subprocess,threading,time,mmap,
 const RUNNER: &str = include_str!("cpython.py");
 /// The tests that differ for another reason than checkpoints: a part of their names, their outcome
 /// in a sandbox, and that reason.
-const EXPLAINED: &[(&str, &str, &str)] = &[];
+const EXPLAINED: &[(&str, &str, &str)] = &[(
+    "test_preexec_fork_failure",
+    "passed",
+    "RLIMIT_NPROC binds the root of a user namespace, but not that of the host",
+)];
 
 /// The outcome and the message of each test, by its name.
 type Outcomes = BTreeMap<String, (String, String)>;

@@ -105,9 +105,20 @@ pub(crate) fn stat_fd(fd: BorrowedFd<'_>) -> Result<Stat, Errno> {
 
 fn open_noatime(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {
     let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::RDONLY;
-    match rustix::fs::openat(dir, name, flags | OFlags::NOATIME, Mode::empty()) {
+    keep_atime(flags, |flags| {
+        rustix::fs::openat(dir, name, flags, Mode::empty())
+    })
+}
+
+/// Opens with `O_NOATIME`. A listing would otherwise make a directory look touched: see
+/// [`Stat::is_mtime_set`].
+fn keep_atime(
+    flags: OFlags,
+    open: impl Fn(OFlags) -> Result<OwnedFd, Errno>,
+) -> Result<OwnedFd, Errno> {
+    match open(flags | OFlags::NOATIME) {
         // `O_NOATIME` is refused for files of other users without `CAP_FOWNER`.
-        Err(Errno::PERM) => rustix::fs::openat(dir, name, flags, Mode::empty()),
+        Err(Errno::PERM) => open(flags),
         result => result,
     }
 }
@@ -180,7 +191,7 @@ fn open_dir_by_inode(mount: BorrowedFd<'_>, ino: u64, generation: u32) -> Option
 /// Opens the root directory of a walk. Follows symbolic links in `path`, which the caller gave.
 pub(crate) fn open_root(path: &std::path::Path) -> Result<OwnedFd, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::RDONLY;
-    rustix::fs::open(path, flags, Mode::empty())
+    keep_atime(flags, |flags| rustix::fs::open(path, flags, Mode::empty()))
 }
 
 /// Opens the directory at `path`, relative to `root`, through real directories only.
@@ -202,7 +213,9 @@ pub(crate) fn open_beneath(root: BorrowedFd<'_>, path: &[u8]) -> Result<OwnedFd,
             | ResolveFlags::NO_MAGICLINKS
             | ResolveFlags::NO_XDEV;
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::RDONLY;
-        at = rustix::fs::openat2(at.as_fd(), &rest[..take], flags, Mode::empty(), resolve)?;
+        at = keep_atime(flags, |flags| {
+            rustix::fs::openat2(at.as_fd(), &rest[..take], flags, Mode::empty(), resolve)
+        })?;
         rest = rest[take..].strip_prefix(b"/").unwrap_or(&rest[take..]);
     }
     Ok(at)

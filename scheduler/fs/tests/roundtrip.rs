@@ -320,6 +320,23 @@ fn deep_directory_is_restored() {
 }
 
 #[test]
+fn capture_keeps_the_access_times_of_directories() {
+    let scratch = Scratch::new("atime");
+    let root = scratch.dir("from");
+    let dirs = [root.clone(), root.join("a")];
+    std::fs::create_dir(&dirs[1]).unwrap();
+    let past = std::time::UNIX_EPOCH;
+    for dir in &dirs {
+        let times = std::fs::FileTimes::new().set_accessed(past);
+        std::fs::File::open(dir).unwrap().set_times(times).unwrap();
+    }
+    capture_all(&root, None, &mut Chunks::default());
+    for dir in &dirs {
+        assert_eq!(dir.metadata().unwrap().accessed().unwrap(), past);
+    }
+}
+
+#[test]
 fn undone_change_keeps_the_tree() {
     let scratch = Scratch::new("net");
     let root = scratch.dir("from");

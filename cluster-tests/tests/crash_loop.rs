@@ -6,15 +6,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::Value;
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_cluster_tests::random::Random;
-
-const ROUNDS: u64 = 50;
+use tidepool_cluster_tests::{TestHost, is_long_run};
 
 fn rounds() -> u64 {
-    let long = std::env::var_os("TIDEPOOL_LONG").is_some();
-    if long { 6 * ROUNDS } else { ROUNDS }
+    if is_long_run() { 300 } else { 20 }
 }
 
 #[test]

@@ -56,7 +56,7 @@ def run_guests(arguments: argparse.Namespace, disks: Path, logs: Path) -> dict[s
         suite: Machine(qemu, make("kernel", suite), disks / suite, input_disk)
         for suite in arguments.kernels
     }
-    fresh_disk = make("system") / "disk"
+    fresh_disk = make("firewalls" if "firewalls" in arguments.steps else "system") / "disk"
     print(f"guests: the logs are in {logs}", file=sys.stderr)
     suite = Suite(machines, arguments.steps, logs)
     began = time.monotonic()

@@ -3,6 +3,8 @@
 
 # shellcheck source=cluster-tests/guests/inside/keeper.sh
 . /input/inside/keeper.sh
+# shellcheck source=cluster-tests/guests/inside/firewalls.sh
+. /input/inside/firewalls.sh
 
 # Far longer than any wait for an event. Ends a hang.
 HANG_SECONDS=600

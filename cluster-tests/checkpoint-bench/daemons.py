@@ -122,7 +122,7 @@ class SeparateStore:
             yield
 
     @contextmanager
-    def run_host(self, name: str) -> Iterator[Api]:
+    def run_host(self, name: str, keeps_sandboxes: bool = False) -> Iterator[Api]:
         """Runs a new host, which has nothing but the domain key."""
         state = self.directory / name / "state"
         state.mkdir(parents=True)
@@ -130,5 +130,6 @@ class SeparateStore:
             shutil.copy(self.first_host / "domain.key", state)
         self.first_host = self.first_host or state
         options = ["--store", self.address, "--store-identity", str(self.directory / "identity")]
-        with run_host(self.binaries, state.parent, *options) as api:
+        start = start_host if keeps_sandboxes else run_host
+        with start(self.binaries, state.parent, *options) as api:
             yield api

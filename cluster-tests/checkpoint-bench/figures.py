@@ -17,6 +17,11 @@ RATIOS = {
     "forks_32_memory_ratio": ("forks_32_memory_bytes", "parent_memory_bytes"),
     "create_ratio": ("create_ms", "runc_run_ms"),
     "cold_image_ratio": ("cold_image_ms", "tar_x_ms"),
+    **{
+        f"workspace_{name}_ratio": (f"workspace_{name}_large_ms", f"workspace_{name}_small_ms")
+        for name in ("rollback", "fork", "restore", "cold_restore", "row")
+    },
+    "workspace_work_ratio": ("workspace_work_restored_ms", "workspace_work_never_restored_ms"),
     # Speeds, so here more is better.
     "upload_ratio": ("upload_mb_per_s", "synced_copy_mb_per_s"),
     "idle_turn_speedup_postgres": ("idle_turn_postgres_before_ms", "idle_turn_postgres_ms"),
@@ -45,12 +50,12 @@ class Figures:
         }
 
     def format_table(self) -> str:
-        lines = [f"{'figure':<36}{'median':>14}{'lowest':>14}{'highest':>14}{'samples':>9}"]
+        lines = [f"{'figure':<46}{'median':>14}{'lowest':>14}{'highest':>14}{'samples':>9}"]
         for name, values in self.samples.items():
             columns = "".join(f"{x:>14.1f}" for x in (median(values), min(values), max(values)))
-            lines.append(f"{name:<36}{columns}{len(values):>9}")
+            lines.append(f"{name:<46}{columns}{len(values):>9}")
         lines.append("")
         for name, ratio in self.compute_ratios().items():
             if ratio is not None:
-                lines.append(f"{name:<36}{ratio:>14.3f}  {' / '.join(RATIOS[name])}")
+                lines.append(f"{name:<46}{ratio:>14.3f}  {' / '.join(RATIOS[name])}")
         return "\n".join([*lines, *self.notes])

@@ -14,6 +14,7 @@ parts:
   image      a new sandbox on a host that lacks its image of 1 GB, beside `tar x`
   upload     1 GB of random bytes with the commit, beside a synced copy
   idle       `true` beside PostgreSQL, Vite and Chromium, on an earlier daemon and on this one
+  workspace  rollback, fork, restore and a row's update with 1 GB of files, beside a hundredth
 """
 
 import argparse
@@ -31,6 +32,7 @@ from pathlib import Path
 
 import file_parts
 import memory_parts
+import workspace_part
 from figures import Figures
 from idle_part import PROGRAMS, measure_idle_turns
 from machine import BenchError, isolate_network, now_ms, remove_directory, run, say
@@ -41,6 +43,7 @@ OPS = Path(__file__).resolve().parents[2] / "ops"
 CACHE = Path(os.environ.get("TIDEPOOL_CACHE", Path.home() / ".cache/tidepool"))
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
+PARTS += ["workspace"]
 
 
 def choose_from(known: list[str]) -> Callable[[str], list[str]]:
@@ -81,7 +84,12 @@ def parse_options() -> argparse.Namespace:
     add_directory("--programs-root", "a root that has them [default: ops/rootfs programs]")
     add_directory("--before", f"has the earlier tidepool-host [default: builds {EARLIER_RELEASE}]")
     add("--no-before", action="store_true", help="measure no earlier daemon")
+    files = "the files of the large workspace; its bytes stay [default: %(default)s]"
+    add("--workspace-files", type=int, default=workspace_part.FILES, metavar="N", help=files)
+    add_directory("--workspace-root", "the image of the workspaces [default: ops/rootfs tasks]")
     options = parser.parse_args()
+    if not 1 <= options.workspace_files <= 10**6:
+        parser.error("--workspace-files is from 1 to 1000000")
     if options.rounds < 1 or not 0 < options.scale <= 4:
         parser.error("--rounds is at least 1, and --scale is above 0 and at most 4")
     return options
@@ -107,6 +115,8 @@ def prepare_inputs(options: argparse.Namespace) -> None:
             options.before = None
         elif not options.before:
             options.before = ask_script("lib/build-release", EARLIER_RELEASE) / "bin"
+    if "workspace" in options.parts:
+        options.workspace_root = options.workspace_root or ask_script("rootfs", "tasks")
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
     # Last, since the build of a release removes this checkout's binaries.
     options.binaries = options.binaries or build_binaries()
@@ -133,6 +143,9 @@ def measure(name: str, part: Part, options: argparse.Namespace) -> None:
         "upload": file_parts.measure_upload,
         "idle": lambda part: measure_idle_turns(
             part, options.programs_root, options.before, options.programs
+        ),
+        "workspace": lambda part: workspace_part.measure_workspaces(
+            part, options.workspace_root, options.workspace_files
         ),
     }
     parts[name](part)

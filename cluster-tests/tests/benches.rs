@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::figures::{median, percentile, quantile};
-use tidepool_cluster_tests::{is_long_run, program};
+use tidepool_cluster_tests::{is_long_run, program, rootfs};
 
 /// Runs a bench that must succeed and report positive `figures`. Returns its report.
 fn run_command(mut bench: Command, options: &str, figures: &str) -> Value {
@@ -38,11 +38,34 @@ fn api_bench_times_commands_creations_and_transfers() {
     run_bench("api", "--execs=2 --file-mb=1", figures);
 }
 
-#[test]
-fn checkpoint_bench_times_dumps_and_restores() {
+fn build_checkpoint_bench() -> Command {
     let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
     bench.args(["checkpoint", "--binaries"]);
     bench.arg(program("tidepool-host").with_file_name(""));
+    bench
+}
+
+#[test]
+fn checkpoint_bench_compares_two_workspaces() {
+    let mut bench = build_checkpoint_bench();
+    let mut figures = "workspace_rollback_ratio workspace_fork_ratio workspace_restore_ratio \
+        workspace_cold_restore_ratio workspace_row_ratio workspace_daemon_memory_large_bytes"
+        .to_owned();
+    if is_long_run() {
+        figures += " workspace_work_ratio";
+    } else {
+        bench.arg("--workspace-root").arg(rootfs());
+    }
+    run_command(
+        bench,
+        "--parts=workspace --rounds=1 --scale=0.001",
+        &figures,
+    );
+}
+
+#[test]
+fn checkpoint_bench_times_dumps_and_restores() {
+    let bench = build_checkpoint_bench();
     let parts = if is_long_run() {
         "small,1gib,durable,fork,forks,create,image,upload"
     } else {

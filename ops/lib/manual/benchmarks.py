@@ -61,6 +61,8 @@ def fill_in_figures(output: str) -> None:
         raise ManualError(f"the last line of stdin is no JSON: {error}") from error
     if result.get("scale", 1) != 1:
         raise ManualError(f"this run has the scale {result['scale']}, and the page needs 1")
+    if result.get("workspace_files_large", 50_000) != 50_000:
+        raise ManualError("this run has --workspace-files, and the page needs the default")
     page = ROOT / "docs/benchmarks.md"
     rows = [cells for _, cells in read_rows(page) if cells]
     measured = [cells for cells in rows if result.get(cells[-1].strip("`")) is not None]

@@ -7,7 +7,8 @@
 //! `capture` builds an index, and the host daemon keeps it between turns. A *place* is a parent
 //! directory together with a name in it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -24,6 +25,12 @@ pub(crate) type Name = Arc<[u8]>;
 /// Identifies a directory within an index and its successors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct DirId(u64);
+
+impl From<&DirId> for u64 {
+    fn from(id: &DirId) -> Self {
+        id.0
+    }
+}
 
 /// A directory of the index.
 #[derive(Debug, Clone)]
@@ -84,14 +91,12 @@ impl Leaf {
 pub struct TreeIndex {
     pub(crate) dev: u64,
     pub(crate) root: DirId,
-    pub(crate) dirs: HashMap<DirId, Arc<Dir>>,
+    pub(crate) dirs: InodeMap<Arc<Dir>>,
     next_dir_id: u64,
     pub(crate) dirs_by_ino: InodeMap<DirId>,
     /// All names of all inodes that are not directories. Whiteouts share one inode and are left
     /// out.
     pub(crate) places: InodeMap<Vec<(DirId, Name)>>,
-    /// Inodes that have or had more than one name: their link groups must be checked.
-    pub(crate) hard_linked: BTreeSet<u64>,
     pub(crate) tree: TreeId,
     pub(crate) bytes: u64,
     pub(crate) files: u64,
@@ -103,7 +108,7 @@ impl std::fmt::Debug for TreeIndex {
             .field("tree", &self.tree)
             .field("bytes", &self.bytes)
             .field("files", &self.files)
-            .field("directories", &self.dirs.len())
+            .field("directories", &self.directories())
             .finish_non_exhaustive()
     }
 }
@@ -114,11 +119,10 @@ impl TreeIndex {
         Self {
             dev,
             root: DirId(0),
-            dirs: HashMap::new(),
+            dirs: InodeMap::new(),
             next_dir_id: 0,
             dirs_by_ino: InodeMap::new(),
             places: InodeMap::new(),
-            hard_linked: BTreeSet::new(),
             tree: TreeId([0; 32]),
             bytes: 0,
             files: 0,
@@ -141,7 +145,7 @@ impl TreeIndex {
 
     /// Returns the number of directories, the root included.
     pub fn directories(&self) -> u64 {
-        self.dirs.len() as u64
+        self.dirs.values().count() as u64
     }
 
     pub fn dev(&self) -> u64 {
@@ -168,9 +172,12 @@ impl TreeIndex {
         if old_root == new_root {
             return TreeDiff::default();
         }
-        let nodes = IndexNodes::new([before, self]);
+        let changed = IndexNodes::of_dirs([(before, Some(self)), (self, Some(before))]);
+        // Only a moved directory needs the nodes of unchanged ones.
+        let all = LazyCell::new(|| IndexNodes::new([before, self]));
         let load = |blob: &BlobRef| -> Result<TreeNode, Infallible> {
-            Ok(nodes.find(blob).unwrap_or_default())
+            let node = changed.find(blob).or_else(|| all.find(blob));
+            Ok(node.unwrap_or_default())
         };
         match diff(&old_root, &new_root, limit, load) {
             Ok(changes) => changes,
@@ -242,7 +249,7 @@ impl TreeIndex {
         self.next_dir_id += 1;
         self.dirs_by_ino.insert(dir.ino, id);
         let (parent, name) = (dir.parent, dir.name.clone());
-        self.dirs.insert(id, Arc::new(dir));
+        self.dirs.insert(&id, Arc::new(dir));
         match parent.and_then(|p| self.edit_dir(p)) {
             Some(parent) => {
                 parent.children.insert(name, Child::Dir(id));
@@ -271,8 +278,8 @@ impl TreeIndex {
     /// Puts a leaf at a place and replaces the entry there.
     pub(crate) fn put_leaf(&mut self, dir: DirId, name: Name, leaf: Arc<Leaf>) {
         self.take_child(dir, &name);
-        if !leaf.is_whiteout() && self.places.push_item(leaf.ino, (dir, name.clone())) > 1 {
-            self.hard_linked.insert(leaf.ino);
+        if !leaf.is_whiteout() {
+            self.places.push_item(leaf.ino, (dir, name.clone()));
         }
         if let Some(dir) = self.edit_dir(dir) {
             dir.children.insert(name, Child::Leaf(leaf));
@@ -336,13 +343,12 @@ impl TreeIndex {
         }
     }
 
-    /// Forgets directories without a place, and everything in them.
-    pub(crate) fn drop_orphans(&mut self) {
+    /// Forgets directories that lost their place since `previous`, and everything in them.
+    pub(crate) fn drop_orphans(&mut self, previous: &Self) {
         let mut gone: Vec<DirId> = self
-            .dirs
-            .iter()
-            .filter(|(id, dir)| dir.parent.is_none() && **id != self.root)
-            .map(|(id, _)| *id)
+            .iter_changed_dirs(Some(previous))
+            .filter(|(id, dir)| dir.parent.is_none() && *id != self.root)
+            .map(|(id, _)| id)
             .collect();
         while let Some(id) = gone.pop() {
             let Some(dir) = self.dirs.remove(&id) else {
@@ -367,17 +373,54 @@ impl TreeIndex {
         }
     }
 
-    pub(crate) fn update_totals(&mut self) {
-        self.files = self.dirs.values().map(|d| d.files).sum();
-        self.bytes = self.dirs.values().map(|d| d.bytes).sum();
-        // Directories do not count the bytes of hard-linked files: add each such inode once.
-        for ino in &self.hard_linked {
-            let first = self.places.get(*ino).and_then(|p| p.first());
-            let child = first.and_then(|(dir, name)| self.dirs.get(dir)?.children.get(name));
-            if let Some(Child::Leaf(leaf)) = child {
-                self.bytes += leaf.len();
-            }
+    /// Returns the entry of an inode that is no directory.
+    pub(crate) fn find_leaf(&self, ino: u64) -> Option<&Leaf> {
+        let (dir, name) = self.places.get(ino)?.first()?;
+        match self.dirs.get(dir)?.children.get(name)? {
+            Child::Leaf(leaf) => Some(leaf),
+            Child::Dir(_) => None,
         }
+    }
+
+    /// Visits at least the directories that differ from those of `other`; without it, all.
+    pub(crate) fn iter_changed_dirs<'a>(
+        &'a self,
+        other: Option<&'a Self>,
+    ) -> impl Iterator<Item = (DirId, &'a Dir)> {
+        let dirs = self.dirs.iter_unshared(other.map(|other| &other.dirs));
+        dirs.map(|(id, dir)| (DirId(id), &**dir))
+    }
+
+    /// Visits the inodes with several names in the same way.
+    pub(crate) fn iter_changed_links<'a>(
+        &'a self,
+        other: Option<&'a Self>,
+    ) -> impl Iterator<Item = u64> {
+        let inodes = self.places.iter_unshared(other.map(|other| &other.places));
+        inodes.filter_map(|(ino, places)| (places.len() > 1).then_some(ino))
+    }
+
+    /// Counts files and bytes. The parts that it shares with `previous` are not visited.
+    pub(crate) fn update_totals(&mut self, previous: Option<&Self>) {
+        (self.files, self.bytes) = self.sum_changed(previous);
+        if let Some(previous) = previous {
+            let (files, bytes) = previous.sum_changed(Some(self));
+            self.files += previous.files.saturating_sub(files);
+            self.bytes += previous.bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// Returns the files and bytes in the parts that `other` does not share.
+    fn sum_changed(&self, other: Option<&Self>) -> (u64, u64) {
+        // Directories do not count the bytes of hard-linked files: add each such inode once.
+        let linked = self.iter_changed_links(other);
+        let linked = linked.filter_map(|ino| self.find_leaf(ino).map(Leaf::len));
+        let (mut files, mut bytes) = (0, linked.sum());
+        for (_, dir) in self.iter_changed_dirs(other) {
+            files += dir.files;
+            bytes += dir.bytes;
+        }
+        (files, bytes)
     }
 }
 
@@ -386,10 +429,15 @@ pub struct IndexNodes<'i>(HashMap<&'i BlobRef, (&'i TreeIndex, &'i Dir)>);
 
 impl<'i> IndexNodes<'i> {
     pub fn new(indexes: impl IntoIterator<Item = &'i TreeIndex>) -> Self {
+        Self::of_dirs(indexes.into_iter().map(|index| (index, None)))
+    }
+
+    /// Takes the directories of each index that may differ from those of its partner.
+    fn of_dirs(pairs: impl IntoIterator<Item = (&'i TreeIndex, Option<&'i TreeIndex>)>) -> Self {
         let mut nodes = HashMap::new();
-        for index in indexes {
-            let dirs = index.dirs.values();
-            nodes.extend(dirs.filter_map(|dir| Some((dir.node.as_ref()?, (index, &**dir)))));
+        for (index, other) in pairs {
+            let dirs = index.iter_changed_dirs(other).map(|(_, dir)| dir);
+            nodes.extend(dirs.filter_map(|dir| Some((dir.node.as_ref()?, (index, dir)))));
         }
         Self(nodes)
     }

@@ -368,6 +368,8 @@ fn check_rounds(scratch: &Scratch, rounds: &[Vec<Op>]) -> Result<(), TestCaseErr
             (part.bytes, part.files, part.index.directories()),
             (whole.bytes, whole.files, whole.index.directories())
         );
+        let anew = capture_all(&root, None, &mut other);
+        prop_assert_eq!((part.bytes, part.files), (anew.bytes, anew.files));
         // An index that went through many rounds is as good as a new one.
         for ino in inodes.iter().map(|d| d.ino) {
             let sorted = |i: &TreeIndex| i.paths_of(ino).into_iter().collect::<BTreeSet<_>>();

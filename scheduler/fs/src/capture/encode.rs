@@ -17,16 +17,21 @@ pub(super) fn encode_index(
     index: &mut TreeIndex,
     previous: Option<&TreeIndex>,
 ) -> Result<(), CaptureError> {
-    assign_link_groups(index);
+    assign_link_groups(index, previous);
     encode_stale_dirs(ctx, index, previous)?;
-    index.update_totals();
+    index.update_totals(previous);
     encode_root(ctx, index, previous)
 }
 
 /// Gives all names of a hard-linked regular file the same number, its *link group*. A file with one
 /// name left loses its group.
-fn assign_link_groups(index: &mut TreeIndex) {
-    let candidates = std::mem::take(&mut index.hard_linked);
+fn assign_link_groups(index: &mut TreeIndex, previous: Option<&TreeIndex>) {
+    // A group follows from a path, so a moved directory can change that of any file.
+    let unmoved = previous.filter(|previous| !has_moved_dir(index, previous));
+    let mut candidates: BTreeSet<u64> = index.iter_changed_links(unmoved).collect();
+    if let Some(previous) = previous {
+        candidates.extend(previous.iter_changed_links(Some(index)));
+    }
     for ino in candidates {
         let Some(places) = index.places.get(ino).cloned() else {
             continue;
@@ -38,13 +43,17 @@ fn assign_link_groups(index: &mut TreeIndex) {
             (true, Some(first)) => Some(link_group_of(&first)),
             _ => None,
         };
-        if group.is_some() {
-            index.hard_linked.insert(ino);
-        }
         for (dir, name) in places {
             set_link_group(index, dir, name, group);
         }
     }
+}
+
+fn has_moved_dir(index: &TreeIndex, previous: &TreeIndex) -> bool {
+    index.iter_changed_dirs(Some(previous)).any(|(id, dir)| {
+        let old = previous.dirs.get(&id);
+        old.is_some_and(|old| (old.parent, &old.name) != (dir.parent, &dir.name))
+    })
 }
 
 /// Returns the link group of an inode whose first path, in byte order, is `path`.

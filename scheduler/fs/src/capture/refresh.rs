@@ -69,6 +69,7 @@ pub(super) fn refresh_index(
         captured: BTreeSet::new(),
     };
     refresh.relist_dirty_dirs()?;
+    refresh.index.drop_orphans(previous);
     refresh.reread_dirty_files()?;
     if let Some(ino) = find_missed_directory(root, &refresh.index, dirty) {
         return Err(doubt(format!(
@@ -124,7 +125,7 @@ impl IndexRefresh<'_, '_> {
             for id in queue {
                 match open_indexed(self.root, &self.index, id)? {
                     Some((fd, path)) => self.relist_dir(id, fd.as_fd(), &path)?,
-                    None if self.index.dirs.contains_key(&id) => displaced.push(id),
+                    None if self.index.dirs.get(&id).is_some() => displaced.push(id),
                     None => {}
                 }
             }
@@ -138,7 +139,6 @@ impl IndexRefresh<'_, '_> {
             }
             queue = displaced;
         }
-        self.index.drop_orphans();
         Ok(())
     }
 

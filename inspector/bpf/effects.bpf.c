@@ -15,6 +15,7 @@
 #include "kernel.h"
 #include "records.h"
 #include "maps.h"
+#include "disk_writes.h"
 
 #if defined(CTIME)
 #include "files_ctime.h"

@@ -184,6 +184,21 @@ struct address_space {
 	struct inode *host;
 };
 
+struct gendisk {
+	int major;
+	int first_minor;
+};
+
+struct request_queue {
+	struct gendisk *disk;
+};
+
+struct request {
+	struct request_queue *q;
+	u32 cmd_flags;
+	u64 __sector;
+};
+
 struct linux_binprm {
 	const char *filename;
 };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use crate::disk_watch::{self, DiskWatch};
 use crate::ebpf::loader::Loader;
 use crate::ebpf::options::InspectorOptions;
 use crate::ebpf::probe_set::ProbeSet;
@@ -196,6 +197,26 @@ impl Inspector {
     /// [`InspectorError::NotInSet`] with the `walk` probe set.
     pub fn watch_thaw(&self, slot: SandboxSlot) -> Result<ThawWatch, InspectorError> {
         ThawWatch::begin(&self.registry, slot)
+    }
+
+    /// Checks that [`Self::watch_disk`] can work on this host.
+    ///
+    /// # Errors
+    /// The reason why it cannot, in one line.
+    pub fn check_disk_watch(&self) -> Result<(), String> {
+        match self.lock().require_probes(disk_watch::PURPOSE) {
+            Ok(probes) => probes.disks.obstacle.clone().map_or(Ok(()), Err),
+            Err(e) => Err(e.describe_briefly()),
+        }
+    }
+
+    /// Begins to note the writes to a loop device, whose number is as in `stat`. A second watch of
+    /// the same device ends the first.
+    ///
+    /// # Errors
+    /// It is another kind of device, the probe set is `walk`, or a call into the kernel failed.
+    pub fn watch_disk(&self, dev: u64) -> Result<DiskWatch, InspectorError> {
+        DiskWatch::begin(&self.registry, dev)
     }
 
     /// The reader of interrupted waits. [`ProbeSet::Walk`] has none.

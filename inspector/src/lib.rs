@@ -7,6 +7,7 @@
 //! ```text
 //! observation              one complete look at a sandbox at a turn boundary
 //! inspector, thaw_watch    the public interface to the probes
+//! disk_watch               the written ranges of a disk
 //! registry                 the registered sandboxes and the readings of each
 //! environment              mounts, network, namespaces, and the objects that processes hold
 //! files                    mapped files, re-arming, memory-backed file systems
@@ -23,6 +24,7 @@
 //!
 //! The scheduler turns inodes into paths, decides what to capture, and freezes the sandbox.
 
+mod disk_watch;
 mod ebpf;
 mod effects;
 mod environment;
@@ -34,6 +36,7 @@ mod processes;
 mod registry;
 mod thaw_watch;
 
+pub use disk_watch::DiskWatch;
 pub use ebpf::options::InspectorOptions;
 pub use ebpf::probe_set::ProbeSet;
 pub use ebpf::waits::{ThreadWait, WaitReader};

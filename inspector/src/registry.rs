@@ -287,6 +287,7 @@ impl Registry {
     pub(crate) fn drain_logs(&mut self) {
         if let Some(probes) = &mut self.probes {
             self.logs.drain(probes);
+            probes.disks.drain();
         }
     }
 

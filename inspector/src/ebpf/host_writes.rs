@@ -61,7 +61,7 @@ impl UpperRoot {
 }
 
 /// Converts a device number of `stat` to the kernel's own form.
-fn to_kernel_dev(st_dev: u64) -> u32 {
+pub(super) fn to_kernel_dev(st_dev: u64) -> u32 {
     (libc::major(st_dev) << 20) | libc::minor(st_dev)
 }
 

@@ -5,6 +5,7 @@ use aya::programs::{Iter, Program, ProgramError, RawTracePoint};
 use aya::{Btf, Ebpf, EbpfLoader, VerifierLogLevel};
 
 use super::bpf_syscall::try_trampoline;
+use super::disk_writes::DISK_HOOK;
 use super::kernel_types::KernelTypes;
 use super::options::InspectorOptions;
 use super::probe_set::ProbeSet;
@@ -75,9 +76,13 @@ fn load_object(
     let mut ebpf = create_maps(object, options, btf)?;
     let hooks = load_hooks(&mut ebpf, object, options, btf)?;
     load_watch_hooks(&mut ebpf)?;
+    let rejection = load_hook(&mut ebpf, DISK_HOOK, btf).err();
+    let rejection = rejection.map(|e| explain_rejection(DISK_HOOK.program, e));
     let has_member_iterator = load_iterators(&mut ebpf, btf)? && !options.whole_readings;
 
     let mut probes = LoadedProbes::new(ebpf, object, hooks, has_member_iterator)?;
+    probes.disks.obstacle = rejection.map(|e| e.describe_briefly());
+    probes.disks.is_left_out = options.leave_out.contains(&DISK_HOOK.target);
     // Attach once now, so that a set that cannot be attached is not chosen.
     probes.attach()?;
     probes.detach();

@@ -5,6 +5,7 @@
 //! records and helpers. The programs themselves are in `bpf/`.
 
 mod bpf_syscall;
+pub(crate) mod disk_writes;
 pub(crate) mod host_writes;
 mod kernel_types;
 pub(crate) mod loader;

@@ -17,7 +17,8 @@ use aya::programs::raw_trace_point::RawTracePointLink;
 use aya::programs::{Iter, Program, ProgramError, RawTracePoint};
 
 use super::bpf_syscall;
-use super::host_writes::HostWrites;
+use super::disk_writes::{DISK_HOOK, DiskId, DiskLog};
+use super::host_writes::{HostWrites, to_kernel_dev};
 use super::programs::{Hook, ProbeObject};
 use super::records::{DirtyRecord, EventRecord, MAX_MEMBERS, TASK_BYTES, TaskRecord};
 use super::sandbox_table::SandboxTable;
@@ -54,6 +55,7 @@ pub(crate) struct LoadedProbes {
     links: Vec<Box<dyn Any + Send>>,
     pub(crate) sandboxes: SandboxTable,
     pub(crate) host_writes: HostWrites,
+    pub(crate) disks: DiskLog,
     pub(crate) waits: Arc<WaitReader>,
     /// The slot whose tasks the iterators report.
     wanted_slot: Array<MapData, u32>,
@@ -99,6 +101,10 @@ impl LoadedProbes {
             waits: Arc::new(waits),
             sandboxes,
             host_writes,
+            disks: DiskLog::new(
+                take_map(&mut ebpf, "DISKS")?,
+                take_map(&mut ebpf, "DISK_LOG")?,
+            ),
             wanted_slot: take_map(&mut ebpf, "WANTED")?,
             dirty_log: take_map(&mut ebpf, "LOG")?,
             event_log: take_map(&mut ebpf, "EVENTS")?,
@@ -162,6 +168,21 @@ impl LoadedProbes {
     /// How often the kernel has skipped a hook of a thaw watch since load.
     pub(crate) fn count_skipped_watch_hooks(&self) -> Result<u64, InspectorError> {
         self.count_skipped(&WATCH_HOOKS)
+    }
+
+    pub(crate) fn count_skipped_disk_hooks(&self) -> Result<u64, InspectorError> {
+        self.count_skipped(&[DISK_HOOK])
+    }
+
+    /// Begins to log the writes of a device, whose number is as in `stat`.
+    pub(crate) fn watch_disk(&mut self, dev: u64) -> Result<DiskId, InspectorError> {
+        const FAILED: &str = "cannot watch the writes of a disk";
+        if self.disks.link.is_none() && !self.disks.is_left_out {
+            let link = attach_hook(&mut self.ebpf, DISK_HOOK);
+            self.disks.link = Some(link.map_err(|e| InspectorError::kernel(FAILED, e))?);
+        }
+        let id = self.disks.add_disk(to_kernel_dev(dev));
+        id.map_err(|e| InspectorError::kernel(FAILED, e))
     }
 
     fn count_skipped(&self, hooks: &[Hook]) -> Result<u64, InspectorError> {

@@ -1,5 +1,6 @@
 //! Restores of states that once failed with real programs.
 
+mod large_files;
 mod memory_pages;
 
 use std::process::Stdio;

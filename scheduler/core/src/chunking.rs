@@ -23,7 +23,7 @@ pub const MAX_CHUNK: usize = 64 * 1024;
 /// A block of this size that is all zeros becomes a hole. Aligned to its size in the file.
 pub const BLOCK: usize = 4 * 1024;
 /// The most chunks of one blob.
-const MAX_BLOB_CHUNKS: usize = 1 << 16;
+pub(crate) const MAX_BLOB_CHUNKS: usize = 1 << 16;
 const ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,7 +48,7 @@ pub fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Returns the end of the next chunk. `data` must hold [`MAX_CHUNK`] bytes or all that are left.
-fn find_chunk_end(data: &[u8]) -> usize {
+pub(crate) fn find_chunk_end(data: &[u8]) -> usize {
     FastCDC::with_level(data, MIN_CHUNK, AVG_CHUNK, MAX_CHUNK, Normalization::Level1)
         .cut(0, data.len())
         .1

@@ -8,7 +8,7 @@
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
-//!   (three), [`pages`] (memory images) over [`chunking`] (files).
+//!   (three), [`pages`] (memory images) and [`rechunking`] (changed files) over [`chunking`].
 //!
 //! ```
 //! use tidepool_scheduler_core::capture_policy::{
@@ -44,5 +44,6 @@ pub mod life_cycle;
 pub mod merge;
 mod overlay;
 pub mod pages;
+pub mod rechunking;
 pub mod slicing;
 pub mod turn;

@@ -6,5 +6,6 @@ mod common;
 mod diff;
 mod engine;
 mod pages;
+mod rechunking;
 mod three_way_merge;
 mod turn;

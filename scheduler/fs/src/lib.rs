@@ -70,6 +70,7 @@ mod dir_stack;
 pub mod dump;
 pub mod dump_tree;
 pub mod erofs;
+mod fiemap;
 mod file_parts;
 mod ignorable_changes;
 pub mod images;

@@ -28,6 +28,8 @@ pub enum Shortcut {
     DirectRestore,
     /// Restored processes get their large memory when they touch it.
     LazyMemory,
+    /// A capture reads only the changed ranges of a large file.
+    ChangedRanges,
 }
 
 const NAMES: &[(Shortcut, &str)] = &[
@@ -39,6 +41,7 @@ const NAMES: &[(Shortcut, &str)] = &[
     (Shortcut::WriteTracking, "write-tracking"),
     (Shortcut::DirectRestore, "direct-restore"),
     (Shortcut::LazyMemory, "lazy-memory"),
+    (Shortcut::ChangedRanges, "changed-ranges"),
 ];
 
 impl fmt::Display for Shortcut {

@@ -122,6 +122,7 @@ const SANDBOX_OPTIONS: &[(&str, u64)] = &[
 const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--feature=chaos", "--need=chaos", 3),
     ("--network-range=198.18.0.0/20", "--network", 8),
+    ("--without-shortcut=changed-ranges", "", 10),
 ];
 
 /// Operations that start a sandbox from its checkpoint.
@@ -160,7 +161,7 @@ pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
             setup.host_options.push(of_host.into());
             let options = &mut setup.sandbox_options[random.below(SANDBOXES as u64) as usize];
             options.retain(|option| option != of_sandbox);
-            options.push(of_sandbox.into());
+            options.extend((!of_sandbox.is_empty()).then(|| of_sandbox.into()));
         }
     }
 }

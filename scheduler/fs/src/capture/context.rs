@@ -11,8 +11,9 @@ use tidepool_proto::{ChunkName, DomainKey};
 use tidepool_scheduler_core::chunking::ChunkingError;
 use tidepool_scheduler_core::diff::printable;
 
-use crate::chunks::{ChunkSink, SinkError};
-use crate::index::Leaf;
+use super::large_files::LargeFiles;
+use crate::chunks::{ChunkSink, ChunkSource, SinkError};
+use crate::index::{Leaf, TreeIndex};
 use crate::sys;
 
 const MAX_NOTES: usize = 32;
@@ -65,11 +66,19 @@ pub enum CaptureError {
     Sink(#[from] SinkError),
 }
 
+/// The means to read only the changed ranges of large files.
+pub(super) struct KnownRanges<'a> {
+    pub(super) files: &'a mut LargeFiles,
+    pub(super) source: &'a mut dyn ChunkSource,
+    pub(super) previous: Option<&'a TreeIndex>,
+}
+
 /// State of one running capture.
 pub(crate) struct CaptureContext<'a> {
     pub(crate) key: &'a DomainKey,
     pub(crate) options: CaptureOptions,
     pub(crate) sink: &'a mut dyn ChunkSink,
+    pub(super) ranges: Option<KnownRanges<'a>>,
     pub(crate) read_buf: Vec<u8>,
     pub(crate) dir_buf: Vec<MaybeUninit<u8>>,
     /// Captured inodes with more than one name: each is read once, so all its names agree.
@@ -93,6 +102,7 @@ impl<'a> CaptureContext<'a> {
             key,
             options,
             sink,
+            ranges: None,
             read_buf: Vec::new(),
             dir_buf: Vec::new(),
             hard_linked: HashMap::new(),

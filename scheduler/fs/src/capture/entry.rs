@@ -8,14 +8,12 @@ use std::sync::Arc;
 
 use rustix::fs::FileType;
 use rustix::io::Errno;
-use tidepool_proto::tree::{Content, IDENTITY_XATTR, Identity, Kind, MAX_TARGET, Meta};
-use tidepool_scheduler_core::chunking::Chunker;
+use tidepool_proto::tree::{IDENTITY_XATTR, Identity, Kind, MAX_TARGET, Meta};
 
+use super::content::OpenFile;
 use super::context::{
-    CaptureContext, CaptureError, CaptureOptions, TreeKind, changed_error, chunking_error,
-    display_path, emitter, io_error,
+    CaptureContext, CaptureError, CaptureOptions, TreeKind, changed_error, display_path, io_error,
 };
-use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::index::Leaf;
 use crate::sys::{self, Stat, XattrOf};
 
@@ -170,7 +168,11 @@ impl CaptureContext<'_> {
         // Before reading: another kind of file may have taken the name since.
         check_unchanged()?;
         let meta = self.read_meta(fd.as_fd(), stat, path)?;
-        let content = self.capture_content(fd.as_fd(), stat, path)?;
+        let content = self.capture_content(OpenFile {
+            fd: fd.as_fd(),
+            stat,
+            path,
+        })?;
         check_unchanged()?;
         // `encode` assigns link groups once all names are known.
         let link_group = None;
@@ -181,35 +183,6 @@ impl CaptureContext<'_> {
                 link_group,
             },
         ))
-    }
-
-    /// Reads an open regular file into chunks.
-    fn capture_content(
-        &mut self,
-        fd: BorrowedFd<'_>,
-        stat: &Stat,
-        path: &[u8],
-    ) -> Result<Content, CaptureError> {
-        let mut chunker = Chunker::new(self.key);
-        let mut emit = emitter(self.sink);
-        let read_bytes = &mut self.read_bytes;
-        read_parts(fd, stat, &mut self.read_buf, |part| match part {
-            FilePart::Hole { len } => chunker.push_hole(len, &mut emit),
-            FilePart::Data { bytes, .. } => {
-                chunker.push(bytes, &mut emit)?;
-                *read_bytes += bytes.len() as u64;
-                Ok(())
-            }
-        })
-        .map_err(|e| match e {
-            ReadError::Io(e) => io_error("read", path, e),
-            ReadError::Consumer(e) => chunking_error(path, e),
-            ReadError::Truncated => changed_error(path),
-        })?;
-        self.read_files += 1;
-        chunker
-            .finish_content(&mut emit)
-            .map_err(|e| chunking_error(path, e))
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! [`capture_tree`] reads everything. [`capture_dirty`] reads only the directories and files that
 //! changed since an earlier capture, and gives the same tree. Both end with the same encoding step.
+//! [`capture_changes`] does either, and can skip the unchanged ranges of large files.
 //!
 //! - A capture follows no symbolic link and enters no other file system. The mount point of one is
 //!   captured as an empty directory, with a note.
@@ -11,9 +12,11 @@
 //!
 //! Why the two captures agree, and which mtimes count: `docs/design/53-incremental-capture.md`.
 
+mod content;
 mod context;
 mod encode;
 mod entry;
+mod large_files;
 mod refresh;
 mod walk;
 
@@ -22,15 +25,17 @@ use std::path::Path;
 
 use tidepool_proto::{DomainKey, TreeId};
 
-use crate::chunks::ChunkSink;
+use crate::chunks::{ChunkSink, ChunkSource};
 use crate::index::TreeIndex;
 
+use context::KnownRanges;
 pub(crate) use context::{
     CaptureContext, chunking_error, display_path, emitter, io_error, open_root,
 };
 pub use context::{CaptureError, CaptureOptions, TreeKind};
 pub(crate) use encode::link_group_of;
 pub(crate) use entry::{ORIGIN_XATTR, keeps_xattr};
+pub use large_files::{DiskWrites, LARGE_FILE_BYTES, LargeFiles};
 pub use refresh::DirtyInode;
 use refresh::RefreshError;
 pub(crate) use walk::walk_root;
@@ -84,8 +89,45 @@ pub fn capture_dirty(
     dirty: &[DirtyInode],
     sink: &mut dyn ChunkSink,
 ) -> Result<CapturedTree, CaptureError> {
+    let known = KnownChanges {
+        previous: Some(previous),
+        dirty: Some(dirty),
+        large_files: None,
+    };
+    capture_changes(root, key, options, known, sink)
+}
+
+/// All that a capture knows of a directory's changes. Each missing part makes it read more.
+pub struct KnownChanges<'a> {
+    /// The index of the last capture. The store must have its chunks.
+    pub previous: Option<&'a TreeIndex>,
+    /// Every inode dirtied since then.
+    pub dirty: Option<&'a [DirtyInode]>,
+    /// The large files of the directory's disk, and a source of their recipes.
+    pub large_files: Option<(&'a mut LargeFiles, &'a mut dyn ChunkSource)>,
+}
+
+/// Captures a directory, with the result of [`capture_tree`] for the same `previous`.
+pub fn capture_changes(
+    root: &Path,
+    key: &DomainKey,
+    options: CaptureOptions,
+    known: KnownChanges<'_>,
+    sink: &mut dyn ChunkSink,
+) -> Result<CapturedTree, CaptureError> {
     let fd = open_root(root)?;
     let mut ctx = CaptureContext::new(key, options, sink);
+    if let Some((files, source)) = known.large_files {
+        files.captured.clear();
+        ctx.ranges = Some(KnownRanges {
+            files,
+            source,
+            previous: known.previous,
+        });
+    }
+    let Some((previous, dirty)) = known.previous.zip(known.dirty) else {
+        return capture_open_dir(&mut ctx, fd.as_fd(), known.previous);
+    };
     match refresh::refresh_index(&mut ctx, fd.as_fd(), previous, dirty) {
         Ok(index) => encode_tree(&mut ctx, index, Some(previous)),
         Err(RefreshError::Doubt(reason)) => {

@@ -13,7 +13,7 @@ use tidepool_proto::ChunkName;
 
 use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
 use crate::container::capture::ContainerCapture;
-use crate::container::files::{CaptureContext, read_upper};
+use crate::container::files::{CaptureContext, UpperReader};
 use crate::container::host::ContainerHost;
 use crate::container::observe::{observe_turn, take_file_effects};
 use crate::container::observed::ObservedContainer;
@@ -103,8 +103,8 @@ impl Capturer for ContainerCapturer {
         // The inspector ignores the daemon's writes, which may follow. So the index stays away.
         let index = self.running.index.take();
         let effects = take_file_effects(&self.host, &self.running).await?;
-        let (upper, key) = (self.running.dir.upper(), self.host.store.key.clone());
-        let read = move || read_upper(&upper, &key, index.as_deref(), &effects, &mut NullSink);
+        let mut reader = UpperReader::new(&self.host, &self.running, index);
+        let read = move || reader.read_upper(&effects, &mut NullSink);
         let read = tokio::task::spawn_blocking(read).await??;
         read.map(|read| read.index).ok_or_else(|| {
             HostError::failed(

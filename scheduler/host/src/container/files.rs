@@ -1,14 +1,15 @@
 //! Reading the files of a turn, and finding out whether a living process holds one that changed.
-//! `capture.rs` and `frozen.rs` call this; merges use [`read_upper`].
+//! `capture.rs` and `frozen.rs` call this; merges use [`UpperReader`].
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tidepool_fs::capture::{capture_dirty, capture_tree};
+use parking_lot::Mutex;
+use tidepool_fs::capture::{KnownChanges, LargeFiles, capture_changes};
 use tidepool_fs::{
-    CaptureError, CaptureOptions, CapturedTree, ChunkSink, DirtyInode, IgnorableChanges, TreeIndex,
-    find_ignorable_changes,
+    CaptureError, CaptureOptions, CapturedTree, ChunkSink, ChunkSource, DirtyInode,
+    IgnorableChanges, TreeIndex, find_ignorable_changes,
 };
 use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::Observation;
@@ -24,6 +25,7 @@ use crate::container::host::ContainerHost;
 use crate::container::observe::is_quiet_since;
 use crate::container::observed::ObservedContainer;
 use crate::error::{Context, HostError, Result};
+use crate::store::transfer::Fetcher;
 
 /// The files of a capture.
 pub(crate) struct CapturedFiles {
@@ -80,13 +82,8 @@ impl CaptureContext<'_> {
         &self,
         effects: &FileEffects,
     ) -> Result<Option<CapturedFiles>> {
-        let reader = UpperReader {
-            upper: self.running.dir.upper(),
-            key: self.host.store.key.clone(),
-            last_index: self.last_index.cloned(),
-            committed_index: self.running.committed_index.clone(),
-            rules: self.request.rules.cloned().unwrap_or_default(),
-        };
+        let mut reader = UpperReader::new(self.host, self.running, self.last_index.cloned());
+        reader.rules = self.request.rules.cloned().unwrap_or_default();
         let (effects, mut sink) = (effects.clone(), self.request.upload.sink());
         let pids = self.list_other_pids().await?;
         tokio::task::spawn_blocking(move || {
@@ -94,9 +91,7 @@ impl CaptureContext<'_> {
             // to end before later changes can be trusted to show.
             let tick = Moment::now();
             let rearm_failed = !reader.rearm_mapped_files(&pids)?;
-            let index = reader.last_index.as_deref();
-            let captured = read_upper(&reader.upper, &reader.key, index, &effects, &mut sink)?;
-            let Some(captured) = captured else {
+            let Some(captured) = reader.read_upper(&effects, &mut sink)? else {
                 return Ok(None);
             };
             tick.outlast();
@@ -139,15 +134,65 @@ impl CaptureContext<'_> {
 }
 
 /// Reads the files of one sandbox.
-struct UpperReader {
+pub(crate) struct UpperReader {
     upper: PathBuf,
     key: DomainKey,
     last_index: Option<Arc<TreeIndex>>,
     committed_index: Option<Arc<TreeIndex>>,
+    large_files: Option<Arc<Mutex<LargeFiles>>>,
+    recipes: Fetcher,
     rules: IgnoreRules,
 }
 
 impl UpperReader {
+    pub(crate) fn new(
+        host: &ContainerHost,
+        running: &ObservedContainer,
+        last_index: Option<Arc<TreeIndex>>,
+    ) -> Self {
+        Self {
+            upper: running.dir.upper(),
+            key: host.store.key.clone(),
+            last_index,
+            committed_index: running.committed_index.clone(),
+            large_files: running.large_files.clone(),
+            recipes: host.store.fetcher(),
+            rules: IgnoreRules::default(),
+        }
+    }
+
+    /// Captures the upper: only the dirty inodes if they and `last_index` are known, else all of
+    /// it. Returns `None` if a file changed while it was read.
+    pub(crate) fn read_upper(
+        &mut self,
+        effects: &FileEffects,
+        sink: &mut dyn ChunkSink,
+    ) -> Result<Option<CapturedTree>> {
+        let dirty = match effects {
+            FileEffects::Inodes(dirty) => Some(Vec::from_iter(dirty.iter().map(|d| DirtyInode {
+                ino: d.ino,
+                dev: d.dev,
+                generation: d.generation,
+            }))),
+            FileEffects::Everything { .. } => None,
+        };
+        let mut large_files = self.large_files.as_ref().map(|files| files.lock());
+        let recipes: &mut dyn ChunkSource = &mut self.recipes;
+        let known = KnownChanges {
+            previous: self.last_index.as_deref(),
+            dirty: dirty.as_deref(),
+            large_files: large_files.as_deref_mut().zip(Some(recipes)),
+        };
+        match capture_changes(&self.upper, &self.key, CaptureOptions::SANDBOX, known, sink) {
+            Ok(captured) => Ok(Some(captured)),
+            Err(CaptureError::Changed { path }) => {
+                tracing::debug!(path, "a file changed while it was read");
+                Ok(None)
+            }
+            Err(e) => Err(HostError::caused_by(e).context("capturing files")),
+        }
+    }
+
     /// Makes the next write to each mapped file visible again. Returns false if one failed.
     fn rearm_mapped_files(&self, pids: &[i32]) -> Result<bool> {
         let pids = pids.iter().map(|pid| *pid as u32);
@@ -173,38 +218,6 @@ impl UpperReader {
             captured,
             rearm_failed,
         }
-    }
-}
-
-/// Captures an upper: only the dirty inodes if they and `last_index` are known, else all of it.
-/// Returns `None` if a file changed while it was read.
-pub(crate) fn read_upper(
-    upper: &Path,
-    key: &DomainKey,
-    last_index: Option<&TreeIndex>,
-    effects: &FileEffects,
-    sink: &mut dyn ChunkSink,
-) -> Result<Option<CapturedTree>> {
-    let options = CaptureOptions::SANDBOX;
-    let captured = match (last_index, effects) {
-        (Some(index), FileEffects::Inodes(dirty)) => {
-            let dirty = dirty.iter().map(|d| DirtyInode {
-                ino: d.ino,
-                dev: d.dev,
-                generation: d.generation,
-            });
-            let dirty: Vec<DirtyInode> = dirty.collect();
-            capture_dirty(upper, key, options, index, &dirty, sink)
-        }
-        (index, _) => capture_tree(upper, key, options, index, sink),
-    };
-    match captured {
-        Ok(captured) => Ok(Some(captured)),
-        Err(CaptureError::Changed { path }) => {
-            tracing::debug!(path, "a file changed while it was read");
-            Ok(None)
-        }
-        Err(e) => Err(HostError::caused_by(e).context("capturing files")),
     }
 }
 

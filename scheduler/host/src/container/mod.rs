@@ -6,6 +6,7 @@
 //! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
 //! | [`instance`], [`init_process`], [`sockets`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
+//! | [`large_files`] | the written ranges of its disk |
 //! | [`builds`] | the short-lived containers of builds |
 //! | [`memory`] | process images and their pages |
 //! | [`host`], [`setup`], [`compat`], [`maintenance`], [`check`] | the parts that all share |
@@ -21,6 +22,7 @@ pub(crate) mod host;
 mod ignored_changes;
 mod init_process;
 mod instance;
+mod large_files;
 mod layers;
 mod maintenance;
 pub(crate) mod memory;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_fs::TreeIndex;
+use tidepool_fs::capture::LargeFiles;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_inspector::{Inspector, SandboxSlot};
@@ -29,6 +30,8 @@ pub(crate) struct ObservedContainer {
     pub(crate) committed_index: Option<Arc<TreeIndex>>,
     /// Set while `index` is ahead of `committed_index`.
     pub(crate) ignored: Option<IgnoredChanges>,
+    /// None if the writes of its disk are not watched.
+    pub(crate) large_files: Option<Arc<Mutex<LargeFiles>>>,
     /// The state besides files at the end of the last turn. Unknown parts count as changed.
     pub(crate) baseline: Baseline,
     pub(crate) pages: Arc<Mutex<SandboxPages>>,

@@ -58,6 +58,9 @@ impl ObservedContainer {
         self.index = match capture.files {
             Some(files) => {
                 let index = Arc::new(files.captured.index);
+                if let Some(large_files) = &self.large_files {
+                    large_files.lock().accept_capture(&index);
+                }
                 let (effects, captures) = match self.ignored.take() {
                     Some(earlier) => (
                         merge_file_effects(&earlier.effects, observation.files),

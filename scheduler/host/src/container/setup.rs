@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_proto::ErrorKind;
-use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcuts};
+use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcut, Shortcuts};
 
 use crate::config::Config;
 use crate::error::{HostError, Result, chain};
@@ -104,4 +104,10 @@ pub(crate) fn load_inspector(
         ));
     }
     Ok(Arc::new(inspector))
+}
+
+/// Switches the shortcut on if the inspector can watch disks.
+pub(crate) fn prove_changed_ranges(runtime: &Runtime, inspector: &Inspector) {
+    let trial = || inspector.check_disk_watch();
+    runtime.shortcuts().prove(Shortcut::ChangedRanges, trial);
 }

@@ -15,6 +15,7 @@ use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
 use crate::container::host::ContainerHost;
 use crate::container::instance::Container;
+use crate::container::large_files::watch_large_files;
 use crate::container::layers::prepare_layers;
 use crate::container::memory::shared_images::StagedImages;
 use crate::container::observed::{ObservedContainer, Registration};
@@ -33,7 +34,8 @@ impl<'a> Starter<'a> {
     }
 
     pub(super) async fn start_fresh(&self, report: &Reporter) -> Result<Started> {
-        let running = self.start_init(report).await?;
+        let mut running = self.start_init(report).await?;
+        running.large_files = watch_large_files(self.host, running.dir.upper(), None).await;
         self.reserve_inodes().await?;
         self.hand_over(running)
     }
@@ -45,6 +47,8 @@ impl<'a> Starter<'a> {
     ) -> Result<Started> {
         let (runtime, launch) = (&self.host.runtime, self.launch);
         staged.files.move_to(launch.dir)?;
+        let restored = Some(staged.files.index.clone());
+        let large_files = watch_large_files(self.host, launch.dir.upper(), restored).await;
         let mut running = match staged.images.as_ref().zip(staged.dumped_on.as_ref()) {
             Some((images, dumped_on)) => {
                 let restored = self.restore_processes(images, dumped_on, report);
@@ -52,6 +56,7 @@ impl<'a> Starter<'a> {
             }
             None => self.start_init(report).await?,
         };
+        running.large_files = large_files;
         let lost = runtime.describe_lost_identities(&launch.name);
         let lost = lost.or_else(|| staged.files.lost_numbers.clone());
         // The next capture compares with this index. It walks all files, since nothing watched
@@ -92,6 +97,7 @@ impl<'a> Starter<'a> {
             runtime.undo_interrupted_dump(name).await?;
         }
         let mut running = self.observe_container(&created)?;
+        running.large_files = watch_large_files(self.host, running.dir.upper(), None).await;
         // Without that note, its checkpoints keep a process image.
         let pristine = self.launch.pristine;
         running.pristine = pristine.and_then(|note| MemoryFiles::deserialize(note).ok());
@@ -168,6 +174,7 @@ impl<'a> Starter<'a> {
             index: None,
             committed_index: None,
             ignored: None,
+            large_files: None,
             baseline: Baseline::default(),
             pages: Arc::default(),
         })

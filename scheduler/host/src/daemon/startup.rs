@@ -34,7 +34,7 @@ use crate::container::Containers;
 use crate::container::compat::{read_compat, read_xsave_bytes};
 use crate::container::host::ContainerHost;
 use crate::container::memory::ProcessMemory;
-use crate::container::setup::{load_inspector, start_runtime};
+use crate::container::setup::{load_inspector, prove_changed_ranges, start_runtime};
 use crate::context::HostContext;
 use crate::disks::Disks;
 use crate::engine::Engine;
@@ -188,8 +188,10 @@ async fn build_context(
         &disks.trash,
     )?);
     let compat = read_compat(runtime.capabilities())?;
+    let inspector = load_inspector(&config, warnings)?;
+    prove_changed_ranges(&runtime, &inspector);
     let containers = ContainerHost {
-        inspector: load_inspector(&config, warnings)?,
+        inspector,
         runtime,
         memory,
         compat: compat.clone(),

@@ -11,6 +11,7 @@
 //! - [`breaks`]: deliberate errors, each of which the fuzzer must catch
 //! - [`recover`]: a second fuzzer, which kills and restores real sandboxes
 //! - [`compare`]: a third one, which compares what a program sees with and without restores
+//! - [`ranges`]: a fourth one, which changes parts of large files
 //!
 //! A change is missed if:
 //!
@@ -32,6 +33,7 @@ pub mod child;
 pub mod compare;
 mod ops;
 pub mod outside;
+pub mod ranges;
 pub mod recover;
 pub mod rng;
 pub mod run;

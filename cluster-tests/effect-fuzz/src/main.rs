@@ -11,8 +11,8 @@ use tidepool_cluster_tests::signals::stop_on_signals;
 use tidepool_effect_fuzz::breaks::Break;
 use tidepool_effect_fuzz::compare::AREAS;
 use tidepool_effect_fuzz::recover::inside;
-use tidepool_effect_fuzz::run::{Counts, Options, run_seed};
-use tidepool_effect_fuzz::{child, compare, outside, recover};
+use tidepool_effect_fuzz::run::{Counts, Miss, Options, run_seed};
+use tidepool_effect_fuzz::{child, compare, outside, ranges, recover};
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_inspector_testing::is_inside;
 
@@ -56,6 +56,25 @@ enum Mode {
     /// Run a seeded program under plain runc and with a restore after each turn, and compare what
     /// it sees. Needs root, runc and CRIU.
     Compare(CompareArguments),
+    /// Change parts of large files, and compare the capture of their changed ranges with a whole
+    /// read. Needs root, eBPF and a loop device.
+    Ranges(RangesArguments),
+}
+
+#[derive(Debug, clap::Args)]
+struct RangesArguments {
+    /// Range of seeds, each run on a new disk.
+    #[arg(long, value_parser = parse_seeds, default_value = "0..10")]
+    seeds: Range<u64>,
+    /// Number of turns of each seed.
+    #[arg(long, default_value_t = 200)]
+    turns: u64,
+    /// Break the watch of the disk in this way.
+    #[arg(long = "break", value_enum)]
+    broken: Option<ranges::RangeBreak>,
+    /// Print the result as one line of JSON at the end.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -131,6 +150,7 @@ fn main() -> ExitCode {
     let found = match &arguments.mode {
         Some(Mode::Recover(recover)) => run_recover(recover),
         Some(Mode::Compare(compare)) => run_compare(compare),
+        Some(Mode::Ranges(ranges)) => run_ranges(ranges),
         None => fuzz(&arguments),
     };
     match found {
@@ -199,6 +219,28 @@ fn run_compare(arguments: &CompareArguments) -> Result<u64> {
     Ok(counts.findings)
 }
 
+/// Runs the fuzzer of large files. Returns the number of misses.
+fn run_ranges(arguments: &RangesArguments) -> Result<u64> {
+    let (counts, miss) = ranges::run(arguments.seeds.clone(), arguments.turns, arguments.broken)?;
+    if let Some(miss) = miss {
+        print_miss(&miss);
+    }
+    if arguments.json {
+        println!("{}", serde_json::to_value(counts)?);
+    } else {
+        println!("{} missed in {} turns", counts.missed, counts.turns);
+    }
+    Ok(counts.missed)
+}
+
+fn print_miss(miss: &Miss) {
+    println!(
+        "MISSED: seed {}, turn {}: {}",
+        miss.seed, miss.turn, miss.what
+    );
+    miss.lines.iter().for_each(|line| println!("    {line}"));
+}
+
 /// Runs the effect fuzzer. Returns the number of seeds with a missed change.
 fn fuzz(arguments: &Arguments) -> Result<u64> {
     let (needed, leave_out) = arguments.broken.and_then(Break::leave_out).unzip();
@@ -229,11 +271,7 @@ fn fuzz(arguments: &Arguments) -> Result<u64> {
             continue;
         };
         missed += 1;
-        println!(
-            "MISSED: seed {}, turn {}: {}",
-            miss.seed, miss.turn, miss.what
-        );
-        miss.lines.iter().for_each(|line| println!("    {line}"));
+        print_miss(&miss);
         if !arguments.keep_going {
             break;
         }

@@ -117,3 +117,39 @@ fn ignored_writes_to_memory_are_caught() -> Result<()> {
 fn ignored_surroundings_are_caught() -> Result<()> {
     expect_caught("no-surroundings")
 }
+
+#[test]
+fn capture_of_changed_ranges_misses_nothing_and_reads_little() -> Result<()> {
+    let run = run_fuzzer(
+        &["ranges", "--json", "--seeds=0..1", "--turns=80"],
+        "missed",
+    )?;
+    ensure!(run.found_nothing, "{}", run.text);
+    ensure!(
+        run.counts["partial_reads"].as_u64() > Some(20),
+        "{}",
+        run.text
+    );
+    Ok(())
+}
+
+#[test]
+fn unreported_block_of_a_large_file_is_caught() -> Result<()> {
+    let run = run_fuzzer(&["ranges", "--json", "--break=short-writes"], "missed")?;
+    ensure!(!run.found_nothing, "{}", run.text);
+    Ok(())
+}
+
+#[test]
+fn writes_that_pass_the_disk_hook_by_lead_to_whole_reads() -> Result<()> {
+    let arguments = [
+        "ranges",
+        "--json",
+        "--seeds=0..1",
+        "--turns=20",
+        "--break=no-hook",
+    ];
+    let run = run_fuzzer(&arguments, "missed")?;
+    ensure!(run.found_nothing, "{}", run.text);
+    Ok(())
+}

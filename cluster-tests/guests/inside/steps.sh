@@ -122,6 +122,10 @@ step_fuzz() {
     echo "@probe_set $(read_field probe_set <<<"$result")"
     expect_equal "the fuzzer's turns" 200 "$(read_field turns <<<"$result")"
     expect_equal "the missed changes" 0 "$(read_field missed <<<"$result")"
+    result="$(/input/tidepool-effect-fuzz ranges --seeds 0..1 --turns 40 --json)" || true
+    echo "$result"
+    expect_equal "the missed ranges" 0 "$(read_field missed <<<"$result")"
+    [ "$(read_field partial_reads <<<"$result")" -gt 10 ]
 }
 
 # The inspector's own tests of changed files. Many build machines cannot run them with trampolines.

@@ -20,7 +20,7 @@ from dockerfiles import Generator
 
 from tidepool import Client
 
-DEFAULT_SEEDS = "0..200" if os.getenv("TIDEPOOL_LONG") == "1" else "0..4"
+DEFAULT_SEEDS = "0..200" if os.getenv("TIDEPOOL_LONG") == "1" else "160..164"
 SEEDS = range(*map(int, os.getenv("TIDEPOOL_BUILD_SEEDS", DEFAULT_SEEDS).split("..")))
 CONFIG = {
     "env": "Env",

@@ -3,6 +3,7 @@
 The rules are BuildKit's, as in `scheduler/builder/src/patterns.rs`.
 """
 
+import logging
 import os
 import posixpath
 import re
@@ -11,6 +12,8 @@ from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
 from .errors import InvalidError
+
+log = logging.getLogger("tidepool")
 
 TOKEN = re.compile(r"\*\*/?|\[(?:\\.|[^]\\])+\]|\\?.")
 
@@ -59,6 +62,14 @@ class IgnoreRules:
                 verdict = Verdict(not is_exception, (*verdict.inherited, index))
         return verdict
 
+    def is_excluded_last(self, path: PurePosixPath) -> bool:
+        """Whether the last rule that matches the path or one of its parents is no exception."""
+        paths = [str(each) for each in (path, *path.parents[:-1])]
+        for expression, is_exception in reversed(self._rules):
+            if any(map(expression.fullmatch, paths)):
+                return not is_exception
+        return False
+
 
 def read_text(path: Path) -> str:
     """Comments may have any encoding. The daemon warns of replaced bytes in an instruction."""
@@ -94,7 +105,20 @@ def pack_context(context: Path, dockerfile: Path, archive: IO[bytes]) -> None:
     rules = IgnoreRules(next((read_text(path) for path in candidates if path.exists()), ""))
     with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
         for name in list_wanted(context, rules):
-            tar.add(context / name, str(name), recursive=False, filter=give_to_root)
+            path = context / name
+            is_withheld = rules.has_exceptions and rules.is_excluded_last(name)
+            if is_withheld and path.is_file() and not path.is_symlink():
+                pack_empty_file(tar, path, str(name))
+            else:
+                tar.add(path, str(name), recursive=False, filter=give_to_root)
+
+
+def pack_empty_file(tar: tarfile.TarFile, path: Path, name: str) -> None:
+    cause = ".dockerignore makes an exception for it, and then excludes its directory"
+    log.warning("%r is copied without its contents: %s", name, cause)
+    member, found = tarfile.TarInfo(name), path.stat()
+    member.mode, member.mtime = found.st_mode, found.st_mtime
+    tar.addfile(member)
 
 
 def give_to_root(member: tarfile.TarInfo) -> tarfile.TarInfo | None:

@@ -10,12 +10,17 @@ use crate::patterns::{Rules, Verdict};
 
 /// Writes a tar of the files, directories and links below `root` that `ignore` leaves.
 /// `ignore` is the text of a `.dockerignore`.
-pub fn pack_context(root: &Path, ignore: &str, out: impl Write) -> io::Result<()> {
+///
+/// Returns the files that it packs empty, as BuildKit does: an exception lists them, and a later
+/// rule for one of their directories withholds their contents.
+pub fn pack_context(root: &Path, ignore: &str, out: impl Write) -> io::Result<Vec<PathBuf>> {
     let lines = ignore.trim_start_matches('\u{feff}').lines();
     let rules = Rules::new(lines.filter(|line| !line.starts_with('#')));
     let rules = rules.map_err(|e| io::Error::other(format!(".dockerignore: {e}")))?;
     let mut packer = Packer {
         root,
+        rules: &rules,
+        emptied: Vec::new(),
         archive: tar::Builder::new(out),
         dirs: HashSet::from([PathBuf::new()]),
         hard_links: HashMap::new(),
@@ -40,11 +45,14 @@ pub fn pack_context(root: &Path, ignore: &str, out: impl Write) -> io::Result<()
             }
         }
     }
-    packer.archive.into_inner()?.flush()
+    packer.archive.into_inner()?.flush()?;
+    Ok(packer.emptied)
 }
 
 struct Packer<'a, W: Write> {
     root: &'a Path,
+    rules: &'a Rules,
+    emptied: Vec<PathBuf>,
     archive: tar::Builder<W>,
     /// The directories in the archive.
     dirs: HashSet<PathBuf>,
@@ -74,6 +82,11 @@ impl<W: Write> Packer<'_, W> {
         }
         if !found.is_file() {
             return Ok(());
+        }
+        if self.rules.has_exceptions() && self.rules.is_excluded_last(name) {
+            self.emptied.push(name.into());
+            header.set_size(0);
+            return archive.append_data(&mut header, name, io::empty());
         }
         let inode = (found.dev(), found.ino());
         if let Some(first) = self.hard_links.get(&inode) {

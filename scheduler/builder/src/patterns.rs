@@ -1,5 +1,8 @@
 //! Wildcards in the sources of `COPY`, in `.dockerignore` and in `--exclude`, by BuildKit's rules.
 
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 use regex_automata::meta::Regex;
 
 use crate::error::{BuildError, Result};
@@ -92,6 +95,14 @@ impl Rules {
 
     pub(crate) fn has_exceptions(&self) -> bool {
         self.0.iter().any(|(_, is_exception)| *is_exception)
+    }
+
+    /// Tells whether the last rule that matches the path or one of its parents is no exception.
+    pub(crate) fn is_excluded_last(&self, path: &Path) -> bool {
+        let paths = path.ancestors().map(|path| path.as_os_str().as_bytes());
+        let paths = Vec::from_iter(paths.filter(|path| !path.is_empty()));
+        let last = (self.0.iter()).rfind(|(pattern, _)| paths.iter().any(|p| pattern.is_match(p)));
+        matches!(last, Some((_, false)))
     }
 
     /// As in BuildKit, a directory passes on only the rules that have changed a verdict.

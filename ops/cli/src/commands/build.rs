@@ -95,7 +95,7 @@ pub(crate) async fn build_image(args: BuildArgs, client: &Client, ui: Ui) -> Res
         name: args.name,
         dockerfile,
         secrets: secrets.collect::<Result<_, _>>()?,
-        context: Some(upload_context(args.context, ignore, client).await?),
+        context: Some(upload_context(args.context, ignore, client, ui).await?),
         args: args
             .build_arg
             .iter()
@@ -165,14 +165,23 @@ fn read_ignore_file(context: &Path, dockerfile: &Path) -> Result<String, Failure
 }
 
 /// Sends the directory, and returns its key.
-async fn upload_context(dir: PathBuf, ignore: String, client: &Client) -> Result<String, Failure> {
+async fn upload_context(
+    dir: PathBuf,
+    ignore: String,
+    client: &Client,
+    ui: Ui,
+) -> Result<String, Failure> {
     std::fs::read_dir(&dir).map_err(|e| describe_unreadable(&dir, &e))?;
     let failed = |e: io::Error| Failure::failed(format!("cannot make a pipe: {e}"));
     let (reader, writer) = io::pipe().map_err(failed)?;
     let reader = pipe::Receiver::from_owned_fd(reader.into()).map_err(failed)?;
     let packing = tokio::task::spawn_blocking(move || {
         let writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
-        tidepool_builder::pack_context(&dir, &ignore, writer)
+        for path in tidepool_builder::pack_context(&dir, &ignore, writer)? {
+            let cause = ".dockerignore makes an exception for it, and then excludes its directory";
+            ui.warn(&format!("{path:?} is copied without its contents: {cause}"));
+        }
+        io::Result::Ok(())
     });
     // A read error aborts the request, so that half a context does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());

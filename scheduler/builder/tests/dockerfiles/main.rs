@@ -178,3 +178,16 @@ fn context_lacks_ignored_paths_but_not_the_parents_of_exceptions() {
         assert_eq!(names.join(" "), kept, "{ignore}");
     }
 }
+
+#[test]
+fn directory_that_is_excluded_after_an_exception_gives_no_contents() {
+    let context = tempfile::tempdir().unwrap();
+    std::fs::create_dir(context.path().join("keys")).unwrap();
+    std::fs::write(context.path().join("keys/a.json"), "sesame").unwrap();
+    for (ignore, is_withheld) in [("*\n!*/*.json\nkeys", true), ("*\nkeys\n!*/*.json", false)] {
+        let mut packed = Vec::new();
+        let emptied = pack_context(context.path(), ignore, &mut packed).unwrap();
+        assert_eq!(emptied.len(), usize::from(is_withheld));
+        assert_ne!(packed.windows(6).any(|w| w == b"sesame"), is_withheld);
+    }
+}

@@ -61,6 +61,7 @@
 //! ```
 
 mod api;
+mod body_reader;
 mod clock;
 mod config;
 mod context;
@@ -78,6 +79,7 @@ mod stats;
 mod storage;
 mod upkeep_options;
 
+pub use body_reader::BodyReader;
 pub use config::NodeConfig;
 pub use error::StoreError;
 pub use maintenance::gc;

@@ -19,6 +19,7 @@ use tidepool_store_state_machine::ShardMap;
 use tokio::task::JoinSet;
 
 use crate::api::{Api, events};
+use crate::body_reader::BodyReader;
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::context::NodeContext;
@@ -260,6 +261,10 @@ impl Node {
     /// Returns a handle for metrics. It does not keep the node alive.
     pub fn monitor(&self) -> NodeMonitor {
         self.monitor.clone()
+    }
+
+    pub fn body_reader(&self) -> BodyReader {
+        BodyReader(Arc::downgrade(&self.context))
     }
 
     pub fn stats(&self) -> NodeStats {

@@ -8,7 +8,6 @@ use std::time::Instant;
 use axum::serve::Listener;
 use tidepool_outbound::Outbound;
 use tidepool_proto::{DomainId, DomainKey};
-use tidepool_store_client::Client;
 use tidepool_store_node::Node;
 use tokio::sync::mpsc::unbounded_channel;
 
@@ -79,11 +78,10 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
 
     let key = adopt_imported_key(&state, &store.client, &domain, key, &mut warnings).await?;
 
-    let client = store.client.clone();
     let context = build_context(
         config,
         state,
-        client,
+        &store,
         (domain.clone(), key),
         &outbound,
         &mut warnings,
@@ -154,7 +152,7 @@ async fn start_tls(
 async fn build_context(
     config: Config,
     state: StateDir,
-    client: Client,
+    connection: &StoreConnection,
     (domain, key): (DomainId, DomainKey),
     outbound: &Outbound,
     warnings: &mut Vec<String>,
@@ -170,7 +168,8 @@ async fn build_context(
     let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
     let engine = Arc::new(Engine::new());
     let store = Store {
-        client,
+        client: connection.client.clone(),
+        own_node: connection.node.as_ref().map(Node::body_reader),
         domain,
         key,
         cache,

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tidepool_fs::{ChunkSink, ChunkSource, SinkError, SourceError};
 use tidepool_proto::{ChunkName, DomainId, DomainKey, ErrorKind, FormatError, GcRound, SessionId};
 use tidepool_store_client::Client;
+use tidepool_store_node::BodyReader;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -54,6 +55,8 @@ impl From<tidepool_store_client::ClientError> for HostError {
 #[derive(Clone)]
 pub struct Store {
     pub client: Client,
+    /// The store node in this process, if there is one.
+    pub(crate) own_node: Option<BodyReader>,
     pub domain: DomainId,
     pub key: DomainKey,
     pub cache: Option<Arc<ChunkCache>>,
@@ -303,6 +306,20 @@ impl Fetcher {
         opened.into_iter().map(Result::ok).collect()
     }
 
+    /// Returns the chunks that the node in this process has whole. QUIC would triple their cost.
+    fn open_own(&self, names: &[ChunkName]) -> Vec<Option<Vec<u8>>> {
+        let Some(node) = &self.store.own_node else {
+            return vec![None; names.len()];
+        };
+        let read = |name| node.read_unverified(name).unwrap_or_default();
+        let bodies: Vec<Bytes> = names.iter().map(read).collect();
+        let opened = open_bodies(&self.store.key, names, &bodies);
+        let whole = bodies.iter().zip(&opened).filter(|(_, o)| o.is_ok());
+        let bytes = whole.map(|(body, _)| body.len() as u64).sum();
+        self.fetched.fetch_add(bytes, Ordering::Relaxed);
+        opened.into_iter().map(Result::ok).collect()
+    }
+
     /// Gets chunks from the store and verifies them.
     fn fetch(&self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
         let Some(first) = names.first() else {
@@ -366,16 +383,22 @@ fn open_bodies(
 impl ChunkSource for Fetcher {
     fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
         let mut chunks = self.open_cached(names);
-        let missing = names
-            .iter()
-            .zip(&chunks)
-            .filter(|(_, chunk)| chunk.is_none());
-        let missing: Vec<ChunkName> = missing.map(|(name, _)| *name).collect();
-        let mut fetched = self.fetch(&missing)?.into_iter();
-        for chunk in chunks.iter_mut().filter(|chunk| chunk.is_none()) {
-            *chunk = fetched.next();
-        }
+        let own = self.open_own(&list_missing(names, &chunks));
+        fill_missing(&mut chunks, own);
+        let fetched = self.fetch(&list_missing(names, &chunks))?;
+        fill_missing(&mut chunks, fetched.into_iter().map(Some));
         Ok(chunks.into_iter().flatten().collect())
+    }
+}
+
+fn list_missing(names: &[ChunkName], chunks: &[Option<Vec<u8>>]) -> Vec<ChunkName> {
+    let missing = names.iter().zip(chunks).filter(|(_, c)| c.is_none());
+    missing.map(|(name, _)| *name).collect()
+}
+
+fn fill_missing(chunks: &mut [Option<Vec<u8>>], found: impl IntoIterator<Item = Option<Vec<u8>>>) {
+    for (place, chunk) in chunks.iter_mut().filter(|c| c.is_none()).zip(found) {
+        *place = chunk;
     }
 }
 

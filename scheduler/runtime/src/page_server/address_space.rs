@@ -15,6 +15,8 @@ use std::rc::Rc;
 const MAX_WINDOW: u64 = 1 << 20;
 /// A fault right behind the last placed pages gets so many times as much.
 const WINDOW_GROWTH: u64 = 4;
+/// From this window on, the packs behind it are fetched ahead. Their pages stay owed.
+const AHEAD_WINDOW: u64 = 256 << 10;
 /// The sequences of faults that are followed at the same time.
 const STREAMS: usize = 4;
 /// The most events in a row, so that one process cannot starve the others.
@@ -197,6 +199,9 @@ impl AddressSpace {
         let mut len = next.map_or(window.end, |run| run.address) - address;
         if let Some(run) = owed {
             let (slices, buffer) = (&self.origin.slices, &mut source.buffer[..run.len as usize]);
+            if window.end - address >= AHEAD_WINDOW {
+                source.packs.ask_ahead(slices, run.offset);
+            }
             source.packs.wait_for_page(slices, run.offset)?;
             len = source.packs.read(slices, run.offset, buffer)? as u64;
         }

@@ -19,6 +19,10 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// A request is lost if no daemon runs.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
+/// A process that reads in sequence has so much fetched ahead, in at most so many packs at once.
+const AHEAD_BYTES: u64 = 16 << 20;
+const AHEAD_PACKS: usize = 16;
+
 /// The paths in the directory.
 #[derive(Debug, Clone)]
 pub struct PackDir(pub PathBuf);
@@ -48,6 +52,8 @@ pub(crate) struct PackReader {
     dir: PackDir,
     pub(super) names: Vec<[u8; 32]>,
     open: HashMap<u32, File>,
+    /// For each pack, whether [`Self::ask_ahead`] has seen it.
+    foreseen: Vec<bool>,
     pause: Pause,
 }
 
@@ -55,6 +61,7 @@ impl PackReader {
     pub(crate) fn new(dir: PackDir, names: Vec<[u8; 32]>, pause: Pause) -> Self {
         Self {
             dir,
+            foreseen: vec![false; names.len()],
             names,
             open: HashMap::new(),
             pause,
@@ -98,6 +105,23 @@ impl PackReader {
             (self.pause)((since.elapsed() / 16).clamp(SHORTEST_PAUSE, LONGEST_PAUSE))?;
         }
         Ok(())
+    }
+
+    /// Asks for the missing packs from `offset` of an image on, each only once. Does not wait.
+    pub(crate) fn ask_ahead(&mut self, slices: &[PackSlice], offset: u64) {
+        let first = slices.partition_point(|slice| slice.offset + u64::from(slice.len) <= offset);
+        let mut asked = 0;
+        for slice in &slices[first..] {
+            if slice.offset >= offset + AHEAD_BYTES || asked == AHEAD_PACKS {
+                break;
+            }
+            let pack = slice.pack as usize;
+            let is_new = !std::mem::replace(&mut self.foreseen[pack], true);
+            if is_new && !self.dir.pack(&self.names[pack]).exists() {
+                self.ask_for(&self.names[pack]);
+                asked += 1;
+            }
+        }
     }
 
     fn ask_for(&self, name: &[u8; 32]) {
@@ -149,4 +173,33 @@ fn find_slice(slices: &[PackSlice], offset: u64) -> io::Result<PackSlice> {
     let found = slices.get(index).filter(|slice| slice.offset <= offset);
     let missing = || io::Error::other(format!("no pack has the page at offset {offset}"));
     found.copied().ok_or_else(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{CWD, mkfifoat};
+
+    #[test]
+    fn missing_packs_ahead_are_asked_for_once() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = PackDir(temp.path().into());
+        mkfifoat(CWD, dir.requests(), Mode::RWXU).unwrap();
+        let flags = OFlags::RDWR | OFlags::NONBLOCK;
+        let requests = rustix::fs::open(dir.requests(), flags, Mode::empty()).unwrap();
+        let names = Vec::from_iter((0..40).map(|n| [n; 32]));
+        std::fs::write(dir.pack(&names[2]), "").unwrap();
+        let slices = Vec::from_iter((0..40u32).map(|pack| PackSlice {
+            offset: u64::from(pack) << 20,
+            len: 1 << 20,
+            pack,
+            pack_offset: 0,
+        }));
+        let mut reader = PackReader::new(dir, names.clone(), Box::new(|_| Ok(())));
+        reader.ask_ahead(&slices, 2 << 20);
+        reader.ask_ahead(&slices, 3 << 20);
+        let mut asked = [0; 4096];
+        let len = rustix::io::read(requests, &mut asked).unwrap();
+        assert_eq!(&asked[..len], names[3..19].as_flattened());
+    }
 }

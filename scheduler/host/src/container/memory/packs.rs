@@ -17,14 +17,18 @@ use tidepool_runtime::PackDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::error::{Context, HostError, Result};
 use crate::store::transfer::{Fetcher, Store, source_error};
 
 /// The packs of one fetch in the background. A waiting process may queue behind them.
 const BATCH_PACKS: usize = 8;
+/// Fewer missing packs arrive so soon that their order does not matter.
+const LEAST_SORTED_PACKS: usize = 64;
 /// The background leaves the CPUs to the restore for so long.
 const HEAD_START: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -34,8 +38,8 @@ pub(crate) struct PackCache {
     store: Store,
     /// The number of claims of each pack that may have a file.
     claims: Mutex<HashMap<ChunkName, usize>>,
-    /// The packs that servers have asked for, while they are fetched.
-    urgent: Mutex<HashSet<ChunkName>>,
+    /// The packs that are on their way.
+    begun: Mutex<HashSet<ChunkName>>,
     background: Semaphore,
 }
 
@@ -76,7 +80,7 @@ impl PackCache {
             dir,
             store,
             claims: Mutex::new(claims),
-            urgent: Mutex::default(),
+            begun: Mutex::default(),
             background: Semaphore::new(1),
         });
         tokio::spawn(this.clone().answer_servers(requests.context(&opening)?));
@@ -88,28 +92,34 @@ impl PackCache {
         self: &Arc<Self>,
         names: &[[u8; 32]],
         space: &Arc<DiskSpace>,
+        earlier: Option<EarlierCheckpoint>,
     ) -> Option<PackClaim> {
         let missing = names.iter().filter(|name| !self.dir.pack(name).exists());
         let missing = Vec::from_iter(missing);
+        let earlier = earlier.filter(|_| missing.len() >= LEAST_SORTED_PACKS);
         let space = space.promise((missing.len() * MAX_CHUNK_LEN) as u64, "memory");
         let space = space.ok().filter(|_| !self.has_lost(missing))?;
-        Some(self.claim(names, Some(space)))
+        Some(self.claim(names, Some(space), earlier))
     }
 
-    pub(crate) fn claim(self: &Arc<Self>, names: &[[u8; 32]], space: Option<Promise>) -> PackClaim {
+    pub(crate) fn claim(
+        self: &Arc<Self>,
+        names: &[[u8; 32]],
+        space: Option<Promise>,
+        earlier: Option<EarlierCheckpoint>,
+    ) -> PackClaim {
         let names = Vec::from_iter(names.iter().copied().map(ChunkName));
         let mut claims = self.claims.lock();
         for name in &names {
             *claims.entry(*name).or_default() += 1;
         }
-        let (this, all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
+        let (this, mut all, (done, fetching)) = (self.clone(), names.clone(), watch::channel(()));
         let task = tokio::spawn(async move {
             tokio::time::sleep(HEAD_START).await;
-            for batch in all.chunks(BATCH_PACKS) {
-                while !this.fetch_in_background(batch).await {
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                }
+            if let Some(earlier) = earlier {
+                earlier.sort_packs(&this.store, &mut all).await;
             }
+            this.fetch_all(&all).await;
             drop((space, done));
         });
         PackClaim {
@@ -148,13 +158,34 @@ impl PackCache {
     async fn answer_servers(self: Arc<Self>, mut requests: pipe::Receiver) {
         let mut name = ChunkName([0; 32]);
         while requests.read_exact(&mut name.0).await.is_ok() {
-            if self.urgent.lock().insert(name) {
-                let this = self.clone();
-                // After a failure, the server asks again.
-                tokio::spawn(async move {
-                    this.fetch(&[name]).await;
-                    this.urgent.lock().remove(&name);
-                });
+            // After a failure, the server asks again.
+            self.begin_fetch(&[name]);
+        }
+    }
+
+    /// Starts a task for those packs that are not on their way yet. It tells whether they came.
+    fn begin_fetch(self: &Arc<Self>, names: &[ChunkName]) -> JoinHandle<bool> {
+        let (this, mut names) = (self.clone(), names.to_vec());
+        names.retain(|name| self.begun.lock().insert(*name));
+        tokio::spawn(async move {
+            let have_come = names.is_empty() || this.fetch(&names).await;
+            this.begun.lock().retain(|name| !names.contains(name));
+            have_come
+        })
+    }
+
+    /// Returns when all these packs are here or lost.
+    async fn fetch_all(self: &Arc<Self>, names: &[ChunkName]) {
+        for batch in names.chunks(BATCH_PACKS) {
+            let _turn = self.background.acquire().await;
+            if !self.begin_fetch(batch).await.unwrap_or(false) {
+                break;
+            }
+        }
+        // Any fetch may have failed. No server waits behind these retries.
+        for batch in names.chunks(BATCH_PACKS) {
+            while !self.fetch_in_background(batch).await {
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }

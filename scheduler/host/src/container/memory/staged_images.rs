@@ -18,6 +18,7 @@ use tidepool_runtime::{LazyMemory, LazyPlan, LazyRestore, SandboxSpec, Shortcut,
 
 use crate::container::host::ContainerHost;
 use crate::container::memory::old_inits::fetch_old_init;
+use crate::container::memory::pack_order::EarlierCheckpoint;
 use crate::container::memory::packs::CachingSource;
 use crate::container::memory::shared_images::{StagedImages, StagedMemory};
 use crate::error::{Context, HostError, Result};
@@ -90,7 +91,7 @@ impl ContainerHost {
         // Each file takes whole pages.
         let extra = u64::from(processes.count) * IMAGE_ROUNDING + FIXED_IMAGES;
         if self.may_be_lazy(manifest, processes)?
-            && let Some(staged) = self.fetch_lazily(processes, extra).await?
+            && let Some(staged) = self.fetch_lazily(manifest, processes, extra).await?
         {
             return Ok(staged);
         }
@@ -113,6 +114,7 @@ impl ContainerHost {
     /// Fetches the images without their large memory. Returns nothing if that is not worth it.
     async fn fetch_lazily(
         &self,
+        manifest: &Manifest,
         processes: &ProcessImage,
         extra_bytes: u64,
     ) -> Result<Option<(StagedImages, u64)>> {
@@ -123,12 +125,14 @@ impl ContainerHost {
         let (source, key) = (packs.source(), self.store.key.clone());
         let fetched = source.fetcher.fetched();
         let (tree, least_bytes) = (processes.tree, self.lazy_memory_from);
+        let sandbox = manifest.sandbox;
+        let earlier = manifest.parent.map(|id| EarlierCheckpoint { sandbox, id });
         let planned = tokio::task::spawn_blocking(move || {
             let Some((dump, memory, left_out)) = plan_images(tree, source, &key, least_bytes)?
             else {
                 return Ok(None);
             };
-            let claim = packs.try_claim(memory.packs(), &space);
+            let claim = packs.try_claim(memory.packs(), &space, earlier);
             Ok(claim.map(|claim| (dump, memory, left_out, claim)))
         });
         let planned = planned.await?.map_err(|e| restore_error(&e))?;

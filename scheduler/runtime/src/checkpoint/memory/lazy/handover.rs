@@ -197,6 +197,9 @@ impl Handovers {
             let mut done = 0;
             while done < run.len {
                 let batch = &mut buffer[..(run.len - done).min(BATCH_BYTES) as usize];
+                if batch.len() as u64 == BATCH_BYTES {
+                    packs.ask_ahead(&process.slices, run.offset + done);
+                }
                 packs.wait_for_page(&process.slices, run.offset + done)?;
                 let len = packs.read(&process.slices, run.offset + done, batch)?;
                 memory.write_all_at(&batch[..len], run.address + done)?;

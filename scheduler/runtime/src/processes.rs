@@ -6,7 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,12 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads a file of `/proc` that holds the name of a process, which need not be UTF-8.
 pub(crate) fn read_lossy(path: impl AsRef<Path>) -> Option<String> {
-    Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned())
+    // Such files tell no size, so `fs::read` would ask for it in vain and begin with 32 bytes.
+    let mut file = fs::File::open(path).ok()?.take(u64::MAX);
+    let mut bytes = Vec::with_capacity(4096);
+    file.read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8(bytes);
+    Some(text.unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
 /// Reads a process, unless it has ended.
@@ -120,6 +125,11 @@ pub(crate) fn find_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     value.map(str::trim)
 }
 
+/// Returns the host pid of a thread's tracer, from its `status`.
+pub(crate) fn find_tracer(status: &str) -> Option<&str> {
+    find_field(status, "TracerPid:").filter(|pid| *pid != "0")
+}
+
 /// Lists the threads of these processes, except ended ones.
 pub(crate) fn list_threads(pids: &[i32]) -> Vec<i32> {
     let mut threads = Vec::new();
@@ -155,13 +165,13 @@ pub(crate) fn has_ended(pid: i32) -> bool {
 /// Reads the state letter of a process or thread from its directory in `/proc`.
 pub(crate) fn read_task_state(dir: &Path) -> Option<char> {
     let stat = read_lossy(dir.join("stat"))?;
-    let (_, fields) = stat.rsplit_once(") ")?;
-    fields.chars().next()
+    let (_, fields) = stat.rsplit_once(')')?;
+    fields.chars().nth(1)
 }
 
 /// Returns whether a thread sleeps in one of these kernel functions.
 pub(crate) fn is_sleeping_in(tid: i32, functions: &[&str]) -> bool {
-    let read = |name: &str| fs::read_to_string(format!("/proc/{tid}/{name}")).unwrap_or_default();
+    let read = |name: &str| read_lossy(format!("/proc/{tid}/{name}")).unwrap_or_default();
     let mut function = read("wchan");
     if function.trim() == "0" {
         // A thread that just fell asleep may still be in a run queue, and then the kernel names no
@@ -338,6 +348,12 @@ fn replace_bytes(text: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_traced_thread_has_a_tracer() {
+        assert_eq!(find_tracer("Name:\tsh\nTracerPid:\t0\n"), None);
+        assert_eq!(find_tracer("Name:\tsh\nTracerPid:\t71\n"), Some("71"));
+    }
 
     #[test]
     fn mapping_path_with_spaces_is_parsed_whole() {

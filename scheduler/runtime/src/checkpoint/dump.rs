@@ -21,7 +21,7 @@ use crate::container::cgroup::Cgroups;
 use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
-use crate::processes::{find_field, list_threads, read_lossy};
+use crate::processes::{find_field, find_tracer, list_threads, read_lossy};
 use crate::shortcuts::Shortcut;
 use std::fs::{self, File};
 use std::io;
@@ -323,19 +323,4 @@ fn refuse_traced_thread(tid: i32) -> Result<()> {
         ),
         log: String::new(),
     })
-}
-
-fn find_tracer(status: &str) -> Option<&str> {
-    find_field(status, "TracerPid:").filter(|pid| *pid != "0")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_traced_thread_has_a_tracer() {
-        assert_eq!(find_tracer("Name:\tsh\nTracerPid:\t0\n"), None);
-        assert_eq!(find_tracer("Name:\tsh\nTracerPid:\t71\n"), Some("71"));
-    }
 }

@@ -208,6 +208,9 @@ fn split_stopped(threads: Vec<i32>) -> (Vec<i32>, Vec<i32>) {
         .iter()
         .filter(|t| is_stopped(**t) || has_pending_stop(**t));
     let stopped: BTreeSet<String> = stopped.filter_map(process_of).collect();
+    if stopped.is_empty() {
+        return (Vec::new(), threads);
+    }
     let is_in_stopped = |tid: &i32| process_of(tid).is_some_and(|p| stopped.contains(&p));
     threads.into_iter().partition(is_in_stopped)
 }
@@ -221,10 +224,8 @@ pub(crate) fn is_stopped(tid: i32) -> bool {
 
 /// Returns whether a thread has a pending SIGSTOP. CRIU leaves one for each stopped process.
 fn has_pending_stop(tid: i32) -> bool {
-    let read_mask = |field| {
-        let signals = read_status(tid, field)?;
-        u64::from_str_radix(&signals, 16).ok()
-    };
+    let status = read_lossy(format!("/proc/{tid}/status")).unwrap_or_default();
+    let read_mask = |field| u64::from_str_radix(find_field(&status, field)?, 16).ok();
     let pending = read_mask("SigPnd:").unwrap_or(0) | read_mask("ShdPnd:").unwrap_or(0);
     pending & (1 << (libc::SIGSTOP - 1)) != 0
 }

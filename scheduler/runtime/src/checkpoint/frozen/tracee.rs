@@ -58,15 +58,19 @@ pub(crate) fn wait_for_change(tid: i32) -> io::Result<libc::c_int> {
 /// As [`wait_for_change`], but fails once `gives_up` says so.
 pub(crate) fn wait_unless(tid: i32, gives_up: impl Fn() -> bool) -> io::Result<libc::c_int> {
     let until = Instant::now() + STOP_TIME;
-    let mut status = 0;
+    let (mut status, mut has_slept) = (0, false);
     while Instant::now() < until {
         // SAFETY: `status` is a valid place for the result.
         let found = unsafe { libc::waitpid(tid, &mut status, libc::__WALL | libc::WNOHANG) };
         match check_errno(found.into())? {
-            0 if gives_up() => {
+            // Most threads stop within the first sleep, and the question costs more than that.
+            0 if has_slept && gives_up() => {
                 return Err(io::Error::other("it is ending, or the kernel holds it"));
             }
-            0 => std::thread::sleep(STOP_POLL),
+            0 => {
+                std::thread::sleep(STOP_POLL);
+                has_slept = true;
+            }
             _ => return Ok(status),
         }
     }

@@ -156,6 +156,29 @@ fn main_threads_sleep_on_and_signal_during_a_dump_ends_their_calls() {
     wait_until("the calls have ended", || host.processes(&id).len() == 1);
 }
 
+fn assert_32_bit_calls_are_reported(host: &TestHost) {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("a.c"), include_str!("narrow_calls.c")).unwrap();
+    let options = "-m32 -static -nostdlib -fno-pie -fno-stack-protector -s a.c";
+    let mut cc = std::process::Command::new("cc");
+    let built = cc.args(options.split(' ')).current_dir(&dir).status();
+    assert!(built.unwrap().success());
+    let program = std::fs::read(dir.path().join("a.out")).unwrap();
+    let source = format!(
+        "import os, pathlib\n\
+         path = pathlib.Path('/tmp/narrow'); path.write_bytes(bytes({program:?}))\n\
+         path.chmod(0o755); os.execv(path, [path])"
+    );
+    let done = host.cli(["exec", "box", "--", "python3", "-c", &source]);
+    assert!(done.stdout.contains("a freeze cut short"), "{done:?}");
+    // The evidence of a turn is too short for all of them.
+    let log = host.log();
+    for number in [102, 146, 345] {
+        let warning = format!("system call {number} of");
+        assert!(log.contains(&warning), "{number}: {log}");
+    }
+}
+
 #[test]
 fn calls_go_on_after_freezes_without_dumps_and_traced_call_is_reported() {
     let host = TestHost::new();
@@ -170,6 +193,13 @@ fn calls_go_on_after_freezes_without_dumps_and_traced_call_is_reported() {
     let traced = host.cli(["exec", "box", "--", "python3", "-c", tracer]);
     let warning = "a freeze cut short system call 1 of";
     assert!(traced.stdout.contains(warning), "{traced:?}");
+    let tracer = tracer.replace(
+        "write(writer, bytes(1 << 20))",
+        "writev(writer, [bytes(1 << 20)])",
+    );
+    let traced = host.cli(["exec", "box", "--", "python3", "-c", &tracer]);
+    assert!(host.log().contains("system call 20 of"), "{traced:?}");
+    assert_32_bit_calls_are_reported(&host);
     run_python(&host, "box", TABLE, &["start"]);
     for verb in ["pause", "resume"] {
         host.cli(["sandbox", verb, "box"]).json();

@@ -167,11 +167,15 @@ impl StoppedThreads {
         Ok(())
     }
 
+    pub(crate) fn contains(&self, tid: i32) -> bool {
+        self.threads.contains(&tid)
+    }
+
     /// Fails if a thread of these processes is not stopped. It could change the code of an injected
     /// call, which runs without seccomp.
     pub(crate) fn require_all_of(&self, pids: &[i32]) -> Result<()> {
         let mut threads = list_threads(pids).into_iter();
-        match threads.find(|tid| !self.threads.contains(tid)) {
+        match threads.find(|tid| !self.contains(*tid)) {
             None => Ok(()),
             Some(tid) => Err(io::Error::other("it has just started"))
                 .context(|| format!("thread {tid} of the sandbox did not stop")),

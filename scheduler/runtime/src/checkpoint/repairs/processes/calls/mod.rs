@@ -1,7 +1,8 @@
 //! Lets system calls go on that a freeze, a dump or a restore has interrupted: see
 //! `docs/design/39-interrupted-calls.md`.
 //!
-//! From top to bottom: `sandbox`, `thread`, `process`, and the pure `plan`, `stub` and `call`.
+//! From top to bottom: `sandbox`, `thread` and `unreachable`, `process`, and the pure `plan`,
+//! `stub` and `call`.
 
 #[cfg(target_arch = "x86_64")]
 mod call;
@@ -17,6 +18,8 @@ mod shared;
 mod stub;
 #[cfg(target_arch = "x86_64")]
 mod thread;
+#[cfg(target_arch = "x86_64")]
+mod unreachable;
 
 pub(crate) use sandbox::continue_calls;
 pub(crate) use sandbox::thaw_sandbox;

@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The most bytes that the kernel moves in one call.
 const MAX_TRANSFER: u64 = 0x7fff_f000;
 const MAX_VECTOR: u64 = 1024;
-const MMSGHDR_BYTES: u64 = 64;
+const MMSGHDR_WORDS: u64 = 8;
 const IO_EVENT_BYTES: u64 = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +35,9 @@ pub(super) struct Channel {
 }
 
 pub(super) trait ProcessView {
+    fn word_bytes(&self) -> u64 {
+        8
+    }
     fn read_words(&self, address: u64, count: usize) -> io::Result<Vec<u64>>;
     fn describe(&self, fd: u64, direction: Direction) -> io::Result<Channel>;
 }
@@ -332,10 +335,9 @@ impl Planner<'_> {
     /// Lists the call for the rest of a `sendmmsg` or `recvmmsg`.
     fn list_messages(&self, direction: Direction, channel: Channel) -> io::Result<Vec<Step>> {
         let [_, messages, count, _, timeout, _] = self.call.arguments;
-        let next = messages.wrapping_add(self.done.wrapping_mul(MMSGHDR_BYTES));
-        let last = self
-            .process
-            .read_words(next.wrapping_sub(MMSGHDR_BYTES), 8)?;
+        let size = MMSGHDR_WORDS * self.process.word_bytes();
+        let next = messages.wrapping_add(self.done.wrapping_mul(size));
+        let last = self.process.read_words(next.wrapping_sub(size), 8)?;
         let whole = sum_lengths(&self.read_vector(last[2], last[3])?);
         if u64::from(last[7] as u32) < whole.min(self.find_goal(direction, channel)) {
             return Err(io::Error::other(

@@ -5,13 +5,14 @@ use super::plan::{Channel, FileKind, ProcessView};
 use super::stub::{self, Frame};
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::duplicate_from;
+use crate::checkpoint::frozen::sockets::get_option;
 use crate::processes::{find_field, find_living_thread, read_lossy};
 use rustix::fs::{FileType, OFlags};
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::termios::{LocalModes, SpecialCodeIndex};
 use rustix::time::{ClockId, clock_gettime};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 pub(super) struct StoppedProcess {
@@ -105,7 +106,8 @@ impl StoppedProcess {
 
     /// An interrupted `recvmmsg` leaves the interruption as an error for the next call.
     pub(super) fn clear_socket_error(&self, fd: u64) -> io::Result<()> {
-        read_socket_option(&duplicate_from(self.tid, fd as i32)?, libc::SO_ERROR).map(drop)
+        let socket = duplicate_from(self.tid, fd as i32)?;
+        get_option::<u32>(&socket, libc::SOL_SOCKET, libc::SO_ERROR).map(drop)
     }
 }
 
@@ -145,6 +147,26 @@ impl ProcessView for StoppedProcess {
     }
 }
 
+/// A 32-bit process. Its structures have the same fields, in words of half the size.
+pub(super) struct NarrowProcess<'a>(pub(super) &'a StoppedProcess);
+
+impl ProcessView for NarrowProcess<'_> {
+    fn word_bytes(&self) -> u64 {
+        4
+    }
+
+    fn read_words(&self, address: u64, count: usize) -> io::Result<Vec<u64>> {
+        let mut words = vec![[0; 4]; count];
+        (self.0).copy_memory(Direction::Read, address, words.as_flattened_mut())?;
+        let words = words.into_iter().map(u32::from_ne_bytes);
+        Ok(words.map(u64::from).collect())
+    }
+
+    fn describe(&self, fd: u64, direction: Direction) -> io::Result<Channel> {
+        self.0.describe(fd, direction)
+    }
+}
+
 fn describe_socket(socket: &OwnedFd, direction: Direction) -> io::Result<Channel> {
     let kind = match (
         sockopt::socket_type(socket)?,
@@ -160,7 +182,7 @@ fn describe_socket(socket: &OwnedFd, direction: Direction) -> io::Result<Channel
     };
     Ok(Channel {
         kind,
-        minimum: read_socket_option(socket, libc::SO_RCVLOWAT)?.into(),
+        minimum: get_option::<u32>(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT)?.into(),
         timeout: sockopt::socket_timeout(socket, timeout)?,
     })
 }
@@ -180,16 +202,6 @@ fn describe_terminal_input(terminal: &OwnedFd) -> io::Result<Channel> {
         minimum,
         timeout: (tenths > 0).then(|| Duration::from_millis(100 * tenths)),
     })
-}
-
-fn read_socket_option(socket: &OwnedFd, name: i32) -> io::Result<u32> {
-    let (mut value, mut len) = (0u32, 4);
-    let place = (&raw mut value).cast();
-    // SAFETY: the place has that length.
-    match unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, name, place, &mut len) } {
-        0 => Ok(value),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 fn read_clock_offset_ns(pid: &str) -> Option<i64> {

@@ -5,19 +5,17 @@ use super::process::StoppedProcess;
 use super::saved::SavedCall;
 use super::shared::{WAITS, report_cut_call};
 use super::thread::StoppedThread;
+use super::unreachable::{is_cut, may_be_cut_32};
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::INIT_PID;
 use crate::checkpoint::frozen::sockets::run_on_own_thread;
 use crate::checkpoint::frozen::tracee::CODE_64;
 use crate::container::cgroup::Cgroups;
 use crate::error::{Context, Result};
-use crate::processes::{find_field, list_threads, read_lossy, read_task_state};
+use crate::processes::{find_tracer, list_threads, read_lossy, read_task_state};
 use std::collections::HashMap;
 use std::path::Path;
-use tidepool_inspector::ThreadWait;
 
-/// `write` and `sendto` in 32-bit programs.
-const WRITES_32: [i64; 2] = [4, 369];
 const TRACED: &str = "a debugger traces it";
 
 /// Thaws a cgroup, so that the calls which its freeze or a failed dump has cut short go on.
@@ -65,12 +63,13 @@ pub(crate) fn continue_calls(
     };
     for (host_pid, process) in &others {
         let report = |number, reason: &str| report_call(cgroup, process, number, reason);
-        let is_traced = stopped.require_all_of(&[*host_pid]).is_err();
-        for tid in list_threads(&[*host_pid]) {
+        let threads = list_threads(&[*host_pid]);
+        let is_traced = !threads.iter().all(|tid| stopped.contains(*tid));
+        for tid in threads {
             let wait = WAITS.get().and_then(|waits| waits.take(tid as u32));
             let registers = stopped.read_registers(tid).ok();
             let Some(registers) = registers.filter(|r| r.cs == CODE_64 && !is_traced) else {
-                match wait.filter(is_surely_cut) {
+                match wait.filter(|wait| is_cut(process, tid, wait, registers.as_ref())) {
                     Some(wait) if wait.is_64_bit => report(wait.number, TRACED),
                     Some(wait) => report(wait.number, "it is a 32-bit program"),
                     None => {}
@@ -110,14 +109,15 @@ pub(crate) fn continue_calls(
 fn report_traced_calls(cgroup: &str, pids: &[i32]) {
     let is_traced = |tid: i32| {
         let status = read_lossy(format!("/proc/{tid}/status")).unwrap_or_default();
-        find_field(&status, "TracerPid:").is_some_and(|tracer| tracer != "0")
+        find_tracer(&status).is_some()
     };
     for pid in pids {
         for tid in list_threads(&[*pid]) {
             if let Some(wait) = WAITS.get().and_then(|waits| waits.read(tid as u32))
-                && is_surely_cut(&wait)
+                && matches!(wait.result, INTERRUPTED | 1..)
                 && is_traced(tid)
                 && let Some(process) = StoppedProcess::read(*pid)
+                && is_cut(&process, tid, &wait, None)
             {
                 report_call(cgroup, &process, wait.number, TRACED);
             }
@@ -137,7 +137,7 @@ fn may_be_cut(tid: i32) -> bool {
         return read_call_number(tid).is_none_or(|number| Family::of_number(number).is_some());
     };
     if !wait.is_64_bit {
-        return is_surely_cut(&wait);
+        return may_be_cut_32(&wait);
     }
     Family::of_number(wait.number).is_some_and(|family| match wait.result {
         INTERRUPTED | 1.. => true,
@@ -147,18 +147,6 @@ fn may_be_cut(tid: i32) -> bool {
         NO_RESULT_YET => wait.is_running,
         _ => wait.timer_end.is_some() && family.restarts_its_timer(),
     })
-}
-
-/// Judges a thread whose registers cannot be changed.
-fn is_surely_cut(wait: &ThreadWait) -> bool {
-    let writes = if wait.is_64_bit {
-        [libc::SYS_write, libc::SYS_sendto]
-    } else {
-        WRITES_32
-    };
-    let is_partial = (1..wait.third_argument as i64).contains(&wait.result);
-    (wait.number >= 0 && wait.result == INTERRUPTED)
-        || (is_partial && writes.contains(&wait.number))
 }
 
 /// Returns whether a thread may not stop for long, and has no call to be continued. The parent of

@@ -58,8 +58,9 @@ class Container:
         self.ask("count")
         return took
 
-    def ask(self, request: str) -> None:
-        run(*self.runc, "exec", self.name, BINARY, "ask", request)
+    def ask(self, request: str) -> float:
+        """Returns the milliseconds that the server took, without the start of runc."""
+        return int(run(*self.runc, "exec", self.name, BINARY, "ask", request).split()[1]) / 1000
 
     def responds(self) -> bool:
         try:

@@ -11,6 +11,7 @@ RATIOS = {
     "durable_ratio_1gib": ("durable_1gib_ms", "runc_checkpoint_beside_cluster_ms"),
     "restore_ratio_small": ("restore_small_ms", "runc_restore_small_ms"),
     "restore_ratio_1gib": ("restore_1gib_ms", "runc_restore_1gib_ms"),
+    "read_all_ratio_1gib": ("read_all_1gib_ms", "runc_read_all_1gib_ms"),
     "fork_ratio_500mb": ("fork_500mb_ms", "runc_fork_500mb_ms"),
     "fork_after_turn_ratio_500mb": ("fork_after_turn_500mb_ms", "runc_fork_500mb_ms"),
     "forks_32_ratio": ("forks_32_ms", "runc_restore_500mb_ms"),

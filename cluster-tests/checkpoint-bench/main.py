@@ -6,7 +6,7 @@ dumps, 5 % of the heap is written. docs/benchmarks.md has the method.
 
 parts:
   small      dumps and restores of a process with 1 MiB
-  1gib       the same with 1 GiB
+  1gib       the same with 1 GiB, and a read of all its memory after a restore
   durable    a dump of 1 GiB until it is committed, in a cluster of three hosts
   fork       a fork of a running process with 500 MB
   forks      32 forks of it: their time and their memory

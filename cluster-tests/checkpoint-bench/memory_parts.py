@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from api import Turn
+from api import Api, Turn
 from baseline import Container, run_container
 from daemons import run_cluster
 from machine import BenchError, flush_disk, now_ms, read_held_memory, read_sandbox_memory
@@ -51,6 +51,23 @@ def measure_dumps_and_restores(part: Part, size: str, heap: Heap, rounds: int) -
         # Memory that comes when it is touched makes a restore fast, and this read slow.
         turn = server.ask("verify")
         add(f"read_all_after_restore_{size}_ms", turn.responded_ms - turn.began_ms)
+        if heap is not SMALL_HEAP:
+            api.forget(server.sandbox)
+            measure_read_all(part, api, plain, heap)
+
+
+def measure_read_all(part: Part, api: Api, plain: Container, heap: Heap) -> None:
+    for _ in range(part.rounds):
+        # A new heap, of which no earlier restore has left packs on the host.
+        server = Server.start(api, "reader", heap)
+        server.write(heap.written_pages)
+        api.call("DELETE", f"sandboxes/{server.sandbox}")
+        flush_disk(part.directory)
+        part.figures.add("runc_read_all_1gib_ms", plain.time_restore() + plain.ask("verify"))
+        began_ms = now_ms()
+        api.work(f"sandboxes/{server.sandbox}/restore", {})
+        part.figures.add("read_all_1gib_ms", server.ask("verify").responded_ms - began_ms)
+        api.forget(server.sandbox)
 
 
 def measure_durable(part: Part) -> None:

@@ -75,7 +75,7 @@ fn checkpoint_bench_times_dumps_and_restores() {
     run_command(
         bench,
         &options,
-        "frozen_ratio_1gib restore_ratio_1gib upload_ratio",
+        "frozen_ratio_1gib restore_ratio_1gib read_all_ratio_1gib upload_ratio",
     );
 }
 

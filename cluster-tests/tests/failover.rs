@@ -237,9 +237,9 @@ fn write_picky_criu(path: &Path) -> Vec<OsString> {
     // Only the worker of a dump has TAR_OPTIONS. A worker's log lies in the sandbox's bundle.
     let script = r#"#!/bin/sh
 if [ "$1" = swrk ] && [ -z "$TAR_OPTIONS" ]; then
-    config="$(dirname "$(readlink /proc/$$/fd/2)")/config.json"
-    root="$(sed -n 's/.*"path": "\(.*\)".*/\1/p' "$config")"
-    [ ! -e "$root/unrestorable" ] || exit 1
+    record="$(dirname "$(readlink /proc/$$/fd/2)")/record.json"
+    upper="$(sed -n 's/.*"upper":"\([^"]*\)".*/\1/p' "$record")"
+    [ ! -e "$upper/unrestorable" ] || exit 1
 fi
 PATH="${TIDEPOOL_CACHE:-$HOME/.cache/tidepool}/criu:$PATH"
 exec "${TIDEPOOL_CRIU:-criu}" "$@"

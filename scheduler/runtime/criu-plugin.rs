@@ -8,8 +8,8 @@
 //!
 //! It also gives restored processes a cgroup namespace: see `docs/design/47-visible-limits.md`.
 //!
-//! A dumping CRIU also preloads it, so that it stands in for the C library's `ioctl`: see
-//! `docs/design/57-fast-dumps.md`. A file in CRIU's work directory switches that on.
+//! CRIU also preloads it, so that it stands in for the C library's `ioctl` in a dump, and for its
+//! `execvp` of `tar` in a restore: see `docs/design/57-fast-dumps.md`.
 //!
 //! `build.rs` compiles this file by itself. CRIU loads the result when a dump or restore begins.
 
@@ -25,6 +25,17 @@ unsafe extern "C" {
     fn unsetenv(name: *const c_char) -> c_int;
     fn atol(text: *const c_char) -> c_long;
     fn getenv(name: *const c_char) -> *const c_char;
+    fn pread(fd: c_int, buffer: *mut c_char, len: usize, offset: c_long) -> isize;
+    fn strcmp(one: *const c_char, other: *const c_char) -> c_int;
+    fn strlen(text: *const c_char) -> usize;
+    fn perror(text: *const c_char);
+    fn chdir(path: *const c_char) -> c_int;
+    fn mkdir(path: *const c_char, mode: c_uint) -> c_int;
+    fn mknod(path: *const c_char, mode: c_uint, device: u64) -> c_int;
+    fn symlink(target: *const c_char, path: *const c_char) -> c_int;
+    fn lchown(path: *const c_char, user: c_uint, group: c_uint) -> c_int;
+    fn chmod(path: *const c_char, mode: c_uint) -> c_int;
+    fn utimensat(dir: c_int, path: *const c_char, times: *const c_long, flags: c_int) -> c_int;
     fn getpid() -> c_int;
     fn unshare(flags: c_int) -> c_int;
     fn _exit(status: c_int) -> !;
@@ -55,6 +66,16 @@ const RTLD_NEXT: *mut c_void = usize::MAX as *mut c_void;
 const PAGEMAP_SCAN: c_uint = 0xc060_6610;
 /// The categories `PAGE_IS_FILE` and `PAGE_IS_PFNZERO`, which CRIU leaves out of a dump.
 const NOT_DUMPED: u64 = 1 << 2 | 1 << 5;
+
+/// The start and the limit of a list that `tmpfs_lists.rs` has put in place of an archive.
+const LIST_MARK: &CStr = c"tidepool-list";
+const MAX_LIST_BYTES: usize = 8 << 10;
+const S_IFMT: c_uint = 0o170_000;
+const S_IFDIR: c_uint = 0o040_000;
+const S_IFLNK: c_uint = 0o120_000;
+const AT_FDCWD: c_int = -100;
+const AT_SYMLINK_NOFOLLOW: c_int = 0x100;
+const UTIME_OMIT: c_long = (1 << 30) - 2;
 
 /// The host reads the private pages.
 static LEAVES_PAGES: AtomicBool = AtomicBool::new(false);
@@ -92,6 +113,67 @@ pub unsafe extern "C" fn ioctl(fd: c_int, request: c_ulong, argument: *mut c_voi
             REAL_IOCTL.store(dlsym(RTLD_NEXT, c"ioctl".as_ptr()), Relaxed);
         }
         core::mem::transmute::<*mut c_void, Ioctl>(REAL_IOCTL.load(Relaxed))(fd, request, argument)
+    }
+}
+
+/// Does the work of `tar --extract ... --directory DIR`, if standard input is a list.
+///
+/// # Safety
+/// As the C library's function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn execvp(program: *const c_char, mut words: *const *const c_char) -> c_int {
+    type Execvp = unsafe extern "C" fn(*const c_char, *const *const c_char) -> c_int;
+    // The spare zeros end all fields of an entry, wherever the list ends.
+    let mut list = [0; MAX_LIST_BYTES + 8];
+    // SAFETY: the read fits the buffer, and a null pointer follows the words.
+    unsafe {
+        let is_tar = strcmp(program, c"tar".as_ptr()) == 0;
+        let has_input = is_tar && pread(0, list.as_mut_ptr(), MAX_LIST_BYTES, 0) > 0;
+        if !has_input || strcmp(list.as_ptr(), LIST_MARK.as_ptr()) != 0 {
+            let real = dlsym(RTLD_NEXT, c"execvp".as_ptr());
+            return core::mem::transmute::<*mut c_void, Execvp>(real)(program, words);
+        }
+        while !(*words).is_null() && strcmp(*words, c"--directory".as_ptr()) != 0 {
+            words = words.add(1);
+        }
+        let mut is_fine = !(*words).is_null() && chdir(*words.add(1)) == 0;
+        let mut next = list.as_ptr().add(LIST_MARK.count_bytes() + 1);
+        while is_fine && *next != 0 {
+            is_fine = make_entry(&mut next);
+        }
+        if !is_fine {
+            perror(c"Error: cannot fill a memory file system".as_ptr());
+        }
+        _exit(c_int::from(!is_fine))
+    }
+}
+
+/// Makes the entry of a list at `next`, and moves behind it. Returns whether it succeeded.
+///
+/// # Safety
+/// Seven C strings must follow one another there.
+unsafe fn make_entry(next: &mut *const c_char) -> bool {
+    // SAFETY: all texts are those strings, and the times are two `timespec`s.
+    unsafe {
+        let mut take = || {
+            let field = *next;
+            *next = field.add(strlen(field) + 1);
+            field
+        };
+        let mode = atol(take()) as c_uint;
+        let (user, group) = (atol(take()) as c_uint, atol(take()) as c_uint);
+        let times = [0, UTIME_OMIT, atol(take()), atol(take())];
+        let (name, link) = (take(), take());
+        let made = match mode & S_IFMT {
+            S_IFDIR if strcmp(name, c".".as_ptr()) == 0 => 0,
+            S_IFDIR => mkdir(name, 0),
+            S_IFLNK => symlink(link, name),
+            _ => mknod(name, 0, 0),
+        };
+        made == 0
+            && lchown(name, user, group) == 0
+            && (mode & S_IFMT == S_IFLNK || chmod(name, mode & !S_IFMT) == 0)
+            && utimensat(AT_FDCWD, name, times.as_ptr(), AT_SYMLINK_NOFOLLOW) == 0
     }
 }
 
@@ -165,7 +247,7 @@ extern "C" fn init(_stage: c_int) -> c_int {
     if changed { 0 } else { -1 }
 }
 
-/// Gives the restored init its cgroup namespace. Init forks `tar` to fill `/dev` when it has
+/// Gives the restored init its cgroup namespace. Init forks a helper to fill `/dev` when it has
 /// entered its cgroup and has no children yet. CRIU has no hook at such a moment.
 extern "C" fn unshare_cgroup() {
     // SAFETY: no pointers.

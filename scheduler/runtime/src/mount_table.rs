@@ -5,7 +5,7 @@
 use crate::error::{Context, Result, SandboxError};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat2, unlinkat};
 use rustix::io::Errno;
-use rustix::mount::UnmountFlags;
+use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
@@ -96,6 +96,21 @@ fn remove_entry(above: BorrowedFd<'_>, name: &OsStr) -> rustix::io::Result<()> {
         }
     }
     unlinkat(above, name, AtFlags::REMOVEDIR)
+}
+
+/// Makes a directory in memory, for mounts and files that [`remove_scratch`] removes at once.
+/// Each unmount of its own would wait for all CPUs.
+pub(crate) fn create_scratch(dir: &Path) -> Result<()> {
+    let cannot_create = || format!("cannot create {}", dir.display());
+    fs::create_dir(dir).context(cannot_create)?;
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    rustix::mount::mount("tmpfs", dir, "tmpfs", flags, Some(c"mode=755")).context(cannot_create)?;
+    rustix::mount::mount_change(dir, MountPropagationFlags::PRIVATE).context(cannot_create)
+}
+
+pub(crate) fn remove_scratch(dir: &Path) -> Result<()> {
+    unmount_lazily(dir)?;
+    fs::remove_dir(dir).context(|| format!("cannot remove {}", dir.display()))
 }
 
 /// Makes an empty directory in place of anything that was there.

@@ -143,6 +143,11 @@ async fn memory_files_of_all_kinds_come_back_and_large_holes_stay_holes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn memory_files_without_data_keep_owners_modes_and_times() {
+    check_over_forks(include_str!("programs/empty_memory_files.py")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failed_dump_leaves_waiting_clients_connected() {
     // CRIU refuses a datagram socket with a half-written message.
     let program = "

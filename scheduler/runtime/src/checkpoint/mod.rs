@@ -11,6 +11,7 @@ mod memory;
 mod repairs;
 mod restore;
 
+pub(crate) use criu::direct_restore::DirectRestore;
 pub(crate) use criu::rpc::{Criu, WORKER_LOG};
 pub(crate) use criu::target::CriuTarget;
 pub(crate) use criu::waiting_workers::WaitingWorkers;

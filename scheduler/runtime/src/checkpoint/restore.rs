@@ -2,6 +2,7 @@
 
 use super::criu::direct_restore::DirectRestore;
 use super::criu::target::{CriuTarget, explain_command};
+use super::criu::tmpfs_lists;
 use super::frozen::ptrace::StoppedThreads;
 use super::frozen::sockets::run_on_own_thread;
 use super::images::mapped::MappedImages;
@@ -31,17 +32,19 @@ struct Completion {
 #[tracing::instrument(name = "processes", level = "debug", skip_all)]
 pub(crate) async fn restore_processes(
     target: &CriuTarget,
+    direct: DirectRestore,
     lazy: Option<LazyRestore>,
 ) -> Result<i32> {
     let record = &target.record;
-    let own = target.clone();
-    let direct = tokio::spawn(blocking(move || DirectRestore::prepare(&own)));
     let conflicts = link_remaps::find_conflicts(&record.layers.merged, &target.images)?;
-    let own = target.clone();
+    let (own, takes_lists) = (target.clone(), direct.takes_lists);
     let (completion, edited) = blocking(move || {
         let handovers = lazy.map(|lazy| Handovers::begin(&own, lazy)).transpose();
         let databases = open_files::compare(&own.images, &own.record.layers.merged, &own.bundle)?;
-        let (repairs, edited) = PendingRepairs::prepare(&own)?;
+        let (repairs, mut edited) = PendingRepairs::prepare(&own)?;
+        if takes_lists {
+            tmpfs_lists::edit_images(&own.images, &mut edited).map_err(fail_restore)?;
+        }
         let completion = Completion {
             repairs,
             locks: record_locks::load(&own.images)?,
@@ -60,14 +63,16 @@ pub(crate) async fn restore_processes(
     // Unmounted when it is dropped.
     let mount = move || MappedImages::mount(&own.images, edited.edits(), &own.record);
     let images = blocking(mount).await?;
-    let direct = direct.await.map_err(|e| fail_restore(e.into()))??;
     let init_pid = run_criu(target, direct, &images).await?;
     names_aside::move_names_back(&target.bundle).await?;
     let target = target.clone();
     // A thread of its own: only the end of their tracer releases threads that were killed.
     let complete = move || Ok(completion.run(&target, init_pid));
-    blocking(move || run_on_own_thread(complete).map_err(fail_restore)?).await?;
-    Ok(init_pid)
+    let (completed, _) = tokio::join!(
+        blocking(move || run_on_own_thread(complete).map_err(fail_restore)?),
+        tokio::task::spawn_blocking(move || drop(images)),
+    );
+    completed.map(|()| init_pid)
 }
 
 #[tracing::instrument(name = "criu", level = "debug", skip_all)]

@@ -392,7 +392,8 @@ impl Cgroups {
             {
                 let _ = freezer.set(false);
             }
-            if let (Some(e), true) = (last_error, Instant::now() > until) {
+            let Some(e) = last_error else { continue };
+            if Instant::now() > until {
                 return Err(e).context(|| format!("cannot remove the cgroup {cgroup}"));
             }
             std::thread::sleep(Duration::from_millis(5));

@@ -3,6 +3,7 @@
 pub(crate) mod boot_id;
 pub(crate) mod call_watch;
 pub(crate) mod cgroup;
+pub(crate) mod cgroup_move;
 pub(crate) mod cgroup_view;
 pub(crate) mod descriptor_limit;
 pub(crate) mod device_number;

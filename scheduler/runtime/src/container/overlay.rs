@@ -10,7 +10,7 @@ use super::user_namespace::run_as_root_inside;
 use crate::config::{Layers, Network};
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
-use crate::mount_table::remove_tree;
+use crate::mount_table::{create_scratch, remove_scratch};
 use crate::network::resolv_conf;
 use rustix::fs::StatVfsMountFlags;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
@@ -53,10 +53,11 @@ pub(crate) fn mount(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<(
     for dir in [&layers.work, &layers.merged] {
         fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
     }
+    create_scratch(&stage.layers())?;
     // The overlay keeps the mapped mounts. The host does not need their paths any more.
     let mounted = map_layers(layers, stage, ids)
         .and_then(|mapped| run_as_root_inside(ids.range, || mount_overlay(&mapped)));
-    remove_tree(&stage.layers())?;
+    remove_scratch(&stage.layers())?;
     mounted?;
     // Mounts below the root must not appear in other mount namespaces of the host and keep it busy.
     make_private(&layers.merged)?;
@@ -77,7 +78,6 @@ pub(crate) fn mount(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<(
 /// Mounts all layers with mapped ids on the stage and returns the new paths.
 fn map_layers(layers: &Layers, stage: Stage<'_>, ids: Ids<'_>) -> Result<Layers> {
     let dir = stage.layers();
-    fs::create_dir(&dir).context(|| format!("cannot create {}", dir.display()))?;
     let map = |layer: &Path, name: &str| {
         let copy = MountCopy::new(layer)?;
         copy.map_ids(ids.user_namespace)?;

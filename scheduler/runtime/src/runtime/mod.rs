@@ -13,6 +13,7 @@ mod restores;
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
+use crate::container::cgroup_move::ExpectedMove;
 use crate::container::device_number::install_library;
 use crate::container::device_rules::DeviceRules;
 use crate::container::new_files::write_git_config;
@@ -417,7 +418,7 @@ impl Runtime {
         self.cgroups.remove_if_empty(&self.config.cgroup_parent);
     }
 
-    /// Creates everything of a sandbox except its processes. The record comes first.
+    /// Creates everything of a sandbox except its processes.
     async fn create_resources(
         &self,
         name: &SandboxName,
@@ -425,23 +426,50 @@ impl Runtime {
         layers: &Layers,
         user_namespace: UserNamespace,
     ) -> Result<Record> {
+        let record = self.claim_resources(name, spec, layers).await?;
+        self.complete_resources(&record, spec, user_namespace)
+            .await?;
+        Ok(record)
+    }
+
+    /// Creates the record of a sandbox, and then its network namespace and its cgroups.
+    async fn claim_resources(
+        &self,
+        name: &SandboxName,
+        spec: &SandboxSpec,
+        layers: &Layers,
+    ) -> Result<Record> {
         let (this, spec) = (self.clone(), spec.clone());
         let (name, layers) = (name.clone(), layers.clone());
-        let creating = self.creating_cgroups.read().await;
-        let record = blocking(move || {
+        let _creating = self.creating_cgroups.read().await;
+        blocking(move || {
             // Claim first: every error but `Exists` makes `clean_up_failure` destroy the sandbox
             // of this name, so it must be ours.
             let bundle = this.records.claim_name(&name)?;
             spec.validate()?;
             layers.validate()?;
-            let digest = spec.init.as_deref().unwrap_or(this.init_digest());
-            let init = this.inits.find(digest)?;
             let ids = IdRange::claim(&bundle)?;
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;
             netns::create(&record.netns)?;
-            mount_stage(&record, &spec, &init, user_namespace)?;
             this.cgroups.create(&record.cgroup)?;
+            Ok(record)
+        })
+        .await
+    }
+
+    /// Adds the mounts, the OCI configuration and the network.
+    async fn complete_resources(
+        &self,
+        record: &Record,
+        spec: &SandboxSpec,
+        user_namespace: UserNamespace,
+    ) -> Result<()> {
+        let (this, record, spec) = (self.clone(), record.clone(), spec.clone());
+        let record = blocking(move || {
+            let bundle = this.records.dir(&record.name);
+            let digest = spec.init.as_deref().unwrap_or(this.init_digest());
+            mount_stage(&record, &spec, &this.inits.find(digest)?, user_namespace)?;
             let view =
                 cgroup_view::prepare_mounts(&this.cgroups, &record.cgroup, Stage(&record.stage));
             let view = view.context(|| "cannot show the sandbox its cgroup".into())?;
@@ -452,11 +480,10 @@ impl Runtime {
             Ok(record)
         })
         .await?;
-        drop(creating);
         if record.network != Network::None {
             self.networks.connect(&record).await?;
         }
-        Ok(record)
+        Ok(())
     }
 
     async fn create_container(
@@ -467,6 +494,7 @@ impl Runtime {
     ) -> Result<Created> {
         let setup = pipe_setup(spec, key)?;
         let bundle = self.records.dir(&record.name);
+        let _move = ExpectedMove::announce(&self.cgroups, &record.cgroup);
         let created = find_created(self.runc.create(record, &bundle, setup).await?);
         let limited = self.limit_resources(record, spec);
         created.and_then(|created| limited.map(|()| created))

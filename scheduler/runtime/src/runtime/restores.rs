@@ -2,7 +2,7 @@
 
 use super::restore_limits::widen_limits;
 use super::{Created, Runtime, find_created};
-use crate::checkpoint::{self, LazyRestore, PageServerState};
+use crate::checkpoint::{self, DirectRestore, LazyRestore, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::identity;
 use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
@@ -56,19 +56,24 @@ impl Runtime {
         spec.validate()?;
         let restore = async {
             let widened = widen_limits(spec);
-            let record = self
-                .create_resources(name, &widened, layers, UserNamespace::Criu)
-                .await?;
-            let (this, own_record) = (self.clone(), record.clone());
-            blocking(move || this.restrict_cgroups(&own_record, &widened)).await?;
+            let record = self.claim_resources(name, &widened, layers).await?;
             let target = self.criu_target(record, images);
+            let (this, own, limits) = (self.clone(), target.clone(), widened.clone());
+            let start_criu = blocking(move || {
+                this.restrict_cgroups(&own.record, &limits)?;
+                DirectRestore::prepare(&own)
+            });
+            let mount = self.complete_resources(&target.record, &widened, UserNamespace::Criu);
+            // Neither is cancelled: its blocking work would outlive the clean-up.
+            let (direct, mounted) = tokio::join!(start_criu, mount);
+            let direct = mounted.and(direct)?;
             if let Err(e) = identity::renew_random_numbers() {
                 tracing::warn!(
                     error = %e,
                     "restored processes may draw the random numbers of another copy"
                 );
             }
-            let init_pid = checkpoint::restore_processes(&target, lazy).await?;
+            let init_pid = checkpoint::restore_processes(&target, direct, lazy).await?;
             let (this, spec) = (self.clone(), spec.clone());
             blocking(move || {
                 let pids = this.cgroups.list_processes(&target.record.cgroup)?;

@@ -7,24 +7,35 @@ use super::rpc::{
     CriuOptions, CriuWorker, Notification, Operation, Watch, WorkerKind, encode_path,
 };
 use super::target::CriuTarget;
+use crate::container::cgroup_move::ExpectedMove;
 use crate::container::stage::Stage;
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, SandboxError};
+use crate::shortcuts::Shortcut;
 use std::fs::File;
 use std::path::Path;
 
 /// A CRIU that waits for its restore.
 pub(crate) struct DirectRestore {
     worker: CriuWorker,
+    expected_move: Option<ExpectedMove>,
+    /// It understands the lists of `tmpfs_lists`.
+    pub(crate) takes_lists: bool,
 }
 
 impl DirectRestore {
     pub(crate) fn prepare(target: &CriuTarget) -> Result<Self> {
         let (record, bundle) = (&target.record, &target.bundle);
+        let expected_move = ExpectedMove::announce(&target.cgroups, &record.cgroup);
         let worker = target
             .criu
             .start_worker(record, bundle, WorkerKind::Restore)?;
-        Ok(Self { worker })
+        let takes_lists = target.shortcuts.is_on(Shortcut::TmpfsArchives) && worker.has_plugin();
+        Ok(Self {
+            worker,
+            expected_move,
+            takes_lists,
+        })
     }
 
     /// Restores into the cgroups, which must exist. Returns the pid of init. The processes are
@@ -51,6 +62,7 @@ impl DirectRestore {
             // Init has neither children nor memory yet. CRIU itself stays outside.
             "setup-namespaces" => {
                 init = Some(stage.pid());
+                drop(self.expected_move.take());
                 cgroups.add_process(&record.cgroup, stage.pid())
             }
             "pre-resume" => cgroups.request_freeze(&record.cgroup, true),

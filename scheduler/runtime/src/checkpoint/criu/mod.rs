@@ -7,4 +7,5 @@ pub(crate) mod log;
 pub(crate) mod rpc;
 pub(crate) mod target;
 pub(crate) mod tmpfs_archives;
+pub(crate) mod tmpfs_lists;
 pub(crate) mod waiting_workers;

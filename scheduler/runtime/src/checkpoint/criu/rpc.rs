@@ -7,6 +7,7 @@ use crate::command::{ERROR_TAIL_BYTES, tail};
 use crate::config::RuntimeConfig;
 use crate::error::{Context, Result, SandboxError};
 use crate::network::netns;
+use crate::processes::read_lossy;
 use crate::programs;
 use crate::record::Record;
 use prost::Message;
@@ -203,7 +204,7 @@ pub(crate) struct Cover {
 /// The purpose of a worker.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum WorkerKind<'a> {
-    /// With these covers. The plugin is preloaded, so that it can leave work to the host.
+    /// With these covers.
     Dump(&'a [Cover]),
     Restore,
 }
@@ -255,18 +256,16 @@ impl Criu {
     /// Tries a worker, with its log in `dir`. Returns whether it has preloaded the plugin.
     pub(crate) fn try_worker(&self, dir: &Path) -> Result<bool> {
         let command = self.build_command(WorkerKind::Dump(&[]));
-        let worker = CriuWorker::spawn(command, dir.join(WORKER_LOG))?;
-        let maps = fs::read_to_string(format!("/proc/{}/maps", worker.pid()));
-        Ok(maps.is_ok_and(|maps| maps.contains(programs::CRIU_PLUGIN_NAME)))
+        Ok(CriuWorker::spawn(command, dir.join(WORKER_LOG))?.has_plugin())
     }
 
     fn build_command(&self, kind: WorkerKind<'_>) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["swrk", "0"]).stdout(Stdio::null());
         command.env(programs::PLUGIN_DIR_VARIABLE, &self.plugin_dir);
+        let plugin = self.plugin_dir.join(programs::CRIU_PLUGIN_NAME);
+        command.env("LD_PRELOAD", plugin);
         if matches!(kind, WorkerKind::Dump(_)) {
-            let plugin = self.plugin_dir.join(programs::CRIU_PLUGIN_NAME);
-            command.env("LD_PRELOAD", plugin);
             command.env("TAR_OPTIONS", TAR_OPTIONS);
         }
         // Signals to the daemon's group must not end CRIU while its code is in a sandbox.
@@ -317,6 +316,12 @@ impl CriuWorker {
 
     pub(crate) fn pid(&self) -> i32 {
         self.process.id() as i32
+    }
+
+    /// Returns whether a waiting worker has preloaded the plugin.
+    pub(crate) fn has_plugin(&self) -> bool {
+        let maps = read_lossy(format!("/proc/{}/maps", self.pid()));
+        maps.is_some_and(|maps| maps.contains(programs::CRIU_PLUGIN_NAME))
     }
 
     /// Dumps or restores, and calls `notify` at each stage. Returns the pid of a restored init.

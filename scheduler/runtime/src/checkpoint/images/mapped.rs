@@ -9,7 +9,7 @@ use crate::container::stage::{MountCopy, Stage};
 use crate::container::user_namespace;
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
-use crate::mount_table::remove_tree;
+use crate::mount_table::{create_scratch, remove_scratch};
 use crate::record::Record;
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,13 +41,13 @@ impl MappedImages {
     ) -> Result<Self> {
         let userns_image = find_user_namespace_image(images)?;
         let dir = Stage(&record.stage).images();
+        create_scratch(&dir)?;
         let mut this = Self {
             lent: None,
             images: dir.join("all"),
             dir,
         };
         let cannot_create = || format!("cannot create {}", this.dir.display());
-        fs::create_dir(&this.dir).context(cannot_create)?;
         let old = fs::read(&userns_image)
             .context(|| format!("cannot read {}", userns_image.display()))?;
         let new = this.dir.join("new-description");
@@ -77,7 +77,6 @@ impl MappedImages {
         let set_mode =
             |path: &Path, mode| fs::set_permissions(path, PermissionsExt::from_mode(mode));
         fs::create_dir(&edited)?;
-        set_mode(&self.dir, 0o755)?;
         set_mode(&edited, 0o755)?;
         // Relative, because restored processes read images after they have changed their root.
         let all = Path::new("..").join(self.images.file_name().unwrap_or_default());
@@ -113,7 +112,7 @@ impl MappedImages {
 
 impl Drop for MappedImages {
     fn drop(&mut self) {
-        if let Err(e) = remove_tree(&self.dir) {
+        if let Err(e) = remove_scratch(&self.dir) {
             tracing::warn!(error = %e, "cannot unmount process images after a restore");
         }
         if let Some(Err(e)) = self

@@ -49,6 +49,8 @@ pub(crate) struct FrozenSandbox {
     watches: OnceLock<Watches>,
     /// Descriptors whose path is marked as deleted.
     pub(crate) deleted: Vec<Descriptor>,
+    /// Descriptors with any other path outside `/dev`.
+    pub(crate) named_files: Vec<Descriptor>,
     highest: Descriptor,
 }
 
@@ -83,6 +85,7 @@ impl FrozenSandbox {
             epolls: Vec::new(),
             watches: OnceLock::new(),
             deleted: Vec::new(),
+            named_files: Vec::new(),
             highest: Descriptor {
                 pid: INIT_PID,
                 fd: 0,
@@ -122,6 +125,8 @@ impl FrozenSandbox {
             self.terminal_masters.push(descriptor);
         } else if text.starts_with("/dev/pts/") {
             self.terminal_names.insert(text.to_owned());
+        } else if target.is_absolute() && !text.starts_with("/dev/") {
+            self.named_files.push(descriptor);
         }
     }
 

@@ -125,6 +125,9 @@ impl PendingRepairs {
         for file in &self.repairs.socket_files {
             file.bind(sandbox, target.record.ids)?;
         }
+        for listing in &self.repairs.listings {
+            listing.resume(sandbox)?;
+        }
         inotify_paths::discard_events(sandbox)
     }
 

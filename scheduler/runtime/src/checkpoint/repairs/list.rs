@@ -3,6 +3,7 @@
 //! `survey` writes the list beside the images, and `apply` carries it out: see
 //! `docs/design/48-repairs.md`.
 
+use super::files::listings::Listing;
 use super::files::proc_files::ProcFile;
 use super::files::removed_dirs::RemovedDir;
 use super::files::terminals::TerminalQueues;
@@ -36,6 +37,7 @@ pub(crate) struct Repairs {
     pub(crate) unix_clients: Vec<WaitingClient>,
     pub(crate) tcp_connections: Vec<Connection>,
     pub(crate) terminals: Vec<TerminalQueues>,
+    pub(crate) listings: Vec<Listing>,
 }
 
 impl Repairs {

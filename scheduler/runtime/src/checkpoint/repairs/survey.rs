@@ -4,7 +4,7 @@
 use super::files::cgroup_mounts;
 use super::files::removed_dirs::FoundDirs;
 use super::files::terminals::TerminalQueues;
-use super::files::{inotify_paths, proc_files, removed_files};
+use super::files::{inotify_paths, listings, proc_files, removed_files};
 use super::list::Repairs;
 use super::processes::main_threads;
 use super::processes::main_threads::FoundProcesses;
@@ -147,6 +147,7 @@ impl Survey {
             unix_clients: unix_clients.collect::<io::Result<_>>()?,
             tcp_connections: self.tcp_connections,
             terminals,
+            listings: listings::find(sandbox, &target.bundle.join(CALL_NOTE))?,
         };
         if (PlannedTree::read(&images)?.needs_repair() || repairs.needs_calls()) && !CAN_CALL {
             let text =

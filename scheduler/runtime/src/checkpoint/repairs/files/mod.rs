@@ -6,6 +6,7 @@ pub(crate) mod dev_tty;
 pub(crate) mod file_metadata;
 pub(crate) mod inotify_paths;
 pub(crate) mod link_remaps;
+pub(crate) mod listings;
 pub(crate) mod names_aside;
 pub(crate) mod open_files;
 pub(crate) mod proc_files;

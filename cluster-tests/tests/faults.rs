@@ -173,7 +173,7 @@ fn list_segment_files(store: &Path) -> Vec<PathBuf> {
 }
 
 /// Damages the chunks of a stopped host.
-fn flip_bits(host: &TestHost) {
+pub(crate) fn flip_bits(host: &TestHost) {
     let files = list_segment_files(&host.state().join("store"));
     assert!(!files.is_empty(), "bodies lie in segment files");
     for path in &files {

@@ -123,28 +123,56 @@ fn restore_names_an_open_file_that_lost_its_number() {
     assert!(warning.contains("/etc/profile"), "{restored}");
 }
 
+/// Leaves three listings halfway, with the names so far removed or not, and ends them on a signal.
+const PAUSE_LISTINGS: &str = r#"mkfifo /tmp/go /tmp/said; mkdir /root/own; python3 -c '
+import os
+def walk(path, removes):
+    for n in range(900):
+        open(f"{path}/{n:0100}", "w").close()
+    names, seen = os.listdir(path), []
+    for entry in os.scandir(path):
+        seen.append(entry.name)
+        if removes and entry.name.isdigit():
+            os.remove(entry)
+        if len(seen) == 400:
+            yield
+    yield seen == names
+walks = [walk("/root/own", True), walk("/var", True), walk("/usr", False)]
+list(map(next, walks))
+os.fork() and os._exit(0)
+open("/tmp/go").read()
+print(*map(next, walks), file=open("/tmp/said", "w"))' >/dev/null 2>&1"#;
+
 #[test]
-fn git_is_told_once_to_ignore_change_times() {
+fn files_keep_their_times_and_listings_go_on_after_a_restore() {
     let host = TestHost::new();
     host.create("a");
-    let count = "grep -c 'trustctime = false' /etc/gitconfig";
-    host.kill_and_restore("a");
-    assert_eq!(stdout_of(&host.exec("a", count)), "1\n");
-    host.exec("a", "rm /etc/gitconfig");
-    host.kill_and_restore("a");
-    assert_eq!(
-        exit_code_of(&host.exec("a", "test -e /etc/gitconfig")),
-        Some(1)
-    );
+    host.exec("a", MAKE_FILES);
+    host.exec("a", "mv /root/d/e /root/e");
+    let list = "find /root /etc -exec stat -c '%n %y %z %w' {} +; cat /etc/gitconfig";
+    let before = stdout_of(&host.exec("a", list));
+    assert!(!before.contains("trustctime"));
+    host.cli(["restore", "--force", "a"]).json();
+    assert_eq!(stdout_of(&host.exec("a", list)), before);
+    let idle = host.exec("a", "cd /root; chmod u+r f; ln f g; rm g; chmod u+r d");
+    assert_eq!(idle["turn"]["verdict"], "clean", "{idle}");
+
+    assert_eq!(exit_code_of(&host.exec("a", PAUSE_LISTINGS)), Some(0));
+    host.cli(["fork", "a", "b"]).json();
+    for name in ["a", "b"] {
+        let said = host.exec(name, "echo > /tmp/go; cat /tmp/said");
+        assert_eq!(stdout_of(&said), "True True True\n", "{name}");
+    }
 }
 
 #[test]
-fn forks_from_a_cloned_disk_have_all_files_and_go_their_own_ways() {
-    let host = TestHost::new();
+fn forks_that_share_a_base_have_all_files_and_go_their_own_ways() {
+    // A host that is short of space serves no disks.
+    let host = TestHost::with_options(["--keep-disk=256MiB".into()]);
     host.create("a");
     host.exec(
         "a",
-        &format!("{MAKE_FILES}; head -c 3M /dev/urandom > large"),
+        &format!("{MAKE_FILES}; head -c 9M /dev/urandom > large"),
     );
     let hash = "sha256sum /root/large /etc/profile";
     let (numbers, hashes) = (list_numbers(&host, "a"), stdout_of(&host.exec("a", hash)));
@@ -155,7 +183,7 @@ fn forks_from_a_cloned_disk_have_all_files_and_go_their_own_ways() {
         host.exec(name, &format!("echo {name} > /root/large"));
         forked["fetched_bytes"].as_u64().unwrap() > 0
     });
-    assert_eq!(fetched, [true, true, false, false]);
+    assert_eq!(fetched, [true, false, false, false]);
     host.kill_and_restore("d");
     assert_eq!(stdout_of(&host.exec("d", "cat /root/large")), "d\n");
 }

@@ -6,7 +6,7 @@
 //! empty name, which is the root directory itself. Small files are stored inside their node.
 //!
 //! Entry names are sorted, unique and never `.`, `..` or a path: a tree cannot name anything
-//! outside its root. Ctime and atime are not part of a tree.
+//! outside its root. Access times are not part of a tree.
 //!
 //! Layout: `docs/formats.md`.
 
@@ -32,6 +32,8 @@ const MAX_XATTR_VALUE: usize = 1 << 16;
 /// An [`Identity`] is stored as an extended attribute of this name, which earlier releases can
 /// restore and which no sandbox sees.
 pub const IDENTITY_XATTR: &[u8] = b"trusted.tidepool.id";
+/// The same for [`InodeTimes`].
+pub const TIMES_XATTR: &[u8] = b"trusted.tidepool.times";
 // Lower bounds on encoded bytes, by which the decoder checks a count before it allocates.
 const MIN_ENTRY_LEN: usize = 10;
 const MIN_XATTR_LEN: usize = 2;
@@ -77,6 +79,71 @@ pub struct Identity {
     pub inode: u64,
     /// For a changed file of the image, the overlay's handle of the original. Otherwise empty.
     pub origin: Vec<u8>,
+    /// `None` if an earlier release captured or changed the entry.
+    pub times: Option<InodeTimes>,
+}
+
+/// The times that no system call can set, as seconds and nanoseconds since the Unix epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InodeTimes {
+    pub changed: (i64, u32),
+    pub born: (i64, u32),
+    /// The overlay has marked this directory as a copy of one in the image. It would add a missing
+    /// mark, and so give the directory a new change time.
+    pub is_copied_dir: bool,
+}
+
+impl InodeTimes {
+    fn encode(&self, checksum: u32) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(32);
+        for (seconds, nanos) in [self.changed, self.born] {
+            bytes.extend_from_slice(&seconds.to_le_bytes());
+            bytes.extend_from_slice(&nanos.to_le_bytes());
+        }
+        bytes.push(self.is_copied_dir.into());
+        bytes.extend_from_slice(&checksum.to_le_bytes());
+        bytes
+    }
+
+    /// Returns `None` unless these are valid times of the entry with this checksum.
+    fn decode(mut bytes: &[u8], checksum: u32) -> Option<Self> {
+        let mut read_time = || {
+            let (seconds, rest) = bytes.split_first_chunk()?;
+            let (nanos, rest) = rest.split_first_chunk()?;
+            bytes = rest;
+            let time = (i64::from_le_bytes(*seconds), u32::from_le_bytes(*nanos));
+            (time.1 < 1_000_000_000).then_some(time)
+        };
+        let (changed, born) = (read_time()?, read_time()?);
+        let (mark, rest) = bytes.split_first()?;
+        (*mark <= 1 && rest == checksum.to_le_bytes()).then_some(Self {
+            changed,
+            born,
+            is_copied_dir: *mark == 1,
+        })
+    }
+}
+
+/// Binds times to their entry. An earlier release keeps their attribute while the file changes.
+fn checksum_entry(meta: &Meta, kind: &Kind) -> u32 {
+    let mut hasher = blake3::Hasher::new();
+    let mut add = |bytes: &[u8]| {
+        hasher.update(bytes);
+    };
+    add(&meta.mtime_s.to_le_bytes());
+    for number in [meta.mtime_ns, meta.mode, meta.uid, meta.gid] {
+        add(&number.to_le_bytes());
+    }
+    if let Kind::File { content, .. } = kind {
+        add(&content.len().to_le_bytes());
+        match content {
+            Content::Inline(bytes) => add(bytes),
+            Content::Recipe(recipe) => recipe.chunks().for_each(|name| add(&name.0)),
+            Content::Stored { recipe, .. } => recipe.chunks.iter().for_each(|name| add(&name.0)),
+        }
+    }
+    let hash = hasher.finalize();
+    u32::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
 }
 
 impl Identity {
@@ -89,6 +156,7 @@ impl Identity {
         Some(Self {
             inode: u64::from_le_bytes(*inode),
             origin: origin.to_vec(),
+            times: None,
         })
     }
 }
@@ -107,13 +175,22 @@ impl Meta {
             && self.equals_except_mtime(other)
     }
 
-    fn write_xattrs(&self, w: &mut Writer) {
+    /// Returns its change and birth times, if the tree has them.
+    pub fn times(&self) -> Option<InodeTimes> {
+        self.identity.as_ref()?.times
+    }
+
+    fn write_xattrs(&self, kind: &Kind, w: &mut Writer) {
         let identity = self.identity.as_ref().map(Identity::encode);
-        let identity = identity.map(|value| (IDENTITY_XATTR.to_vec(), value));
-        let place = self.xattrs.partition_point(|(k, _)| **k < *IDENTITY_XATTR);
-        let (before, after) = self.xattrs.split_at(place);
-        w.varint(self.xattrs.len() as u64 + u64::from(identity.is_some()));
-        for (key, value) in before.iter().chain(&identity).chain(after) {
+        let times = self.times().map(|t| t.encode(checksum_entry(self, kind)));
+        let mut all = Vec::from_iter(self.xattrs.iter().map(|(key, value)| (&key[..], value)));
+        for (key, value) in [(IDENTITY_XATTR, &identity), (TIMES_XATTR, &times)] {
+            if let Some(value) = value {
+                all.insert(all.partition_point(|(k, _)| *k < key), (key, value));
+            }
+        }
+        w.varint(all.len() as u64);
+        for (key, value) in all {
             w.bytes(key);
             w.bytes(value);
         }
@@ -260,7 +337,7 @@ impl Entry {
         w.signed(m.mtime_s);
         w.varint(u64::from(m.mtime_ns));
         w.varint(u64::from(m.flags));
-        m.write_xattrs(w);
+        m.write_xattrs(&self.kind, w);
         match &self.kind {
             Kind::File {
                 content,
@@ -319,7 +396,7 @@ impl Entry {
         if meta.mode & !0o7777 != 0 || meta.mtime_ns >= 1_000_000_000 {
             return Err(r.invalid("mode or time is out of range"));
         }
-        for _ in 0..r.count(MAX_XATTRS + 1, MIN_XATTR_LEN)? {
+        for _ in 0..r.count(MAX_XATTRS + 2, MIN_XATTR_LEN)? {
             let key = r.bytes(MAX_NAME)?.to_vec();
             let value = r.bytes(MAX_XATTR_VALUE)?.to_vec();
             if key.is_empty()
@@ -376,6 +453,14 @@ impl Entry {
             8 => Kind::Socket,
             tag => return Err(r.invalid(format!("unknown kind of entry {tag}"))),
         };
+        if let Some(place) = meta.xattrs.iter().position(|(k, _)| k == TIMES_XATTR) {
+            let (_, value) = meta.xattrs.remove(place);
+            let times = InodeTimes::decode(&value, checksum_entry(&meta, &kind));
+            if let Some(identity) = &mut meta.identity {
+                identity.times = times;
+            }
+        }
+        meta.xattrs.shrink_to_fit();
         Ok(Self { name, meta, kind })
     }
 }

@@ -129,7 +129,7 @@ pub struct RestoreInfo {
     pub sandbox: SandboxInfo,
     pub checkpoint: CheckpointId,
     pub turn: TurnNo,
-    /// The restored files were read again and equal the checkpoint's tree.
+    /// Each chunk of the files is checked against the checkpoint's tree before a program reads it.
     pub verified: bool,
     pub processes_restored: u32,
     /// Why processes that lived at the checkpoint are missing.

@@ -5,7 +5,8 @@ use proptest::prelude::*;
 use tidepool_proto::manifest::{Compat, Manifest, ProcessImage};
 use tidepool_proto::recipe::{BlobRef, Recipe, Segment};
 use tidepool_proto::tree::{
-    Content, Entry, Identity, Kind, MAX_INLINE, MAX_INLINE_SEGMENTS, Meta, TreeNode, valid_name,
+    Content, Entry, Identity, InodeTimes, Kind, MAX_INLINE, MAX_INLINE_SEGMENTS, Meta, TreeNode,
+    valid_name,
 };
 use tidepool_proto::turn::{
     Conversation, Evidence, ExecResult, ExitStatus, MAX_INLINE_OUTPUT, ModelAnswer, Output,
@@ -213,7 +214,19 @@ fn any_meta() -> impl Strategy<Value = Meta> {
         0..4,
     );
     let origin = proptest::collection::vec(any::<u8>(), 0..40);
-    let identity = (any::<u64>(), origin).prop_map(|(inode, origin)| Identity { inode, origin });
+    let time = || (any::<i64>(), 0..1_000_000_000u32);
+    let times = (time(), time(), any::<bool>());
+    let times = times.prop_map(|(changed, born, is_copied_dir)| InodeTimes {
+        changed,
+        born,
+        is_copied_dir,
+    });
+    let identity = (any::<u64>(), origin, proptest::option::of(times));
+    let identity = identity.prop_map(|(inode, origin, times)| Identity {
+        inode,
+        origin,
+        times,
+    });
     let rest = (xattrs, proptest::option::of(identity));
     let numbers = (0..0o10000u32, any::<u32>(), any::<u32>(), any::<u32>());
     (numbers, any::<i64>(), 0..1_000_000_000u32, rest).prop_map(

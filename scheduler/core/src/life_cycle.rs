@@ -141,7 +141,11 @@ impl LifeCycle {
                 self.record_death(reason, cause, at_ms);
             }
             LifeEvent::LostMemory { at_ms } => {
-                self.record_death(DeathReason::Killed, Some("lost its page server"), at_ms);
+                self.record_death(
+                    DeathReason::Killed,
+                    Some("lost its page server or its disk"),
+                    at_ms,
+                );
             }
             LifeEvent::RestoreFailed { why, at_ms } => {
                 let death = self.last_death.get_or_insert(SandboxDeath {

@@ -95,7 +95,10 @@ impl ChangeClassifier<'_> {
     }
 
     fn compare_leaves(&mut self, old: &Arc<Leaf>, new: &Arc<Leaf>, path: &[u8]) -> Option<()> {
-        if Arc::ptr_eq(old, new) || old.meta == new.meta && old.kind == new.kind {
+        // A new change time alone, as after a `chmod` to the same mode, is no change.
+        let number = |leaf: &Leaf| leaf.meta.identity.clone().map(|id| (id.inode, id.origin));
+        let is_same = || old.meta.equals_except_identity(&new.meta) && number(old) == number(new);
+        if Arc::ptr_eq(old, new) || is_same() && old.kind == new.kind {
             return Some(());
         }
         self.ignore(path, &[false])

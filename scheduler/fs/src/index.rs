@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use tidepool_proto::TreeId;
 use tidepool_proto::recipe::BlobRef;
-use tidepool_proto::tree::{Entry, Identity, Kind, Meta, TreeNode};
+use tidepool_proto::tree::{Content, Entry, InodeTimes, Kind, Meta, TreeNode};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
 use crate::inode_map::InodeMap;
@@ -44,6 +44,8 @@ pub(crate) struct Dir {
     pub(crate) meta: Meta,
     /// The mtime as read last. `meta` keeps an earlier one if nothing else changed.
     pub(crate) mtime: (i64, u32),
+    /// The same for its other times.
+    pub(crate) times: Option<InodeTimes>,
     /// Whether a program may have set that time, as `touch` does.
     pub(crate) is_mtime_set: bool,
     pub(crate) children: BTreeMap<Name, Child>,
@@ -78,11 +80,15 @@ impl Leaf {
         matches!(self.kind, Kind::CharDevice { major: 0, minor: 0 })
     }
 
-    fn len(&self) -> u64 {
+    pub(crate) fn content(&self) -> Option<&Content> {
         match &self.kind {
-            Kind::File { content, .. } => content.len(),
-            _ => 0,
+            Kind::File { content, .. } => Some(content),
+            _ => None,
         }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.content().map_or(0, Content::len)
     }
 }
 
@@ -243,13 +249,19 @@ impl TreeIndex {
         Some(depth)
     }
 
-    /// Adds an empty directory at its place.
-    pub(crate) fn add_dir(&mut self, dir: Dir) -> DirId {
+    /// Adds a directory, and leaves its parent as it is.
+    pub(crate) fn insert_dir(&mut self, dir: Dir) -> DirId {
         let id = DirId(self.next_dir_id);
         self.next_dir_id += 1;
         self.dirs_by_ino.insert(dir.ino, id);
-        let (parent, name) = (dir.parent, dir.name.clone());
         self.dirs.insert(&id, Arc::new(dir));
+        id
+    }
+
+    /// Adds an empty directory at its place.
+    pub(crate) fn add_dir(&mut self, dir: Dir) -> DirId {
+        let (parent, name) = (dir.parent, dir.name.clone());
+        let id = self.insert_dir(dir);
         match parent.and_then(|p| self.edit_dir(p)) {
             Some(parent) => {
                 parent.children.insert(name, Child::Dir(id));
@@ -316,26 +328,7 @@ impl TreeIndex {
         // The moved directory may be stale. `edit_dir` has made its new ancestors stale too.
     }
 
-    /// Exchanges the identities of inodes with those in `others`. Their directories become stale.
-    pub(crate) fn swap_identities(&mut self, others: &mut HashMap<u64, Option<Identity>>) {
-        for (ino, other) in others {
-            if let Some(id) = self.dirs_by_ino.get(*ino).copied()
-                && let Some(dir) = self.edit_dir(id)
-            {
-                std::mem::swap(&mut dir.meta.identity, other);
-                continue;
-            }
-            let new = other.clone();
-            for (dir, name) in self.places.get(*ino).cloned().unwrap_or_default() {
-                let child = self.edit_dir(dir).and_then(|d| d.children.get_mut(&name));
-                if let Some(Child::Leaf(leaf)) = child {
-                    *other = std::mem::replace(&mut Arc::make_mut(leaf).meta.identity, new.clone());
-                }
-            }
-        }
-    }
-
-    /// Returns this index for a copy of its file system, block by block, on device `dev`.
+    /// Returns this index for the disk that was computed from it, on device `dev`.
     pub fn for_device(&self, dev: u64) -> Self {
         Self {
             dev,

@@ -4,10 +4,11 @@
 //!
 //! - [`images`] imports directories and archives as images, and stacks pulled layers;
 //! - [`erofs`] writes the tree of an image as a file system that the kernel mounts;
+//! - [`ext4`] computes the disk of a sandbox from its tree;
 //! - [`restore`] makes a directory from a tree and verifies it, or changes some of its entries;
 //! - [`dump`] captures a directory of CRIU image files;
 //! - [`capture`] reads a directory, whole or only its dirty inodes, into chunks;
-//! - [`find_ignorable_changes`] compares two captures;
+//! - [`find_ignorable_changes`] and [`find_dropped_chunks`] compare two captures;
 //! - [`TreeIndex`] is the result of a capture by inode, on which the next one builds;
 //! - [`ChunkSpool`] keeps fetched chunks at hand;
 //! - [`ChunkSink`] and [`ChunkSource`] are implemented by the caller, who stores and loads chunks.
@@ -67,9 +68,11 @@ mod chunk_spool;
 mod chunks;
 mod content;
 mod dir_stack;
+mod dropped_chunks;
 pub mod dump;
 pub mod dump_tree;
 pub mod erofs;
+pub mod ext4;
 mod fiemap;
 mod file_parts;
 mod ignorable_changes;
@@ -87,5 +90,6 @@ pub use chunks::{
     walk_chunks,
 };
 pub use content::load_content;
+pub use dropped_chunks::find_dropped_chunks;
 pub use ignorable_changes::{IgnorableChanges, find_ignorable_changes};
 pub use index::{IndexNodes, TreeIndex};

@@ -12,12 +12,13 @@ use tidepool_proto::tree::{MAX_ENTRIES, Meta};
 
 /// Inode flags (`FS_IOC_GETFLAGS`) that belong to a tree. The others describe how the file system
 /// stores the file.
-const KEPT_FLAGS: IFlags = IFlags::IMMUTABLE
+pub(crate) const KEPT_FLAGS: IFlags = IFlags::IMMUTABLE
     .union(IFlags::APPEND)
     .union(IFlags::NODUMP)
     .union(IFlags::NOATIME)
     .union(IFlags::SYNC)
     .union(IFlags::DIRSYNC);
+const STAT_FIELDS: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME);
 const MAX_XATTR_LIST: usize = 1 << 16;
 pub(crate) const MAX_XATTR_VALUE: usize = 1 << 16;
 /// The lowest number of a duplicated descriptor: above those of the standard streams.
@@ -38,9 +39,10 @@ pub(crate) struct Stat {
     pub(crate) size: u64,
     /// Allocated space, in units of 512 bytes.
     pub(crate) blocks: u64,
-    /// Both times are seconds and nanoseconds since the Unix epoch.
+    /// Times are seconds and nanoseconds since the Unix epoch.
     pub(crate) mtime: (i64, u32),
     pub(crate) ctime: (i64, u32),
+    pub(crate) btime: (i64, u32),
     /// The access time equals the modification time.
     pub(crate) has_equal_times: bool,
     /// The major and minor number of a device file.
@@ -61,6 +63,7 @@ impl Stat {
             blocks: s.stx_blocks,
             mtime: (s.stx_mtime.tv_sec, s.stx_mtime.tv_nsec),
             ctime: (s.stx_ctime.tv_sec, s.stx_ctime.tv_nsec),
+            btime: (s.stx_btime.tv_sec, s.stx_btime.tv_nsec),
             has_equal_times: (s.stx_atime.tv_sec, s.stx_atime.tv_nsec)
                 == (s.stx_mtime.tv_sec, s.stx_mtime.tv_nsec),
             rdev: (s.stx_rdev_major, s.stx_rdev_minor),
@@ -96,11 +99,11 @@ impl Stat {
 /// Returns the status of an entry. Does not follow a symbolic link.
 pub(crate) fn stat_at(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Stat, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
-    rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS).map(|s| Stat::of(&s))
+    rustix::fs::statx(dir, name, flags, STAT_FIELDS).map(|s| Stat::of(&s))
 }
 
 pub(crate) fn stat_fd(fd: BorrowedFd<'_>) -> Result<Stat, Errno> {
-    rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS).map(|s| Stat::of(&s))
+    rustix::fs::statx(fd, c"", AtFlags::EMPTY_PATH, STAT_FIELDS).map(|s| Stat::of(&s))
 }
 
 fn open_noatime(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {

@@ -4,6 +4,7 @@ mod capture_dirty;
 mod common;
 mod dump;
 mod edits;
+mod ext4;
 mod images;
 mod overlay;
 mod paths;

@@ -430,6 +430,10 @@ pub struct Config {
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "8MiB")]
     pub lazy_memory_from: u64,
 
+    /// Restores with at least this much in files fetch them when they are read.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "8MiB")]
+    pub lazy_files_from: u64,
+
     #[command(flatten)]
     pub limits: LimitOptions,
 

@@ -9,6 +9,7 @@ use tidepool_host::config::Config;
 use tidepool_host::container::check::check_machine;
 use tidepool_host::daemon::startup::start_daemon;
 use tidepool_host::daemon::stop::{Stop, StopSignals};
+use tidepool_host::disks::server as disk_server;
 use tidepool_host::error::{HostError, Result};
 use tidepool_host::images::hook as image_hook;
 use tidepool_host::membership::lease_guard;
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
     match arguments.next() {
         Some(first) if first == lease_guard::ARGUMENT => return lease_guard::run(arguments),
         Some(first) if first == image_hook::ARGUMENT => return image_hook::run(),
+        Some(first) if first == disk_server::ARGUMENT => disk_server::run(),
         Some(first) if first == PRINT_OPENAPI => {
             print!("{}", *api::OPENAPI);
             return ExitCode::SUCCESS;

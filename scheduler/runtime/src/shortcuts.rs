@@ -18,6 +18,8 @@ pub enum Shortcut {
     SharedContents,
     /// A sandbox starts before the files of its image have arrived.
     LazyImages,
+    /// A restored sandbox starts before the contents of its own files have arrived.
+    LazyFiles,
     /// CRIU is started before a dump needs it.
     WaitingCriu,
     /// The host packs `/dev` and `/dev/shm`, instead of `tar` and `gzip`.
@@ -36,6 +38,7 @@ const NAMES: &[(Shortcut, &str)] = &[
     (Shortcut::ErofsImages, "erofs-images"),
     (Shortcut::SharedContents, "shared-contents"),
     (Shortcut::LazyImages, "lazy-images"),
+    (Shortcut::LazyFiles, "lazy-files"),
     (Shortcut::WaitingCriu, "waiting-criu"),
     (Shortcut::TmpfsArchives, "tmpfs-archives"),
     (Shortcut::WriteTracking, "write-tracking"),

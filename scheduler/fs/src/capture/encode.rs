@@ -112,26 +112,35 @@ fn encode_stale_dirs(
     Ok(())
 }
 
-/// Returns a directory's metadata for the tree: with the old mtime if entries only came and went.
+/// Returns a directory's metadata for the tree: with the old times if entries only came and went.
 fn choose_meta(index: &TreeIndex, dir: &Dir, previous: Option<(&TreeIndex, &Dir)>) -> Meta {
-    let read = Meta {
+    let mut read = Meta {
         mtime_s: dir.mtime.0,
         mtime_ns: dir.mtime.1,
         ..dir.meta.clone()
     };
+    if let Some(identity) = &mut read.identity {
+        identity.times = dir.times;
+    }
     match previous {
         Some((previous, old))
             if !dir.is_touched_since(old)
                 && same_entries(index, dir, previous, old)
                 && read.equals_except_mtime(&old.meta) =>
         {
-            Meta {
-                identity: read.identity,
-                ..old.meta.clone()
+            let mut kept = old.meta.clone();
+            if dir.name != old.name || find_parent(index, dir) != find_parent(previous, old) {
+                // A move gives it a new change time.
+                kept.identity = read.identity;
             }
+            kept
         }
         _ => read,
     }
+}
+
+fn find_parent(index: &TreeIndex, dir: &Dir) -> Option<u64> {
+    Some(index.dirs.get(&dir.parent?)?.ino)
 }
 
 /// Finds the same directory in the previous capture, wherever it was then.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use rustix::fs::FileType;
 use rustix::io::Errno;
-use tidepool_proto::tree::{IDENTITY_XATTR, Identity, Kind, MAX_TARGET, Meta};
+use tidepool_proto::tree::{
+    IDENTITY_XATTR, Identity, InodeTimes, Kind, MAX_TARGET, Meta, TIMES_XATTR,
+};
 
 use super::content::OpenFile;
 use super::context::{
@@ -39,8 +41,9 @@ pub(crate) fn keeps_xattr(kind: TreeKind, name: &[u8]) -> bool {
         b"security.selinux".as_slice(),
         b"security.ima",
         b"security.evm",
-        // Earlier releases write it to the disk, where it goes stale.
+        // Earlier releases write these to the disk, where they go stale.
         IDENTITY_XATTR,
+        TIMES_XATTR,
     ];
     !host.contains(&name) && !name.starts_with(b"security.SMACK64")
 }
@@ -118,10 +121,7 @@ impl CaptureContext<'_> {
         path: &[u8],
     ) -> Result<Meta, CaptureError> {
         let CaptureOptions { kind, identities } = self.options;
-        // The overlay finds the original of a directory by its path.
-        let wants_origin = identities && stat.kind != FileType::Directory;
-        let is_wanted =
-            |name: &[u8]| keeps_xattr(kind, name) || wants_origin && name == ORIGIN_XATTR;
+        let is_wanted = |name: &[u8]| keeps_xattr(kind, name) || identities && name == ORIGIN_XATTR;
         let mut xattrs = sys::read_xattrs(of, is_wanted)
             .map_err(|e| io_error("read extended attributes of", path, e))?;
         if xattrs.iter().any(|(k, _)| k == b"trusted.overlay.metacopy") {
@@ -131,11 +131,23 @@ impl CaptureContext<'_> {
             });
         }
         let origin = xattrs.iter().position(|(name, _)| name == ORIGIN_XATTR);
-        let origin = origin.map(|at| xattrs.remove(at).1).unwrap_or_default();
+        let origin = origin.map(|at| xattrs.remove(at).1);
+        let is_dir = stat.kind == FileType::Directory;
+        let times = Some(InodeTimes {
+            changed: stat.ctime,
+            born: stat.btime,
+            is_copied_dir: is_dir && origin.is_some(),
+        });
+        // The overlay finds the original of a directory by its path.
+        let origin = origin.filter(|_| !is_dir).unwrap_or_default();
         let inode = stat.ino;
         Ok(Meta {
             xattrs,
-            identity: identities.then_some(Identity { inode, origin }),
+            identity: identities.then_some(Identity {
+                inode,
+                origin,
+                times,
+            }),
             ..stat.meta()
         })
     }

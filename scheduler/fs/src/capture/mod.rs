@@ -7,7 +7,7 @@
 //! - A capture follows no symbolic link and enters no other file system. The mount point of one is
 //!   captured as an empty directory, with a note.
 //! - A file that changes while it is read is an error ([`CaptureError::Changed`]), never a guess.
-//! - Ctime, atime and preallocated space are not part of a tree; inode numbers only on request.
+//! - Atime and preallocated space are not part of a tree; identities only on request.
 //! - A directory whose only change is its mtime keeps the old one, unless a program has set it.
 //!
 //! Why the two captures agree, and which mtimes count: `docs/design/53-incremental-capture.md`.

@@ -166,6 +166,7 @@ impl IndexRefresh<'_, '_> {
         let Some(dir) = self.index.edit_dir(id) else {
             return Err(doubt("a directory is not in the index"));
         };
+        dir.times = meta.times();
         dir.meta = meta;
         dir.mtime = stat.mtime;
         dir.is_mtime_set = stat.is_mtime_set();
@@ -232,6 +233,7 @@ impl IndexRefresh<'_, '_> {
         // Only a dirty inode should differ. The other checks are free: the status is read anyway.
         self.dirty.contains(&now.ino)
             || leaf.ino != now.ino
+            || old.times().is_some_and(|times| times.changed != now.ctime)
             || (new.uid, new.gid, new.mtime_s, new.mtime_ns)
                 != (old.uid, old.gid, old.mtime_s, old.mtime_ns)
     }

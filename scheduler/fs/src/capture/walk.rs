@@ -88,12 +88,14 @@ fn read_dir(
     let DirPlace { parent, name, path } = place;
     let fd = stack.top().map_err(|e| io_error("open", &path, e))?;
     let stat = sys::stat_fd(fd).map_err(|e| io_error("stat", &path, e))?;
+    let meta = ctx.read_meta(fd, &stat, &path)?;
     let id = index.add_dir(Dir {
         parent,
         name,
         ino: stat.ino,
         generation: sys::read_generation(fd),
-        meta: ctx.read_meta(fd, &stat, &path)?,
+        times: meta.times(),
+        meta,
         mtime: stat.mtime,
         is_mtime_set: stat.is_mtime_set(),
         children: Default::default(),

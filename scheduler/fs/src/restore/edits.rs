@@ -92,7 +92,6 @@ pub fn apply_edits(
         first_paths: HashMap::from_iter(merge.kept_links.clone()),
         pending_flags: Vec::new(),
         totals: Restored::default(),
-        numbering: None,
     };
     for edit in &merge.edits {
         restore.apply_edit(edit, ids)?;

@@ -1,12 +1,11 @@
 //! Restores a tree as a directory, and verifies the result.
 //!
-//! The host uses it for checkpoints and for images. [`restore_tree`] creates each entry in an open
+//! The host uses it for dumps and for images. [`restore_tree`] creates each entry in an open
 //! directory, by a name without `/`, so that a hostile tree cannot write outside its destination.
 //! It fetches contents in batches and never writes holes. A directory gets its metadata when
 //! everything in it exists, so that its mtime stays; immutable and append-only flags come last of
 //! all.
 //!
-//! [`restore_numbered`] also gives the entries of a sandbox their old inode numbers.
 //! [`apply_edits`] uses the same code to change single entries in a sandbox's mounted root.
 //!
 //! A failed restore leaves its files behind; [`remove_tree`] removes them, whatever flags they
@@ -17,7 +16,6 @@ mod edits;
 mod error;
 mod host_ids;
 pub(crate) mod metadata;
-mod numbering;
 mod remove;
 
 use std::collections::HashMap;
@@ -40,8 +38,6 @@ use content_writer::{ContentWriter, PendingFile};
 pub use edits::{apply_edits, fetch_contents};
 pub use error::RestoreError;
 use error::{dest_error, io_error, source_error};
-use numbering::Numbering;
-pub use numbering::{Renumbered, restore_numbered, verify_numbered};
 pub(crate) use remove::remove_contents;
 pub use remove::remove_tree;
 
@@ -86,17 +82,6 @@ pub fn restore_tree(
 ) -> Result<Restored, RestoreError> {
     let root = open_empty_dir(dest, Mode::RWXU)?;
     let node = load_root(source, tree).map_err(source_error(b""))?;
-    fill_dir((root, dest), node, source, options, None)
-}
-
-/// Restores a tree, given by its root node, into an open and empty directory.
-fn fill_dir(
-    (root, dest): (OwnedFd, &Path),
-    node: TreeNode,
-    source: &mut dyn ChunkSource,
-    options: RestoreOptions,
-    numbering: Option<&mut Numbering>,
-) -> Result<Restored, RestoreError> {
     clear_inherited(root.as_fd()).map_err(|e| dest_error("clear flags and ACLs of", dest, e))?;
     let dup = rustix::io::fcntl_dupfd_cloexec(&root, sys::MIN_FD)
         .map_err(|e| dest_error("open", dest, e))?;
@@ -108,7 +93,6 @@ fn fill_dir(
         first_paths: HashMap::new(),
         pending_flags: Vec::new(),
         totals: Restored::default(),
-        numbering,
     };
     restore.restore_entries(node)?;
     let totals = Restored {
@@ -137,10 +121,6 @@ pub fn verify_tree(
     let identities = false;
     let options = CaptureOptions { kind, identities };
     let captured = capture::capture_tree(dest, key, options, None, &mut NullSink)?;
-    require_tree(captured, expected)
-}
-
-fn require_tree(captured: CapturedTree, expected: TreeId) -> Result<CapturedTree, RestoreError> {
     match captured.tree == expected {
         true => Ok(captured),
         false => Err(RestoreError::Mismatch {
@@ -197,7 +177,6 @@ struct TreeRestore<'a> {
     first_paths: HashMap<u64, Vec<u8>>,
     pending_flags: Vec<PendingFlags>,
     totals: Restored,
-    numbering: Option<&'a mut Numbering>,
 }
 
 impl TreeRestore<'_> {
@@ -222,7 +201,7 @@ impl TreeRestore<'_> {
             levels.push(level);
             match kind {
                 Kind::Dir { children } => {
-                    self.enter_new_dir(&meta, &path)?;
+                    self.enter_new_dir(&path)?;
                     levels.push(self.load_level(path, meta, children)?);
                 }
                 Kind::File {
@@ -235,32 +214,12 @@ impl TreeRestore<'_> {
         self.contents.finish_files()
     }
 
-    /// Calls `create` with the current directory and the last name of `path`. The new inode gets
-    /// the identity in `meta`, if this restore keeps identities.
-    fn create_inode<T>(
-        &mut self,
-        meta: &Meta,
-        path: &[u8],
-        create: impl FnOnce(BorrowedFd<'_>, &[u8]) -> Result<T, RestoreError>,
-    ) -> Result<T, RestoreError> {
+    fn enter_new_dir(&mut self, path: &[u8]) -> Result<(), RestoreError> {
         let up = self.stack.top().map_err(|e| io_error("open", path, e))?;
         let (_, name) = sys::split_path(path);
-        let Some(numbering) = &mut self.numbering else {
-            return create(up, name);
-        };
-        let cannot_number = |e| io_error("set the inode number of", path, e);
-        numbering.set_goal(meta).map_err(cannot_number)?;
-        let created = create(up, name)?;
-        numbering.finish(up, name, meta).map_err(cannot_number)?;
-        Ok(created)
-    }
-
-    fn enter_new_dir(&mut self, meta: &Meta, path: &[u8]) -> Result<(), RestoreError> {
-        let fd = self.create_inode(meta, path, |up, name| {
-            rustix::fs::mkdirat(up, name, Mode::RWXU)
-                .map_err(|e| io_error("make directory", path, e))?;
-            sys::open_dir(up, name).map_err(|e| io_error("open", path, e))
-        })?;
+        rustix::fs::mkdirat(up, name, Mode::RWXU)
+            .map_err(|e| io_error("make directory", path, e))?;
+        let fd = sys::open_dir(up, name).map_err(|e| io_error("open", path, e))?;
         self.stack.push(fd).map_err(|e| io_error("open", path, e))
     }
 
@@ -272,8 +231,7 @@ impl TreeRestore<'_> {
     ) -> Result<Level, RestoreError> {
         let entries = match children {
             Some(blob) => {
-                let known = self.numbering.as_mut().and_then(|n| n.take_node(&blob));
-                let node = known.map_or_else(|| load_node(self.contents.source, &blob), Ok);
+                let node = load_node(self.contents.source, &blob);
                 node.map_err(source_error(&path))?.entries
             }
             None => Vec::new(),
@@ -315,12 +273,6 @@ impl TreeRestore<'_> {
         kind: &Kind,
     ) -> Result<(), RestoreError> {
         self.totals.files += 1;
-        let numbering = self.numbering.as_mut();
-        if let Some(first) = numbering.and_then(|n| n.find_other_name(path, meta, kind)) {
-            return self
-                .make_hard_link(&first, path)
-                .map_err(|e| io_error("make hard link", path, e));
-        }
         // A whiteout of the overlay is allowed even without devices.
         let is_device = matches!(kind, Kind::CharDevice { .. } | Kind::BlockDevice { .. })
             && *kind != Kind::CharDevice { major: 0, minor: 0 };
@@ -330,9 +282,9 @@ impl TreeRestore<'_> {
                 why: "a device".into(),
             });
         }
-        self.create_inode(meta, path, |up, name| create_special(up, name, kind, path))?;
         let up = self.stack.top().map_err(|e| io_error("open", path, e))?;
         let (_, name) = sys::split_path(path);
+        create_special(up, name, kind, path)?;
         let at = metadata::UnopenedEntry {
             dir: up,
             name,
@@ -359,9 +311,9 @@ impl TreeRestore<'_> {
             self.first_paths.insert(group, path.clone());
         }
         self.totals.bytes += content.len();
-        let fd = self.create_inode(&meta, &path, |up, name| {
-            create_file(up, name).map_err(|e| io_error("make", &path, e))
-        })?;
+        let up = self.stack.top().map_err(|e| io_error("open", &path, e))?;
+        let fd = create_file(up, sys::split_path(&path).1);
+        let fd = fd.map_err(|e| io_error("make", &path, e))?;
         self.queue_flags(path.clone(), false, meta.flags);
         let recipe = match content {
             Content::Inline(bytes) => {
@@ -381,11 +333,7 @@ impl TreeRestore<'_> {
         let (first_dir, first_name) = sys::split_path(first_path);
         let from = sys::open_beneath(self.root, first_dir)?;
         let (to, name) = (self.stack.top()?, sys::split_path(path).1);
-        rustix::fs::linkat(&from, first_name, to, name, AtFlags::empty())?;
-        match self.numbering {
-            Some(_) => numbering::announce_origin(to, name),
-            None => Ok(()),
-        }
+        rustix::fs::linkat(&from, first_name, to, name, AtFlags::empty())
     }
 
     /// Sizes a file, which makes its holes, and queues its data.

@@ -67,6 +67,9 @@ pub(crate) trait Backend: Send + Sync {
     /// Returns why an instance had to end because its stored memory could not be supplied.
     fn find_memory_loss(&self, name: &SandboxName) -> Option<String>;
 
+    /// Returns why an instance had to end because its disk has failed.
+    fn find_disk_failure(&self, name: &SandboxName) -> Option<String>;
+
     fn can_save_processes(&self) -> bool;
 
     /// Returns the digest of the init that new instances get.

@@ -34,6 +34,27 @@ impl ContainerCapturer {
             pending: None,
         }
     }
+
+    /// Checks that a served disk works, and needs no chunk that the pending capture gives up.
+    async fn secure_disk(&self) -> Result<()> {
+        let Some(disk) = self.running.served_disk.clone() else {
+            return Ok(());
+        };
+        let files = self
+            .pending
+            .as_ref()
+            .and_then(|(capture, _)| capture.files.as_ref());
+        let after = files.map(|files| files.captured.index.clone());
+        let before = self.running.committed_index.clone();
+        let supplier = self.host.disks.computed.supplier.clone();
+        let secure = move || {
+            disk.probe()?;
+            after.map_or(Ok(()), |after| {
+                supplier.fetch_dropped(&disk, before.as_deref(), &after)
+            })
+        };
+        tokio::task::spawn_blocking(secure).await?
+    }
 }
 
 #[async_trait]
@@ -43,6 +64,7 @@ impl Capturer for ContainerCapturer {
         // Put back only after the commit: if anything fails before, the next turn reads all files.
         let index = running.index.take();
         let mut observation = observe_turn(host, running).await?;
+        observation.files = running.add_early_changes(observation.files).await;
         let observed_at = Instant::now();
         let index = running.choose_index(index, request, &mut observation);
         let index = index.await?;
@@ -59,6 +81,7 @@ impl Capturer for ContainerCapturer {
     }
 
     async fn allow_commit(&self, capture: &Capture) -> Result<()> {
+        self.secure_disk().await?;
         let (servers, name) = (&self.host.memory.page_servers, &self.running.name);
         let has_processes = capture.processes.is_some();
         servers.allow_commit(name, has_processes).await
@@ -80,7 +103,8 @@ impl Capturer for ContainerCapturer {
     }
 
     fn knows_files(&self) -> bool {
-        self.running.index.is_some()
+        let disk = self.running.served_disk.as_ref();
+        self.running.index.is_some() && disk.is_none_or(|disk| disk.find_failure().is_none())
     }
 
     async fn read_activity(&self, is_exempt: &(dyn Fn(u32) -> bool + Sync)) -> ProcessActivity {
@@ -103,6 +127,7 @@ impl Capturer for ContainerCapturer {
         // The inspector ignores the daemon's writes, which may follow. So the index stays away.
         let index = self.running.index.take();
         let effects = take_file_effects(&self.host, &self.running).await?;
+        let effects = self.running.add_early_changes(effects).await;
         let mut reader = UpperReader::new(&self.host, &self.running, index);
         let read = move || reader.read_upper(&effects, &mut NullSink);
         let read = tokio::task::spawn_blocking(read).await??;

@@ -9,6 +9,7 @@ use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
 
 use crate::container::memory::ProcessMemory;
+use crate::container::served_disks::ServedDisks;
 use crate::disks::Disks;
 use crate::images::Images;
 use crate::state::limits::Limits;
@@ -29,4 +30,7 @@ pub(crate) struct ContainerHost {
     pub(crate) staging_dir: PathBuf,
     /// The least bytes of memory that are restored lazily.
     pub(crate) lazy_memory_from: u64,
+    /// The same for files. None without the shortcut.
+    pub(crate) lazy_files_from: Option<u64>,
+    pub(crate) served_disks: ServedDisks,
 }

@@ -8,11 +8,11 @@ use tidepool_runtime::ProcessorShares;
 
 use crate::container::host::ContainerHost;
 
-/// How often page servers are checked, the CPUs are shared anew, and the inspector is drained.
+/// How often servers are checked, the CPUs are shared anew, and the inspector is drained.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
-    tokio::spawn(keep_checking_restored_memory(host.clone()));
+    tokio::spawn(keep_checking_servers(host.clone()));
     // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
     let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());
     std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
@@ -20,12 +20,13 @@ pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
     std::thread::spawn(move || keep_draining_logs(&inspector));
 }
 
-async fn keep_checking_restored_memory(host: Arc<ContainerHost>) {
+async fn keep_checking_servers(host: Arc<ContainerHost>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let own = host.clone();
         let _ = tokio::task::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
         host.memory.page_servers.check_all().await;
+        host.served_disks.kill_failed(&host.runtime).await;
     }
 }
 

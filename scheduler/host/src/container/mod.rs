@@ -4,6 +4,7 @@
 //! | files | responsibility |
 //! |---|---|
 //! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
+//! | [`early_changes`], [`served_disks`] | its computed disk |
 //! | [`instance`], [`init_process`], [`sockets`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
 //! | [`large_files`] | the written ranges of its disk |
@@ -16,6 +17,7 @@ mod capture;
 mod capturer;
 pub mod check;
 pub(crate) mod compat;
+mod early_changes;
 mod files;
 mod frozen;
 pub(crate) mod host;
@@ -29,6 +31,7 @@ pub(crate) mod memory;
 mod observe;
 mod observed;
 mod remember;
+mod served_disks;
 pub(crate) mod setup;
 mod sockets;
 mod staging;
@@ -89,10 +92,12 @@ impl Backend for Containers {
     }
 
     async fn kill(&self, name: &SandboxName) -> Result<()> {
+        self.0.served_disks.abandon(name).await;
         Ok(self.0.runtime.kill(name).await?)
     }
 
     async fn destroy(&self, name: &SandboxName) -> Result<()> {
+        self.0.served_disks.abandon(name).await;
         Ok(self.0.runtime.destroy(name).await?)
     }
 
@@ -106,6 +111,10 @@ impl Backend for Containers {
 
     fn find_memory_loss(&self, name: &SandboxName) -> Option<String> {
         self.0.memory.page_servers.find_failure(name)
+    }
+
+    fn find_disk_failure(&self, name: &SandboxName) -> Option<String> {
+        self.0.served_disks.find_failure(name)
     }
 
     fn can_save_processes(&self) -> bool {

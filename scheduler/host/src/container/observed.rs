@@ -11,14 +11,19 @@ use tidepool_inspector::{Inspector, SandboxSlot};
 use tidepool_proto::TreeId;
 use tidepool_runtime::SandboxName;
 
+use crate::container::early_changes::EarlyChanges;
 use crate::container::ignored_changes::IgnoredChanges;
 use crate::container::memory::pages::SandboxPages;
 use crate::disks::sandbox_dir::SandboxDir;
+use crate::disks::served_disk::ServedDisk;
 
 pub(crate) struct ObservedContainer {
     pub(crate) name: SandboxName,
     pub(crate) init_pid: u32,
     pub(crate) dir: SandboxDir,
+    pub(crate) served_disk: Option<Arc<ServedDisk>>,
+    /// Set from a restore until the first capture.
+    pub(crate) early_changes: Option<EarlyChanges>,
     pub(crate) image: TreeId,
     /// Its memory-backed files right after a fresh start. While they are unchanged, they need no
     /// process image. None if it was restored with processes.

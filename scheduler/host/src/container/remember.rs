@@ -17,6 +17,14 @@ use crate::container::observed::ObservedContainer;
 use crate::error::Result;
 
 impl ObservedContainer {
+    /// Completes the first reading after a restore.
+    pub(crate) async fn add_early_changes(&mut self, effects: FileEffects) -> FileEffects {
+        match self.early_changes.take() {
+            Some(early) => merge_file_effects(&early.finish().await, effects),
+            None => effects,
+        }
+    }
+
     /// Returns the index on which a turn's capture may build: `last`, or that of the checkpoint.
     /// Adds the files that the capture has to read again to the observation.
     pub(crate) async fn choose_index(

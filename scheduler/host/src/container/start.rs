@@ -13,11 +13,13 @@ use tidepool_runtime::{Created, State, update_git_config};
 
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
+use crate::container::early_changes::EarlyChanges;
 use crate::container::host::ContainerHost;
 use crate::container::instance::Container;
 use crate::container::large_files::watch_large_files;
 use crate::container::layers::prepare_layers;
 use crate::container::memory::shared_images::StagedImages;
+use crate::container::observe::take_file_effects;
 use crate::container::observed::{ObservedContainer, Registration};
 use crate::container::staging::StagedCheckpoint;
 use crate::error::{HostError, Result};
@@ -59,8 +61,6 @@ impl<'a> Starter<'a> {
         running.large_files = large_files;
         let lost = runtime.describe_lost_identities(&launch.name);
         let lost = lost.or_else(|| staged.files.lost_numbers.clone());
-        // The next capture compares with this index. It walks all files, since nothing watched
-        // until now.
         running.committed_index = Some(staged.files.index.clone());
         running.index = Some(staged.files.index.clone());
         let fork = launch.sandbox;
@@ -70,6 +70,10 @@ impl<'a> Starter<'a> {
             tracing::warn!(%fork, error = %e, "a fork keeps its parent's identity");
         }
         self.reserve_inodes().await?;
+        // The first reading names every file. The disk itself tells which have changed so far.
+        take_file_effects(self.host, &running).await?;
+        let stamps = staged.files.stamps.clone();
+        running.early_changes = Some(EarlyChanges::search(&launch.dir.disk(), stamps));
         Ok(Started {
             identity_lost: lost.filter(|_| staged.images.is_some()),
             programs_at_risk: runtime.describe_programs_at_risk(&launch.name),
@@ -79,6 +83,10 @@ impl<'a> Starter<'a> {
 
     pub(super) async fn adopt(&self, paused: bool) -> Result<Adoption> {
         let (runtime, name) = (&self.host.runtime, &self.launch.name);
+        let disk = self.host.served_disks.add(name, self.launch.dir)?;
+        if disk.is_some_and(|disk| disk.find_failure().is_some()) {
+            return Ok(Adoption::Dead);
+        }
         let created = match runtime.state(name).await? {
             State::Running(created) => created,
             State::Paused(created) => {
@@ -168,6 +176,8 @@ impl<'a> Starter<'a> {
             name: launch.name.clone(),
             init_pid: created.init_pid as u32,
             dir: launch.dir.clone(),
+            served_disk: self.host.served_disks.add(&launch.name, launch.dir)?,
+            early_changes: None,
             image: launch.image,
             pristine: None,
             observed: Registration { inspector, slot },

@@ -146,6 +146,15 @@ impl HealthMonitor {
             fleet.store = survey.list_conditions(&host.store.domain, true);
         }
         self.healer.heal_sandboxes(host, &fleet.broken_heads);
+        let damage = [
+            ConditionKind::DataDamaged,
+            ConditionKind::CheckpointBroken,
+            ConditionKind::HistoryBroken,
+        ];
+        let is_raised = |kind: &ConditionKind| fleet.store.iter().any(|c| c.kind == kind.name());
+        host.disks
+            .computed
+            .note_store_damage(damage.iter().any(is_raised));
         let unavailable = ConditionKind::StoreUnavailable;
         if !has_store && fleet.store.iter().all(|c| c.kind != unavailable.name()) {
             let message = format!(

@@ -36,6 +36,7 @@ use crate::container::memory::ProcessMemory;
 use crate::container::setup::{load_inspector, prove_changed_ranges, start_runtime};
 use crate::context::HostContext;
 use crate::disks::Disks;
+use crate::disks::computed::prove_lazy_files;
 use crate::engine::Engine;
 use crate::error::{Context, HostError, Result};
 use crate::events::EventLog;
@@ -165,7 +166,6 @@ async fn build_context(
         0 => None,
         bytes => Some(Arc::new(ChunkCache::open(&state.chunks(), bytes)?)),
     };
-    let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
     let engine = Arc::new(Engine::new());
     let store = Store {
         client: connection.client.clone(),
@@ -176,7 +176,10 @@ async fn build_context(
         engine: engine.clone(),
         unsealed: Arc::default(),
     };
-    let disks = Arc::new(Disks::open(&state, &limits)?);
+    // First: the processes that the runtime has to end may be waiting for their disks.
+    let disks = Arc::new(Disks::open(&state, &limits, &store)?);
+    let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
+    let lazy_files_from = prove_lazy_files(runtime.shortcuts()).then_some(config.lazy_files_from);
     let memory = ProcessMemory::open(&state, &limits, &disks, &store, &runtime).await?;
     let (registries, shortcuts) = (config.registries.to_settings(outbound), runtime.shortcuts());
     let images = Arc::new(open_images(
@@ -201,6 +204,8 @@ async fn build_context(
         outbound: outbound.clone(),
         staging_dir: state.sandboxes(),
         lazy_memory_from: config.lazy_memory_from,
+        lazy_files_from,
+        served_disks: Default::default(),
     };
     Ok(HostContext {
         backend: Box::new(Containers(Arc::new(containers))),

@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 use rustix::fs::statvfs;
 use tidepool_proto::ErrorKind;
 
-use crate::disks::empty_disks::BLOCK;
-use crate::disks::sandbox_disk::{Disk, DiskUsage};
+use crate::disks::sandbox_disk::{BLOCK, Disk, DiskUsage};
 use crate::error::{Context, HostError, Obstacle, Result};
 
 /// Space of deleted files that a disk image may keep, while the host has enough free space.

@@ -1,44 +1,47 @@
 //! The disks of sandboxes, and the free space that they share with the store. Back ends take disks
 //! from [`Disks`]. See `docs/design/46-sandbox-disks.md`.
 
+pub(crate) mod computed;
 pub(crate) mod detached_mount;
-mod empty_disks;
 pub mod free_space;
 pub(crate) mod loop_device;
 pub mod sandbox_dir;
 pub mod sandbox_disk;
+pub(crate) mod served_disk;
+pub mod server;
 mod spare_disks;
-mod sparse_copy;
-pub(crate) mod staged_disks;
+mod supplier;
 pub mod trash;
 
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use crate::disks::computed::ComputedDisks;
 use crate::disks::free_space::DiskSpace;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::sandbox_disk::Disk;
 use crate::disks::spare_disks::SpareDisks;
-use crate::disks::staged_disks::StagedDisks;
 use crate::disks::trash::Trash;
 use crate::error::{Context, Result};
 use crate::state::limits::Limits;
 use crate::state::state_dir::StateDir;
+use crate::store::transfer::Store;
 
 pub(crate) struct Disks {
     pub(crate) space: Arc<DiskSpace>,
-    pub(crate) staged: Arc<StagedDisks>,
+    pub(crate) computed: ComputedDisks,
     pub(crate) trash: Trash,
     spares: Arc<SpareDisks>,
     of_builds: Mutex<Vec<Weak<SandboxDir>>>,
 }
 
 impl Disks {
-    pub(crate) fn open(state: &StateDir, limits: &Limits) -> Result<Self> {
+    pub(crate) fn open(state: &StateDir, limits: &Limits, store: &Store) -> Result<Self> {
+        let space = Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes));
         Ok(Self {
-            space: Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes)),
-            staged: Arc::default(),
+            computed: ComputedDisks::open(store, space.clone(), &state.sandboxes())?,
+            space,
             of_builds: Mutex::default(),
             trash: Trash::open(state.trash())?,
             spares: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use rustix::fs::{Mode, OFlags};
 use rustix::mount::UnmountFlags;
 
 use crate::disks::sandbox_disk::Disk;
-use crate::disks::trash::Trash;
+use crate::disks::trash::{HeldMounts, Trash};
 use crate::error::Result;
 
 /// The directory of one sandbox on this host.
@@ -25,6 +26,21 @@ impl SandboxDir {
 
     /// Moves the directory and everything in it to the trash. Fine if it is absent.
     pub fn discard(&self, trash: &Trash) -> Result<()> {
+        self.discard_held(trash, self.hold_mounts())
+    }
+
+    /// Holds its root and its disk, so that unmounting them takes no time.
+    pub(crate) fn hold_mounts(&self) -> HeldMounts {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let roots = [self.merged(), self.disk().root().to_owned()];
+        roots
+            .iter()
+            .filter_map(|root| rustix::fs::open(root, flags, Mode::empty()).ok())
+            .collect()
+    }
+
+    /// Discards it, given the mounts that were held before its instance was destroyed.
+    pub(crate) fn discard_held(&self, trash: &Trash, mounts: HeldMounts) -> Result<()> {
         // The overlay is still mounted if the runtime's record of the sandbox was lost.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         while rustix::mount::unmount(self.merged(), flags).is_ok() {}
@@ -32,6 +48,6 @@ impl SandboxDir {
         if let Ok(linked) = std::fs::read_link(self.disk().root()) {
             Self(linked).discard(trash)?;
         }
-        trash.discard(&self.0)
+        trash.discard_held(&self.0, mounts)
     }
 }

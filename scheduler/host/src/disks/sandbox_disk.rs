@@ -13,13 +13,18 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, statvfs};
 use rustix::mount::UnmountFlags;
+use tidepool_fs::ext4::{Geometry, Layout};
 
-use crate::disks::detached_mount::{DetachedMount, name_descriptor};
-use crate::disks::empty_disks::{BLOCK, write_empty_disk};
+use crate::disks::detached_mount::DetachedMount;
 use crate::disks::loop_device::LoopDevice;
-use crate::disks::sparse_copy::copy_sparse;
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 
+/// The block size of disks.
+pub(super) const BLOCK: u64 = 4096;
+/// The sparse file. For a served disk it holds only the sectors that were written.
+pub(super) const IMAGE: &str = "disk.img";
+/// Even a full disk begins with this room, for the directories of the overlay.
+const LEAST_ROOM: u64 = 64 << 10;
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
 /// tables, and lets the files of a full disk fit on a new disk.
 const SPARE_BYTES: u64 = 32 << 20;
@@ -60,7 +65,8 @@ pub(super) struct UnplacedDisk {
 impl UnplacedDisk {
     /// Makes a disk in an empty file without a name.
     pub(super) fn create(image: File, limit: u64) -> Result<Self> {
-        write_empty_disk(&image, choose_size(limit))?;
+        image.set_len(choose_size(limit)).context("sizing a disk")?;
+        write_empty_disk(&image, limit)?;
         let mount = mount_detached(&image).context("mounting a disk")?;
         Ok(Self { image, mount })
     }
@@ -70,6 +76,19 @@ fn choose_size(limit: u64) -> u64 {
     limit.saturating_add(limit / 16 + SPARE_BYTES)
 }
 
+pub(super) fn choose_geometry(limit: u64) -> Result<Geometry> {
+    let geometry = Geometry::new(choose_size(limit));
+    geometry.ok_or_else(|| HostError::invalid(format!("a disk of {limit} bytes is too large")))
+}
+
+fn write_empty_disk(image: &File, limit: u64) -> Result<()> {
+    let layout = Layout::empty(choose_geometry(limit)?).map_err(HostError::caused_by)?;
+    layout
+        .write_metadata(image)
+        .context("writing an empty disk")
+}
+
+#[tracing::instrument(level = "debug", skip_all)]
 fn mount_detached(image: &File) -> io::Result<DetachedMount> {
     let device = LoopDevice::attach(image)?;
     let source = device.path.to_string_lossy();
@@ -85,7 +104,7 @@ impl Disk {
     /// Names the disk in `dir`, which may be absent.
     pub fn new(dir: &Path) -> Self {
         Self {
-            image: dir.join("disk.img"),
+            image: dir.join(IMAGE),
             root: dir.join("disk"),
         }
     }
@@ -95,55 +114,27 @@ impl Disk {
         if self.is_mounted() {
             return Ok(());
         }
+        let image = self.create_image(limit)?;
+        write_empty_disk(&image, limit)?;
+        self.mount_image(&image, limit)
+    }
+
+    /// Makes its sparse file anew, with nothing but zeros.
+    pub(super) fn create_image(&self, limit: u64) -> Result<File> {
         let failed = || format!("making the disk {}", self.image.display());
         // A disk that is being unmounted may still write to the old file.
         let _ = fs::remove_file(&self.image);
         let mut options = File::options();
-        options.write(true).create_new(true).mode(0o600);
+        options.read(true).write(true).create_new(true).mode(0o600);
         let image = options.open(&self.image).context(failed())?;
-        write_empty_disk(&image, choose_size(limit))?;
-        self.mount_image(limit)
+        image.set_len(choose_size(limit)).context(failed())?;
+        Ok(image)
     }
 
-    /// Copies the disk into a file without a name. Nothing may write to it meanwhile.
-    pub(crate) fn copy_image(&self) -> io::Result<File> {
-        rustix::fs::syncfs(File::open(&self.root)?)?;
-        let mut options = File::options();
-        options.read(true).write(true).mode(0o600);
-        let dir = self.image.parent().ok_or(io::ErrorKind::NotFound)?;
-        let copy = options.custom_flags(libc::O_TMPFILE).open(dir)?;
-        copy_sparse(&File::open(&self.image)?, &copy)?;
-        Ok(copy)
-    }
-
-    /// Makes and mounts this disk as a clone of a copy, whose limit was `limit`.
-    pub(crate) fn clone_image(&self, copy: &File, limit: u64) -> Result<()> {
-        let clone = || {
-            let mut options = File::options();
-            options.write(true).create_new(true).mode(0o600);
-            // Opened anew, so that each clone reads at a position of its own.
-            copy_sparse(
-                &File::open(name_descriptor(copy))?,
-                &options.open(&self.image)?,
-            )
-        };
-        clone().context(format!("cloning a disk to {}", self.image.display()))?;
-        self.mount_image(0)?;
-        let cannot_limit = || format!("limiting the disk {}", self.image.display());
-        let used = self
-            .read_usage()
-            .context(cannot_limit())?
-            .map_or(0, |usage| usage.used);
-        self.set_room(limit.saturating_sub(used))
-            .context(cannot_limit())
-    }
-
-    /// Mounts a disk whose sparse file is in place, and lets programs fill `room` more bytes.
-    pub(crate) fn mount_image(&self, room: u64) -> Result<()> {
-        let failed = || format!("mounting the disk {}", self.image.display());
-        let image = File::options().read(true).write(true).open(&self.image);
-        let mount = mount_detached(&image.context(failed())?).context(failed())?;
-        self.attach(mount, room).context(failed())
+    /// Mounts its sparse file, or the file of its server.
+    pub(super) fn mount_image(&self, image: &File, limit: u64) -> Result<()> {
+        let mounted = mount_detached(image).and_then(|mount| self.attach(mount, limit));
+        mounted.context(format!("mounting the disk {}", self.image.display()))
     }
 
     /// Makes an unplaced disk this one, which must not be mounted.
@@ -153,11 +144,12 @@ impl Disk {
         self.attach(disk.mount, limit)
     }
 
-    fn attach(&self, mount: DetachedMount, room: u64) -> io::Result<()> {
+    fn attach(&self, mount: DetachedMount, limit: u64) -> io::Result<()> {
         fs::create_dir_all(&self.root)?;
         mount.attach(&self.root)?;
+        let used = self.read_usage()?.map_or(0, |usage| usage.used);
         // The spare space is not for programs.
-        self.set_room(room)
+        self.set_room(limit.saturating_sub(used).max(LEAST_ROOM))
     }
 
     /// The directory at which it is mounted.
@@ -218,8 +210,8 @@ impl Disk {
         let stat = statvfs(&self.root)?;
         // Programs cannot use ext4's reserved clusters, so reserve all free blocks beyond `room`.
         let reserved = stat.f_bfree.saturating_sub(room / BLOCK);
-        let setting = self.find_settings()?.join("reserved_clusters");
-        fs::write(setting, reserved.to_string())
+        let setting = Path::new("/sys/fs/ext4").join(self.find_device_name()?);
+        fs::write(setting.join("reserved_clusters"), reserved.to_string())
     }
 
     /// Takes spare inodes away from programs, by empty files beside the upper. Call it after the
@@ -232,17 +224,19 @@ impl Disk {
         }
     }
 
-    /// Finds the setting that chooses the number of the next new inode.
-    pub fn find_inode_goal(&self) -> io::Result<PathBuf> {
-        Ok(self.find_settings()?.join("inode_goal"))
+    /// Finds its loop device.
+    pub(crate) fn find_device(&self) -> io::Result<PathBuf> {
+        if !self.is_mounted() {
+            return Err(io::Error::other("it is not mounted"));
+        }
+        Ok(Path::new("/dev").join(self.find_device_name()?))
     }
 
-    /// Finds the directory with the kernel's settings of this file system.
-    fn find_settings(&self) -> io::Result<PathBuf> {
+    fn find_device_name(&self) -> io::Result<PathBuf> {
         let device = fs::metadata(&self.root)?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));
         let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}"))?;
-        Ok(Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default()))
+        Ok(device.file_name().unwrap_or_default().into())
     }
 
     /// Gives the space of deleted files back to the host.

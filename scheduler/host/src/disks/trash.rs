@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -20,10 +21,13 @@ use crate::error::{Context, HostError, Result};
 /// The time between two looks at the free space during a long deletion.
 const SPACE_POLL: Duration = Duration::from_millis(500);
 
+/// Open roots of file systems. Closing them does the slow part of their unmounts.
+pub(crate) type HeldMounts = Vec<OwnedFd>;
+
 /// Deletes directories of one file system in the background.
 pub struct Trash {
     dir: PathBuf,
-    deletions: mpsc::Sender<PathBuf>,
+    deletions: mpsc::Sender<(PathBuf, HeldMounts)>,
     /// The number of directories that are still to be deleted.
     waiting: watch::Sender<usize>,
 }
@@ -32,13 +36,14 @@ impl Trash {
     /// Opens the trash at `dir`, and continues to delete what an earlier daemon left there.
     pub fn open(dir: PathBuf) -> Result<Self> {
         fs::create_dir_all(&dir).context(format!("making {}", dir.display()))?;
-        let (deletions, paths) = mpsc::channel::<PathBuf>();
+        let (deletions, paths) = mpsc::channel::<(PathBuf, HeldMounts)>();
         let waiting = watch::Sender::new(0);
         let done = waiting.clone();
         // Use a thread: tokio would wait for a blocking task when the daemon stops.
         let thread = std::thread::Builder::new().name("tidepool-trash".into());
         let thread = thread.spawn(move || {
-            for path in paths {
+            for (path, mounts) in paths {
+                drop(mounts);
                 // Not every directory has a disk.
                 let _ = Disk::new(&path).free_space();
                 if let Err(e) = remove_tree(&path) {
@@ -58,7 +63,7 @@ impl Trash {
         };
         let left = fs::read_dir(&trash.dir).context("reading the trash")?;
         for entry in left {
-            trash.delete_later(entry.context("reading the trash")?.path());
+            trash.delete_later(entry.context("reading the trash")?.path(), Vec::new());
         }
         Ok(trash)
     }
@@ -66,10 +71,15 @@ impl Trash {
     /// Unmounts the disk in a directory and moves the directory into the trash. Fine if it is
     /// absent.
     pub fn discard(&self, path: &Path) -> Result<()> {
+        self.discard_held(path, Vec::new())
+    }
+
+    /// The same, and closes the mounts in the background.
+    pub(super) fn discard_held(&self, path: &Path, mounts: HeldMounts) -> Result<()> {
         Disk::new(path).discard();
         let place = self.dir.join(hex::encode(rand::random::<[u8; 8]>()));
         match fs::rename(path, &place) {
-            Ok(()) => self.delete_later(place),
+            Ok(()) => self.delete_later(place, mounts),
             Err(e) if e.kind() == ErrorKind::NotFound => {}
             // The disk may be too full for the new name, or `path` may be on another file system.
             Err(_) => remove_tree(path)?,
@@ -85,10 +95,10 @@ impl Trash {
         }
     }
 
-    fn delete_later(&self, path: PathBuf) {
+    fn delete_later(&self, path: PathBuf, mounts: HeldMounts) {
         self.waiting.send_modify(|waiting| *waiting += 1);
         // Cannot fail: the thread runs until this sender is dropped.
-        let _ = self.deletions.send(path);
+        let _ = self.deletions.send((path, mounts));
     }
 
     fn free_bytes(&self) -> u64 {

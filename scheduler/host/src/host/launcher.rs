@@ -167,8 +167,11 @@ impl Launcher {
         state.running = None;
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
+        let mounts = sandbox.dir.hold_mounts();
         self.context.backend.destroy(&name).await?;
-        sandbox.dir.discard(&self.context.disks.trash)?;
+        sandbox
+            .dir
+            .discard_held(&self.context.disks.trash, mounts)?;
         sandbox.advance(state, LifeEvent::Ended);
         Ok(())
     }

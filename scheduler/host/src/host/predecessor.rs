@@ -66,8 +66,9 @@ impl<'a> Predecessor<'a> {
         let (host, name) = (self.host, self.running.instance.name().clone());
         drop(self.running);
         let ended = async {
+            let mounts = self.dir.hold_mounts();
             host.backend.destroy(&name).await?;
-            self.dir.discard(&host.disks.trash)
+            self.dir.discard_held(&host.disks.trash, mounts)
         };
         if let Err(e) = ended.await {
             tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");

@@ -61,7 +61,7 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
         Ok(restored) => {
             tracing::info!(
                 sandbox = %name, turn = %restored.turn,
-                "restored a sandbox that ran out of memory or lost some"
+                "restored a sandbox that ran out of memory, or lost memory or its disk"
             );
             let message = format!("restored sandbox {name} at turn {}", restored.turn);
             let event = NewEvent::new("sandbox.restored", message).about(name, sandbox.id);
@@ -70,7 +70,7 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
         Err(e) => {
             tracing::error!(
                 sandbox = %name, error = %e,
-                "cannot restore a sandbox that ran out of memory or lost some"
+                "cannot restore a sandbox that ran out of memory, or lost memory or its disk"
             );
             let (why, at_ms) = (e.message, now_ms());
             sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
@@ -108,9 +108,13 @@ async fn restore_if_owned(
 pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) {
     let reason = find_death_reason(host, local);
     let name = name_instance(local.id, local.has_second_name).ok();
+    let failed_disk = name
+        .as_ref()
+        .and_then(|name| host.backend.find_disk_failure(name));
     let lost_memory = name.and_then(|name| host.backend.find_memory_loss(&name));
-    tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, "sandbox died");
+    tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk, "sandbox died");
     let cause = match reason {
+        _ if failed_disk.is_some() => "its disk failed",
         _ if lost_memory.is_some() => "it lost memory pages",
         DeathReason::OutOfMemory => "it ran out of memory",
         DeathReason::Killed => "it was killed",
@@ -119,7 +123,7 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
     let event = NewEvent::new("sandbox.died", format!("sandbox {name} died: {cause}"));
     host.events.note(event.about(name, sandbox.id));
     let at_ms = now_ms();
-    sandbox.note(match lost_memory {
+    sandbox.note(match lost_memory.or(failed_disk) {
         Some(_) => LifeEvent::LostMemory { at_ms },
         None => LifeEvent::Died { reason, at_ms },
     });

@@ -1,4 +1,4 @@
-//! Runs `mkfs.ext4` and `mount` for `empty_disks.rs` and `state_dir.rs`.
+//! Runs `mkfs.ext4` and `mount` for `state_dir.rs`.
 
 use std::process::Command;
 

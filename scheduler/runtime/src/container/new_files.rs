@@ -15,12 +15,9 @@ const GIT_SETTING: &str = "\ttrustctime = false \n";
 const RELEASED_GIT_SETTING: &str = "\tcheckStat = minimal\n";
 const MAX_GIT_CONFIG_BYTES: u64 = 1 << 20;
 
-/// Adds the setting to the system's configuration of git, which every other one overrides.
-pub(crate) fn write_git_config(root: &Path) -> io::Result<()> {
-    append_inside(root, GIT_CONFIG, &[GIT_HEADING, GIT_SETTING].concat())
-}
-
 /// Replaces the setting that a release has given git. A user's own lacks our heading, and stays.
+///
+/// Such a sandbox still needs one: the checkpoints of that release have no change times.
 pub fn update_git_config(root: &Path) -> io::Result<()> {
     let Some(file) = open_inside(root, GIT_CONFIG, OFlags::RDONLY)? else {
         return Ok(());

@@ -16,7 +16,6 @@ use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::cgroup_move::ExpectedMove;
 use crate::container::device_number::install_library;
 use crate::container::device_rules::DeviceRules;
-use crate::container::new_files::write_git_config;
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
@@ -201,7 +200,6 @@ impl Runtime {
                     }
                     overlay::write_network_files(&root, &hostname, network)?;
                     if is_new {
-                        write_git_config(&root).context(|| "cannot write /etc/gitconfig".into())?;
                         install_library(&root).context(|| "cannot write /etc/tidepool".into())?;
                     }
                     Ok(())

@@ -1,0 +1,202 @@
+//! Disks whose contents come when they are read, while their servers, daemon and store fail.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::process::{Command, Stdio};
+
+use tidepool_cluster_tests::output::{
+    CommandOutput, EXIT_CORRUPTION, exit_code_of, id_of, stdout_of,
+};
+use tidepool_cluster_tests::{TestHost, run_command, wait_until};
+
+use crate::faults::flip_bits;
+
+const MAKE_FILES: &str = "cd /root; for f in a b c; do head -c 3M /dev/urandom > $f; done
+    sha256sum a b c > sums";
+const CHECK_FILES: &str = "cd /root; sha256sum --quiet --ignore-missing -c sums";
+/// Writes and checks random sectors of `a` without the page cache, until `/root/stop` exists.
+const CHURN: &str = r#"
+import hashlib, mmap, os, random
+model = bytearray(open("/root/a", "rb").read())
+file, buffer = os.open("/root/a", os.O_RDWR | os.O_DIRECT), memoryview(mmap.mmap(-1, 1 << 20))
+open("/root/churning", "w").close()
+while not os.path.exists("/root/stop"):
+    at, size = 512 * random.randrange(4096), 512 * random.choice([1, 3, 8, 70, 2000])
+    if random.randrange(3):
+        assert os.preadv(file, [buffer[:size]], at) == size
+        assert bytes(buffer[:size]) == model[at : at + size]
+    else:
+        model[at : at + size] = buffer[:size] = os.urandom(size)
+        assert os.pwritev(file, [buffer[:size]], at) == size
+open("/root/sums", "w").write(hashlib.sha256(model).hexdigest() + "  a\n")
+"#;
+
+/// The base of a disk, as `docs/formats.md` describes it.
+struct Base {
+    file: File,
+    contents: std::ops::Range<u64>,
+    marks_at: u64,
+}
+
+impl Base {
+    fn open(host: &TestHost, id: &str) -> Self {
+        let path = host.sandbox_dir(id).join("disk.base");
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let [start, end, marks_at] = [40, 32, 24].map(|back| {
+            let mut bytes = [0; 8];
+            file.read_exact_at(&mut bytes, file.metadata().unwrap().len() - back)
+                .unwrap();
+            u64::from_le_bytes(bytes)
+        });
+        Self {
+            file,
+            contents: start..end,
+            marks_at,
+        }
+    }
+
+    fn read_marks(&self) -> Vec<u8> {
+        let mut marks = vec![0; self.contents.clone().step_by(128 << 10).count()];
+        self.file.read_exact_at(&mut marks, self.marks_at).unwrap();
+        marks
+    }
+
+    /// Undoes the background fetch, which does not begin again while its daemon lives.
+    fn forget_contents(&self) {
+        wait_until("all contents are here", || !self.read_marks().contains(&0));
+        self.file
+            .write_all_at(&vec![0; self.read_marks().len()], self.marks_at)
+            .unwrap();
+        let zeros = vec![0; (self.contents.end - self.contents.start) as usize];
+        self.file.write_all_at(&zeros, self.contents.start).unwrap();
+    }
+}
+
+/// Returns a host with the restored sandbox `a`, and its id.
+fn start_served() -> (TestHost, String) {
+    // A host that is short of space serves no disks.
+    let host = TestHost::with_options(["--keep-disk=256MiB".into()]);
+    let id = id_of(&host.create("a"));
+    run_inside(&host, MAKE_FILES);
+    host.cli(["restore", "--force", "a"]).json();
+    (host, id)
+}
+
+fn run_inside(host: &TestHost, script: &str) -> serde_json::Value {
+    let ran = host.exec("a", script);
+    assert_eq!(exit_code_of(&ran), Some(0), "{ran}");
+    ran
+}
+
+/// Waits for the server of a disk and its twin. Returns their pids in that order.
+fn find_servers(host: &TestHost, id: &str) -> [String; 2] {
+    let mut found = Vec::new();
+    wait_until("a disk has a server and a twin", || {
+        let all = fs::read_dir("/proc").unwrap().flatten();
+        let own =
+            all.filter(|p| fs::read_link(p.path().join("cwd")).ok() == Some(host.sandbox_dir(id)));
+        let own = own.filter_map(|p| {
+            let is_twin = fs::read_dir(p.path().join("task")).ok()?.count() == 1;
+            Some((is_twin, p.file_name().into_string().ok()?))
+        });
+        found = own.collect();
+        found.sort();
+        matches!(found[..], [(false, _), (true, _)])
+    });
+    [0, 1].map(|at| found[at].1.clone())
+}
+
+fn wait_for_end(pid: &str) {
+    wait_until("a server ends", || {
+        fs::read_link(format!("/proc/{pid}/cwd")).is_err()
+    });
+}
+
+fn kill(pid: &str) {
+    run_command("sh", &["-c", "kill -KILL $0", pid]);
+    wait_for_end(pid);
+}
+
+#[test]
+fn disk_survives_kills_of_one_server_and_its_sandbox_is_restored_after_those_of_both() {
+    let (host, id) = start_served();
+    let mut churn = host.command(["exec", "a", "--", "python3", "-c", CHURN]);
+    let churn = churn.stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("it begins", || {
+        host.upper_dir(&id).join("root/churning").exists()
+    });
+    for round in 0..20 {
+        kill(&find_servers(&host, &id)[usize::from(round % 10 == 5)]);
+    }
+    host.touch_inside(&id, "/root/stop");
+    let churned = CommandOutput::wait_for(churn).json();
+    assert_eq!(exit_code_of(&churned), Some(0), "{churned}");
+
+    let ([server, twin], old) = (find_servers(&host, &id), host.processes(&id));
+    run_command(
+        "sh",
+        &["-c", "kill -STOP $0; kill -KILL $1 $0", &server, &twin],
+    );
+    wait_until("the sandbox is restored", || {
+        host.processes(&id).iter().any(|pid| !old.contains(pid))
+            && host.cli(["sandbox", "show", "a"]).json()["state"] == "running"
+    });
+    run_inside(&host, CHECK_FILES);
+    let servers = find_servers(&host, &id);
+    host.cli(["sandbox", "rm", "a"]).json();
+    servers.iter().for_each(|pid| wait_for_end(pid));
+}
+
+#[test]
+fn contents_come_before_a_checkpoint_drops_them_and_a_read_waits_for_the_next_daemon() {
+    let (mut host, id) = start_served();
+    let base = Base::open(&host, &id);
+    base.forget_contents();
+    let first = run_inside(&host, "true");
+    assert_eq!(first["turn"]["stats"]["captured_bytes"], 0, "{first}");
+    // Each file has 24 pieces.
+    assert_eq!(
+        base.read_marks()[28..],
+        vec![0; base.read_marks().len() - 28]
+    );
+    run_inside(&host, "rm /root/b");
+    assert_eq!(base.read_marks()[28..48], [1; 20]);
+    assert_eq!(
+        base.read_marks()[52..],
+        vec![0; base.read_marks().len() - 52]
+    );
+
+    host.kill();
+    let mut reader = Command::new("sha256sum");
+    reader
+        .arg("c")
+        .current_dir(host.upper_dir(&id).join("root"));
+    let reader = reader.stdout(Stdio::piped()).spawn().unwrap();
+    wait_until("the read waits", || {
+        fs::read_to_string(format!("/proc/{}/stat", reader.id()))
+            .unwrap()
+            .contains(") D ")
+    });
+    kill(&find_servers(&host, &id)[0]);
+    host.start();
+    let read = String::from_utf8(reader.wait_with_output().unwrap().stdout).unwrap();
+    assert_eq!(read, stdout_of(&run_inside(&host, "grep ' c$' /root/sums")));
+    run_inside(&host, CHECK_FILES);
+}
+
+#[test]
+fn sandbox_ends_when_it_needs_lost_contents_and_its_restore_is_refused() {
+    let (mut host, id) = start_served();
+    Base::open(&host, &id).forget_contents();
+    host.stop();
+    flip_bits(&host);
+    host.start();
+    let failed = host.cli(["exec", "a", "--", "cp", "/root/c", "/root/copy"]);
+    assert_ne!(failed.code, 0, "{failed:?}");
+    wait_until("its restore has failed", || {
+        host.log().contains("cannot restore a sandbox")
+    });
+    let refused = host.cli(["restore", "a"]);
+    assert_eq!(refused.code, EXIT_CORRUPTION, "{refused:?}");
+    assert!(refused.stderr.contains("--salvage"), "{refused:?}");
+}

@@ -1,0 +1,250 @@
+//! The base of served disks: a sparse file with the disk as it was computed, whose contents arrive
+//! in *pieces*. The daemon fills it, and disk servers read it.
+//!
+//! It describes itself, so a later daemon goes on without the tree. Layout: `docs/formats.md`.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use tidepool_proto::ChunkName;
+
+use super::blocks::{get32, get64, put, put32};
+use super::contents::{Slice, assemble};
+use super::layout::Layout;
+use crate::chunks::ChunkSource;
+use crate::restore::RestoreError;
+
+pub const PIECE_BYTES: u64 = 128 << 10;
+const MAGIC: &[u8; 8] = b"tpbase\0\x01";
+const TRAILER_BYTES: usize = 40;
+const SLICE_BYTES: usize = 56;
+const SLICES_PER_BATCH: usize = 4096;
+
+pub struct BaseFile {
+    file: File,
+    contents: Range<u64>,
+    used_bytes: u64,
+    slices: u64,
+}
+
+impl BaseFile {
+    /// Writes a layout without its contents into an empty file.
+    pub fn create(file: File, layout: &Layout) -> io::Result<Self> {
+        let this = Self {
+            file,
+            contents: layout.contents(),
+            used_bytes: layout.used_bytes,
+            slices: layout.map.slices.len() as u64,
+        };
+        layout.write_metadata(&this.file)?;
+        let mut end = this.used_bytes;
+        let mut append = |bytes: &[u8]| {
+            end += bytes.len() as u64;
+            this.file.write_all_at(bytes, end - bytes.len() as u64)
+        };
+        append(&vec![0; this.count_pieces() as usize])?;
+        for batch in layout.map.slices.chunks(SLICES_PER_BATCH) {
+            append(Vec::from_iter(batch.iter().map(encode_slice)).as_flattened())?;
+        }
+        append(&layout.map.inline)?;
+        let numbers = [
+            this.contents.start,
+            this.contents.end,
+            this.used_bytes,
+            this.slices,
+        ];
+        append(&[numbers.map(u64::to_le_bytes).as_flattened(), MAGIC].concat())?;
+        Ok(this)
+    }
+
+    pub fn open(file: File) -> io::Result<Self> {
+        let mut trailer = [0; TRAILER_BYTES];
+        let at = file.metadata()?.len().saturating_sub(TRAILER_BYTES as u64);
+        file.read_exact_at(&mut trailer, at)?;
+        let [start, end, used_bytes, slices] = [0, 8, 16, 24].map(|at| get64(&trailer, at));
+        if !trailer.ends_with(MAGIC) || ![start, end, used_bytes, at].is_sorted() || slices > at {
+            return Err(io::Error::other("it is no base of a disk of this release"));
+        }
+        Ok(Self {
+            file,
+            contents: start..end,
+            used_bytes,
+            slices,
+        })
+    }
+
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Returns how many of the file's first bytes are those of the disk. The disk's rest is zeros.
+    pub fn used_bytes(&self) -> u64 {
+        self.used_bytes
+    }
+
+    pub fn count_pieces(&self) -> u64 {
+        (self.contents.end - self.contents.start).div_ceil(PIECE_BYTES)
+    }
+
+    /// Returns the pieces that overlap these bytes of the disk.
+    pub fn find_pieces(&self, bytes: Range<u64>) -> Range<u64> {
+        let Range { start, end } = self.contents;
+        let [first, last] = [bytes.start, bytes.end].map(|at| at.clamp(start, end) - start);
+        if first == last {
+            return 0..0;
+        }
+        first / PIECE_BYTES..last.div_ceil(PIECE_BYTES)
+    }
+
+    /// Lists those of the pieces that have not arrived.
+    pub fn list_missing(&self, pieces: Range<u64>) -> io::Result<Vec<u64>> {
+        let count = pieces
+            .end
+            .min(self.count_pieces())
+            .saturating_sub(pieces.start);
+        let marks = self.read(self.used_bytes.saturating_add(pieces.start), count)?;
+        Ok(Vec::from_iter(
+            pieces
+                .zip(marks)
+                .filter(|(_, mark)| *mark == 0)
+                .map(|(piece, _)| piece),
+        ))
+    }
+
+    /// Lists the missing pieces that need one of these chunks.
+    pub fn list_needy(&self, chunks: &HashSet<ChunkName>) -> io::Result<Vec<u64>> {
+        let mut needy = BTreeSet::new();
+        for first in (0..self.slices).step_by(SLICES_PER_BATCH) {
+            let end = self.slices.min(first + SLICES_PER_BATCH as u64);
+            for slice in self.read_slices(first..end)? {
+                if slice.chunk.is_some_and(|name| chunks.contains(&name)) {
+                    needy.extend(self.find_pieces(slice.at..slice.end()));
+                }
+            }
+        }
+        let mut missing = self.list_missing(0..self.count_pieces())?;
+        missing.retain(|piece| needy.contains(piece));
+        Ok(missing)
+    }
+
+    pub fn list_chunks(&self, piece: u64) -> io::Result<Vec<ChunkName>> {
+        let slices = self.find_slices(&self.find_bytes(piece..piece + 1))?;
+        Ok(slices.iter().filter_map(|slice| slice.chunk).collect())
+    }
+
+    /// Fetches those of the pieces that are missing. Several callers may do so at once, since all
+    /// write the same bytes.
+    pub fn fetch(
+        &self,
+        pieces: Range<u64>,
+        source: &mut dyn ChunkSource,
+    ) -> Result<(), RestoreError> {
+        let path = || "the contents of a disk".to_owned();
+        let fail = |source| RestoreError::Io {
+            op: "write".into(),
+            path: path(),
+            source,
+        };
+        for run in self
+            .list_missing(pieces)
+            .map_err(fail)?
+            .chunk_by(|a, b| a + 1 == *b)
+        {
+            let range = self.find_bytes(run[0]..run[0] + run.len() as u64);
+            let mut slices = self.find_slices(&range).map_err(fail)?;
+            let inline = self.read_inline(&mut slices).map_err(fail)?;
+            let bytes = assemble(range.clone(), &slices, &inline, source);
+            let bytes = bytes.map_err(|source| RestoreError::Source {
+                path: path(),
+                source,
+            })?;
+            self.file.write_all_at(&bytes, range.start).map_err(fail)?;
+            // Only now may a server read them.
+            let marked = self
+                .file
+                .write_all_at(&vec![1; run.len()], self.used_bytes + run[0]);
+            marked.map_err(fail)?;
+        }
+        Ok(())
+    }
+
+    fn find_bytes(&self, pieces: Range<u64>) -> Range<u64> {
+        let find = |piece| {
+            self.contents
+                .end
+                .min(self.contents.start + piece * PIECE_BYTES)
+        };
+        find(pieces.start)..find(pieces.end)
+    }
+
+    fn find_slices(&self, bytes: &Range<u64>) -> io::Result<Vec<Slice>> {
+        let first = self.count_slices_while(|slice| slice.end() <= bytes.start)?;
+        self.read_slices(first..self.count_slices_while(|slice| slice.at < bytes.end)?)
+    }
+
+    fn count_slices_while(&self, holds: impl Fn(&Slice) -> bool) -> io::Result<u64> {
+        let (mut low, mut high) = (0, self.slices);
+        while low < high {
+            let middle = low.midpoint(high);
+            if holds(&self.read_slices(middle..middle + 1)?[0]) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
+    }
+
+    fn locate_slice(&self, number: u64) -> u64 {
+        self.used_bytes + self.count_pieces() + number * SLICE_BYTES as u64
+    }
+
+    fn read_slices(&self, numbers: Range<u64>) -> io::Result<Vec<Slice>> {
+        let [start, end] = [numbers.start, numbers.end].map(|number| self.locate_slice(number));
+        let bytes = self.read(start, end - start)?;
+        Ok(bytes.as_chunks().0.iter().map(decode_slice).collect())
+    }
+
+    /// Reads the bytes of the slices without a chunk, and makes their offsets relative to those.
+    fn read_inline(&self, slices: &mut [Slice]) -> io::Result<Vec<u8>> {
+        let (mut first, mut len) = (None, 0);
+        for slice in slices.iter_mut().filter(|slice| slice.chunk.is_none()) {
+            slice.offset -= *first.get_or_insert(slice.offset);
+            len = slice.offset + u64::from(slice.len);
+        }
+        self.read(self.locate_slice(self.slices) + first.unwrap_or(0), len)
+    }
+
+    fn read(&self, at: u64, len: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; len as usize];
+        self.file.read_exact_at(&mut bytes, at)?;
+        Ok(bytes)
+    }
+}
+
+fn encode_slice(slice: &Slice) -> [u8; SLICE_BYTES] {
+    let mut bytes = [0; SLICE_BYTES];
+    put(&mut bytes, 0, &slice.at.to_le_bytes());
+    put(&mut bytes, 8, &slice.offset.to_le_bytes());
+    put32(&mut bytes, 16, slice.len);
+    put32(&mut bytes, 20, slice.inode);
+    put(&mut bytes, 24, &slice.chunk.map_or([0; 32], |name| name.0));
+    bytes
+}
+
+fn decode_slice(bytes: &[u8; SLICE_BYTES]) -> Slice {
+    Slice {
+        at: get64(bytes, 0),
+        offset: get64(bytes, 8),
+        len: get32(bytes, 16),
+        inode: get32(bytes, 20),
+        chunk: bytes
+            .last_chunk()
+            .filter(|name| **name != [0; 32])
+            .copied()
+            .map(ChunkName),
+    }
+}

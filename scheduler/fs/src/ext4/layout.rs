@@ -1,0 +1,328 @@
+//! Puts a disk together: the fixed parts, the contents of files, and then all other blocks.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use tidepool_proto::ChunkName;
+use tidepool_proto::tree::{Content, Kind, Meta};
+
+use super::attributes::find_origin;
+use super::blocks::{BLOCK_BYTES, Run};
+use super::contents::{ContentMap, assemble};
+use super::directories::{DirEntry, encode_dir};
+use super::groups::{Geometry, LOST_AND_FOUND, ROOT, UsedInode};
+use super::inodes::{Body, Extent, Inode, InodeStamps, InodeWriter};
+use super::loader::refuse_size;
+use crate::capture::display_path;
+use crate::chunks::{ChunkSource, LoadedChunks, load_recipe};
+use crate::index::{Child, Dir, Leaf, TreeIndex};
+use crate::restore::RestoreError;
+
+/// The name of the tree in the root of its disk.
+const UPPER: &[u8] = b"upper";
+/// Larger files come last, so that a fetch in the order of the disk brings the many small first.
+const LARGE_FILE_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = u32::MAX as u64 * BLOCK_BYTES;
+/// Stored recipes are fetched for this many files at once.
+const BATCH_FILES: usize = 4096;
+
+/// A whole disk but for the bytes of its chunks. All other bytes are zeros.
+pub struct Layout {
+    metadata: Vec<Run>,
+    pub(super) map: ContentMap,
+    pub(super) used_bytes: u64,
+    pub stamps: Arc<InodeStamps>,
+}
+
+/// An inode of the tree that is no directory.
+struct PlacedLeaf<'a> {
+    leaf: &'a Leaf,
+    links: usize,
+    extents: Vec<Extent>,
+}
+
+enum Member<'a> {
+    Dir(&'a Dir),
+    Leaf(&'a PlacedLeaf<'a>),
+}
+
+impl Layout {
+    /// Computes a disk without files.
+    pub fn empty(geometry: Geometry) -> Result<Self, RestoreError> {
+        let map = ContentMap::new(geometry.find_first_free_block());
+        Self::encode(&TreeIndex::new(0), &[], map, geometry, (0, 0))
+    }
+
+    /// Computes a disk whose directory `upper` is a tree that [`super::load_tree`] has loaded.
+    /// Fetches only long recipes. `now` becomes the access time of all files.
+    pub fn of_tree(
+        index: &TreeIndex,
+        geometry: Geometry,
+        now: (i64, u32),
+        source: &mut dyn ChunkSource,
+    ) -> Result<Self, RestoreError> {
+        let mut map = ContentMap::new(geometry.find_first_free_block());
+        let mut leaves = list_leaves(index);
+        for batch in leaves.chunks_mut(BATCH_FILES) {
+            let names = batch.iter().flat_map(|placed| match placed.leaf.content() {
+                Some(Content::Stored { recipe, .. }) => recipe.chunks.as_slice(),
+                _ => &[],
+            });
+            let recipes = LoadedChunks::load(source, names.copied().collect());
+            let path = "the large files".into();
+            let mut recipes = recipes.map_err(|source| RestoreError::Source { path, source })?;
+            for placed in batch {
+                placed.extents = place_content(index, placed.leaf, &mut map, &mut recipes)?;
+                require_blocks(geometry, map.blocks.end)?;
+            }
+        }
+        Self::encode(index, &leaves, map, geometry, now)
+    }
+
+    fn encode(
+        index: &TreeIndex,
+        leaves: &[PlacedLeaf<'_>],
+        map: ContentMap,
+        geometry: Geometry,
+        now: (i64, u32),
+    ) -> Result<Self, RestoreError> {
+        let mut members = Vec::from_iter(leaves.iter().map(|p| (p.leaf.ino, Member::Leaf(p))));
+        members.extend(index.dirs.values().map(|dir| (dir.ino, Member::Dir(dir))));
+        members.sort_by_key(|(number, _)| *number);
+        let mut writer = InodeWriter::new(geometry, map.blocks.end, now);
+        add_top_dirs(&mut writer, index).map_err(|why| refuse(index, ROOT.into(), why))?;
+        for (number, member) in members {
+            let added = match member {
+                Member::Dir(dir) => add_tree_dir(&mut writer, index, dir),
+                Member::Leaf(placed) => add_leaf(&mut writer, placed),
+            };
+            added.map_err(|why| refuse(index, number, why))?;
+            require_blocks(geometry, writer.blocks.end())?;
+        }
+        let own = (1..LOST_AND_FOUND).map(|number| UsedInode {
+            number,
+            is_dir: number == ROOT,
+        });
+        let used = Vec::from_iter(own.chain(writer.used.into_iter().filter(|i| i.number != ROOT)));
+        let used_blocks = writer.blocks.end();
+        let mut metadata = geometry.encode(used_blocks, &used);
+        metadata.extend(writer.tables.0.into_iter().chain([writer.blocks]));
+        Ok(Self {
+            metadata,
+            map,
+            used_bytes: used_blocks * BLOCK_BYTES,
+            stamps: Arc::new(writer.stamps),
+        })
+    }
+
+    /// Returns the bytes of the disk that hold the contents of files.
+    pub fn contents(&self) -> Range<u64> {
+        self.map.blocks.start * BLOCK_BYTES..self.map.blocks.end * BLOCK_BYTES
+    }
+
+    /// Lists the chunks of those contents, with repetitions.
+    pub fn chunks(&self) -> impl Iterator<Item = &ChunkName> {
+        self.map.slices.iter().flat_map(|slice| &slice.chunk)
+    }
+
+    /// Writes all but the contents into a file that reads as zeros.
+    pub fn write_metadata(&self, file: &File) -> io::Result<()> {
+        let write = |run: &Run| file.write_all_at(&run.bytes, run.first * BLOCK_BYTES);
+        self.metadata.iter().try_for_each(write)
+    }
+
+    /// Fetches a part of [`Self::contents`]. The index gives errors their path.
+    pub fn fetch_contents(
+        &self,
+        range: Range<u64>,
+        index: &TreeIndex,
+        source: &mut dyn ChunkSource,
+    ) -> Result<Vec<u8>, RestoreError> {
+        let slices = &self.map.slices[..self.map.slices.partition_point(|s| s.at < range.end)];
+        let slices = &slices[slices.partition_point(|s| s.end() <= range.start)..];
+        assemble(range, slices, &self.map.inline, source).map_err(|source| {
+            let needy = slices.iter().find(|s| s.chunk == Some(source.chunk()));
+            let path = find_path(index, needy.map_or(0, |slice| slice.inode.into()));
+            RestoreError::Source { path, source }
+        })
+    }
+}
+
+/// Lists each inode once, in the order of a walk, so that neighbours are fetched together.
+fn list_leaves(index: &TreeIndex) -> Vec<PlacedLeaf<'_>> {
+    let mut leaves: Vec<PlacedLeaf<'_>> = Vec::with_capacity(index.files as usize);
+    let (mut shared, mut stack) = (HashMap::new(), vec![index.root]);
+    while let Some(dir) = stack.pop().and_then(|id| index.dirs.get(&id)) {
+        let below = stack.len();
+        for child in dir.children.values() {
+            match child {
+                Child::Dir(id) => stack.push(*id),
+                Child::Leaf(leaf) => {
+                    let mut at = leaves.len();
+                    // Whiteouts have no places.
+                    if index
+                        .places
+                        .get(leaf.ino)
+                        .is_none_or(|names| names.len() > 1)
+                    {
+                        at = *shared.entry(leaf.ino).or_insert(at);
+                    }
+                    match leaves.get_mut(at) {
+                        Some(known) => known.links += 1,
+                        None => leaves.push(PlacedLeaf {
+                            leaf,
+                            links: 1,
+                            extents: Vec::new(),
+                        }),
+                    }
+                }
+            }
+        }
+        stack[below..].reverse();
+    }
+    let large =
+        Vec::from_iter(leaves.extract_if(.., |placed| placed.leaf.len() > LARGE_FILE_BYTES));
+    leaves.extend(large);
+    leaves
+}
+
+fn place_content(
+    index: &TreeIndex,
+    leaf: &Leaf,
+    map: &mut ContentMap,
+    recipes: &mut LoadedChunks,
+) -> Result<Vec<Extent>, RestoreError> {
+    if leaf.len() > MAX_FILE_BYTES {
+        let why = format!("a file of more than {MAX_FILE_BYTES} bytes");
+        return Err(refuse(index, leaf.ino, why));
+    }
+    let number = leaf.ino as u32;
+    Ok(match leaf.content() {
+        None => Vec::new(),
+        Some(Content::Inline(bytes)) => map.place_bytes(number, bytes),
+        Some(Content::Recipe(recipe)) => map.place_recipe(number, recipe),
+        Some(Content::Stored { len, recipe }) => {
+            let recipe = load_recipe(recipes, recipe, *len).map_err(|source| {
+                let path = find_path(index, leaf.ino);
+                RestoreError::Source { path, source }
+            });
+            map.place_recipe(number, &recipe?)
+        }
+    })
+}
+
+fn add_top_dirs(writer: &mut InodeWriter, index: &TreeIndex) -> Result<(), String> {
+    let meta = |mode| Meta {
+        mode,
+        ..Meta::default()
+    };
+    let mut entries = vec![DirEntry::of_dir(b"lost+found", LOST_AND_FOUND)];
+    let upper = index.dirs.get(&index.root);
+    entries.extend(upper.map(|upper| DirEntry::of_dir(UPPER, upper.ino as u32)));
+    add_dir(writer, (ROOT, ROOT), &meta(0o755), &entries, false)?;
+    add_dir(writer, (LOST_AND_FOUND, ROOT), &meta(0o700), &[], false)
+}
+
+fn add_tree_dir(writer: &mut InodeWriter, index: &TreeIndex, dir: &Dir) -> Result<(), String> {
+    let (mut entries, mut is_impure) = (Vec::with_capacity(dir.children.len()), false);
+    for (name, child) in &dir.children {
+        let (ino, meta, file_type) = match child {
+            Child::Leaf(leaf) => (leaf.ino, &leaf.meta, find_file_type(&leaf.kind)),
+            Child::Dir(id) => {
+                let sub = index
+                    .dirs
+                    .get(id)
+                    .ok_or("a directory is not in the index")?;
+                (sub.ino, &sub.meta, libc::S_IFDIR)
+            }
+        };
+        is_impure |= find_origin(meta).is_some();
+        entries.push(DirEntry {
+            name,
+            inode: ino as u32,
+            file_type,
+        });
+    }
+    let parent = dir.parent.and_then(|id| index.dirs.get(&id));
+    let parent = parent.map_or(ROOT, |parent| parent.ino as u32);
+    add_dir(
+        writer,
+        (dir.ino as u32, parent),
+        &dir.meta,
+        &entries,
+        is_impure,
+    )
+}
+
+fn add_dir(
+    writer: &mut InodeWriter,
+    (number, parent): (u32, u32),
+    meta: &Meta,
+    entries: &[DirEntry<'_>],
+    is_impure: bool,
+) -> Result<(), String> {
+    let (blocks, file_type) = (&encode_dir(number, parent, entries)?, libc::S_IFDIR);
+    writer.add(&Inode {
+        number,
+        meta,
+        file_type,
+        links: 2 + entries.iter().filter(|e| e.file_type == file_type).count(),
+        body: Body::Dir { blocks, is_impure },
+    })
+}
+
+fn add_leaf(writer: &mut InodeWriter, placed: &PlacedLeaf<'_>) -> Result<(), String> {
+    let PlacedLeaf { leaf, extents, .. } = placed;
+    writer.add(&Inode {
+        number: leaf.ino as u32,
+        meta: &leaf.meta,
+        file_type: find_file_type(&leaf.kind),
+        links: placed.links,
+        body: match leaf.kind {
+            Kind::File { .. } => Body::File {
+                len: leaf.len(),
+                extents,
+            },
+            Kind::Symlink { ref target } => Body::Symlink(target),
+            Kind::CharDevice { major, minor } | Kind::BlockDevice { major, minor } => {
+                Body::Special { major, minor }
+            }
+            _ => Body::Special { major: 0, minor: 0 },
+        },
+    })
+}
+
+fn find_file_type(kind: &Kind) -> u32 {
+    match kind {
+        Kind::File { .. } => libc::S_IFREG,
+        Kind::Dir { .. } => libc::S_IFDIR,
+        Kind::Symlink { .. } => libc::S_IFLNK,
+        Kind::CharDevice { .. } => libc::S_IFCHR,
+        Kind::BlockDevice { .. } => libc::S_IFBLK,
+        Kind::Fifo => libc::S_IFIFO,
+        Kind::Socket => libc::S_IFSOCK,
+    }
+}
+
+fn require_blocks(geometry: Geometry, blocks: u64) -> Result<(), RestoreError> {
+    if blocks > geometry.blocks {
+        return Err(refuse_size(format!(
+            "{} MiB",
+            (geometry.blocks * BLOCK_BYTES) >> 20
+        )));
+    }
+    Ok(())
+}
+
+fn find_path(index: &TreeIndex, ino: u64) -> String {
+    display_path(&index.paths_of(ino).into_iter().next().unwrap_or_default())
+}
+
+fn refuse(index: &TreeIndex, ino: u64, why: String) -> RestoreError {
+    let path = find_path(index, ino);
+    RestoreError::Unsupported { path, why }
+}

@@ -1,0 +1,273 @@
+//! Loads a stored tree as the index that a capture of its computed disk would give.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use tidepool_proto::TreeId;
+use tidepool_proto::recipe::BlobRef;
+use tidepool_proto::tree::{Entry, Identity, InodeTimes, Kind, Meta};
+
+use super::groups::{Geometry, LOST_AND_FOUND};
+use super::inodes::{GENERATION, MAX_LINKS};
+use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_node, load_root};
+use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
+use crate::restore::RestoreError;
+
+/// Nodes are fetched in batches of about this size.
+const BATCH_BYTES: u64 = 8 << 20;
+/// A few nodes that name each other many times must not fill the host's memory.
+const MAX_NAMES: u64 = 1 << 25;
+const MAX_NAMES_PER_BLOCK: u64 = 341;
+const FIRST_NUMBER: u64 = LOST_AND_FOUND as u64 + 1;
+
+pub struct LoadedTree {
+    /// It lacks its device: see [`TreeIndex::for_device`].
+    pub index: TreeIndex,
+    /// An earlier release captured the tree, without inode numbers.
+    pub lacks_numbers: bool,
+    /// The inodes whose recorded number was taken, or lies beyond the disk.
+    pub renumbered: usize,
+}
+
+/// Loads all nodes of a sandbox's tree, and gives each inode a number on a disk of this geometry.
+pub fn load_tree(
+    tree: TreeId,
+    geometry: Geometry,
+    source: &mut dyn ChunkSource,
+) -> Result<LoadedTree, RestoreError> {
+    let nodes = load_nodes(tree, geometry, source)?;
+    let recorded = nodes
+        .iter()
+        .flatten()
+        .flat_map(|entry| &entry.meta.identity);
+    let possible = FIRST_NUMBER..=geometry.count_inodes();
+    let lacks_numbers = nodes[0].iter().all(|root| root.meta.identity.is_none());
+    let mut reserved = HashMap::with_capacity(nodes.iter().map(Vec::len).sum());
+    reserved.extend(
+        recorded
+            .filter(|id| possible.contains(&id.inode))
+            .map(|id| (id.inode, false)),
+    );
+    let mut builder = IndexBuilder {
+        index: TreeIndex::new(0),
+        reserved,
+        next_spare: FIRST_NUMBER,
+        renumbered: 0,
+        outdated: HashSet::new(),
+        owners: vec![None],
+        link_groups: HashMap::new(),
+        specials: HashMap::new(),
+        whiteouts: (0, 0),
+    };
+    for (at, entries) in nodes.into_iter().enumerate() {
+        builder.add_entries(builder.owners[at], entries);
+    }
+    if builder.next_spare > geometry.count_inodes() + 1 {
+        return Err(refuse_size(format!("{} inodes", geometry.count_inodes())));
+    }
+    let IndexBuilder {
+        mut index,
+        renumbered,
+        outdated,
+        ..
+    } = builder;
+    for dir in outdated {
+        index.edit_dir(dir);
+    }
+    index.tree = tree;
+    index.update_totals(None);
+    Ok(LoadedTree {
+        index,
+        lacks_numbers,
+        renumbered,
+    })
+}
+
+pub(super) fn refuse_size(limit: String) -> RestoreError {
+    RestoreError::Unsupported {
+        path: "the files".into(),
+        why: format!("they exceed the {limit} of their disk"),
+    }
+}
+
+/// Returns the entries of the root node, and then of each directory that has some, breadth first.
+fn load_nodes(
+    tree: TreeId,
+    geometry: Geometry,
+    source: &mut dyn ChunkSource,
+) -> Result<Vec<Vec<Entry>>, RestoreError> {
+    let fail = |source: SourceError| RestoreError::Source {
+        path: "the directories".into(),
+        source,
+    };
+    let list_subdirs = |entries: &[Entry]| {
+        Vec::from_iter(entries.iter().filter_map(|entry| match &entry.kind {
+            Kind::Dir { children } => children.clone(),
+            _ => None,
+        }))
+    };
+    let mut nodes = vec![load_root(source, tree).map_err(fail)?.entries];
+    let mut unread = std::collections::VecDeque::from(list_subdirs(&nodes[0]));
+    let (mut names, max_names) = (0, MAX_NAMES.min(geometry.blocks * MAX_NAMES_PER_BLOCK));
+    while !unread.is_empty() {
+        let (mut batch, mut bytes) = (Vec::<BlobRef>::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(blob) = unread.pop_front()
+        {
+            bytes += blob.len;
+            batch.push(blob);
+        }
+        let chunks = batch.iter().flat_map(|blob| &blob.chunks).copied();
+        let mut loaded = LoadedChunks::load(source, chunks.collect()).map_err(fail)?;
+        for blob in batch {
+            let entries = load_node(&mut loaded, &blob).map_err(fail)?.entries;
+            names += entries.len() as u64;
+            if names > max_names {
+                return Err(refuse_size(format!("{max_names} names")));
+            }
+            unread.extend(list_subdirs(&entries));
+            nodes.push(entries);
+        }
+    }
+    Ok(nodes)
+}
+
+struct IndexBuilder {
+    index: TreeIndex,
+    /// The numbers of the tree, and whether one has been given out.
+    reserved: HashMap<u64, bool>,
+    /// Inodes without a number get the unreserved ones from here on.
+    next_spare: u64,
+    renumbered: usize,
+    /// Directories whose stored nodes have other numbers, so that the next capture encodes them.
+    outdated: HashSet<DirId>,
+    /// The directory of each loaded node.
+    owners: Vec<Option<DirId>>,
+    link_groups: HashMap<u64, Arc<Leaf>>,
+    /// Links, fifos, sockets and devices have no link groups. They go by their recorded numbers.
+    specials: HashMap<u64, Arc<Leaf>>,
+    /// The inode that whiteouts share at present, and the count of all whiteouts.
+    whiteouts: (u64, usize),
+}
+
+impl IndexBuilder {
+    fn add_entries(&mut self, parent: Option<DirId>, entries: Vec<Entry>) {
+        let mut children = Vec::with_capacity(entries.len());
+        for Entry {
+            name,
+            mut meta,
+            kind,
+        } in entries
+        {
+            let (name, recorded) = (Name::from(name), meta.identity.as_ref().map(|id| id.inode));
+            let (child, ino) = match kind {
+                Kind::Dir { children: node } => {
+                    let ino = self.assign_identity(&mut meta);
+                    let mtime = (meta.mtime_s, meta.mtime_ns);
+                    let has_node = node.is_some();
+                    let id = self.index.insert_dir(Dir {
+                        parent,
+                        name: name.clone(),
+                        ino,
+                        generation: Some(GENERATION),
+                        mtime,
+                        times: meta.times(),
+                        is_mtime_set: false,
+                        meta,
+                        children: BTreeMap::new(),
+                        node,
+                        files: 0,
+                        bytes: 0,
+                        stale: false,
+                    });
+                    self.owners.extend(has_node.then_some(Some(id)));
+                    (Child::Dir(id), Some(ino))
+                }
+                Kind::CharDevice { major: 0, minor: 0 } => {
+                    (Child::Leaf(self.make_whiteout(kind)), None)
+                }
+                _ => {
+                    let leaf = self.find_or_make_leaf(meta, kind);
+                    let (ino, place) =
+                        (leaf.ino, (parent.unwrap_or(self.index.root), name.clone()));
+                    self.index.places.push_item(ino, place);
+                    (Child::Leaf(leaf), Some(ino))
+                }
+            };
+            self.outdated.extend(parent.filter(|_| ino != recorded));
+            children.push((name, child));
+        }
+        if let Some(dir) = parent.and_then(|id| self.index.dirs.get_mut(&id)) {
+            let dir = Arc::make_mut(dir);
+            dir.children = BTreeMap::from_iter(children);
+            dir.update_totals();
+        }
+    }
+
+    fn find_or_make_leaf(&mut self, mut meta: Meta, kind: Kind) -> Arc<Leaf> {
+        let (group, special) = match kind {
+            Kind::File { link_group, .. } => (link_group, None),
+            _ => (None, meta.identity.as_ref().map(|identity| identity.inode)),
+        };
+        let is_same =
+            |first: &&Arc<Leaf>| first.kind == kind && first.meta.equals_except_identity(&meta);
+        let first = group.and_then(|group| self.link_groups.get(&group));
+        if let Some(first) = first.or_else(|| self.specials.get(&special?).filter(is_same)) {
+            return first.clone();
+        }
+        let ino = self.assign_identity(&mut meta);
+        let leaf = Arc::new(Leaf { ino, meta, kind });
+        self.link_groups
+            .extend(group.map(|group| (group, leaf.clone())));
+        self.specials
+            .extend(special.map(|number| (number, leaf.clone())));
+        leaf
+    }
+
+    fn make_whiteout(&mut self, kind: Kind) -> Arc<Leaf> {
+        if self.whiteouts.1.is_multiple_of(MAX_LINKS) {
+            self.whiteouts.0 = self.take_spare_number();
+        }
+        self.whiteouts.1 += 1;
+        let (ino, meta) = (self.whiteouts.0, Meta::default());
+        Arc::new(Leaf { ino, meta, kind })
+    }
+
+    /// Gives an inode its recorded number if that is free, and the times that its tree lacks.
+    fn assign_identity(&mut self, meta: &mut Meta) -> u64 {
+        let recorded = meta.identity.as_ref().map(|identity| identity.inode);
+        let take = |number: &u64| {
+            let is_taken = self.reserved.get_mut(number);
+            is_taken.is_some_and(|is_taken| !std::mem::replace(is_taken, true))
+        };
+        let inode = recorded.filter(take).unwrap_or_else(|| {
+            self.renumbered += usize::from(recorded.is_some());
+            self.take_spare_number()
+        });
+        let mtime = (meta.mtime_s, meta.mtime_ns);
+        let times = meta.times().or(Some(InodeTimes {
+            changed: mtime,
+            born: mtime,
+            is_copied_dir: false,
+        }));
+        let origin = meta
+            .identity
+            .take()
+            .map(|old| old.origin)
+            .unwrap_or_default();
+        meta.identity = Some(Identity {
+            inode,
+            origin,
+            times,
+        });
+        inode
+    }
+
+    fn take_spare_number(&mut self) -> u64 {
+        while self.reserved.contains_key(&self.next_spare) {
+            self.next_spare += 1;
+        }
+        self.next_spare += 1;
+        self.next_spare - 1
+    }
+}

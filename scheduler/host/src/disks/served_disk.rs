@@ -1,0 +1,114 @@
+//! The daemon's handle on a disk that has a [server](super::server). It stays valid when the
+//! sandbox's directory is renamed, and a later daemon can open it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
+use tidepool_fs::ext4::BaseFile;
+use tidepool_proto::ErrorReason;
+use tokio::net::UnixListener;
+
+use crate::disks::detached_mount::name_descriptor;
+use crate::disks::sandbox_disk::Disk;
+use crate::disks::server::{BASE, LOG, SOCKET, build_command, mount_file};
+use crate::error::{Context, HostError, Result};
+
+pub(crate) struct ServedDisk {
+    dir: File,
+    log: File,
+}
+
+impl ServedDisk {
+    /// Starts a server for the base and the empty image in `dir`. Also returns the served file.
+    pub(super) fn start(dir: &Path) -> io::Result<(Self, File)> {
+        let (device, mount) = mount_file()?;
+        let log = File::create(dir.join(LOG))?;
+        flock(&log, FlockOperation::NonBlockingLockExclusive)?;
+        let memory = memfd_create("disk-server", MemfdFlags::CLOEXEC)?;
+        let mut server = build_command()
+            .current_dir(dir)
+            .stdin(device)
+            .stdout(memory)
+            .stderr(log)
+            .spawn()?;
+        std::thread::spawn(move || server.wait());
+        let file = File::options().read(true).write(true).open(mount.path())?;
+        // Linux 6.1 gives a loop device the size that it has last heard of.
+        file.metadata()?;
+        Ok((Self::open(dir)?.ok_or(io::ErrorKind::NotFound)?, file))
+    }
+
+    /// Returns `None` if `dir` has a plain disk, or none.
+    pub(crate) fn open(dir: &Path) -> io::Result<Option<Self>> {
+        match File::open(dir.join(LOG)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            log => Ok(Some(Self {
+                log: log?,
+                dir: File::open(dir)?,
+            })),
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        name_descriptor(&self.dir).join(name)
+    }
+
+    pub(super) fn open_base(&self) -> Result<BaseFile> {
+        let file = File::options().read(true).write(true).open(self.path(BASE));
+        file.and_then(BaseFile::open)
+            .context("opening the base of a disk")
+    }
+
+    pub(super) fn listen(&self) -> Result<UnixListener> {
+        let _ = fs::remove_file(self.path(SOCKET));
+        UnixListener::bind(self.path(SOCKET)).context("listening for a disk server")
+    }
+
+    /// Returns why the disk has failed. Never waits for the server.
+    pub(crate) fn find_failure(&self) -> Option<String> {
+        let mut text = [0; 512];
+        let len = self.log.read_at(&mut text, 0).unwrap_or(0);
+        if len > 0 {
+            return Some(String::from_utf8_lossy(&text[..len]).trim().to_owned());
+        }
+        let is_free = flock(&self.log, FlockOperation::NonBlockingLockShared).is_ok();
+        is_free.then(|| "its server has ended".into())
+    }
+
+    /// Fails unless the disk works. A failure lasts, so a success means that there never was one.
+    pub(crate) fn probe(&self) -> Result<()> {
+        #[repr(align(4096))]
+        struct Block([u8; 4096]);
+        // The kernel may fail requests a moment before a dying server has lost its lock.
+        let read = || {
+            let device = Disk::new(&self.path(".")).find_device()?;
+            let device = File::options()
+                .read(true)
+                .custom_flags(libc::O_DIRECT)
+                .open(device)?;
+            device.read_exact_at(&mut Block([0; 4096]).0, 0)
+        };
+        match self
+            .find_failure()
+            .or_else(|| Some(read().err()?.to_string()))
+        {
+            None => Ok(()),
+            Some(cause) => Err(HostError::unavailable(
+                ErrorReason::Interrupted,
+                format!("the sandbox's disk has failed: {cause}; try again once it is restored"),
+            )),
+        }
+    }
+
+    /// Makes the server give up instead of waiting, so that killed processes can end.
+    pub(crate) fn abandon(&self) {
+        let _ = fs::remove_file(self.path(BASE));
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.find_failure().is_none() && self.path(BASE).exists()
+    }
+}

@@ -1,0 +1,251 @@
+//! Fetches the contents that served disks lack: at once those that a server asks for, then their
+//! neighbours, and the rest in the background. `computed.rs` starts this for each disk.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tidepool_fs::ext4::BaseFile;
+use tidepool_fs::{TreeIndex, find_dropped_chunks};
+use tidepool_proto::{ChunkName, ErrorKind};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+use crate::disks::free_space::Promise;
+use crate::disks::served_disk::ServedDisk;
+use crate::disks::server::LOST;
+use crate::error::{Context, HostError, Result};
+use crate::store::history::restore_error;
+use crate::store::transfer::Store;
+
+/// The most pieces of one fetch.
+const BATCH_PIECES: usize = 32;
+/// The pieces that are fetched ahead. Their number doubles while the reads are in sequence.
+const LEAST_AHEAD: u64 = 2;
+/// The background leaves the CPUs to the restore and its first command for so long.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The pause after a failed background fetch doubles up to this.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_SUSPECTS: usize = 1 << 16;
+
+/// A base that one or more disks use.
+pub(super) struct Base {
+    pub(super) file: BaseFile,
+    /// The space for its missing contents.
+    space: Mutex<Option<Promise>>,
+    /// Held during fetches for a server, so that forks fetch a piece once.
+    urgent: Semaphore,
+}
+
+impl Base {
+    pub(super) fn new(file: BaseFile, space: Option<Promise>) -> Arc<Self> {
+        Arc::new(Self {
+            file,
+            space: Mutex::new(space),
+            urgent: Semaphore::new(1),
+        })
+    }
+}
+
+pub(crate) struct Supplier {
+    store: Store,
+    background: Semaphore,
+    /// The chunks of pieces that the store could not give.
+    suspects: Mutex<HashSet<ChunkName>>,
+}
+
+impl Supplier {
+    /// Supplies the disks that an earlier daemon has left in the directory of sandboxes.
+    pub(super) fn start(store: Store, sandboxes: &Path) -> Result<Arc<Self>> {
+        let this = Arc::new(Self {
+            store,
+            background: Semaphore::new(1),
+            suspects: Mutex::default(),
+        });
+        let entries = std::fs::read_dir(sandboxes).context("reading the sandboxes' directory")?;
+        let disks = entries
+            .flatten()
+            .filter_map(|entry| ServedDisk::open(&entry.path()).ok()?);
+        for disk in disks.filter(ServedDisk::is_in_use) {
+            let base = disk.open_base();
+            if let Err(e) = base.and_then(|base| this.supply(disk, Base::new(base, None), ())) {
+                tracing::error!(error = %e, "cannot supply a disk with its contents");
+            }
+        }
+        Ok(this)
+    }
+
+    /// Supplies a disk as long as it is in use, and keeps `companion` for that time.
+    pub(super) fn supply(
+        self: &Arc<Self>,
+        disk: ServedDisk,
+        base: Arc<Base>,
+        companion: impl Send + 'static,
+    ) -> Result<()> {
+        let (this, listener) = (self.clone(), disk.listen()?);
+        tokio::spawn(async move {
+            let work = futures::future::join(this.answer_server(&base, listener), this.fill(&base));
+            let end = async {
+                while disk.is_in_use() {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                _ = work => {}
+                () = end => {}
+            }
+            // Closing a large file takes a while.
+            spawn_blocking(move || drop((base, companion)));
+        });
+        Ok(())
+    }
+
+    pub(super) fn suspects_any<'a>(&self, mut chunks: impl Iterator<Item = &'a ChunkName>) -> bool {
+        let suspects = self.suspects.lock();
+        !suspects.is_empty() && chunks.any(|name| suspects.contains(name))
+    }
+
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects.lock().is_empty()
+    }
+
+    /// Fetches the contents that a collection may take once `after` is the newest checkpoint in
+    /// place of `before`. That is all of them if `before` is unknown. Blocks.
+    pub(crate) fn fetch_dropped(
+        &self,
+        disk: &ServedDisk,
+        before: Option<&TreeIndex>,
+        after: &TreeIndex,
+    ) -> Result<()> {
+        let base = disk.open_base()?;
+        let mut pieces = base.list_missing(0..u64::MAX).context("reading a base")?;
+        if let Some(before) = before.filter(|_| !pieces.is_empty())
+            && let Ok(dropped) = find_dropped_chunks(before, after, &mut self.store.fetcher())
+        {
+            if dropped.is_empty() {
+                return Ok(());
+            }
+            pieces = base.list_needy(&dropped).context("reading a base")?;
+        }
+        self.fetch(&base, &pieces).map(drop)
+    }
+
+    async fn answer_server(self: &Arc<Self>, base: &Arc<Base>, listener: UnixListener) {
+        let mut ahead = 0..0;
+        loop {
+            let answered = match listener.accept().await.context("accepting a disk server") {
+                Ok((server, _)) => self.answer_request(base, server, &mut ahead).await,
+                Err(e) => Err(e),
+            };
+            if let Err(e) = answered {
+                tracing::warn!(error = %e, "cannot fetch files of a sandbox, its reads wait");
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn answer_request(
+        self: &Arc<Self>,
+        base: &Arc<Base>,
+        server: UnixStream,
+        ahead: &mut Range<u64>,
+    ) -> Result<()> {
+        let (mut server, mut line) = (BufReader::new(server), String::new());
+        let _ = server.read_line(&mut line).await;
+        let pieces: Vec<u64> = serde_json::from_str(&line).map_err(HostError::caused_by)?;
+        let next = pieces.last().map_or(0, |last| last + 1);
+        let follows = pieces
+            .iter()
+            .any(|piece| (ahead.start..=ahead.end).contains(piece));
+        let count = if follows {
+            2 * (ahead.end - ahead.start)
+        } else {
+            0
+        };
+        let start = if follows { next.max(ahead.end) } else { next };
+        *ahead = start..start + count.clamp(LEAST_AHEAD, BATCH_PIECES as u64);
+        let _urgent = base.urgent.acquire().await;
+        if !self.fetch_on_thread(base, pieces).await? {
+            let _ = server.write_all(&[LOST]).await;
+        }
+        drop(server);
+        self.fetch_on_thread(base, ahead.clone().collect())
+            .await
+            .map(drop)
+    }
+
+    async fn fill(self: &Arc<Self>, base: &Arc<Base>) {
+        tokio::time::sleep(HEAD_START).await;
+        let mut pause = HEAD_START;
+        for first in (0..base.file.count_pieces()).step_by(BATCH_PIECES) {
+            while let Err(e) = self
+                .fetch_gently(base, first..first + BATCH_PIECES as u64)
+                .await
+            {
+                tracing::warn!(error = %e, "cannot fetch files of a sandbox, trying again");
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(LONGEST_PAUSE);
+            }
+        }
+        base.space.lock().take();
+    }
+
+    /// All disks of the host together fetch in the background for at most half of the time.
+    async fn fetch_gently(self: &Arc<Self>, base: &Arc<Base>, pieces: Range<u64>) -> Result<()> {
+        let _turn = self.background.acquire().await;
+        let (began, missing) = (
+            Instant::now(),
+            base.file.list_missing(pieces).context("reading a base")?,
+        );
+        if !missing.is_empty() {
+            self.fetch_on_thread(base, missing).await?;
+            tokio::time::sleep(began.elapsed().min(CHECK_INTERVAL)).await;
+        }
+        Ok(())
+    }
+
+    async fn fetch_on_thread(self: &Arc<Self>, base: &Arc<Base>, pieces: Vec<u64>) -> Result<bool> {
+        let (this, base) = (self.clone(), base.clone());
+        spawn_blocking(move || this.fetch(&base.file, &pieces)).await?
+    }
+
+    /// Fetches sorted pieces. Returns false if the store has lost some. The others arrive even so.
+    fn fetch(&self, base: &BaseFile, pieces: &[u64]) -> Result<bool> {
+        let (mut source, mut is_whole) = (self.store.fetcher(), true);
+        for run in pieces
+            .chunk_by(|a, b| a + 1 == *b)
+            .flat_map(|run| run.chunks(BATCH_PIECES))
+        {
+            let fetched = base.fetch(run[0]..run[0] + run.len() as u64, &mut source);
+            match (fetched.map_err(|e| restore_error(&e)), run) {
+                (Ok(()), _) => {}
+                (Err(e), _) if e.kind != ErrorKind::Corruption => return Err(e),
+                (Err(e), [piece]) => {
+                    tracing::error!(error = %e, "the store has lost a part of a sandbox's files");
+                    self.add_suspects(base.list_chunks(*piece).context("reading a base")?);
+                    is_whole = false;
+                }
+                (Err(_), _) => {
+                    for piece in run {
+                        is_whole &= self.fetch(base, &[*piece])?;
+                    }
+                }
+            }
+        }
+        Ok(is_whole)
+    }
+
+    fn add_suspects(&self, chunks: Vec<ChunkName>) {
+        let mut suspects = self.suspects.lock();
+        if suspects.len() > MAX_SUSPECTS {
+            suspects.clear();
+        }
+        suspects.extend(chunks);
+    }
+}

@@ -123,6 +123,8 @@ const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--feature=chaos", "--need=chaos", 3),
     ("--network-range=198.18.0.0/20", "--network", 8),
     ("--without-shortcut=changed-ranges", "", 10),
+    ("--lazy-files-from=0", "", 2),
+    ("--without-shortcut=lazy-files", "", 10),
 ];
 
 /// Operations that start a sandbox from its checkpoint.

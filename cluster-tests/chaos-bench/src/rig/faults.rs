@@ -69,7 +69,11 @@ impl Injection {
             }
             Fault::StopDaemon => self.suspend(self.on_target(|machine| machine.host.daemon_pid())),
             Fault::KillHelper | Fault::StopHelper => {
-                let wanted = *self.random.pick(PASSING_HELPERS);
+                let mut wanted = *self.random.pick(PASSING_HELPERS);
+                // Drawn apart, so that the seeds of a release hit the same helpers.
+                if self.machines.lock().serves_all_disks() && self.random.one_in(2) {
+                    wanted = "disk-server";
+                }
                 let (name, pid) = self.find_helper(wanted).or_else(|| self.find_helper(""))?;
                 if fault == Fault::KillHelper {
                     send_signal(pid, Signal::KILL);

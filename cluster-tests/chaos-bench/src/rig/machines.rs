@@ -136,6 +136,13 @@ impl Machines {
         machine
     }
 
+    pub(crate) fn serves_all_disks(&self) -> bool {
+        self.setup
+            .host_options
+            .iter()
+            .any(|option| option == "--lazy-files-from=0")
+    }
+
     /// Returns the name and the log of each host and store node.
     pub(crate) fn read_logs(&self) -> Vec<(String, String)> {
         let hosts = self.hosts.iter().chain(&self.auditor);

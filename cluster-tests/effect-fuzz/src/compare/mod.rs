@@ -121,7 +121,10 @@ impl<'a> SeedRun<'a> {
         let host = match &plan.release {
             Some(commit) => TestHost::of_release(&Release::find(commit)),
             // Odd seeds fetch even small areas of memory only when they are touched.
-            None if seed % 2 == 1 => TestHost::with_options(["--lazy-memory-from=0".into()]),
+            None if seed % 2 == 1 => TestHost::with_options([
+                "--lazy-memory-from=0".into(),
+                "--lazy-files-from=0".into(),
+            ]),
             None => TestHost::new(),
         };
         Self {

@@ -20,6 +20,8 @@ pub enum Feature {
     LastingDrains,
     /// The features of hosts, and the needs of sandboxes in their assignments.
     Needs,
+    /// The sealed rows of domains and sandboxes: secrets, writes and transactions.
+    Rows,
 }
 
 impl Feature {
@@ -34,6 +36,7 @@ impl Feature {
         Feature::MovingTags,
         Feature::LastingDrains,
         Feature::Needs,
+        Feature::Rows,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -47,6 +50,7 @@ impl Feature {
             Feature::MovingTags => "moving-tags",
             Feature::LastingDrains => "lasting-drains",
             Feature::Needs => "needs",
+            Feature::Rows => "rows",
         }
     }
 

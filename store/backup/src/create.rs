@@ -18,7 +18,7 @@ use crate::lock::Lock;
 use crate::pack_writer::PackWriter;
 use crate::repository::{DAMAGED, INDEXES, PACKS, Progress, Repository, Snapshots};
 use crate::snapshot::{
-    Catalog, ImageEntry, SandboxEntry, SavedSandbox, Snapshot, encode_json, open_image,
+    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, encode_json, open_image,
 };
 use crate::walk::Walk;
 
@@ -119,7 +119,13 @@ impl Copier<'_> {
                 reason: "their records in the store are damaged".into(),
             });
         }
-        let mut catalog = Catalog::default();
+        let rows = self.copy_rows(None).await.map(Some);
+        let mut catalog = Catalog {
+            rows: self
+                .note_damage("secrets".into(), rows)?
+                .unwrap_or_default(),
+            ..Catalog::default()
+        };
         for (name, record) in all.images {
             let copied = self.copy_image(&name, &record).await;
             let copied = self.note_damage(format!("image {name}"), copied)?;
@@ -219,6 +225,8 @@ impl Copier<'_> {
             labels: sandbox.labels,
             pages,
             is_stopped,
+            // After the history, so that no checkpoint knows a write that the ledger lacks.
+            rows: self.copy_rows(Some(id)).await?,
         };
         Ok(Some(SandboxEntry {
             name: sandbox.name,
@@ -231,6 +239,27 @@ impl Copier<'_> {
             last_turn: sandbox.last_turn,
             record: self.packs.add_blob(&encode_json(&saved)).await?,
         }))
+    }
+
+    async fn copy_rows(&mut self, sandbox: Option<SandboxId>) -> Result<Vec<SavedRow>> {
+        let store = &self.source.store;
+        let listed = match store.read_rows(sandbox, "", false).await {
+            // A store node of a release without rows does not know the request.
+            Err(e) if e.kind() == tidepool_proto::ErrorKind::Invalid => Vec::new(),
+            listed => listed?,
+        };
+        let mut saved = Vec::new();
+        for listed in listed {
+            if let Some(row) = store.read_row(sandbox, &listed.key).await? {
+                saved.push(SavedRow {
+                    key: row.key,
+                    version: row.version,
+                    value: row.value.into(),
+                    attachment: self.packs.add_blob(&row.attachment).await?,
+                });
+            }
+        }
+        Ok(saved)
     }
 
     /// Follows all links, also below chunks that a pack has: a pack further down may be lost.

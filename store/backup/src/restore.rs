@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tidepool_proto::api::backup::{BackupProblem, RestoreBackup, RestoredBackup, SandboxInBackup};
 use tidepool_proto::api::store::RunGc;
 use tidepool_proto::history::{HistoryRow, MAX_IMPORT_BYTES, decode_rows, encode_rows, list_roots};
-use tidepool_proto::wire::request::{ImportHistory, ImportSandbox};
+use tidepool_proto::wire::request::{ImportHistory, ImportSandbox, WriteRow};
 use tidepool_proto::{ChunkName, DomainKey, Epoch, ErrorKind, TreeId};
 use tidepool_store_client::Client;
 use tidepool_store_client::operator::gc::run_gc;
@@ -17,7 +17,9 @@ use crate::error::{BackupError, Result};
 use crate::pack_reader::PackReader;
 use crate::repository::{Progress, Repository};
 use crate::rule_warning::warn_about_rules;
-use crate::snapshot::{Catalog, ImageEntry, SandboxEntry, SavedSandbox, Snapshot, open_image};
+use crate::snapshot::{
+    Catalog, ImageEntry, SandboxEntry, SavedRow, SavedSandbox, Snapshot, open_image,
+};
 
 /// How long the collection before the return of a removed sandbox waits for uploads.
 const COLLECTION_GRACE_MS: u64 = 10_000;
@@ -126,6 +128,11 @@ struct Restorer<'a> {
 
 impl Restorer<'_> {
     async fn restore_catalog(&mut self, catalog: &Catalog, is_all: bool) -> Result<()> {
+        // The return of one sandbox must not bring back a secret that was removed.
+        if is_all {
+            let restored = self.restore_domain_rows(&catalog.rows).await;
+            self.note_failure("secrets".into(), restored)?;
+        }
         for entry in &catalog.sandboxes {
             let restored = self.restore_sandbox(entry).await;
             self.note_failure(format!("sandbox {}", entry.name), restored)?;
@@ -149,6 +156,26 @@ impl Restorer<'_> {
             }
             restored => restored,
         }
+    }
+
+    async fn restore_domain_rows(&self, rows: &[SavedRow]) -> Result<()> {
+        let store = &self.destination.store;
+        for row in rows {
+            if store.read_row(None, &row.key).await?.is_none() {
+                store.write_row(None, self.read_row(row).await?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_row(&self, saved: &SavedRow) -> Result<WriteRow> {
+        Ok(WriteRow {
+            key: saved.key.clone(),
+            version: saved.version,
+            value: saved.value.clone().into(),
+            attachment: self.reader.read_blob(&saved.attachment).await?.into(),
+            ..WriteRow::default()
+        })
     }
 
     async fn restore_image(&mut self, image: &ImageEntry) -> Result<()> {
@@ -272,6 +299,15 @@ impl Restorer<'_> {
                 }
                 self.upload.note_commit();
             }
+        }
+        for row in &saved.rows {
+            store
+                .write_row(Some((entry.id, epoch)), self.read_row(row).await?)
+                .await?;
+        }
+        if !saved.rows.is_empty() {
+            let reason = "its ledger lacks the writes after the backup, which may be sent again";
+            self.warn(entry, reason.into());
         }
         // Rules apply from the end of the import on.
         let operator = self.destination.operator.as_ref();

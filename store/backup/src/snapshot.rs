@@ -29,6 +29,9 @@ pub(crate) struct Snapshot {
 pub(crate) struct Catalog {
     pub(crate) sandboxes: Vec<SandboxEntry>,
     pub(crate) images: Vec<ImageEntry>,
+    /// The secrets of the domain.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rows: Vec<SavedRow>,
 }
 
 impl Catalog {
@@ -87,6 +90,19 @@ pub(crate) struct SavedSandbox {
     /// A user has stopped it, so a retention rule may let it expire.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_stopped: bool,
+    /// Its ledger and its transaction.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rows: Vec<SavedRow>,
+}
+
+/// A sealed row of a sandbox or of the domain.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SavedRow {
+    pub(crate) key: String,
+    pub(crate) version: u64,
+    #[serde(with = "hex::serde")]
+    pub(crate) value: Vec<u8>,
+    pub(crate) attachment: Blob,
 }
 
 pub(crate) fn encode_json(record: &impl Serialize) -> Vec<u8> {

@@ -140,6 +140,9 @@ impl Verifier {
 
     async fn check_sandbox(&mut self, entry: &SandboxEntry) -> Result<()> {
         let sandbox: SavedSandbox = self.reader.read_record(&entry.record).await?;
+        for row in &sandbox.rows {
+            self.reader.read_blob(&row.attachment).await?;
+        }
         for page in &sandbox.pages {
             let rows = decode_rows(&self.reader.read_blob(page).await?)?;
             self.check_chunks(&list_roots(&rows)?).await?;

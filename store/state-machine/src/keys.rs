@@ -68,6 +68,10 @@ pub enum Table {
     Turn = b't',
     /// Sandbox → its metadata, which the store does not interpret.
     Meta = b'v',
+    /// Sandbox → empty, if it has rows. Sandbox, a part and a key → that part of a row.
+    SandboxRow = b'W',
+    /// Domain, a part and a key → that part of a row.
+    DomainRow = b'D',
     /// Sandbox → its labels.
     Labels = b'w',
     /// → [`crate::ShardStats`].
@@ -253,6 +257,21 @@ pub fn seq_of_event_term(key: &[u8]) -> Option<u64> {
 /// → an [`EventCursor`](tidepool_proto::events::EventCursor).
 pub fn event_cursor(domain: &DomainId, name: &[u8]) -> Vec<u8> {
     of_event_log(domain, b'c', name)
+}
+
+/// Returns the prefix of the rows of a domain.
+pub fn of_domain_rows(domain: &DomainId) -> Vec<u8> {
+    let domain = domain.as_str().as_bytes();
+    key(Table::DomainRow, &[&[domain.len() as u8], domain])
+}
+
+/// → a `WriteRow` without its attachment. `owner` is the prefix of a sandbox or a domain.
+pub fn row(owner: &[u8], key: &str) -> Vec<u8> {
+    [owner, b"r", key.as_bytes()].concat()
+}
+
+pub fn row_attachment(owner: &[u8], key: &str) -> Vec<u8> {
+    [owner, b"a", key.as_bytes()].concat()
 }
 
 pub fn certificate(serial: &Serial) -> Vec<u8> {

@@ -11,6 +11,7 @@ mod images;
 mod lookups;
 mod requests;
 mod retention;
+mod rows;
 mod sandboxes;
 mod scrub;
 mod sessions;

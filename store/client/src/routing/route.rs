@@ -46,7 +46,11 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         Op::RemoveCheckpoint(r) => sandbox(&r.sandbox),
         Op::MarkStopped(r) => sandbox(&r.sandbox),
         Op::Kept(r) | Op::IsStopped(r) => sandbox(&r.id),
+        Op::WriteRow(r) if !r.sandbox.is_empty() => sandbox(&r.sandbox),
+        Op::ReadRows(r) if !r.sandbox.is_empty() => sandbox(&r.sandbox),
         Op::PutImage(_)
+        | Op::WriteRow(_)
+        | Op::ReadRows(_)
         | Op::SandboxByName(_)
         | Op::Image(_)
         | Op::Images(_)

@@ -10,6 +10,7 @@ mod images;
 mod imports;
 mod retention;
 pub(crate) mod roles;
+mod rows;
 mod sandboxes;
 mod splits;
 
@@ -206,6 +207,8 @@ impl Api {
             Op::TurnByNumber(r) => sandboxes::find_turn_by_number(context, scope, r).await,
             Op::TurnByKey(r) => sandboxes::find_turn_by_key(context, scope, r).await,
             Op::Turns(r) => sandboxes::list_turns(context, scope, r).await,
+            Op::WriteRow(r) => rows::write_row(context, scope, r).await,
+            Op::ReadRows(r) => rows::read_rows(context, scope, r).await,
             Op::PutImage(r) => images::put_image(context, scope, r).await,
             Op::Image(r) => images::get_image(context, scope, r).await,
             Op::Images(r) => images::list_images(context, scope, r).await,
@@ -246,6 +249,7 @@ pub(crate) fn has_long_answer(request: &Request) -> bool {
                 | Op::Turns(_)
                 | Op::Images(_)
                 | Op::ReadEvents(_)
+                | Op::ReadRows(_)
                 | Op::GcRoots(_)
                 | Op::GcLinks(_)
                 | Op::GcOld(_)

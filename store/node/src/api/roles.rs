@@ -66,6 +66,8 @@ fn permission_for(op: &Op) -> Permission {
         | Op::Reclaim(_)
         | Op::AppendEvents(_)
         | Op::ClaimCursor(_)
+        | Op::WriteRow(_)
+        | Op::ReadRows(_)
         | Op::PutImage(_)
         | Op::RegisterHost(_)
         | Op::RenewCertificate(_)

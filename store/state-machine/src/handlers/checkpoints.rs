@@ -38,7 +38,8 @@ pub(crate) fn keep_checkpoint(state: &dyn KvRead, c: &request::KeepCheckpoint) -
         );
     }
     let key = keys::keep(&id, &checkpoint);
-    if state.get(&key)?.is_some() == c.keep {
+    // A row that keeps the checkpoint leaves a value here, which the operator's empty one replaces.
+    if state.get(&key)? == c.keep.then(Vec::new) {
         return accept_unchanged(Reply::Done);
     }
     sandbox.changes = sandbox.changes.saturating_add(1);

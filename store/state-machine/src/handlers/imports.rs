@@ -78,6 +78,7 @@ pub(crate) fn import_sandbox(
     let mut writes = Vec::from(HISTORY.map(|table| Write::DeletePrefix {
         prefix: keys::of_sandbox(table, &id),
     }));
+    writes.extend(super::rows::remove_rows(state, &id)?);
     let stale = [keys::tombstone(&id), keys::labels(&id)];
     writes.extend(stale.map(|key| Write::Delete { key }));
     writes.push(save_sandbox(&id, &sandbox));

@@ -250,6 +250,7 @@ pub(crate) fn remove_sandbox(
             prefix: keys::of_sandbox(table, &id),
         });
     }
+    writes.extend(super::rows::remove_rows(state, &id)?);
     accept(Reply::Removed { name }, writes)
 }
 

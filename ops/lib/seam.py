@@ -15,7 +15,7 @@ EXEMPT = ("container/", "daemon/startup.rs", "main.rs")
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|TotalLimits|Shortcuts?"
     r"|InitClient|INIT_PORT|Key|Job\w*|Finished|ExitStatus|ErrorKind|SignalScope"
-    r"|find_refusal_reason|NetworkProblem|LinkRange"
+    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 

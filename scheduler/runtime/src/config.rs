@@ -182,6 +182,9 @@ pub struct SandboxSpec {
     pub cpu_millis: Option<u32>,
     /// Its network access.
     pub network: Network,
+    /// Whether its traffic ends at the [`crate::Router`], for the host to pass on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub filtered: bool,
     /// The host's files and directories inside.
     pub mounts: Vec<HostMount>,
     /// Whether its programs may make namespaces and mounts.

@@ -91,6 +91,7 @@ pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobReques
 pub use inits::Inits;
 pub use link_range::LinkRange;
 pub use network::firewall::{NetworkProblem, check_firewall};
+pub use network::router::{NameAnswer, Router};
 pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};

@@ -33,6 +33,8 @@ pub(crate) struct Record {
     pub(crate) ids: IdRange,
     pub(crate) cgroup: String,
     pub(crate) network: Network,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) filtered: bool,
     pub(crate) criu_timeout: Duration,
 }
 
@@ -57,6 +59,7 @@ impl Record {
             layers: layers.clone(),
             ids,
             network: spec.network,
+            filtered: spec.filtered,
             criu_timeout: spec.criu_timeout(),
             ..Self::of_name(config, name)
         }
@@ -80,6 +83,7 @@ impl Record {
             ids: IdRange::of_host(),
             cgroup: format!("{}/{name}-{}", config.cgroup_parent, &host_hash[..8]),
             network: Network::None,
+            filtered: false,
             criu_timeout: Duration::ZERO,
         }
     }

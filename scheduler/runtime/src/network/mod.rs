@@ -3,6 +3,7 @@
 //! The modules from top to bottom:
 //! - `upkeep` holds the routes of all sandboxes, and repairs them when the host changes;
 //! - `nat` makes one route, with the packet filters of `rules`; `resolver` serves its DNS;
+//! - `router` hands the traffic of a filtered sandbox to the host;
 //! - `firewall`, `forwarding`, `host_routes`, `changes` and `resolv_conf` deal with the host;
 //! - `netns` and `tools` are their means.
 
@@ -14,6 +15,7 @@ mod nat;
 pub(crate) mod netns;
 pub(crate) mod resolv_conf;
 mod resolver;
+pub(crate) mod router;
 mod rules;
 mod tools;
 pub(crate) mod upkeep;

@@ -17,6 +17,8 @@ const PRIVATE_NETWORKS: &str = "10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.16
 const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 /// Keeps TCP segments within the MTU of the host's route, also where ICMP is lost.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
+/// The port in its router at which all TCP of a filtered sandbox arrives.
+pub(super) const FILTER_PORT: u16 = 7424;
 /// The number of rules in [`build_host_rules`]. A table with another number is replaced.
 pub(super) const HOST_RULES: usize = 8;
 
@@ -43,14 +45,18 @@ pub(super) fn build_removal(table: &str) -> String {
     format!("add table ip {table}\ndelete table ip {table}\n")
 }
 
+fn list_forbidden(network: Network) -> String {
+    match network {
+        Network::PrivateNat => UNREACHABLE.to_owned(),
+        Network::Nat | Network::None => format!("{UNREACHABLE}, {PRIVATE_NETWORKS}"),
+    }
+}
+
 /// Translates the inner address to the router's, and refuses forbidden destinations.
 ///
 /// DNS for a forbidden address goes to the resolver: a checkpoint may name another host's server.
 pub(super) fn build_router_rules(network: Network, host: &HostFacts) -> String {
-    let forbidden = match network {
-        Network::PrivateNat => UNREACHABLE.to_owned(),
-        Network::Nat | Network::None => format!("{UNREACHABLE}, {PRIVATE_NETWORKS}"),
-    };
+    let forbidden = list_forbidden(network);
     let own = Vec::from_iter(host.addresses.iter().map(Ipv4Net::to_string)).join(", ");
     let allow = |server| format!("ip daddr {server} {DNS} accept");
     let name_servers = Vec::from_iter(host.name_servers.iter().map(allow)).join("\n");
@@ -79,6 +85,43 @@ pub(super) fn build_router_rules(network: Network, host: &HostFacts) -> String {
             chain out {{
                 type nat hook postrouting priority 100
                 oifname "outer" masquerade
+            }}
+        }}
+        "#
+    )
+}
+
+/// Lists the addresses that no rule of a filtered sandbox opens.
+pub(super) fn list_closed(network: Network, host: &HostFacts) -> Vec<Ipv4Net> {
+    let listed = format!("{}, {GATEWAY}/30", list_forbidden(network));
+    let listed = listed
+        .split(", ")
+        .map(|net| net.parse::<Ipv4Net>().expect("a constant"));
+    Ipv4Net::aggregate(&listed.chain(host.addresses.iter().copied()).collect())
+}
+
+/// Ends all traffic in the router. UDP goes to a closed port, so that its sender gives up at once.
+pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
+    let closed = Vec::from_iter(closed.iter().map(Ipv4Net::to_string)).join(", ");
+    let removal = build_removal("tidepool");
+    format!(
+        r#"{removal}table ip tidepool {{
+            chain inward {{
+                type nat hook prerouting priority -100
+                iifname "outer" accept
+                {DNS} dnat to {GATEWAY}
+                meta l4proto {{ tcp, udp }} dnat to {GATEWAY}:{FILTER_PORT}
+            }}
+            chain router {{
+                type filter hook input priority 0
+                iifname "outer" ct state new drop
+            }}
+            chain through {{
+                type filter hook forward priority 0; policy drop
+            }}
+            chain dialed {{
+                type filter hook output priority 0
+                oifname "outer" ip daddr {{ {closed} }} drop
             }}
         }}
         "#

@@ -9,7 +9,8 @@ use super::firewall::{NetworkProblem, find_problems, iptables};
 use super::host_routes::{HostRoutes, list_sandbox_links};
 use super::nat::{CLAIMS_DIR, Route};
 use super::resolver::Resolver;
-use super::rules::{HOST_RULES, HostFacts, build_router_rules};
+use super::router::Router;
+use super::rules::{HOST_RULES, HostFacts, build_filter_rules, build_router_rules, list_closed};
 use super::{forwarding, resolv_conf};
 use crate::config::{Network, SandboxName};
 use crate::error::{Result, SandboxError};
@@ -43,6 +44,8 @@ struct ServedRoute {
     /// The facts behind the router's rules, if this daemon has set them.
     facts: Option<HostFacts>,
     resolver: Option<Resolver>,
+    is_filtered: bool,
+    router: Option<Arc<Router>>,
 }
 
 impl ServedRoute {
@@ -51,13 +54,25 @@ impl ServedRoute {
             route: Route::new(record),
             facts: None,
             resolver: None,
+            is_filtered: record.filtered,
+            router: None,
         }
     }
 
     /// Supplies the rules and the resolver, where they are missing or outdated.
     async fn complete(&mut self, facts: &HostFacts, ruleset: &Ruleset) -> Result<()> {
+        if self.is_filtered && self.router.is_none() {
+            self.router = Some(Router::open(self.route.router_path.clone()).await?.into());
+        }
         if self.facts.as_ref() != Some(facts) {
-            let rules = build_router_rules(self.route.network, facts);
+            let rules = match &self.router {
+                Some(router) => {
+                    let closed = list_closed(self.route.network, facts);
+                    router.set_closed(closed.clone());
+                    build_filter_rules(&closed)
+                }
+                None => build_router_rules(self.route.network, facts),
+            };
             self.route.set_router_rules(&rules).await?;
             self.facts = Some(facts.clone());
         }
@@ -65,7 +80,8 @@ impl ServedRoute {
             self.route.set_host_rules().await?;
         }
         if self.resolver.is_none() {
-            self.resolver = Some(Resolver::start(self.route.router_path.clone()).await?);
+            self.resolver =
+                Some(Resolver::start(self.route.router_path.clone(), self.router.clone()).await?);
         }
         Ok(())
     }
@@ -122,6 +138,11 @@ impl Networks {
             }
         }
         forwarding::disable_if_unused(Path::new(CLAIMS_DIR))
+    }
+
+    pub(crate) async fn find_router(&self, name: &SandboxName) -> Option<Arc<Router>> {
+        let served = self.routes.lock().get(name).cloned()?;
+        served.lock().await.as_ref()?.router.clone()
     }
 
     pub(crate) fn list_problems(&self) -> Vec<NetworkProblem> {

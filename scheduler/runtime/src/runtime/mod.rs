@@ -365,6 +365,11 @@ impl Runtime {
         Ok(InitClient::new(dial, *key))
     }
 
+    /// Returns the router of a sandbox whose traffic is filtered.
+    pub async fn find_router(&self, name: &SandboxName) -> Option<Arc<crate::Router>> {
+        self.networks.find_router(name).await
+    }
+
     /// Listens on the loopback of a sandbox's network, for services that the host offers it.
     pub async fn listen_inside(
         &self,

@@ -6,10 +6,11 @@
 mod query;
 mod upstream;
 
-use self::query::{Query, REFUSED, SERVER_FAILURE};
+use self::query::{NO_SUCH_NAME, Query, REFUSED, SERVER_FAILURE};
 use self::upstream::{Transport, ask_servers, read_message, write_message};
 use super::netns;
 use super::resolv_conf::{DNS_PORT, list_host_servers};
+use super::router::{NameAnswer, Router};
 use crate::error::{Context, Result, blocking};
 use crate::link_range::GATEWAY;
 use std::io;
@@ -29,19 +30,28 @@ const BURST: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 
+/// Judges the names of a filtered sandbox.
+type Filter = Option<Arc<Router>>;
+
 /// Serves until it is dropped.
 pub(super) struct Resolver {
     _tasks: JoinSet<()>,
 }
 
 impl Resolver {
-    pub(super) async fn start(router: PathBuf) -> Result<Self> {
+    pub(super) async fn start(router: PathBuf, filter: Filter) -> Result<Self> {
         let failed = || "cannot start the resolver of a sandbox".to_owned();
         let bind = move || netns::run_inside(&router, || bind_sockets().context(failed));
         let (udp, tcp) = blocking(bind).await?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(serve_udp(UdpSocket::from_std(udp).context(failed)?.into()));
-        tasks.spawn(serve_tcp(TcpListener::from_std(tcp).context(failed)?));
+        tasks.spawn(serve_udp(
+            UdpSocket::from_std(udp).context(failed)?.into(),
+            filter.clone(),
+        ));
+        tasks.spawn(serve_tcp(
+            TcpListener::from_std(tcp).context(failed)?,
+            filter,
+        ));
         Ok(Self { _tasks: tasks })
     }
 }
@@ -55,18 +65,32 @@ fn bind_sockets() -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
 }
 
 /// Returns the response to a message, or nothing if it is no query.
-async fn respond(message: Vec<u8>, transport: Transport) -> Option<Vec<u8>> {
+async fn respond(message: Vec<u8>, transport: Transport, filter: Filter) -> Option<Vec<u8>> {
     let query = Query::parse(message)?;
     // A name server may trust its own machine with updates and with whole zones.
     if !query.is_lookup() {
         return Some(query.build_failure(REFUSED));
+    }
+    if let Some(router) = filter {
+        let Some(name) = query.read_name() else {
+            return Some(query.build_failure(NO_SUCH_NAME));
+        };
+        match router.judge_name(name).await {
+            None => return Some(query.build_failure(SERVER_FAILURE)),
+            Some(NameAnswer::Forbidden) => return Some(query.build_failure(NO_SUCH_NAME)),
+            Some(NameAnswer::Allowed(addresses)) => {
+                if let Some(response) = query.build_addresses(&addresses) {
+                    return Some(response);
+                }
+            }
+        }
     }
     let servers = tokio::task::spawn_blocking(list_host_servers).await.ok()?;
     let response = ask_servers(servers, &query, transport).await;
     Some(response.unwrap_or_else(|| query.build_failure(SERVER_FAILURE)))
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>) {
+async fn serve_udp(socket: Arc<UdpSocket>, filter: Filter) {
     let (mut queries, mut buffer) = (JoinSet::new(), vec![0; MAX_QUERY_BYTES]);
     loop {
         for _ in 0..BURST {
@@ -75,8 +99,9 @@ async fn serve_udp(socket: Arc<UdpSocket>) {
                 continue;
             };
             let (message, socket) = (buffer[..len].to_vec(), socket.clone());
+            let filter = filter.clone();
             queries.spawn(async move {
-                let response = respond(message, Transport::Udp).await?;
+                let response = respond(message, Transport::Udp, filter).await?;
                 socket.send_to(&response, client).await.ok()
             });
         }
@@ -84,21 +109,21 @@ async fn serve_udp(socket: Arc<UdpSocket>) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener) {
+async fn serve_tcp(listener: TcpListener, filter: Filter) {
     let mut connections = JoinSet::new();
     loop {
         wait_for_slot(&mut connections, MAX_CONNECTIONS).await;
         if let Ok((stream, _)) = listener.accept().await {
-            connections.spawn(serve_connection(stream));
+            connections.spawn(serve_connection(stream, filter.clone()));
         }
         sleep(PAUSE).await;
     }
 }
 
-async fn serve_connection(mut stream: TcpStream) -> io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, filter: Filter) -> io::Result<()> {
     loop {
         let message = timeout(IDLE_TIME, read_message(&mut stream)).await??;
-        let Some(response) = respond(message, Transport::Tcp).await else {
+        let Some(response) = respond(message, Transport::Tcp, filter.clone()).await else {
             return Ok(());
         };
         timeout(IDLE_TIME, write_message(&mut stream, &response)).await??;

@@ -1,6 +1,9 @@
 //! The header and the question of a DNS message (RFC 1035, 4.1). The rest is passed on unread.
 
+use std::net::Ipv4Addr;
+
 pub(super) const SERVER_FAILURE: u8 = 2;
+pub(super) const NO_SUCH_NAME: u8 = 3;
 const NOT_IMPLEMENTED: u8 = 4;
 pub(super) const REFUSED: u8 = 5;
 
@@ -14,6 +17,12 @@ const RECURSION_AVAILABLE: u8 = 0x80;
 const RESPONSE_CODE: u8 = 0x0f;
 /// The types IXFR and AXFR.
 const ZONE_TRANSFERS: [u16; 2] = [251, 252];
+const TYPE_A: u16 = 1;
+const TYPE_AAAA: u16 = 28;
+/// So many fit into 512 bytes beside the longest name.
+const MAX_ADDRESSES: usize = 12;
+/// A pointer to the question's name, type A, class IN, 30 s to live, and 4 bytes of data.
+const ADDRESS_RECORD: [u8; 12] = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 4];
 
 /// A request with one question.
 #[derive(Clone)]
@@ -47,6 +56,37 @@ impl Query {
 
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.message
+    }
+
+    /// Returns `None` if a label holds a dot, which would make the name look like another.
+    pub(super) fn read_name(&self) -> Option<String> {
+        let (mut labels, mut rest) = (Vec::new(), &self.message[HEADER_BYTES..]);
+        while rest[0] != 0 {
+            let (label, after) = rest[1..].split_at(rest[0].into());
+            labels.push(
+                str::from_utf8(label)
+                    .ok()
+                    .filter(|label| !label.contains('.'))?,
+            );
+            rest = after;
+        }
+        Some(labels.join("."))
+    }
+
+    /// Responds to a question for addresses, if there are any. Sandboxes have no IPv6.
+    pub(super) fn build_addresses(&self, addresses: &[Ipv4Addr]) -> Option<Vec<u8>> {
+        addresses.first()?;
+        let count = match self.record_type {
+            TYPE_A => addresses.len().min(MAX_ADDRESSES),
+            TYPE_AAAA => 0,
+            _ => return None,
+        };
+        let mut response = self.build_failure(0);
+        response[7] = count as u8;
+        for address in &addresses[..count] {
+            response.extend(ADDRESS_RECORD.into_iter().chain(address.octets()));
+        }
+        Some(response)
     }
 
     pub(super) fn is_lookup(&self) -> bool {

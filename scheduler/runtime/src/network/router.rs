@@ -1,0 +1,91 @@
+//! The router of a filtered sandbox, as the host's egress proxy uses it. It forwards nothing: all
+//! TCP arrives at its listener, and all DNS at its resolver.
+
+use super::netns;
+use super::rules::FILTER_PORT;
+use crate::error::{Context, Result, blocking};
+use crate::link_range::GATEWAY;
+use ipnet::Ipv4Net;
+use parking_lot::Mutex;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+const BACKLOG: u32 = 1024;
+
+/// The host's decision about a name that the sandbox looks up.
+pub enum NameAnswer {
+    Forbidden,
+    /// Without addresses, the host's name servers give the response.
+    Allowed(Vec<Ipv4Addr>),
+}
+
+type NameFilter = dyn Fn(String) -> Pin<Box<dyn Future<Output = NameAnswer> + Send>> + Send + Sync;
+
+pub struct Router {
+    path: PathBuf,
+    listener: TcpListener,
+    closed: Mutex<Vec<Ipv4Net>>,
+    name_filter: Mutex<Option<Arc<NameFilter>>>,
+}
+
+impl Router {
+    pub(super) async fn open(path: PathBuf) -> Result<Self> {
+        let socket = create_socket(path.clone()).await?;
+        let listen = || {
+            socket.set_reuseaddr(true)?;
+            socket.bind((GATEWAY, FILTER_PORT).into())?;
+            socket.listen(BACKLOG)
+        };
+        Ok(Self {
+            path,
+            listener: listen().context(|| "cannot listen in a sandbox's router".into())?,
+            closed: Mutex::new(vec![Ipv4Net::default()]),
+            name_filter: Mutex::default(),
+        })
+    }
+
+    pub(super) fn set_closed(&self, closed: Vec<Ipv4Net>) {
+        *self.closed.lock() = closed;
+    }
+
+    /// Returns `None` while the host has set no filter.
+    pub(super) async fn judge_name(&self, name: String) -> Option<NameAnswer> {
+        let filter = self.name_filter.lock().clone()?;
+        Some(filter(name).await)
+    }
+
+    pub fn filter_names<F>(&self, filter: impl Fn(String) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = NameAnswer> + Send + 'static,
+    {
+        *self.name_filter.lock() = Some(Arc::new(move |name| Box::pin(filter(name))));
+    }
+
+    /// Returns the sandbox's next connection, with the address that it was meant for.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddrV4)> {
+        let (stream, _) = self.listener.accept().await?;
+        let destination = rustix::net::sockopt::ip_original_dst(&stream)?;
+        Ok((stream, destination))
+    }
+
+    /// Connects to the outside as the sandbox would without a filter. An address that it could not
+    /// reach then is `PermissionDenied`.
+    pub async fn connect(&self, to: SocketAddrV4) -> io::Result<TcpStream> {
+        if self.closed.lock().iter().any(|net| net.contains(to.ip())) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let socket = create_socket(self.path.clone()).await;
+        let socket = socket.map_err(io::Error::other)?;
+        socket.set_keepalive(true)?;
+        socket.connect(to.into()).await
+    }
+}
+
+async fn create_socket(path: PathBuf) -> Result<TcpSocket> {
+    let create = || TcpSocket::new_v4().context(|| "cannot make a socket in a router".into());
+    blocking(move || netns::run_inside(&path, create)).await
+}

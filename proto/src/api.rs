@@ -7,6 +7,7 @@ pub mod backup;
 mod builds;
 pub mod certificates;
 pub mod changes;
+pub mod egress;
 pub mod events;
 mod exec;
 pub mod files;

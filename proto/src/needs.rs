@@ -9,7 +9,10 @@ pub const BUILT_IN_PREFIX: &str = "tidepool.";
 pub const BUILT_IN: &[&str] = &[
     // The host checks needs, and keeps unknown fields of a sandbox's record.
     "tidepool.needs",
+    EGRESS,
 ];
+/// The host filters a sandbox's traffic, and keeps its ledger of writes.
+pub const EGRESS: &str = "tidepool.egress";
 
 const MAX_NAMES: usize = 128;
 const MAX_NAME_BYTES: usize = 63;

@@ -115,8 +115,24 @@ const CUT_CALLS: &str = "a freeze cut short ";
 const LACKS_PROCESSES: &str = "processes: ";
 /// Begins the line about a command that ran again with another result.
 const DIVERGED: &str = "diverged: ";
+/// Begins each line about a request to the outside.
+const EGRESS: &str = "egress: ";
 
 impl Evidence {
+    /// Adds sentences about requests to the outside, as lines of `not_covered`.
+    pub fn add_egress(&mut self, notes: &[String]) {
+        let lines = notes.iter().map(|note| format!("{EGRESS}{note}"));
+        self.not_covered.extend(lines);
+    }
+
+    /// Takes the sentences of [`Self::add_egress`] out again.
+    pub fn take_egress(&mut self) -> Vec<String> {
+        let lines = self
+            .not_covered
+            .extract_if(.., |line| line.starts_with(EGRESS));
+        lines.map(|line| line[EGRESS.len()..].to_owned()).collect()
+    }
+
     /// Describes a command that ran again with another result, as a line of `not_covered`.
     pub fn describe_divergence(what: &str) -> String {
         format!("{DIVERGED}{what}")

@@ -97,6 +97,9 @@ def confine(case, operation, body):
             mount.clear()
     if body.get("network") is True:
         body["network"] = False
+    # Rules would give the sandbox a network too.
+    if isinstance(body.get("egress"), dict | list):
+        body["egress"] = None
     if isinstance(body.get("count"), int) and 2 < body["count"] <= MAX_FORKS:
         body["count"] = 2
     if isinstance(body.get("disk_bytes"), int) and 1 << 30 < body["disk_bytes"] <= MAX_DISK:
@@ -134,6 +137,10 @@ def list_valid_fields(operation):
         "create_sandbox_strictly": {"name": name, "image": "small", "needs": []},
         "fork_sandbox": {"name": name, "checkpoint": None},
         "fork_many": {"name": name, "names": [], "count": 1, "checkpoint": None},
+        "fork_sandbox_strictly": {"name": name, "checkpoint": None},
+        "fork_many_strictly": {"name": name, "names": [], "count": 1, "checkpoint": None},
+        "set_secret": {"value": "value", "hosts": ["a.test"]},
+        "begin_transaction": {"key": ""},
         "build_image": {"name": name, "dockerfile": "FROM small", "base": None, "steps": []},
         "merge_sandbox": {"from": "twin"},
         "restore_sandbox": {"checkpoint": None, "force": True},
@@ -154,6 +161,7 @@ def aim(case, operation, body):
     parameters = case.path_parameters or {}
     replace_text(parameters, "sandbox", "web")
     replace_text(parameters, "checkpoint", "@1")
+    replace_text(parameters, "secret", "TOKEN")
     replace_text(parameters, "image", lambda _: tag_spare_image())
     replace_text(parameters, "key", lambda _: start_command())
     if isinstance(parameters.get("node"), int):

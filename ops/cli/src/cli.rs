@@ -10,6 +10,7 @@ use crate::commands::certificate::CertificateCommand;
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
 use crate::commands::console::{self, ConsoleArgs};
+use crate::commands::egress::EgressCommand;
 use crate::commands::events::EventsArgs;
 use crate::commands::files::{CopyArgs, ListArgs};
 use crate::commands::gc::GcCommand;
@@ -22,9 +23,12 @@ use crate::commands::retention::RetentionCommand;
 use crate::commands::run::RunArgs;
 use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
+use crate::commands::secret::SecretCommand;
 use crate::commands::status::StatusArgs;
 use crate::commands::top::TopArgs;
+use crate::commands::transaction::TransactionCommand;
 use crate::commands::turn::TurnCommand;
+use crate::commands::write::WriteCommand;
 use crate::exec::ExecArgs;
 use crate::help;
 use crate::ui::Ui;
@@ -140,6 +144,18 @@ pub(crate) enum Command {
     /// Create a new sandbox from a checkpoint of another
     #[command(long_about = help::FORK, after_help = help::FORK_AFTER)]
     Fork(ForkArgs),
+    /// Show and change the destinations that a sandbox may reach
+    #[command(subcommand, arg_required_else_help = true, after_help = help::EGRESS_AFTER)]
+    Egress(EgressCommand),
+    /// Store secrets, which sandboxes use without seeing them
+    #[command(subcommand, arg_required_else_help = true, after_help = help::SECRET_AFTER)]
+    Secret(SecretCommand),
+    /// List the writes of a sandbox to the outside, and decide about doubtful ones
+    #[command(subcommand, arg_required_else_help = true, after_help = help::WRITE_AFTER)]
+    Write(WriteCommand),
+    /// Begin, commit and abort transactions of a sandbox
+    #[command(subcommand, arg_required_else_help = true, after_help = help::TRANSACTION_AFTER)]
+    Transaction(TransactionCommand),
     /// List, add, drain and remove the nodes of the store cluster
     #[command(arg_required_else_help = true, after_help = help::NODE_AFTER)]
     Node(NodeArgs),

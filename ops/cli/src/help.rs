@@ -217,6 +217,26 @@ Examples:
   tidepool ls web
   tidepool ls web:/srv --depth 3 --json";
 
+pub(crate) const EGRESS_AFTER: &str = "\
+Examples:
+  tidepool sandbox create web debian --allow pypi.org --allow '*.pythonhosted.org'
+  tidepool egress allow web github.com:443";
+
+pub(crate) const SECRET_AFTER: &str = "\
+Examples:
+  tidepool secret set GH_TOKEN --host api.github.com <token.txt
+  tidepool sandbox create web debian --secret GH_TOKEN";
+
+pub(crate) const WRITE_AFTER: &str = "\
+Examples:
+  tidepool write list web
+  tidepool write resolve web 7 --as done";
+
+pub(crate) const TRANSACTION_AFTER: &str = "\
+Examples:
+  tidepool transaction begin web --writes defer
+  tidepool transaction commit web";
+
 pub(crate) const PORT_AFTER: &str = "\
 A failover closes open connections. New ones wait for the restored server.
 

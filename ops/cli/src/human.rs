@@ -68,6 +68,12 @@ pub(crate) fn escape(text: &str) -> String {
     out
 }
 
+/// Names a variant of an enum of the API.
+pub(crate) fn variant(value: &impl serde::Serialize) -> String {
+    let json = serde_json::to_value(value).unwrap_or_default();
+    json.as_str().unwrap_or_default().replace('_', " ")
+}
+
 pub(crate) fn verdict(v: Verdict) -> &'static str {
     match v {
         Verdict::Clean => "clean",

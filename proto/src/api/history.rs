@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::SandboxInfo;
+use super::egress::{EgressPolicy, WriteInfo, WriteMode};
 use crate::ids::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
 use crate::turn::{Evidence, ExitStatus, TurnStats, Verdict};
 
@@ -31,6 +32,9 @@ pub struct TurnInfo {
     /// caller got. The turns up to that of the next command have this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged: Option<String>,
+    /// Requests to the outside that were refused, replayed or left in doubt, as sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub egress: Vec<String>,
 }
 
 /// Selects a page of turns.
@@ -138,6 +142,9 @@ pub struct RestoreInfo {
     /// Present if a checkpoint that lacks chunks was salvaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salvaged: Option<Salvaged>,
+    /// The writes of the ledger that left after the checkpoint. No restore undoes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writes_not_undone: Vec<WriteInfo>,
     pub fetched_bytes: u64,
     /// The part of `duration_ms` until everything was fetched and verified.
     #[serde(default)]
@@ -182,6 +189,12 @@ pub struct ForkRequest {
     /// The fork's limit of CPU time in thousandths of a CPU. Default: that of its parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
+    /// The fork's rules. Default: those of its parent. Send them to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<EgressPolicy>,
+    /// Replaces `writes` in the fork's rules. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writes: Option<WriteMode>,
     /// As in [`CreateSandbox`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -200,6 +213,9 @@ pub struct ForkMany {
     /// The first forks take these names instead of the numbered ones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
+    /// As in [`ForkRequest`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writes: Option<WriteMode>,
     /// As in [`ForkRequest`].
     pub checkpoint: Option<String>,
     /// Takes the checkpoint's files without its processes.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::egress::EgressPolicy;
 use super::is_zero;
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
@@ -36,6 +37,10 @@ pub struct CreateSandbox {
     pub network: bool,
     /// With `network`: also to the private networks that the host reaches.
     pub private_networks: bool,
+    /// Gives the sandbox a network whose traffic these rules filter. Send them to
+    /// `/v1/strict/sandboxes`: at `/v1/sandboxes`, a host before 0.4 ignores them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<EgressPolicy>,
     /// Host directories to mount. No checkpoint covers them.
     pub mounts: Vec<MountSpec>,
     /// Lines of gitignore syntax, from the sandbox's root. Changes of matching paths alone need no

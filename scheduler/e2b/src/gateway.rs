@@ -90,6 +90,11 @@ impl Gateway {
         self.derive_secret("tidepool v1 e2b access token", id)
     }
 
+    /// Derives the secret that gives access to the private ports of one sandbox.
+    pub(crate) fn derive_traffic_token(&self, id: &str) -> String {
+        self.derive_secret("tidepool v1 e2b traffic token", id)
+    }
+
     /// Derives the id of a new sandbox from a client's idempotency key. Ids must not be guessed:
     /// they lead to a sandbox's ports.
     pub(crate) fn derive_id(&self, key: &str) -> String {

@@ -17,7 +17,7 @@
 //! | `sandbox` | one sandbox: requests that outlast its host; pause, resume, kill, time-out |
 //! | `gateway`, `host` | secrets, and the repetition of requests to the host |
 //! | `signers`, `durable_ports` | the sandboxes that may have signed a URL; a choice of ports |
-//! | `record`, `error` | the E2B state of a sandbox; errors |
+//! | `record`, `network`, `error` | the E2B state of a sandbox; its rules; errors |
 
 mod command;
 mod commit;
@@ -29,6 +29,7 @@ mod error;
 mod gateway;
 mod host;
 mod inside;
+mod network;
 mod ports;
 mod record;
 mod sandbox;

@@ -1,5 +1,5 @@
-//! HTTP requests for servers inside sandboxes. As at E2B, a sandbox's id is all that they need.
-//! [`route_to_port`] sees every request before the other routes.
+//! HTTP requests for servers inside sandboxes. As at E2B, a sandbox's id is all that they need,
+//! unless its ports are private. [`route_to_port`] sees every request before the other routes.
 
 use std::io;
 use std::sync::Arc;
@@ -16,14 +16,16 @@ use tidepool_proto::Epoch;
 
 use crate::commit::{CommitGroup, commit_by_command};
 use crate::durable_ports::DurablePorts;
-use crate::error::{Code, Result, allow};
-use crate::gateway::{Gateway, find_header};
+use crate::error::{Code, Error, Result, allow};
+use crate::gateway::{Gateway, find_header, is_same_secret};
+use crate::record::Record;
 use crate::sandbox::Sandbox;
 
 /// The port of E2B's services for processes and files, which the gateway answers itself.
 pub const ENVD_PORT: u16 = 49983;
 /// No sandbox has a shorter id. The host would take one for a prefix, and search the store.
 const MIN_ID: usize = 16;
+const TRAFFIC_TOKEN: &str = "e2b-traffic-access-token";
 
 /// Finds the sandbox and port of a request: in the SDKs' headers, or in the name `PORT-ID.DOMAIN`.
 pub(crate) fn find_target(headers: &HeaderMap) -> Option<(&str, u16)> {
@@ -50,7 +52,19 @@ pub(crate) async fn route_to_port(
     if id.len() < MIN_ID {
         return Err(sandbox.describe_absence(Code::NotRunning));
     }
-    let record = sandbox.wake().await?;
+    let token = find_header(request.headers(), TRAFFIC_TOKEN).map(String::from);
+    let record = sandbox
+        .wake_if(|record| check_token(&sandbox, record, token.as_deref()))
+        .await?;
+    let headers = request.headers_mut();
+    if record.network.is_private() {
+        headers.remove(TRAFFIC_TOKEN);
+    }
+    if let Some(masked) = record.network.mask_host(port)
+        && let Some(own) = headers.insert("host", masked.parse().map_err(Error::invalid)?)
+    {
+        headers.insert("x-forwarded-host", own);
+    }
     let call = calls::open_port(&sandbox.id, port);
     let opened = allow(Code::NotFound, sandbox.ask(call).await)?;
     let closed = || {
@@ -73,6 +87,15 @@ pub(crate) async fn route_to_port(
     let epoch = sandbox.read_info().await?.epoch;
     let response = server.relay(request).await?.map(Body::new);
     hold_end(response, sandbox, epoch).await
+}
+
+fn check_token(sandbox: &Sandbox, record: &Record, token: Option<&str>) -> Result<()> {
+    let is_right =
+        |token| is_same_secret(token, &sandbox.gateway.derive_traffic_token(&sandbox.id));
+    if record.network.is_private() && !token.is_some_and(is_right) {
+        return Err(Code::Denied.because(format!("this sandbox's ports need its {TRAFFIC_TOKEN}")));
+    }
+    Ok(())
 }
 
 /// Lets a response stream, but keeps its end from the client until a checkpoint is committed.

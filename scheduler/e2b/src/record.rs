@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use crate::network::Network;
+
 /// The time after which any gateway finishes a pause or a kill that another one began.
 const CHANGE_MS: u64 = 30_000;
 /// E2B's default time-out, and the shortest one after an automatic resume.
@@ -36,6 +38,8 @@ pub(crate) struct Record {
     /// The variables of every command.
     pub(crate) env: BTreeMap<String, String>,
     pub(crate) has_internet: bool,
+    #[serde(default, skip_serializing_if = "Network::is_plain")]
+    pub(crate) network: Network,
     pub(crate) started_ms: u64,
     /// For `Running`: the time-out. For `Pausing` and `Killed`: when any gateway may try again.
     /// The other phases never expire.

@@ -62,6 +62,11 @@ impl Sandbox {
 
     /// Returns the record of a running sandbox. First resumes a paused one that has `auto_resume`.
     pub(crate) async fn wake(&self) -> Result<Record> {
+        self.wake_if(|_| Ok(())).await
+    }
+
+    /// As [`Self::wake`], for a request that `admit` accepts.
+    pub(crate) async fn wake_if(&self, admit: impl Fn(&Record) -> Result<()>) -> Result<Record> {
         let mut record = allow(Code::NotFound, self.read_record().await)?;
         let has_timed_out = |r: &Record| r.phase == Phase::Running && r.end_ms <= now_ms();
         if record.as_ref().is_some_and(has_timed_out) {
@@ -70,6 +75,7 @@ impl Sandbox {
             record = allow(Code::NotFound, self.read_record().await)?;
         }
         let record = record.ok_or_else(|| self.describe_absence(Code::NotRunning))?;
+        admit(&record)?;
         match record.find_auto_resume_timeout() {
             _ if record.phase == Phase::Running => Ok(record),
             Some(timeout_s) => self.resume(Some(timeout_s)).await,

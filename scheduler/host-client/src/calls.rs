@@ -9,6 +9,7 @@ use tidepool_proto::NodeId;
 use tidepool_proto::api::backup::*;
 use tidepool_proto::api::certificates::*;
 use tidepool_proto::api::changes::*;
+use tidepool_proto::api::egress::*;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::health::Health;
@@ -119,7 +120,7 @@ pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
 
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     // At the plain route, a host before 0.4 would create the sandbox without its needs.
-    let route: &[&str] = if request.needs.is_empty() {
+    let route: &[&str] = if request.needs.is_empty() && request.egress.is_none() {
         &["sandboxes"]
     } else {
         &["strict", "sandboxes"]
@@ -185,6 +186,58 @@ pub fn replace_annotation(sandbox: &str, request: &Annotation) -> Call<()> {
     post(&["sandboxes", sandbox, "annotation"])
         .json(request)
         .done()
+}
+
+// Egress
+
+pub fn show_egress(sandbox: &str) -> Call<EgressPolicy> {
+    get(&["sandboxes", sandbox, "egress"]).document()
+}
+
+pub fn replace_egress(sandbox: &str, request: &EgressPolicy) -> Call<EgressPolicy> {
+    post(&["sandboxes", sandbox, "egress"])
+        .json(request)
+        .document()
+}
+
+pub fn list_writes(sandbox: &str) -> Call<Vec<WriteInfo>> {
+    get(&["sandboxes", sandbox, "writes"]).document()
+}
+
+pub fn resolve_writes(sandbox: &str, request: &ResolveWrites) -> Call<Vec<WriteInfo>> {
+    post(&["sandboxes", sandbox, "writes", "resolve"])
+        .json(request)
+        .document()
+}
+
+pub fn show_transaction(sandbox: &str) -> Call<TransactionInfo> {
+    get(&["sandboxes", sandbox, "transaction"]).document()
+}
+
+pub fn begin_transaction(sandbox: &str, request: &BeginTransaction) -> Call<TransactionInfo> {
+    post(&["sandboxes", sandbox, "transaction"])
+        .json(request)
+        .work()
+}
+
+pub fn commit_transaction(sandbox: &str) -> Call<TransactionInfo> {
+    post(&["sandboxes", sandbox, "transaction", "commit"]).work()
+}
+
+pub fn abort_transaction(sandbox: &str) -> Call<TransactionInfo> {
+    post(&["sandboxes", sandbox, "transaction", "abort"]).work()
+}
+
+pub fn list_secrets() -> Call<Vec<SecretInfo>> {
+    get(&["secrets"]).document()
+}
+
+pub fn set_secret(name: &str, request: &SetSecret) -> Call<SecretInfo> {
+    post(&["secrets", name]).json(request).document()
+}
+
+pub fn remove_secret(name: &str) -> Call<SecretInfo> {
+    Route::new(Method::DELETE, &["secrets", name]).document()
 }
 
 // Builds
@@ -373,11 +426,23 @@ pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
 }
 
 pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
-    post(&["sandboxes", sandbox, "fork"]).json(request).work()
+    let is_confined = request.writes.is_some() || request.egress.is_some();
+    post_fork(sandbox, "fork", is_confined).json(request).work()
 }
 
 pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {
-    post(&["sandboxes", sandbox, "forks"]).json(request).work()
+    post_fork(sandbox, "forks", request.writes.is_some())
+        .json(request)
+        .work()
+}
+
+/// At the plain route, a host before 0.4 would make the fork without its rules.
+fn post_fork(sandbox: &str, last: &str, is_confined: bool) -> Route {
+    if is_confined {
+        post(&["strict", "sandboxes", sandbox, last])
+    } else {
+        post(&["sandboxes", sandbox, last])
+    }
 }
 
 pub fn merge_sandbox(sandbox: &str, request: &MergeRequest) -> Call<MergeInfo> {

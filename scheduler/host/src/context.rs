@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use tidepool_outbound::Outbound;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{ErrorReason, SandboxId};
 
@@ -30,6 +31,9 @@ pub struct HostContext {
     pub config: Config,
     pub(crate) engine: Arc<Engine>,
     pub(crate) models: ModelAccess,
+    pub(crate) outbound: Outbound,
+    /// The root certificates for filtered sandboxes, read when the first one starts.
+    pub(crate) roots: tokio::sync::OnceCell<(Arc<rustls::ClientConfig>, String)>,
     pub(crate) state: StateDir,
     pub(crate) store: Store,
     pub(crate) events: Arc<EventLog>,

@@ -15,6 +15,7 @@
 //! | [`host`] | knows the sandboxes, finds their hosts, starts and ends their copies |
 //! | [`membership`] | this host's id, lease and assignments; connections to other hosts |
 //! | `agent` | turns of agents, at their requests to a model |
+//! | `egress` | the proxy between a filtered sandbox and the outside |
 //! | [`turn`] | the end of a turn: observe, decide, capture, commit, remember |
 //! | [`sandbox`] | the state of one sandbox |
 //! | [`context`] | the parts of the host that all sandboxes share |
@@ -49,6 +50,7 @@ pub mod container;
 pub mod context;
 pub mod daemon;
 pub mod disks;
+mod egress;
 mod engine;
 pub mod error;
 mod events;

@@ -6,14 +6,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::StreamExt;
 use http::{HeaderValue, Response, StatusCode, Uri, header, request};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
 
 use crate::Body;
 use crate::error::{ProxyError, SettingError};
+use crate::mask::Mask;
 
 /// The key that a sandbox uses in place of the host's.
 pub const PLACEHOLDER_KEY: &str = "tidepool-host-key";
@@ -92,47 +89,21 @@ impl ApiKey {
         Ok(Self(key.into()))
     }
 
-    /// Overwrites the key with stars, so that lengths stay right.
+    fn to_mask(&self) -> Option<Mask> {
+        Mask::new(&self.0, MIN_MASKED_BYTES)
+    }
+
     pub(crate) fn mask(&self, bytes: &mut [u8]) {
-        let (key, mut at) = (&*self.0, 0);
-        while key.len() >= MIN_MASKED_BYTES
-            && let Some(skipped) = bytes[at..].iter().position(|byte| *byte == key[0])
-        {
-            at += skipped;
-            if bytes[at..].starts_with(key) {
-                bytes[at..at + key.len()].fill(b'*');
-            }
-            at += 1;
+        if let Some(mask) = self.to_mask() {
+            mask.mask(bytes);
         }
     }
 
-    /// Masks the key in the headers and the body of a response.
-    pub(crate) fn mask_response(&self, mut response: Response<Body>) -> Response<Body> {
-        for value in response.headers_mut().values_mut() {
-            let mut bytes = value.as_bytes().to_vec();
-            self.mask(&mut bytes);
-            *value = HeaderValue::from_bytes(&bytes).expect("stars are valid in a header");
+    pub(crate) fn mask_response(&self, response: Response<Body>) -> Response<Body> {
+        match self.to_mask() {
+            Some(mask) => mask.mask_response(response),
+            None => response,
         }
-        response.map(|body| self.clone().mask_body(body))
-    }
-
-    fn mask_body(self, body: Body) -> Body {
-        let mut held = Vec::new();
-        let end = futures::stream::iter([None]);
-        let parts = body.into_data_stream().map(Some).chain(end);
-        let frames = parts.map(move |part| {
-            let Some(part) = part else {
-                return Ok(Frame::data(std::mem::take(&mut held).into()));
-            };
-            held.extend_from_slice(&part?);
-            self.mask(&mut held);
-            // The end of this part may be the start of the key.
-            let mut starts = held.len().saturating_sub(self.0.len() - 1)..held.len();
-            let start = starts.find(|at| self.0.starts_with(&held[*at..]));
-            let rest = held.split_off(start.unwrap_or(held.len()));
-            Ok(Frame::data(Bytes::from(std::mem::replace(&mut held, rest))))
-        });
-        StreamBody::new(frames).boxed_unsync()
     }
 }
 
@@ -200,6 +171,10 @@ fn remove_key_parameter(url: &Uri) -> Option<Uri> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use http_body_util::{BodyExt, StreamBody};
+    use hyper::body::Frame;
+
     use super::*;
 
     const KEY: &str = "sk-sk-0123456789";
@@ -250,7 +225,13 @@ mod tests {
             let parts = text.as_bytes().chunks(size).map(Bytes::copy_from_slice);
             let parts: Vec<_> = parts.map(|part| Ok(Frame::data(part))).collect();
             let body = StreamBody::new(futures::stream::iter(parts)).boxed_unsync();
-            let masked = build_key().mask_body(body).collect().await.unwrap();
+            let masked = build_key()
+                .to_mask()
+                .unwrap()
+                .mask_body(body)
+                .collect()
+                .await
+                .unwrap();
             assert_eq!(masked.to_bytes(), text.replace(KEY, &"*".repeat(KEY.len())));
         }
     }

@@ -15,7 +15,7 @@
 //! | `turns` | begins a turn for each request for the next step |
 //! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
 //! | `generation` | a response while it arrives from the model |
-//! | `upstream`, `egress`, `services`, `keys` | reach model services |
+//! | `upstream`, `egress`, `services`, `keys`, `mask` | reach model services |
 //! | `events`, `framing`, `api`, `meaning` | read the formats of model APIs, without IO |
 //! | `keeper`, `answer`, `budget`, `error` | used by all |
 //!
@@ -35,6 +35,7 @@ mod framing;
 mod generation;
 mod keeper;
 mod keys;
+mod mask;
 mod meaning;
 mod proxy;
 mod services;
@@ -50,6 +51,7 @@ pub use api::{ModelApi, TurnRequest};
 pub use error::{ProxyError, SettingError};
 pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
 pub use keys::{KeySource, PLACEHOLDER_KEY};
+pub use mask::Mask;
 pub use meaning::Meaning;
 pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
 pub use services::Services;

@@ -8,6 +8,7 @@ mod changes;
 pub(crate) mod checkpoint;
 pub(crate) mod command;
 pub(crate) mod console;
+pub(crate) mod egress;
 pub(crate) mod events;
 pub(crate) mod files;
 pub(crate) mod gc;
@@ -23,9 +24,12 @@ pub(crate) mod retention;
 pub(crate) mod run;
 pub(crate) mod sandbox;
 pub(crate) mod scrub;
+pub(crate) mod secret;
 pub(crate) mod status;
 pub(crate) mod top;
+pub(crate) mod transaction;
 pub(crate) mod turn;
+pub(crate) mod write;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 

@@ -15,6 +15,8 @@ use tidepool_proto::error::ErrorKind;
 use crate::args::{SandboxArg, parse_not_empty};
 use crate::client::Client;
 use crate::commands::changes::diff_table;
+use crate::commands::egress::WritesOption;
+use crate::commands::write::warn_about_lasting_writes;
 use crate::commands::{checkpoint, state_name, warn_about_gaps};
 use crate::failure::Failure;
 use crate::human;
@@ -69,6 +71,9 @@ pub(crate) struct ForkArgs {
     /// Make N forks, called NEWNAME-1 and so on, on all hosts of the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
+    /// The treatment of the fork's writes to the outside [default: that of its parent]
+    #[arg(long, value_enum, value_name = "MODE")]
+    writes: Option<WritesOption>,
     /// Checkpoint id, a unique prefix of it, or @N for turn N [default: the current state]
     #[arg(long, value_parser = parse_not_empty)]
     checkpoint: Option<String>,
@@ -137,6 +142,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
     }
     let request = ForkRequest {
         name: args.new_name,
+        writes: args.writes.map(Into::into),
         checkpoint: args.checkpoint,
         files_only: args.parts.files_only,
         key: args.key.choose(client)?,
@@ -150,6 +156,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
 async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Result<(), Failure> {
     let request = ForkMany {
         name: args.new_name,
+        writes: args.writes.map(Into::into),
         count,
         names: Vec::new(),
         annotation: String::new(),
@@ -240,6 +247,7 @@ fn warn_about_losses(salvaged: &Salvaged, ui: Ui) {
 fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
     warn_about_gaps(&info.sandbox, ui);
     warn_about_lost_processes(info, ui);
+    warn_about_lasting_writes(&info.writes_not_undone, ui);
     warn_about_risks(std::slice::from_ref(info), ui);
     if let Some(salvaged) = &info.salvaged {
         warn_about_losses(salvaged, ui);
@@ -285,6 +293,15 @@ async fn print_plan(
         }
     };
     let found = client.ask(&calls::show_checkpoint(&id, &chosen)).await?;
+    if sandbox
+        .needs
+        .iter()
+        .any(|need| need == tidepool_proto::needs::EGRESS)
+    {
+        let mut writes = client.ask(&calls::list_writes(&id)).await?;
+        writes.retain(|write| write.after_turn >= found.turn.0);
+        warn_about_lasting_writes(&writes, ui);
+    }
     if sandbox.state != SandboxState::Dead && !request.force {
         return Err(Failure::new(
             ErrorKind::Conflict,

@@ -11,6 +11,7 @@ use tidepool_proto::api::{
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
+use crate::commands::egress::EgressOptions;
 use crate::commands::image_pull::create_with_login;
 use crate::commands::{state_name, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
@@ -94,6 +95,8 @@ pub(crate) struct CreateArgs {
 
 /// The options of a new sandbox that `tidepool run` has too.
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("outside").multiple(true)
+    .args(["network", "allow", "report_only", "secret", "writes"]))]
 pub(crate) struct SandboxOptions {
     /// Memory limit, such as 512M or 2GiB [default: the daemon's]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
@@ -111,8 +114,10 @@ pub(crate) struct SandboxOptions {
     #[arg(long)]
     network: bool,
     /// Allow connections to the private networks of this host too
-    #[arg(long, requires = "network")]
+    #[arg(long, requires = "outside")]
     private_networks: bool,
+    #[command(flatten)]
+    egress: EgressOptions,
     /// Mount a host directory; checkpoints do not include its files
     #[arg(long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_mount)]
     mount: Vec<MountSpec>,
@@ -185,6 +190,7 @@ impl SandboxOptions {
             cpu_millis: self.cpus,
             network: self.network,
             private_networks: self.private_networks,
+            egress: self.egress.into_policy(),
             mounts: self.mount,
             ignore: self.ignore,
             agent: self.agent,

@@ -420,7 +420,7 @@ impl Exec {
         if let Some(calls) = turn.evidence.cut_calls() {
             self.ui.warn(&human::escape(calls));
         }
-        if let Some(what) = &turn.diverged {
+        for what in turn.diverged.iter().chain(&turn.egress) {
             self.ui.warn(&human::escape(what));
         }
         if let Some(killed) = turn.evidence.oom_kills() {

@@ -23,6 +23,7 @@ use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::{Gateway, find_header};
 use crate::host::generate_id;
+use crate::network::Network;
 use crate::record::{Phase, Record, compute_end_ms, now_ms};
 use crate::sandbox::Sandbox;
 use crate::templates::{find_snapshot_of_build, find_template_id};
@@ -44,6 +45,7 @@ pub(super) struct NewSandbox {
     memory_mb: Option<u32>,
     #[serde(rename = "allow_internet_access")]
     has_internet: Option<bool>,
+    network: Option<Network>,
     cpu_count: Option<u32>,
     auto_pause: Option<bool>,
     auto_pause_memory: Option<bool>,
@@ -78,6 +80,7 @@ impl NewSandbox {
             metadata: self.metadata.clone().unwrap_or_default(),
             env: self.env_vars.clone().unwrap_or_default(),
             has_internet: self.has_internet.unwrap_or(true),
+            network: self.network.clone().unwrap_or_default(),
             started_ms: now_ms(),
             // At least the default while it starts. `create_sandbox` sets the real time-out later.
             end_ms: compute_end_ms(self.timeout).max(compute_end_ms(None)),
@@ -173,6 +176,7 @@ async fn start_image(sandbox: &Sandbox, image: &str, new: &NewSandbox) -> Result
         cpu_millis: new.cpu_millis(),
         memory_bytes: new.memory_mb.map(|mb| u64::from(mb) << 20),
         network: record.has_internet,
+        egress: record.network.build_policy(record.has_internet)?,
         annotation: record.encode(),
         key: sandbox.id.clone(),
         ..CreateSandbox::default()
@@ -206,9 +210,13 @@ async fn start_snapshot(
     }
     let mut record = new.build_record();
     record.env = taken.env.into_iter().chain(record.env).collect();
-    record.has_internet = taken.has_internet;
+    let egress = record.network.build_policy(record.has_internet)?;
+    if egress.is_none() {
+        (record.has_internet, record.network) = (taken.has_internet, taken.network);
+    }
     (record.user, record.workdir) = (taken.user, taken.workdir);
     let fork = ForkRequest {
+        egress,
         cpu_millis: new.cpu_millis(),
         name: sandbox.id.clone(),
         annotation: record.encode(),
@@ -248,6 +256,7 @@ pub(super) async fn fork_sandbox(
         names: (0..count.min(MAX_FORKS)).map(|_| generate_id()).collect(),
         checkpoint: None,
         files_only: false,
+        writes: None,
         annotation: record.encode(),
         key: generate_id(),
     };

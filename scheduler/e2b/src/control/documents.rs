@@ -70,7 +70,7 @@ fn is_met_anyway(option: &str, value: &Value) -> bool {
         // Sandboxes always need their token, and pause only if healthy.
         ("secure" | "requireHealthyGuest", _) => true,
         ("memory" | "autoPauseMemory" | "allowPublicTraffic", Value::Bool(is_set)) => *is_set,
-        ("autoPause", Value::Bool(false)) | (_, Value::Null) => true,
+        ("autoPause" | "randomizedPlaceholder", Value::Bool(false)) | (_, Value::Null) => true,
         ("network", Value::Object(inner)) => inner.iter().all(|(n, v)| is_met_anyway(n, v)),
         ("volumeMounts", Value::Array(list)) => list.is_empty(),
         _ => false,
@@ -79,7 +79,7 @@ fn is_met_anyway(option: &str, value: &Value) -> bool {
 
 /// Describes a sandbox, with the fields of all of E2B's documents about one.
 pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: SandboxLimits) -> Value {
-    json!({
+    let mut document = json!({
         "sandboxID": sandbox.id,
         "templateID": record.template,
         "alias": record.template,
@@ -101,7 +101,14 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
             "autoResume": record.auto_resume,
             "onTimeout": if record.auto_pause { "pause" } else { "kill" },
         },
-    })
+    });
+    if !record.network.is_plain() {
+        document["network"] = json!(record.network);
+    }
+    if record.network.is_private() {
+        document["trafficAccessToken"] = sandbox.gateway.derive_traffic_token(&sandbox.id).into();
+    }
+    document
 }
 
 pub(super) fn count_cpus(limits: SandboxLimits) -> usize {

@@ -2,6 +2,7 @@
 
 mod creation;
 mod documents;
+mod egress;
 mod lifecycle;
 mod listing;
 mod monitoring;
@@ -13,7 +14,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::{delete, get, post};
+use axum::routing::{delete, get, post, put};
 
 use crate::error::{Code, Result};
 use crate::gateway::Gateway;
@@ -47,6 +48,17 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
         .route(&one("/logs"), get(monitoring::read_logs))
         .route("/v2/sandboxes/{id}/logs", get(monitoring::read_logs))
         .route(&one("/snapshots"), post(snapshots::create_snapshot))
+        .route(&one("/network"), put(egress::update_network))
+        .route(
+            "/secrets",
+            get(egress::list_secrets).post(egress::create_secret),
+        )
+        .route(
+            "/secrets/{secret}",
+            get(egress::show_secret)
+                .post(egress::update_secret)
+                .delete(egress::delete_secret),
+        )
         .route("/snapshots", get(snapshots::list_snapshots))
         .route("/templates/{id}", delete(snapshots::delete_snapshot))
         .route("/templates/aliases/{name}", get(creation::show_alias))

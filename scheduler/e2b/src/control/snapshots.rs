@@ -57,6 +57,8 @@ pub(super) async fn create_snapshot(
         stopped: true,
         files_only: memory == Some(false),
         cpu_millis: None,
+        egress: None,
+        writes: None,
         annotation: record.encode(),
         key: generate_id(),
     };

@@ -9,12 +9,13 @@ use super::responses::{BYTES, LINES};
 const INTRODUCTION: &str = include_str!("introduction.md");
 
 /// The groups of requests, in the order of the reference.
-const TAGS: [(&str, &str); 12] = [
+const TAGS: [(&str, &str); 13] = [
     ("images", "The file systems that sandboxes start from."),
     ("sandboxes", "Every host answers for every sandbox."),
     ("commands", "A command is named by its idempotency key."),
     ("files and ports", "These requests wait for a failover."),
     ("checkpoints", "Turns, restores, forks and merges."),
+    ("egress", "Rules, secrets, writes and transactions."),
     ("agents", "`--model-listen` serves this without the rest."),
     ("hosts", "This daemon and the others of its cluster."),
     ("monitoring", "Conditions, readiness and events."),
@@ -102,6 +103,7 @@ fn describe_parameter(name: &str) -> Value {
         "host" => ("A name, or an id's first 4 or more digits.", text),
         "checkpoint" => ("An id, a unique prefix, or a turn as `@N`.", text),
         "key" => ("The idempotency key of a running command.", text),
+        "secret" => ("The name of a secret.", text),
         "service" => ("The name of a model service, such as `anthropic`.", text),
         "path" => ("The path at the service. It may have slashes.", text),
         "port" => ("A TCP port.", number(u16::MAX.into())),

@@ -11,6 +11,7 @@ mod backups;
 mod builds;
 mod certificates;
 mod document;
+mod egress;
 mod events;
 mod health;
 mod hosts;
@@ -73,6 +74,9 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(sandboxes::list_own_routes().into_openapi())
         .merge_from(builds::list_routes().into_openapi())
         .merge_from(sandboxes::list_forwarded_routes().into_openapi())
+        .merge_from(egress::list_own_routes().into_openapi())
+        .merge_from(egress::list_forwarded_routes().into_openapi())
+        .merge_from(egress::list_running_routes().into_openapi())
         .merge_from(views::list_routes().into_openapi())
         .merge_from(inside::list_routes().into_openapi());
     format!("{:#}\n", document::complete_document(&all))
@@ -93,6 +97,9 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(events::list_routes())
         .merge(images::list_routes())
         .merge(views::list_routes())
+        .merge(egress::list_own_routes())
+        .merge(egress::list_forwarded_routes().route_layer(to_holder.clone()))
+        .merge(egress::list_running_routes().route_layer(to_running.clone()))
         .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
         .merge(builds::list_routes())
         .merge(inside::list_routes().route_layer(to_running));

@@ -75,6 +75,8 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(roll_back))
         .routes(routes!(fork_sandbox))
         .routes(routes!(fork_many))
+        .routes(routes!(fork_sandbox_strictly))
+        .routes(routes!(fork_many_strictly))
         .routes(routes!(merge_sandbox))
 }
 
@@ -175,12 +177,25 @@ async fn create_sandbox(
     })
 }
 
+/// A request whose unknown fields are an error.
 #[derive(Deserialize)]
-struct StrictCreation {
+struct Strict<T> {
     #[serde(flatten)]
-    known: CreateSandbox,
+    known: T,
     #[serde(flatten)]
     unknown: BTreeMap<String, IgnoredAny>,
+}
+
+impl<T> Strict<T> {
+    fn into_known(self) -> Result<T> {
+        if let Some(field) = self.unknown.keys().next() {
+            return Err(HostError::invalid(format!(
+                "this host does not know the setting \"{field:.80}\"; correct it, or \
+                 upgrade the host"
+            )));
+        }
+        Ok(self.known)
+    }
 }
 
 /// Creates and starts a sandbox, unless this host would ignore a field of the request.
@@ -194,14 +209,9 @@ struct StrictCreation {
 async fn create_sandbox_strictly(
     host: WithHost,
     actor: Actor,
-    Json(request): Json<StrictCreation>,
+    Json(request): Json<Strict<CreateSandbox>>,
 ) -> Result<Response> {
-    if let Some(field) = request.unknown.keys().next() {
-        return Err(HostError::invalid(format!(
-            "this host does not know the setting \"{field:.80}\"; correct it, or upgrade the host"
-        )));
-    }
-    Ok(create_sandbox(host, actor, Json(request.known)).await)
+    Ok(create_sandbox(host, actor, Json(request.into_known()?)).await)
 }
 
 /// Shows a sandbox.
@@ -586,6 +596,36 @@ async fn fork_many(
         host.events.flush().await;
         Ok(forks)
     })
+}
+
+/// Creates a fork, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/fork", tag = "checkpoints",
+    request_body = ForkRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
+async fn fork_sandbox_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<ForkRequest>>,
+) -> Result<Response> {
+    Ok(fork_sandbox(host, actor, name, Json(request.into_known()?)).await)
+}
+
+/// Creates many forks, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/forks", tag = "checkpoints",
+    request_body = ForkMany,
+    responses((status = 200, body = Event<Forks>, content_type = LINES)),
+)]
+async fn fork_many_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<ForkMany>>,
+) -> Result<Response> {
+    Ok(fork_many(host, actor, name, Json(request.into_known()?)).await)
 }
 
 /// Merges the file changes of another sandbox into this one.

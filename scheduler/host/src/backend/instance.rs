@@ -1,11 +1,12 @@
 //! The handle on a running instance. Requests use it without waiting for a turn.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::SandboxName;
+use tidepool_runtime::{Router, SandboxName};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -36,6 +37,9 @@ pub(crate) trait Instance: Send + Sync {
 
     /// Listens on its loopback, also while it is frozen.
     async fn listen(&self, port: u16) -> Result<TcpListener>;
+
+    /// Returns the place at which all its traffic ends, if it is filtered.
+    async fn find_router(&self) -> Option<Arc<Router>>;
 
     /// Counts the bytes from a listener of the host that a client inside has yet to read.
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64;

@@ -84,6 +84,8 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         files_only: many.files_only,
         annotation: many.annotation.clone(),
         cpu_millis: None,
+        egress: None,
+        writes: many.writes,
         key: match many.key.as_str() {
             "" => String::new(),
             key => format!("{key}-{number}"),

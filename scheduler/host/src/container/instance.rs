@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -9,7 +10,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Process, Runtime, SandboxName, read_age};
+use tidepool_runtime::{Process, Router, Runtime, SandboxName, read_age};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -60,6 +61,10 @@ impl Instance for Container {
 
     async fn listen(&self, port: u16) -> Result<TcpListener> {
         Ok(self.runtime.listen_inside(&self.name, port).await?)
+    }
+
+    async fn find_router(&self) -> Option<Arc<Router>> {
+        self.runtime.find_router(&self.name).await
     }
 
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {

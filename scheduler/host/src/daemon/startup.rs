@@ -215,6 +215,8 @@ async fn build_context(
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images,
         models,
+        outbound: outbound.clone(),
+        roots: Default::default(),
         futile_wait: Default::default(),
         refuses_large_turns: Default::default(),
         lease: None,

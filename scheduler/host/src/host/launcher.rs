@@ -15,13 +15,15 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::backend::{Adoption, Launch, Staged, Started, offer_files_only};
 use crate::context::HostContext;
+use crate::egress::Past;
+use crate::egress::trust::install_authority;
 use crate::error::{HostError, Result};
 use crate::host::e2b::{open_envd_port, wants_boot_id};
 use crate::progress::Reporter;
 use crate::sandbox::deaths::DeathWatch;
 use crate::sandbox::file_job::{discard_job, is_file_job};
 use crate::sandbox::open_jobs::OpenJobs;
-use crate::sandbox::proxy::RunningProxy;
+use crate::sandbox::proxy::{RunningEgress, RunningProxy};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::boot::read_boot_id;
@@ -66,7 +68,10 @@ impl Launcher {
         let local = self.build_fresh_record(sandbox, epoch);
         let launch = self.describe_launch(sandbox, &local)?;
         let started = self.context.backend.start(&launch, report).await?;
-        let running = self.start_services(sandbox, started, local).await?;
+        let running = self
+            .start_services(sandbox, started, local, Past::default())
+            .await?;
+        install_authority(&self.context, sandbox, &running).await?;
         // Saved only now, or a later daemon would mistake half a start for a running sandbox.
         sandbox.dir.save(&running.local)?;
         Ok(running)
@@ -100,7 +105,11 @@ impl Launcher {
         let started = staged.start(&launch, report).await?;
         let identity_lost = started.identity_lost.clone();
         let programs_at_risk = started.programs_at_risk.clone();
-        let mut running = match self.start_services(sandbox, started, local).await {
+        let past = Past {
+            checkpoint: Some(manifest),
+            is_adopted: false,
+        };
+        let mut running = match self.start_services(sandbox, started, local, past).await {
             Err(e) if has_processes => return Err(offer_files_only(e)),
             running => running?,
         };
@@ -127,6 +136,10 @@ impl Launcher {
             taken.await.map_err(offer_files_only)?;
             running.jobs.mark_dumped();
         }
+        // The parent may have had no rules.
+        if is_new_fork && !running.local.paused {
+            install_authority(&self.context, sandbox, &running).await?;
+        }
         Ok(running)
     }
 
@@ -143,7 +156,13 @@ impl Launcher {
             Adoption::Dead => return Ok(Adoption::Dead),
             Adoption::Absent => return Ok(Adoption::Absent),
         };
-        let mut running = self.start_services(sandbox, started, local.clone()).await?;
+        let past = Past {
+            checkpoint: newest,
+            is_adopted: true,
+        };
+        let mut running = self
+            .start_services(sandbox, started, local.clone(), past)
+            .await?;
         if let Some(proxy) = &running.proxy {
             proxy.journal.mark_adopted();
         }
@@ -200,7 +219,8 @@ impl Launcher {
         manifest: &Manifest,
     ) -> Result<LocalRecord> {
         let spec = SandboxSpec {
-            // A fork may have another limit than the checkpoint that it began with.
+            // A fork may have another limit and other rules than the checkpoint that it began with.
+            filtered: sandbox.record.spec.filtered,
             cpu_millis: sandbox.record.spec.cpu_millis,
             ..self.context.store.open_spec(manifest)?
         };
@@ -259,11 +279,14 @@ impl Launcher {
         sandbox: &Arc<Sandbox>,
         started: Started,
         mut local: LocalRecord,
+        past: Past<'_>,
     ) -> Result<RunningSandbox> {
         let instance = started.instance;
         local.pristine = started.pristine;
         Ok(RunningSandbox {
             proxy: RunningProxy::start(&self.context, sandbox, &instance).await?,
+            egress: RunningEgress::start(&self.context, sandbox, &instance, local.epoch, past)
+                .await?,
             _envd_port: open_envd_port(&self.context, sandbox, &*instance).await,
             _idle_checkpoints: begin_idle_checkpoints(&self.context, sandbox),
             _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),

@@ -3,6 +3,8 @@
 //!
 //! A daemon that starts in between finds no `local.json` for it, and removes it.
 
+use std::sync::atomic::Ordering;
+
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::disks::sandbox_dir::SandboxDir;
@@ -81,6 +83,9 @@ impl<'a> Predecessor<'a> {
         let local = &mut self.running.local;
         (local.epoch, local.assignment) = (state.epoch, sandbox.assignment());
         let (is_second, paused) = (local.has_second_name, local.paused);
+        if let Some(egress) = &self.running.egress {
+            egress.epoch.store(state.epoch.0, Ordering::Release);
+        }
         let put_back = async {
             host.launcher.tear_down(sandbox, state).await?;
             self.move_files(&self.dir, &sandbox.dir)?;

@@ -20,6 +20,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
+use crate::operations::egress::apply_policy;
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
@@ -47,7 +48,11 @@ pub(crate) async fn create_sandbox(
     let origin = Origin::of(&request.key, &request)?;
     let image = host.images.obtain_image(&request.image, &report).await?;
     let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
-    let record = build_record(host, request, image, origin)?;
+    let policy = request.egress.clone();
+    let mut record = build_record(host, request, image, origin)?;
+    if let Some(policy) = policy {
+        apply_policy(host, &mut record, policy).await?;
+    }
     let (name, origin) = (record.name.clone(), record.origin.clone());
     let sandbox = match register_sandbox(host, record).await {
         Ok(sandbox) => sandbox,
@@ -137,6 +142,7 @@ fn build_record(
         unsealed_turns: None,
         pause: None,
         needs: request.needs,
+        egress: None,
         unknown: UnknownFields::default(),
     })
 }
@@ -223,7 +229,10 @@ fn build_spec(
         pids: request.pids,
         disk_bytes: request.disk_bytes,
         cpu_millis: request.cpu_millis,
-        network: match (request.network, request.private_networks) {
+        network: match (
+            request.network || request.egress.is_some(),
+            request.private_networks,
+        ) {
             (false, _) => Network::None,
             (true, false) => Network::Nat,
             (true, true) => Network::PrivateNat,

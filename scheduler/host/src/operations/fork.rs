@@ -16,6 +16,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{check_sandbox_name, register_sandbox};
+use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lineage::extend_lineage;
 use crate::operations::repeated::{describe_complete, describe_repeated, find_made};
@@ -57,10 +58,15 @@ pub(crate) async fn fork_sandbox(
     if notes.lacks_processes.is_some() {
         // The notes tell of processes and commands that the fork never had.
         let spec = host.store.open_spec(&manifest)?;
-        manifest.spec = host.store.seal_spec(&spec, &CheckpointNotes::default());
+        let kept = CheckpointNotes {
+            ledger: notes.ledger.clone(),
+            ..CheckpointNotes::default()
+        };
+        manifest.spec = host.store.seal_spec(&spec, &kept);
     }
     let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     record.forked_from = Some(checkpoint);
+    inherit_policy(host, &parent, &request, &mut record).await?;
     let fork = match register_sandbox(host, record).await {
         Ok(fork) => fork,
         Err(e) => {
@@ -83,6 +89,7 @@ pub(crate) async fn fork_sandbox(
     let processes = manifest.processes.as_ref().filter(|_| !request.stopped);
     let processes_restored = processes.map_or(0, |p| p.count);
     let started = async {
+        inherit_ledger(host, &parent, &notes.ledger, (fork.id, state.epoch)).await?;
         let committed = commit_fork(host, &parent, checkpoint, &manifest);
         if request.stopped {
             committed.await?;
@@ -111,6 +118,7 @@ pub(crate) async fn fork_sandbox(
         processes_lost: notes.lacks_processes,
         fetched_bytes,
         salvaged: None,
+        writes_not_undone: list_writes_after(&fork, &notes.ledger),
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
@@ -154,6 +162,7 @@ fn build_record(
         unsealed_turns: None,
         pause: None,
         needs: parent.record.needs.clone(),
+        egress: None,
         // Other fields may tell of the parent's own state.
         unknown: parent.record.unknown.select_within("spec"),
     })

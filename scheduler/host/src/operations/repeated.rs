@@ -78,6 +78,7 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         processes_lost: None,
         fetched_bytes: 0,
         salvaged: None,
+        writes_not_undone: Vec::new(),
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })

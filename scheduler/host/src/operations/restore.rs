@@ -22,6 +22,7 @@ use crate::host::predecessor::Predecessor;
 use crate::key::check_key;
 use crate::metrics::METRICS;
 use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
+use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
 use crate::operations::pause::pause_instance;
 use crate::operations::repeated::describe_repeated;
@@ -263,7 +264,10 @@ impl<'a> Restore<'a> {
             checkpoint: Some(done.checkpoint),
             ..host.sandboxes.describe(sandbox)
         };
-        describe_repeated(sandbox, Instant::now()).map(Some)
+        let mut repeated = describe_repeated(sandbox, Instant::now())?;
+        repeated.writes_not_undone = list_writes_after(self.sandbox, &Default::default());
+        repeated.writes_not_undone.retain(|write| write.unseen);
+        Ok(Some(repeated))
     }
 
     async fn find_target(&self, request: &RestoreRequest) -> Result<Target> {
@@ -338,6 +342,7 @@ impl<'a> Restore<'a> {
             processes_lost: target.plan.notes.lacks_processes,
             fetched_bytes,
             salvaged: None,
+            writes_not_undone: list_writes_after(sandbox, &target.plan.notes.ledger),
             fetch_ms: target.fetch_time.as_millis() as u64,
             duration_ms: target.since.elapsed().as_millis() as u64,
         })

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
+use tidepool_egress::{EgressProxy, Ledger};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, Epoch, SandboxId, TurnNo};
@@ -48,7 +49,7 @@ use crate::sandbox::file_job::FileTools;
 use crate::sandbox::ignore_rules::list_ignore_rules;
 use crate::sandbox::open_jobs::OpenJobs;
 use crate::sandbox::order::TurnOrder;
-use crate::sandbox::proxy::{Proxy, RunningProxy};
+use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::state::lease::PauseMark;
@@ -70,6 +71,7 @@ pub struct Sandbox {
     turn_state: tokio::sync::Mutex<TurnState>,
     start_or_removal: tokio::sync::Mutex<()>,
     small_writes: tokio::sync::Mutex<()>,
+    transaction: tokio::sync::Mutex<()>,
     /// Bytes that its turns added to the store since the disk is nearly full.
     taken_disk_space: Arc<AtomicU64>,
 }
@@ -95,6 +97,7 @@ struct Public {
     instance: Option<Arc<dyn Instance>>,
     init: Option<InitClient>,
     proxy: Option<Proxy>,
+    egress: Option<Arc<EgressProxy>>,
     oom_kills: u64,
     lacks_user_namespace: bool,
 }
@@ -148,6 +151,8 @@ pub struct RunningSandbox {
     pub(crate) are_jobs_unlisted: bool,
     /// None for a sandbox without an agent.
     pub(crate) proxy: Option<RunningProxy>,
+    /// None for a sandbox that is not filtered.
+    pub(crate) egress: Option<RunningEgress>,
     pub(crate) _death_watch: DeathWatch,
     /// Keeps the checkpoints of `turn/idle.rs` going.
     pub(crate) _idle_checkpoints: DropGuard,
@@ -167,6 +172,10 @@ pub(crate) struct StagedAhead {
 }
 
 impl RunningSandbox {
+    pub(crate) fn ledger(&self) -> Option<Arc<Ledger>> {
+        Some(self.egress.as_ref()?.proxy.ledger.clone())
+    }
+
     /// Tells the host's lease whether this instance is paused.
     pub(crate) fn update_pause_mark(&mut self, host: &HostContext) {
         let lease = host.lease.as_ref().filter(|_| self.local.paused);
@@ -215,6 +224,7 @@ impl Sandbox {
                 instance: None,
                 init: None,
                 proxy: None,
+                egress: None,
                 oom_kills: 0,
                 lacks_user_namespace: false,
             }),
@@ -229,6 +239,7 @@ impl Sandbox {
             turn_state: tokio::sync::Mutex::new(turn_state),
             start_or_removal: tokio::sync::Mutex::default(),
             small_writes: tokio::sync::Mutex::default(),
+            transaction: tokio::sync::Mutex::default(),
             taken_disk_space: Arc::default(),
         };
         Arc::new(sandbox)
@@ -294,6 +305,7 @@ impl Sandbox {
         p.instance = running.map(|r| r.instance.clone());
         p.init = running.map(|r| r.init.clone());
         p.proxy = running.and_then(|r| Some(r.proxy.as_ref()?.proxy.clone()));
+        p.egress = running.and_then(|r| Some(r.egress.as_ref()?.proxy.clone()));
         p.oom_kills = running.map_or(0, |r| r.local.oom_kills);
         p.lacks_user_namespace = running.is_some_and(|r| r.local.lacks_user_namespace);
     }
@@ -301,6 +313,11 @@ impl Sandbox {
     /// Returns the client of the sandbox's init, if the sandbox runs here.
     pub(crate) fn init(&self) -> Option<InitClient> {
         self.public.lock().init.clone()
+    }
+
+    /// Returns the egress proxy of a filtered sandbox that runs here.
+    pub(crate) fn egress(&self) -> Option<Arc<EgressProxy>> {
+        self.public.lock().egress.clone()
     }
 
     /// Finds the sandbox's model proxy.
@@ -407,6 +424,11 @@ impl Sandbox {
     /// jobs of other small writes.
     pub(crate) async fn lock_small_writes(&self) -> MutexGuard<'_, ()> {
         self.small_writes.lock().await
+    }
+
+    /// Held while its transaction begins, commits or aborts.
+    pub(crate) async fn lock_transaction(&self) -> MutexGuard<'_, ()> {
+        self.transaction.lock().await
     }
 
     /// Locks the checkpoint that was fetched ahead. Held while more is fetched.

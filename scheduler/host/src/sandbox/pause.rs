@@ -54,7 +54,11 @@ impl Sandbox {
         written.map_err(|_| HostError::new(ErrorKind::Unavailable, "the store does not respond"))?
     }
 
-    async fn load_record(&self, store: &Store) -> Result<(StoredSandbox, SandboxRecord)> {
+    /// Reads the present record from the store.
+    pub(crate) async fn load_record(
+        &self,
+        store: &Store,
+    ) -> Result<(StoredSandbox, SandboxRecord)> {
         let absent = || HostError::not_found(format!("{} was removed", self.record.name));
         let stored = store.client.sandbox(self.id).await?.ok_or_else(absent)?;
         let record = SandboxRecord::open(store, &stored)?.ok_or_else(absent)?;

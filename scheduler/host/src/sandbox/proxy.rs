@@ -1,9 +1,11 @@
-//! The model proxy of a running sandbox, as the sandbox holds it. `agent/` starts it.
+//! The proxies of a running sandbox, as the sandbox holds them. `agent/` and `egress/` start them.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use axum::http::{Request, Response};
 use futures::future::BoxFuture;
+use tidepool_egress::EgressProxy;
 use tidepool_model_proxy::{Body, ProxyError};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,4 +21,11 @@ pub(crate) struct RunningProxy {
     pub(crate) journal: Arc<Journal>,
     /// Serves agents inside the sandbox until it is dropped. `None` if listening there failed.
     pub(crate) _serving: Option<AbortOnDropHandle<()>>,
+}
+
+pub(crate) struct RunningEgress {
+    pub(crate) proxy: Arc<EgressProxy>,
+    /// The epoch under which the proxy commits.
+    pub(crate) epoch: Arc<AtomicU64>,
+    pub(crate) _serving: AbortOnDropHandle<()>,
 }

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tidepool_egress::Authority;
 use tidepool_proto::api::ResultDurability;
+use tidepool_proto::api::egress::EgressPolicy;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
 use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
@@ -77,8 +79,18 @@ pub struct SandboxRecord {
     /// Features that each of its hosts must have. They never change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
+    /// Set if its traffic is filtered. The policy is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<EgressRecord>,
     #[serde(skip)]
     pub(crate) unknown: UnknownFields,
+}
+
+/// The rules of a filtered sandbox. No checkpoint has them, so no rollback changes them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EgressRecord {
+    pub policy: EgressPolicy,
+    pub authority: Authority,
 }
 
 /// A user's pause of a sandbox.

@@ -5,6 +5,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tidepool_egress::LedgerMark;
 use tidepool_proto::manifest::Manifest;
 use tidepool_runtime::SandboxSpec;
 
@@ -28,6 +29,9 @@ pub(crate) struct CheckpointNotes {
     /// A user had paused the sandbox.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) paused: bool,
+    /// The writes to the outside that the checkpoint has seen.
+    #[serde(skip_serializing_if = "LedgerMark::is_empty")]
+    pub(crate) ledger: LedgerMark,
 }
 
 #[derive(Serialize)]

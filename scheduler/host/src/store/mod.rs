@@ -9,5 +9,6 @@ pub(crate) mod journal;
 pub(crate) mod output;
 pub(crate) mod records;
 mod remains;
+pub(crate) mod rows;
 pub mod transfer;
 pub(crate) mod unsealed;

@@ -124,8 +124,9 @@ pub(crate) struct StoredTurn {
 impl StoredTurn {
     /// Describes the turn for the API.
     pub(crate) fn info(&self) -> TurnInfo {
-        let r = self.record.clone();
+        let mut r = self.record.clone();
         TurnInfo {
+            egress: r.evidence.take_egress(),
             checkpoint_follows: r.rerun().is_some(),
             diverged: r.evidence.divergence().map(String::from),
             turn: r.turn,

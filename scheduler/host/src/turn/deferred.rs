@@ -84,6 +84,9 @@ impl Sandbox {
         if let Some(proxy) = state.running.as_ref().and_then(|r| r.proxy.as_ref()) {
             record.conversation.unseen_from = proxy.journal.find_unseen_from(&host.store).await?;
         }
+        if let Some(ledger) = state.running.as_ref().and_then(|r| r.ledger()) {
+            record.evidence.add_egress(&ledger.notes.list_untold());
+        }
         record.started_ms = command.started_ms;
         record.evidence.reasons = vec!["its checkpoint is the next turn".into()];
         record.stats.sent_bytes = uploaded.sent.bytes;

@@ -123,7 +123,12 @@ impl Sandbox {
             rules: (!command.is_files_only).then(|| self.rules()),
             processes: ending.choose_demand(command),
         };
+        let hold = match running.ledger() {
+            Some(ledger) => Some(ledger.hold_writes().await),
+            None => None,
+        };
         let capture = running.capturer.capture(&request).await;
+        let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();
         let output = command.output.clone();
         let (mut capture, result, uploaded) = finish_upload(host, upload, capture, output).await?;
         running.capturer.allow_commit(&capture).await?;
@@ -146,6 +151,7 @@ impl Sandbox {
             previous,
             end,
             unseen_from,
+            ledger,
             divergence: state.untold_divergence.as_deref(),
             capture: &capture,
         };

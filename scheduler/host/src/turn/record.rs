@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use tidepool_egress::LedgerMark;
 use tidepool_fs::IgnorableChanges;
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::Manifest;
@@ -42,6 +43,8 @@ pub(crate) struct NewTurn<'a> {
     pub(crate) end: EndOfCommand,
     /// The first journaled answer that the captured state has not seen.
     pub(crate) unseen_from: Option<TurnNo>,
+    /// The writes to the outside that the captured state has seen.
+    pub(crate) ledger: LedgerMark,
     /// See [`crate::sandbox::TurnState::untold_divergence`].
     pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
@@ -52,6 +55,8 @@ pub(crate) struct StateChange {
     pub(crate) verdict: Verdict,
     upper: TreeId,
     upper_bytes: u64,
+    /// A write needs a checkpoint that has seen it, even if nothing changed inside.
+    has_new_mark: bool,
     /// Set if only ignorable files changed. The previous checkpoint stays then.
     pub(crate) ignorable: Option<IgnorableChanges>,
 }
@@ -94,6 +99,9 @@ impl NewTurn<'_> {
         let upper = captured.map(|f| f.tree).or(previous.map(|m| m.upper));
         let upper = upper.ok_or_else(|| HostError::failed("there is no file tree to commit"))?;
         let noted = previous.map(|m| host.store.open_notes(m)).transpose()?;
+        let has_new_mark = noted
+            .as_ref()
+            .is_some_and(|notes| notes.ledger != self.ledger);
         let lacked = noted.and_then(|notes| notes.lacks_processes);
         let processes_changed = previous.is_none_or(|m| m.processes != capture.processes)
             || lacked.is_some() != capture.lacks_processes.is_some();
@@ -104,9 +112,11 @@ impl NewTurn<'_> {
                 .map(|f| f.bytes)
                 .or(previous.map(|m| m.upper_bytes))
                 .unwrap_or_default(),
+            has_new_mark,
             ignorable: None,
         };
         if let (Verdict::Files, Some(previous)) = (change.verdict, previous)
+            && !has_new_mark
             && let Some(ignorable) = captured.and_then(|f| f.ignorable.clone())
         {
             (change.verdict, change.upper) = (Verdict::Clean, previous.upper);
@@ -150,7 +160,7 @@ impl NewTurn<'_> {
         host: &HostContext,
         change: &StateChange,
     ) -> Option<NewCheckpoint> {
-        if change.verdict == Verdict::Clean && self.previous.is_some() {
+        if change.verdict == Verdict::Clean && self.previous.is_some() && !change.has_new_mark {
             return None;
         }
         let (record, local) = (&self.sandbox.record, &self.running.local);
@@ -185,6 +195,7 @@ impl NewTurn<'_> {
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),
             paused: self.running.local.paused,
+            ledger: self.ledger.clone(),
         }
     }
 
@@ -207,6 +218,9 @@ impl NewTurn<'_> {
         let mut evidence = build_evidence(self.capture, paths, change, uncovered);
         let divergence = self.divergence.map(Evidence::describe_divergence);
         evidence.not_covered.extend(divergence);
+        if let Some(ledger) = self.running.ledger().filter(|_| result.is_some()) {
+            evidence.add_egress(&ledger.notes.list_untold());
+        }
         Ok(TurnRecord {
             turn: self.number,
             key: command.key.clone(),

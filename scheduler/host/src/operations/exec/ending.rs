@@ -80,6 +80,7 @@ impl EndedCommand {
         let running = running.filter(|r| r.instance.is_same(&*self.copy.instance));
         let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
         running.jobs.remove(key);
+        let ledger = running.ledger().inspect(|ledger| ledger.end_command(key));
         let (code, rerun) = (output.status.shell_code(), self.plan_rerun(state, &output));
         let command = FinishedCommand {
             started_ms: self.started_ms,
@@ -90,6 +91,9 @@ impl EndedCommand {
             Some(rerun) => sandbox.journal_result(host, state, command, rerun).await,
             None => sandbox.end_turn(host, state, command, Some(boundary)).await,
         };
+        if let (Ok(turn), Some(ledger)) = (&ended, ledger) {
+            ledger.notes.mark_told(&turn.egress);
+        }
         // After a failed commit, open the job again. Later checkpoints then keep its result for a
         // retry, if this host can dump init.
         if ended.is_err()

@@ -44,6 +44,9 @@ pub(crate) async fn rerun_command(
         (Outcome::Refused(why), _) => Some(format!("it could not start: {why:.200}")),
         (Outcome::Ended(_), None) => return Err(HostError::failed("the turn has no result")),
     };
+    if let Some(ledger) = sandbox.running_here(state)?.ledger() {
+        ledger.end_command(&turn.key);
+    }
     METRICS.reruns.inc();
     let (name, number) = (&sandbox.record.name, turn.turn);
     tracing::info!(sandbox = %name, turn = %number, ?difference, "ran a journaled command again");

@@ -1,0 +1,112 @@
+//! `tidepool write`: the ledger of a sandbox.
+
+use clap::{Subcommand, ValueEnum};
+use tidepool_host_client::calls;
+use tidepool_proto::api::egress::{Resolution, ResolveWrites, WriteInfo, WriteState};
+
+use crate::args::SandboxArg;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::human;
+use crate::ui::{Ui, flexible, left, right, table};
+
+const MAX_WARNINGS: usize = 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum WriteCommand {
+    /// List the recorded writes of a sandbox
+    List(SandboxArg),
+    /// Decide about writes that block others: unknown ones, and those that a restore has not undone
+    Resolve {
+        #[command(flatten)]
+        sandbox: SandboxArg,
+        /// Numbers of the writes
+        #[arg(value_name = "N", required_unless_present = "all")]
+        numbers: Vec<u64>,
+        /// All unknown and all unseen writes
+        #[arg(long, conflicts_with = "numbers")]
+        all: bool,
+        /// The decision
+        #[arg(long = "as", value_enum, value_name = "DECISION")]
+        decision: Decision,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Decision {
+    /// It may be sent again
+    Repeat,
+    /// It took effect; an equal write is not sent
+    Done,
+}
+
+pub(crate) async fn run(command: WriteCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let call = match command {
+        WriteCommand::List(sandbox) => calls::list_writes(&sandbox.name),
+        WriteCommand::Resolve {
+            sandbox,
+            numbers,
+            all,
+            decision,
+        } => {
+            let resolution = match decision {
+                Decision::Repeat => Resolution::Repeat,
+                Decision::Done => Resolution::Done,
+            };
+            let numbers = if all { Vec::new() } else { numbers };
+            calls::resolve_writes(
+                &sandbox.name,
+                &ResolveWrites {
+                    numbers,
+                    resolution,
+                },
+            )
+        }
+    };
+    let writes = client.ask(&call).await?;
+    ui.print_result(&writes, || build_table(&writes))
+}
+
+pub(super) fn build_table(writes: &[WriteInfo]) -> String {
+    let columns = [
+        right("WRITE"),
+        left("TIME"),
+        flexible("REQUEST"),
+        left("STATE"),
+    ];
+    let row = |w: &WriteInfo| {
+        let mut state = vec![human::variant(&w.state)];
+        state.extend(w.status.map(|status| status.to_string()));
+        state.extend(w.resolution.as_ref().map(human::variant));
+        state.extend(w.unseen.then(|| "unseen".into()));
+        let request = format!("{} {}:{}{}", w.method, w.host, w.port, w.path);
+        vec![
+            w.number.to_string(),
+            human::time(w.time_ms),
+            human::escape(&request),
+            state.join(", "),
+        ]
+    };
+    table(&columns, writes.iter().map(row).collect())
+}
+
+/// Warns of the writes that have left, although their sandbox went back.
+pub(super) fn warn_about_lasting_writes(writes: &[WriteInfo], ui: Ui) {
+    let mut left = writes
+        .iter()
+        .filter(|write| !matches!(write.state, WriteState::NotSent | WriteState::Deferred));
+    for write in left.by_ref().take(MAX_WARNINGS) {
+        ui.warn(&human::escape(&format!("not undone: {write}")));
+    }
+    if let more @ 1.. = left.count() {
+        ui.warn(&format!(
+            "not undone: {more} more; see `tidepool write list`"
+        ));
+    }
+    if writes.iter().any(|write| write.unseen) {
+        ui.note(
+            "other writes to these hosts are refused until these are repeated, or \
+             `tidepool write resolve` decides",
+        );
+    }
+}

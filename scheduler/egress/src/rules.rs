@@ -1,0 +1,160 @@
+//! A sandbox's policy in parsed form, and its decisions about destinations.
+
+use http::{HeaderName, HeaderValue};
+use tidepool_proto::api::egress::{EgressPolicy, WriteMode};
+
+use crate::secrets::{check_name, list_references};
+use crate::target::{Destination, Hosts, Pattern};
+
+const MAX_POLICY_BYTES: usize = 64 << 10;
+const MAX_SECRETS: usize = 32;
+/// A rule that set these could change the target or the end of a request.
+const FRAMING_HEADERS: [&str; 5] = [
+    "host",
+    "content-length",
+    "transfer-encoding",
+    "connection",
+    "upgrade",
+];
+
+pub(crate) type Headers = Vec<(HeaderName, String)>;
+
+/// The treatment of writes, by the policy and the open transaction together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Treatment {
+    Pass,
+    Record,
+    Defer,
+    Reject,
+}
+
+/// The part of a destination that the rules allow, and that the host therefore connects to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dial {
+    Name,
+    Address,
+}
+
+#[derive(Debug)]
+pub struct Rules {
+    pub policy: EgressPolicy,
+    allow: Vec<Pattern>,
+    deny: Vec<Pattern>,
+    opaque: Vec<Pattern>,
+    reads: Vec<(Pattern, String)>,
+    headers: Vec<(Pattern, Headers)>,
+}
+
+impl Rules {
+    pub fn parse(policy: &EgressPolicy) -> Result<Self, String> {
+        if serde_json::to_vec(policy).is_ok_and(|json| json.len() > MAX_POLICY_BYTES) {
+            return Err(format!(
+                "the rules of a sandbox have at most {MAX_POLICY_BYTES} bytes"
+            ));
+        }
+        let mut rules = Self {
+            policy: policy.clone(),
+            allow: Pattern::parse_all(&policy.allow)?,
+            deny: Pattern::parse_all(&policy.deny)?,
+            opaque: Pattern::parse_all(&policy.opaque)?,
+            reads: Vec::new(),
+            headers: Vec::new(),
+        };
+        if !rules
+            .deny
+            .iter()
+            .all(|p| matches!(p.hosts, Hosts::Range(_)))
+        {
+            return Err("only addresses can be denied: a sandbox could leave a name out".into());
+        }
+        for endpoint in &policy.reads {
+            let (host, path) = endpoint.split_at(endpoint.find('/').unwrap_or(endpoint.len()));
+            rules
+                .reads
+                .push((Pattern::parse(host)?, path.trim_end_matches('/').into()));
+        }
+        for (host, headers) in &policy.headers {
+            let headers: Result<_, _> = headers.iter().map(|(n, v)| parse_header(n, v)).collect();
+            rules.headers.push((Pattern::parse(host)?, headers?));
+        }
+        let secrets = rules.list_secrets();
+        if secrets.len() > MAX_SECRETS {
+            return Err(format!("a sandbox has at most {MAX_SECRETS} secrets"));
+        }
+        secrets.into_iter().try_for_each(check_name)?;
+        Ok(rules)
+    }
+
+    /// Lists the secrets with a placeholder, and those in headers.
+    pub fn list_secrets(&self) -> Vec<&str> {
+        let values = self.policy.headers.values().flat_map(|set| set.values());
+        let mut names = Vec::from_iter(values.flat_map(|value| list_references(value)));
+        names.extend(self.policy.secrets.iter().map(String::as_str));
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+
+    pub(crate) fn choose_treatment(&self, of_transaction: Option<Treatment>) -> Treatment {
+        match (self.policy.writes, of_transaction) {
+            (WriteMode::Reject, None | Some(Treatment::Record)) => Treatment::Reject,
+            (_, Some(treatment)) => treatment,
+            (WriteMode::Once, None) => Treatment::Record,
+            (WriteMode::Allow, None) => Treatment::Pass,
+        }
+    }
+
+    /// Returns `None` for a forbidden destination.
+    pub(crate) fn judge(&self, to: &Destination) -> Option<Dial> {
+        if to.name.is_some() && self.allow.iter().any(|p| p.has_host(to)) {
+            return Some(Dial::Name);
+        }
+        let is_in = |list: &[Pattern]| list.iter().any(|p| p.has_address(to.address));
+        let is_allowed = is_in(&self.allow) || self.policy.allow_others && !is_in(&self.deny);
+        is_allowed.then_some(Dial::Address)
+    }
+
+    pub(crate) fn may_look_up(&self, name: &str) -> bool {
+        let is_all = |p: &Pattern| matches!(p.hosts, Hosts::Range(r) if r.prefix_len() == 0);
+        let closes_all = |p: &Pattern| is_all(p) && p.ports == (1..=u16::MAX);
+        self.allow.iter().any(|p| p.has_name(name) || is_all(p))
+            || self.policy.allow_others && !self.deny.iter().any(closes_all)
+    }
+
+    /// Lists the allowed names without a wildcard.
+    pub(crate) fn list_names(&self, port: u16) -> Vec<&str> {
+        let names = self.allow.iter().filter_map(|p| match &p.hosts {
+            Hosts::Name(name) if p.ports.contains(&port) => Some(name.as_str()),
+            _ => None,
+        });
+        names.collect()
+    }
+
+    pub(crate) fn is_opaque(&self, to: &Destination) -> bool {
+        self.opaque.iter().any(|p| p.has_host(to))
+    }
+
+    /// The request has passed `message::is_plain_post`.
+    pub(crate) fn names_read(&self, to: &Destination, path: &str) -> bool {
+        self.reads.iter().any(|(pattern, prefix)| {
+            let rest = path.strip_prefix(prefix);
+            pattern.has_host(to) && rest.is_some_and(|r| r.is_empty() || r.starts_with('/'))
+        })
+    }
+
+    /// Returns the headers of the narrowest rule alone.
+    pub(crate) fn find_headers(&self, to: &Destination) -> Headers {
+        let matching = self.headers.iter().filter(|(p, _)| p.has_host(to));
+        let best = matching.max_by_key(|(p, _)| p.rank());
+        best.map(|(_, headers)| headers.clone()).unwrap_or_default()
+    }
+}
+
+fn parse_header(name: &str, value: &str) -> Result<(HeaderName, String), String> {
+    match (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+        (Ok(name), Ok(_)) if !FRAMING_HEADERS.contains(&name.as_str()) => Ok((name, value.into())),
+        _ => Err(format!(
+            "a rule cannot set the header \"{name:.80}\" to this value"
+        )),
+    }
+}

@@ -1,0 +1,382 @@
+//! The steps of one write: connect, commit the intent, send, commit the response, deliver it.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use http::{HeaderValue, Request, Response, StatusCode, header, request};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use hyper::body::Frame;
+use tidepool_model_proxy::Body;
+use tidepool_proto::api::egress::{Resolution, WriteInfo, WriteState};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::book::{Admission, Entry};
+use crate::ledger::Ticket;
+use crate::message::{Attachment, StoredMessage, compute_fingerprint};
+use crate::proxy::EgressProxy;
+use crate::refusal::{EFFECT, Refusal, build_body, build_response};
+use crate::rules::Treatment;
+use crate::target::Destination;
+use crate::upstream::{complete_headers, connect_http, mask_response};
+
+/// The most bytes of a kept response or a deferred request.
+const MAX_KEPT_BYTES: usize = 1_000_000;
+const RESPONSE_TIME: Duration = Duration::from_secs(900);
+/// A body that takes longer streams on, and is not kept.
+const BODY_TIME: Duration = Duration::from_secs(30);
+const EVENT_STREAM_TIME: Duration = Duration::from_secs(1);
+const FIRST_POLL: Duration = Duration::from_millis(5);
+const LONGEST_POLL: Duration = Duration::from_secs(1);
+/// A client may leave the closing alert of TLS unread.
+const CLOSING_BYTES: u64 = 32;
+
+pub(crate) struct Write {
+    pub(crate) to: Destination,
+    pub(crate) is_tls: bool,
+    pub(crate) head: request::Parts,
+    pub(crate) body: Bytes,
+}
+
+/// Sends, defers, replays or refuses the write of the client at `client_port`.
+pub(crate) async fn pass_write(
+    proxy: &Arc<EgressProxy>,
+    write: Write,
+    client_port: u16,
+) -> Result<Response<Body>, Refusal> {
+    let (treatment, Write { to, head, .. }) = (proxy.treatment(), &write);
+    if treatment == Treatment::Reject {
+        let (method, path) = (&head.method, head.uri.path());
+        let text =
+            format!("not sent: the sandbox may send no writes, such as {method} {to}{path:.80}");
+        return Err(Refusal::of_write("rejected", text));
+    }
+    let was_deferred = treatment == Treatment::Defer;
+    let queued = if was_deferred {
+        encode_request(&write)?
+    } else {
+        Vec::new()
+    };
+    let new = Entry {
+        info: WriteInfo {
+            method: format!("{:.24}", head.method.as_str()),
+            host: to.host(),
+            port: to.address.port(),
+            path: format!("{:.256}", head.uri.path()),
+            state: if was_deferred {
+                WriteState::Deferred
+            } else {
+                WriteState::Unknown
+            },
+            ..proxy.keeper.describe_moment()
+        },
+        fingerprint: compute_fingerprint(to, head, &write.body),
+        was_deferred,
+        ..Entry::default()
+    };
+    let ports = (to.address.port(), client_port);
+    let (admission, ticket) = proxy
+        .ledger
+        .admit(new, || proxy.treatment() == treatment)
+        .await?;
+    let proxy = proxy.clone();
+    // In a task, so that the response is recorded even if the client has gone.
+    let finished = tokio::spawn(async move {
+        let response = match admission {
+            Admission::Replay(entry) => replay(&proxy, &entry).await?,
+            Admission::New(entry) if was_deferred => {
+                proxy.ledger.commit_intent(&entry, &queued).await?;
+                build_receipt(&entry)
+            }
+            Admission::New(entry) => send_once(&proxy, &entry, write).await?,
+        };
+        proxy.ledger.wait_for_capture().await;
+        Ok(watch_delivery(proxy, response, ticket, ports))
+    });
+    finished
+        .await
+        .map_err(|e| Refusal::of_write("unknown", format!("a write was cut short: {e}")))?
+}
+
+fn encode_request(write: &Write) -> Result<Vec<u8>, Refusal> {
+    let encoded = (write.body.len() <= MAX_KEPT_BYTES).then(|| {
+        let request = Attachment::Request {
+            to: write.to.clone(),
+            is_tls: write.is_tls,
+            target: write.head.uri.to_string(),
+            message: StoredMessage::new(&write.head.headers, &write.body),
+        };
+        request.encode()
+    });
+    encoded
+        .filter(|bytes| bytes.len() <= MAX_KEPT_BYTES)
+        .ok_or_else(|| {
+            Refusal::of_write(
+                "limit",
+                format!("not sent: a deferred write has at most {MAX_KEPT_BYTES} bytes"),
+            )
+        })
+}
+
+/// The text has no number, so that a rerun prints the same.
+fn build_receipt(entry: &Entry) -> Response<Body> {
+    let text = "{\"tidepool\":\"deferred until the commit of the transaction\"}\n";
+    let mut response = build_response(
+        StatusCode::ACCEPTED,
+        "deferred",
+        "application/json",
+        text.into(),
+    );
+    response
+        .headers_mut()
+        .insert("tidepool-write", entry.info.number.into());
+    response
+}
+
+async fn read_attachment(proxy: &EgressProxy, entry: &Entry) -> io::Result<Attachment> {
+    let bytes = proxy.keeper.read_attachment(entry.info.number).await?;
+    postcard::from_bytes(&bytes).map_err(io::Error::other)
+}
+
+async fn replay(proxy: &EgressProxy, entry: &Entry) -> Result<Response<Body>, Refusal> {
+    let info = &entry.info;
+    let mut response = match read_attachment(proxy, entry).await {
+        Ok(Attachment::Request { .. }) => build_receipt(entry),
+        Ok(Attachment::Response(message)) => {
+            let headers = message.list_headers();
+            let mut response = Response::new(build_body(message.body));
+            *response.headers_mut() = headers;
+            *response.status_mut() = info
+                .status
+                .and_then(|s| s.try_into().ok())
+                .unwrap_or_default();
+            response
+        }
+        Err(e) => {
+            proxy.ledger.mark_unseen(info.number);
+            return Err(Refusal::failed(format!(
+                "cannot read the response to {info}: {e}"
+            )));
+        }
+    };
+    response
+        .headers_mut()
+        .insert(EFFECT, HeaderValue::from_static("replayed"));
+    proxy.ledger.notes.add(
+        "replayed",
+        &format!("{info} was not sent again, and got its recorded response"),
+    );
+    Ok(response)
+}
+
+/// Takes a new connection: a server may close an idle one just then, which would leave a doubt.
+async fn send_once(
+    proxy: &EgressProxy,
+    entry: &Entry,
+    mut write: Write,
+) -> Result<Response<Body>, Refusal> {
+    let (ledger, info) = (&proxy.ledger, &entry.info);
+    let prepared = tokio::try_join!(
+        complete_headers(proxy, &write.to, write.is_tls, &mut write.head.headers),
+        connect_http(proxy, &write.to, write.is_tls),
+    );
+    let (masks, mut server) = prepared.inspect_err(|_| {
+        ledger.edit_in_memory(info.number, |entry| entry.info.state = WriteState::NotSent);
+    })?;
+    ledger.commit_intent(entry, &[]).await?;
+    let request = Request::from_parts(write.head, build_body(write.body));
+    let response = match timeout(RESPONSE_TIME, server.try_send_request(request)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(mut e)) => {
+            if e.take_message().is_none() {
+                return Err(describe_doubt(info, e.into_error()));
+            }
+            let _ = ledger.drop_write(info.number).await;
+            return Err(Refusal::failed(format!(
+                "not sent: the server hung up before {info}"
+            )));
+        }
+        Err(e) => return Err(describe_doubt(info, e)),
+    };
+    let status = response.status().as_u16();
+    let (response, kept) = match mask_response(response, &masks) {
+        Some(response) => keep_response(response).await,
+        None => {
+            let text = format!(
+                "{info} got status {status}, with a compressed body that could hide a secret"
+            );
+            (
+                Refusal::of_write("answered", text).into_response(),
+                Vec::new(),
+            )
+        }
+    };
+    let answered = ledger.update(info.number, &kept, |entry| {
+        (entry.info.state, entry.info.status) = (WriteState::Answered, Some(status));
+        entry.has_response = !kept.is_empty();
+    });
+    answered
+        .await
+        .map_err(|e| describe_doubt(info, format!("cannot record its status {status}: {e}")))?;
+    Ok(response)
+}
+
+fn describe_doubt(info: &WriteInfo, cause: impl std::fmt::Display) -> Refusal {
+    Refusal::of_write(
+        "unknown",
+        format!("the outcome of {info} is unknown: {cause}"),
+    )
+}
+
+/// Returns the same response, and its stored form. That is empty for a long, slow or broken body.
+async fn keep_response(response: Response<Body>) -> (Response<Body>, Vec<u8>) {
+    let ((head, mut body), mut start) = (response.into_parts(), Vec::new());
+    let kind = head.headers.get(header::CONTENT_TYPE);
+    let is_stream = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
+    let read_whole = async {
+        while start.len() <= MAX_KEPT_BYTES {
+            let Some(frame) = body.frame().await else {
+                return Ok(true);
+            };
+            start.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        }
+        io::Result::Ok(false)
+    };
+    let is_whole = timeout(
+        if is_stream {
+            EVENT_STREAM_TIME
+        } else {
+            BODY_TIME
+        },
+        read_whole,
+    )
+    .await
+    .unwrap_or(Ok(false));
+    if matches!(is_whole, Ok(true)) {
+        let kept = Attachment::Response(StoredMessage::new(&head.headers, &start)).encode();
+        let kept = if kept.len() <= MAX_KEPT_BYTES {
+            kept
+        } else {
+            Vec::new()
+        };
+        return (Response::from_parts(head, build_body(start)), kept);
+    }
+    let read = [Ok(Frame::data(Bytes::from(start)))]
+        .into_iter()
+        .chain(is_whole.err().map(Err));
+    let frames = futures::stream::iter(read).chain(BodyStream::new(body));
+    (
+        Response::from_parts(head, StreamBody::new(frames).boxed_unsync()),
+        Vec::new(),
+    )
+}
+
+/// Keeps the entry open until the client has read the response: no checkpoint has a socket's bytes.
+fn watch_delivery(
+    proxy: Arc<EgressProxy>,
+    response: Response<Body>,
+    ticket: Ticket,
+    (server, client): (u16, u16),
+) -> Response<Body> {
+    let passed = CancellationToken::new();
+    let on_drop = passed.clone().drop_guard();
+    tokio::spawn(async move {
+        passed.cancelled().await;
+        let mut pause = FIRST_POLL;
+        // The last part may not be in the socket yet.
+        sleep(pause).await;
+        while proxy.keeper.count_unread_bytes(server, client).await > CLOSING_BYTES {
+            pause = LONGEST_POLL.min(pause * 2);
+            sleep(pause).await;
+        }
+        // Only a daemon that adopts the instance needs this. Without it, the entry is unseen there.
+        let epoch = proxy.keeper.epoch();
+        proxy
+            .ledger
+            .edit_in_memory(ticket.number, |entry| entry.delivered_in = epoch);
+        let number = ticket.number;
+        drop(ticket);
+        let _ = proxy.ledger.update(number, &[], |_| ()).await;
+    });
+    let hold = move |e| {
+        let _ = &on_drop;
+        e
+    };
+    response.map(|body| body.map_err(hold).boxed_unsync())
+}
+
+/// Sends the deferred writes from the number `first` on, in order. Stops at a failure.
+pub async fn send_deferred(proxy: &EgressProxy, first: u64) -> io::Result<()> {
+    for mut entry in proxy
+        .ledger
+        .list_entries()
+        .into_iter()
+        .filter(|e| e.info.number >= first)
+    {
+        let is_repeated =
+            entry.has_failed_commit() && entry.info.resolution == Some(Resolution::Repeat);
+        if entry.info.state == WriteState::Deferred || is_repeated {
+            let sent = send_queued(proxy, &entry).await;
+            entry.info = sent.map_err(|e| io::Error::other(format!("{}: {e}", entry.info)))?;
+        }
+        let info = &entry.info;
+        if entry.has_failed_commit() && info.resolution.is_none() {
+            let outcome = info.status.map_or("has an unknown outcome".into(), |s| {
+                format!("got status {s}")
+            });
+            return Err(io::Error::other(format!(
+                "{info} {outcome}; decide with `tidepool write resolve`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn send_queued(proxy: &EgressProxy, entry: &Entry) -> io::Result<WriteInfo> {
+    let Attachment::Request {
+        to,
+        is_tls,
+        target,
+        message,
+    } = read_attachment(proxy, entry).await?
+    else {
+        return Err(io::Error::other("its request is not stored"));
+    };
+    let mut headers = message.list_headers();
+    complete_headers(proxy, &to, is_tls, &mut headers)
+        .await
+        .map_err(io::Error::other)?;
+    let request = Request::builder().method(&*entry.info.method).uri(target);
+    let mut request = request
+        .body(build_body(message.body))
+        .map_err(io::Error::other)?;
+    *request.headers_mut() = headers;
+    let mut server = connect_http(proxy, &to, is_tls)
+        .await
+        .map_err(io::Error::other)?;
+    let set_state = |state, status| {
+        proxy
+            .ledger
+            .update(entry.info.number, &[], move |Entry { info, .. }| {
+                (info.state, info.status, info.resolution) = (state, status, None);
+            })
+    };
+    let intent = set_state(WriteState::Unknown, None).await?;
+    if !proxy.keeper.has_lease() {
+        return Ok(intent);
+    }
+    let Ok(Ok(response)) = timeout(RESPONSE_TIME, server.send_request(request)).await else {
+        return Ok(intent);
+    };
+    let status = response.status().as_u16();
+    // A server may give up its work if the client hangs up early.
+    let mut body = response.into_body();
+    let _ = timeout(BODY_TIME, async {
+        while let Some(Ok(_)) = body.frame().await {}
+    })
+    .await;
+    set_state(WriteState::Answered, Some(status)).await
+}

@@ -1,0 +1,262 @@
+//! Requests about rules, secrets, ledgers and transactions. `api::router` includes these routes.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::response::Response;
+use tidepool_proto::api::Event;
+use tidepool_proto::api::egress::*;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::actor::Actor;
+use super::responses::{LINES, stream_work};
+use crate::error::Result;
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::operations::{egress, secrets, transactions};
+use crate::sandbox::Sandbox;
+
+type WithHost = State<Arc<Host>>;
+
+/// The routes that the asked host answers itself.
+pub(super) fn list_own_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(list_secrets))
+        .routes(routes!(set_secret))
+        .routes(routes!(remove_secret))
+}
+
+/// The routes that the sandbox's host answers.
+pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(show_egress))
+        .routes(routes!(replace_egress))
+        .routes(routes!(list_writes))
+        .routes(routes!(show_transaction))
+}
+
+/// The routes that wait for a failover.
+pub(super) fn list_running_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(resolve_writes))
+        .routes(routes!(begin_transaction))
+        .routes(routes!(commit_transaction))
+        .routes(routes!(abort_transaction))
+}
+
+/// Lists the secrets, without their values.
+#[utoipa::path(
+    get, path = "/v1/secrets", tag = "egress",
+    responses((status = 200, body = Vec<SecretInfo>)),
+)]
+async fn list_secrets(State(host): WithHost) -> Result<Json<Vec<SecretInfo>>> {
+    secrets::list_secrets(&host).await.map(Json)
+}
+
+/// Stores a secret, or replaces it.
+#[utoipa::path(
+    post, path = "/v1/secrets/{secret}", tag = "egress",
+    request_body = SetSecret, responses((status = 200, body = SecretInfo)),
+)]
+async fn set_secret(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(new): Json<SetSecret>,
+) -> Result<Json<SecretInfo>> {
+    let info = secrets::set_secret(&host, name, new).await?;
+    let event = actor.did("secret.set", format!("set the secret {}", info.name));
+    host.events.record(event.with("secret", &info.name)).await;
+    Ok(Json(info))
+}
+
+/// Removes a secret. No later request of any sandbox gets its value.
+#[utoipa::path(
+    delete, path = "/v1/secrets/{secret}", tag = "egress",
+    responses((status = 200, body = SecretInfo)),
+)]
+async fn remove_secret(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+) -> Result<Json<SecretInfo>> {
+    let info = secrets::remove_secret(&host, &name).await?;
+    let event = actor.did("secret.removed", format!("removed the secret {name}"));
+    host.events.record(event.with("secret", name)).await;
+    Ok(Json(info))
+}
+
+/// Shows the rules of a sandbox.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/egress", tag = "egress",
+    responses((status = 200, body = EgressPolicy)),
+)]
+async fn show_egress(
+    State(host): WithHost,
+    Path(name): Path<String>,
+) -> Result<Json<EgressPolicy>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    egress::show_policy(&host, &sandbox).await.map(Json)
+}
+
+/// Replaces the rules of a sandbox, and closes the connections that they forbid.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/egress", tag = "egress",
+    request_body = EgressPolicy, responses((status = 200, body = EgressPolicy)),
+)]
+async fn replace_egress(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(policy): Json<EgressPolicy>,
+) -> Result<Json<EgressPolicy>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    // In a task: the stored rules must reach the proxy even if the client goes away.
+    let change = async move {
+        egress::replace_policy(&host, &sandbox, &policy).await?;
+        host.events
+            .record(describe(
+                &actor,
+                "egress.changed",
+                "changed the rules",
+                &sandbox,
+            ))
+            .await;
+        Ok(Json(policy))
+    };
+    tokio::spawn(change).await?
+}
+
+/// Lists the ledger of a sandbox, oldest first.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/writes", tag = "egress",
+    responses((status = 200, body = Vec<WriteInfo>)),
+)]
+async fn list_writes(
+    State(host): WithHost,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<WriteInfo>>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let entries = egress::list_entries(&host, &sandbox).await?;
+    Ok(Json(entries.into_iter().map(|entry| entry.info).collect()))
+}
+
+/// Decides about writes that block others, and lists them.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/writes/resolve", tag = "egress",
+    request_body = ResolveWrites, responses((status = 200, body = Vec<WriteInfo>)),
+)]
+async fn resolve_writes(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(request): Json<ResolveWrites>,
+) -> Result<Json<Vec<WriteInfo>>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let resolved = egress::resolve_writes(&sandbox, &request).await?;
+    let event = describe(&actor, "egress.resolved", "resolved writes", &sandbox);
+    host.events
+        .record(event.with("writes", resolved.len()))
+        .await;
+    Ok(Json(resolved))
+}
+
+/// Shows the newest transaction of a sandbox.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/transaction", tag = "egress",
+    responses((status = 200, body = TransactionInfo)),
+)]
+async fn show_transaction(
+    State(host): WithHost,
+    Path(name): Path<String>,
+) -> Result<Json<TransactionInfo>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    transactions::show_transaction(&host, &sandbox)
+        .await
+        .map(Json)
+}
+
+/// Takes a checkpoint, and begins a transaction there.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/transaction", tag = "egress",
+    request_body = BeginTransaction,
+    responses((status = 200, body = Event<TransactionInfo>, content_type = LINES)),
+)]
+async fn begin_transaction(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(request): Json<BeginTransaction>,
+) -> Response {
+    stream_work(|_| async move {
+        let sandbox = host.sandboxes.find(&name)?;
+        let info = transactions::begin_transaction(&host, &sandbox, request).await?;
+        host.events
+            .record(describe_step(&actor, "began", &sandbox, &info))
+            .await;
+        Ok(info)
+    })
+}
+
+/// Sends the deferred writes in order, and ends the transaction.
+///
+/// It stops at a write that fails. A repeated request goes on from there.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/transaction/commit", tag = "egress",
+    responses((status = 200, body = Event<TransactionInfo>, content_type = LINES)),
+)]
+async fn commit_transaction(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+) -> Response {
+    stream_work(|_| async move {
+        let sandbox = host.sandboxes.find(&name)?;
+        let info = transactions::commit_transaction(&host, &sandbox).await?;
+        host.events
+            .record(describe_step(&actor, "committed", &sandbox, &info))
+            .await;
+        Ok(info)
+    })
+}
+
+/// Returns the sandbox to the start of its transaction, and drops the deferred writes.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/transaction/abort", tag = "egress",
+    responses((status = 200, body = Event<TransactionInfo>, content_type = LINES)),
+)]
+async fn abort_transaction(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+) -> Response {
+    stream_work(|report| async move {
+        let sandbox = host.sandboxes.find(&name)?;
+        let info = transactions::abort_transaction(&host, &sandbox, report).await?;
+        host.events
+            .record(describe_step(&actor, "aborted", &sandbox, &info))
+            .await;
+        Ok(info)
+    })
+}
+
+fn describe(actor: &Actor, kind: &str, did: &str, sandbox: &Sandbox) -> NewEvent {
+    let name = &sandbox.record.name;
+    actor
+        .did(kind, format!("{did} of sandbox {name}"))
+        .about(name, sandbox.id)
+}
+
+fn describe_step(actor: &Actor, verb: &str, sandbox: &Sandbox, info: &TransactionInfo) -> NewEvent {
+    let event = describe(
+        actor,
+        &format!("transaction.{verb}"),
+        &format!("{verb} a transaction"),
+        sandbox,
+    );
+    event
+        .with("turn", info.turn)
+        .once_for(format!("{} {}", sandbox.id, info.turn))
+}

@@ -1,0 +1,214 @@
+//! The rules and the ledger of a sandbox, for the API, creations, forks and restores.
+
+use tidepool_egress::{Authority, Entry, LedgerMark, Rules, name_placeholder};
+use tidepool_proto::api::ForkRequest;
+use tidepool_proto::api::egress::{EgressPolicy, ResolveWrites, WriteInfo, WriteMode};
+use tidepool_proto::{Epoch, ErrorKind, SandboxId, needs};
+use tidepool_runtime::Network;
+
+use crate::egress::trust::list_variables;
+use crate::error::{Context, HostError, Result};
+use crate::host::Host;
+use crate::sandbox::Sandbox;
+use crate::sandbox::record::{EgressRecord, SandboxRecord};
+
+/// Checks a policy, and that the secrets exist which it has beyond the `old` one.
+async fn check_policy(
+    host: &Host,
+    policy: &EgressPolicy,
+    old: Option<&EgressRecord>,
+) -> Result<Rules> {
+    let rules = Rules::parse(policy).map_err(HostError::invalid)?;
+    let old = old.and_then(|old| Rules::parse(&old.policy).ok());
+    let known = old.as_ref().map(Rules::list_secrets).unwrap_or_default();
+    for name in rules.list_secrets() {
+        if !known.contains(&name) && host.store.find_secret(name).await?.is_none() {
+            return Err(HostError::not_found(format!(
+                "there is no secret {name}; store it with `tidepool secret set`"
+            )));
+        }
+    }
+    Ok(rules)
+}
+
+/// Gives the record of a new sandbox or fork a filtered network.
+pub(crate) async fn apply_policy(
+    host: &Host,
+    record: &mut SandboxRecord,
+    policy: EgressPolicy,
+) -> Result<()> {
+    check_policy(host, &policy, record.egress.as_ref()).await?;
+    let spec = &mut record.spec;
+    // The image's and the user's own roots come later, and so count.
+    let roots = list_variables()
+        .into_iter()
+        .filter(|variable| !spec.env.contains(variable));
+    spec.env = roots.chain(spec.env.iter().cloned()).collect();
+    for name in &policy.secrets {
+        spec.env
+            .retain(|variable| !variable.starts_with(&format!("{name}=")));
+        spec.env.push(format!("{name}={}", name_placeholder(name)));
+    }
+    spec.filtered = true;
+    spec.validate()?;
+    if !record.needs.iter().any(|need| need == needs::EGRESS) {
+        record.needs.push(needs::EGRESS.into());
+    }
+    let authority = match record.egress.take() {
+        Some(inherited) => inherited.authority,
+        None => Authority::generate().map_err(HostError::caused_by)?,
+    };
+    record.egress = Some(EgressRecord { policy, authority });
+    Ok(())
+}
+
+/// Gives a fork the present rules of its parent, with the changes that its request asks for.
+pub(crate) async fn inherit_policy(
+    host: &Host,
+    parent: &Sandbox,
+    request: &ForkRequest,
+    fork: &mut SandboxRecord,
+) -> Result<()> {
+    if parent.record.egress.is_some() {
+        fork.egress = parent.load_record(&host.store).await?.1.egress;
+    }
+    let has_network = fork.spec.network != Network::None;
+    let inherited = fork.egress.as_ref().map(|egress| egress.policy.clone());
+    let mut policy = match request.egress.clone().or(inherited) {
+        Some(_) if !has_network => {
+            return Err(HostError::invalid(
+                "the parent has no network, so its fork cannot have rules",
+            ));
+        }
+        Some(policy) => policy,
+        None if has_network && request.writes.is_some_and(|mode| mode != WriteMode::Allow) => {
+            EgressPolicy {
+                allow_others: true,
+                ..EgressPolicy::default()
+            }
+        }
+        None => return Ok(()),
+    };
+    policy.writes = request.writes.unwrap_or(policy.writes);
+    apply_policy(host, fork, policy).await
+}
+
+/// Copies the entries that guard a fork whose checkpoint has `mark`.
+pub(crate) async fn inherit_ledger(
+    host: &Host,
+    parent: &Sandbox,
+    mark: &LedgerMark,
+    fork: (SandboxId, Epoch),
+) -> Result<()> {
+    for mut entry in list_entries(host, parent).await? {
+        let number = entry.info.number;
+        if entry.is_in_doubt() || entry.may_have_left() && !mark.has_seen(number) {
+            (entry.delivered_in, entry.info.unseen) = (0, false);
+            let attachment = host.store.read_attachment(parent.id, number).await?;
+            host.store.save_entry(fork, &entry, &attachment).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn describe_unfiltered(sandbox: &Sandbox) -> HostError {
+    HostError::conflict(format!(
+        "{} was created without rules, and cannot get any; create it with --allow or --writes, or \
+         fork it with --writes once",
+        sandbox.record.name
+    ))
+}
+
+pub(crate) async fn show_policy(host: &Host, sandbox: &Sandbox) -> Result<EgressPolicy> {
+    let egress = sandbox.load_record(&host.store).await?.1.egress;
+    Ok(egress.ok_or_else(|| describe_unfiltered(sandbox))?.policy)
+}
+
+pub(crate) async fn replace_policy(
+    host: &Host,
+    sandbox: &Sandbox,
+    policy: &EgressPolicy,
+) -> Result<()> {
+    // A start reads the rules under this lock.
+    let state = sandbox.lock_turn_state().await;
+    let running = state.running.as_ref().and_then(|r| r.egress.as_ref());
+    let rules = loop {
+        let (mut stored, mut record) = sandbox.load_record(&host.store).await?;
+        let egress = record
+            .egress
+            .as_mut()
+            .ok_or_else(|| describe_unfiltered(sandbox))?;
+        let rules = check_policy(host, policy, Some(egress)).await?;
+        egress.policy = policy.clone();
+        if running.is_some() {
+            stored.epoch = state.epoch;
+        }
+        match host
+            .store
+            .client
+            .swap_sandbox_meta(&stored, record.seal(&host.store))
+            .await
+        {
+            // A client has replaced the annotation meanwhile.
+            Err(e) if e.kind() == ErrorKind::Conflict => {}
+            swapped => break swapped.map(|()| rules)?,
+        }
+    };
+    if let Some(running) = running {
+        running.proxy.set_rules(rules);
+    } else if host.membership.is_some() && host.claims.is_wanted(sandbox.id).await? {
+        let text = "the rules are stored, but another host may have started the sandbox with the \
+                    old ones; repeat the request once it runs";
+        return Err(HostError::new(ErrorKind::Unavailable, text));
+    }
+    Ok(())
+}
+
+pub(crate) async fn list_entries(host: &Host, sandbox: &Sandbox) -> Result<Vec<Entry>> {
+    match sandbox.egress() {
+        Some(proxy) => Ok(proxy.ledger.list_entries()),
+        None if sandbox.record.egress.is_some() => host.store.list_entries(sandbox.id).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Lists the writes of a running sandbox that have left, and that a checkpoint has not seen.
+pub(crate) fn list_writes_after(sandbox: &Sandbox, mark: &LedgerMark) -> Vec<WriteInfo> {
+    let entries = sandbox
+        .egress()
+        .into_iter()
+        .flat_map(|proxy| proxy.ledger.list_entries());
+    let left = entries.filter(|e| e.may_have_left() && !mark.has_seen(e.info.number));
+    left.map(|entry| entry.info).collect()
+}
+
+pub(crate) async fn resolve_writes(
+    sandbox: &Sandbox,
+    request: &ResolveWrites,
+) -> Result<Vec<WriteInfo>> {
+    let proxy = sandbox
+        .egress()
+        .ok_or_else(|| match sandbox.record.egress {
+            Some(_) => sandbox.describe_absence(),
+            None => describe_unfiltered(sandbox),
+        })?;
+    let (mut entries, numbers) = (proxy.ledger.list_entries(), &request.numbers);
+    entries.retain(|e| e.may_have_left() && !proxy.ledger.is_open(e.info.number));
+    if let Some(number) = numbers
+        .iter()
+        .find(|n| entries.iter().all(|e| e.info.number != **n))
+    {
+        return Err(HostError::not_found(format!(
+            "no write {number} has left and ended; see `tidepool write list`"
+        )));
+    }
+    let mut resolved = Vec::new();
+    for entry in entries {
+        let (number, blocks) = (entry.info.number, entry.is_in_doubt() || entry.info.unseen);
+        if numbers.contains(&number) || numbers.is_empty() && blocks {
+            let done = proxy.ledger.resolve(number, request.resolution).await;
+            resolved.push(done.context(format!("resolving {}", entry.info))?);
+        }
+    }
+    Ok(resolved)
+}

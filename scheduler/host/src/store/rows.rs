@@ -1,0 +1,154 @@
+//! Secrets, ledgers and transactions, as sealed rows in the store. Layout: `docs/formats.md`.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tidepool_egress::{Entry, Secret, Treatment};
+use tidepool_proto::api::egress::{TransactionInfo, TransactionState, TransactionWrites};
+use tidepool_proto::sealed::SealedRecord;
+use tidepool_proto::wire::request::WriteRow;
+use tidepool_proto::{Epoch, SandboxId};
+
+use crate::error::Result;
+use crate::store::records::describe_damage;
+use crate::store::transfer::Store;
+
+const SECRETS: &str = "secret/";
+const WRITES: &str = "write/";
+const TRANSACTION: &str = "transaction";
+
+type Holder = (SandboxId, Epoch);
+
+/// The newest transaction of a sandbox. It stays after its end, for repeated requests.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Transaction {
+    pub(crate) info: TransactionInfo,
+    pub(crate) version: u64,
+    /// The newest entry of the ledger at its end.
+    pub(crate) last_write: Option<u64>,
+}
+
+impl Transaction {
+    /// Returns `None` once it has ended.
+    pub(crate) fn treatment(&self) -> Option<Treatment> {
+        match (self.info.state, self.info.writes) {
+            (TransactionState::Committed | TransactionState::Aborted, _) => None,
+            (TransactionState::Open, TransactionWrites::Allow) => Some(Treatment::Record),
+            (TransactionState::Open, TransactionWrites::Defer) => Some(Treatment::Defer),
+            _ => Some(Treatment::Reject),
+        }
+    }
+}
+
+fn name_entry(number: u64) -> String {
+    format!("{WRITES}{number:020}")
+}
+
+fn name_secret(name: &str) -> String {
+    format!("{SECRETS}{name}/")
+}
+
+fn build_removal(key: String, version: u64) -> WriteRow {
+    WriteRow {
+        key,
+        version: version + 1,
+        ..WriteRow::default()
+    }
+}
+
+impl Store {
+    fn seal_row(&self, key: String, version: u64, value: &impl Serialize) -> WriteRow {
+        WriteRow {
+            key,
+            version,
+            value: self.seal_record(value).into(),
+            ..WriteRow::default()
+        }
+    }
+
+    async fn open_rows<T: DeserializeOwned>(
+        &self,
+        sandbox: Option<SandboxId>,
+        prefix: &str,
+    ) -> Result<Vec<T>> {
+        let open = |row: &WriteRow| {
+            let value = self.open_record(&row.key, &row.value)?;
+            value.ok_or_else(|| describe_damage(&row.key, "this domain has not sealed it"))
+        };
+        self.client
+            .read_rows(sandbox, prefix, false)
+            .await?
+            .iter()
+            .map(open)
+            .collect()
+    }
+
+    pub(crate) async fn list_secrets(&self) -> Result<Vec<Secret>> {
+        self.open_rows(None, SECRETS).await
+    }
+
+    pub(crate) async fn find_secret(&self, name: &str) -> Result<Option<Secret>> {
+        let found: Vec<Secret> = self.open_rows(None, &name_secret(name)).await?;
+        Ok(found.into_iter().find(|secret| secret.info.name == name))
+    }
+
+    pub(crate) async fn save_secret(&self, secret: &Secret) -> Result<()> {
+        let row = self.seal_row(name_secret(&secret.info.name), secret.info.version, secret);
+        Ok(self.client.write_row(None, row).await?)
+    }
+
+    pub(crate) async fn remove_secret(&self, secret: &Secret) -> Result<()> {
+        let row = build_removal(name_secret(&secret.info.name), secret.info.version);
+        Ok(self.client.write_row(None, row).await?)
+    }
+
+    pub(crate) async fn list_entries(&self, id: SandboxId) -> Result<Vec<Entry>> {
+        self.open_rows(Some(id), WRITES).await
+    }
+
+    pub(crate) async fn save_entry(
+        &self,
+        holder: Holder,
+        entry: &Entry,
+        attachment: &[u8],
+    ) -> Result<()> {
+        let mut row = self.seal_row(name_entry(entry.info.number), entry.version, entry);
+        if !attachment.is_empty() {
+            let sealed =
+                SealedRecord::seal(self.domain.clone(), &self.key, attachment, rand::random());
+            row.attachment = sealed.encode().into();
+        }
+        Ok(self.client.write_row(Some(holder), row).await?)
+    }
+
+    /// Returns no bytes for an entry without an attachment.
+    pub(crate) async fn read_attachment(&self, id: SandboxId, number: u64) -> Result<Vec<u8>> {
+        match self.client.read_row(Some(id), &name_entry(number)).await? {
+            Some(row) if !row.attachment.is_empty() => {
+                Ok(SealedRecord::decode(&row.attachment)?.open(&self.key)?)
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    pub(crate) async fn remove_entry(&self, holder: Holder, entry: &Entry) -> Result<()> {
+        let row = build_removal(name_entry(entry.info.number), entry.version);
+        Ok(self.client.write_row(Some(holder), row).await?)
+    }
+
+    pub(crate) async fn find_transaction(&self, id: SandboxId) -> Result<Option<Transaction>> {
+        Ok(self.open_rows(Some(id), TRANSACTION).await?.pop())
+    }
+
+    /// Keeps the transaction's checkpoint from retention until it has ended.
+    pub(crate) async fn save_transaction(
+        &self,
+        holder: Holder,
+        transaction: &Transaction,
+    ) -> Result<()> {
+        let mut row = self.seal_row(TRANSACTION.into(), transaction.version, transaction);
+        if transaction.treatment().is_some() {
+            row.checkpoint = transaction.info.checkpoint.0.to_vec().into();
+        }
+        Ok(self.client.write_row(Some(holder), row).await?)
+    }
+}

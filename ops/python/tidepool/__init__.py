@@ -4,11 +4,13 @@
         print(sandbox.exec("uname -a").text)
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, then `commands`, `files`,
-`ports` and `monitoring`, then `api`, `endpoints`. `sync` runs the async logic on a thread.
+`ports`, `egress` and `monitoring`, then `api`, `endpoints`.
+`sync` runs the async logic on a thread.
 """
 
 from .client import AsyncClient
 from .commands import AsyncCommand
+from .egress import AsyncEgress, EgressPolicy, SecretInfo, TransactionInfo, WriteInfo
 from .errors import (
     BuildError,
     CommandError,
@@ -23,11 +25,12 @@ from .files import AsyncFiles
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
 from .records import ExecResult, Exit, FileEvent, FileInfo, ImageInfo, Output, SandboxInfo, Started
 from .sandbox import AsyncSandbox
-from .sync import Client, Command, Files, Sandbox
+from .sync import Client, Command, Egress, Files, Sandbox
 
 __all__ = [
     "AsyncClient",
     "AsyncCommand",
+    "AsyncEgress",
     "AsyncFiles",
     "AsyncSandbox",
     "BuildError",
@@ -37,6 +40,8 @@ __all__ = [
     "Condition",
     "ConflictError",
     "DeadSandboxError",
+    "Egress",
+    "EgressPolicy",
     "Event",
     "EventPage",
     "ExecResult",
@@ -52,7 +57,10 @@ __all__ = [
     "Output",
     "Sandbox",
     "SandboxInfo",
+    "SecretInfo",
     "Started",
     "TidepoolError",
+    "TransactionInfo",
     "UnavailableError",
+    "WriteInfo",
 ]

@@ -14,6 +14,7 @@ from .api import Api, make_key
 from .build_context import locate_dockerfile
 from .builds import build_image
 from .commands import format_env
+from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
 from .records import ImageInfo, SandboxInfo, parse_record
@@ -85,6 +86,7 @@ class AsyncClient:
         durability: Literal["committed", "journaled"] = "committed",
         run_entrypoint: bool = False,
         needs: Sequence[str] = (),
+        egress: EgressPolicy | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -94,12 +96,13 @@ class AsyncClient:
         Makes `cwd` if the image lacks it. `network` allows connections to public addresses.
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
         It runs only on hosts that have the features in `needs`.
+        `egress` gives it a network with rules, secrets or a ledger of writes.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
         differently.
         """
-        request = {
+        request: dict[str, object] = {
             "image": image,
             "name": name or make_name("sandbox"),
             "cwd": cwd,
@@ -120,8 +123,10 @@ class AsyncClient:
             request["run_entrypoint"] = True
         if needs:
             request["needs"] = list(needs)
+        if egress is not None:
+            request["egress"] = dict(egress)
         # At the plain route, a host before 0.4 would create the sandbox without its needs.
-        route = "strict/sandboxes" if needs else "sandboxes"
+        route = "strict/sandboxes" if needs or egress is not None else "sandboxes"
         sandbox = AsyncSandbox(self._api, await self._api.call("POST", route, json=request))
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
@@ -182,6 +187,18 @@ class AsyncClient:
         """Lists the sandboxes of all hosts, oldest first."""
         sandboxes = await self._api.call("GET", "sandboxes")
         return [parse_record(SandboxInfo, info) for info in sandboxes]
+
+    async def set_secret(self, name: str, value: str, *, hosts: list[str]) -> SecretInfo:
+        """Stores or replaces a secret, which only `hosts` get, and no sandbox sees."""
+        request = {"value": value, "hosts": hosts}
+        info = await self._api.call("POST", f"secrets/{quote(name, safe='')}", json=request)
+        return parse_record(SecretInfo, info)
+
+    async def list_secrets(self) -> list[SecretInfo]:
+        return [parse_record(SecretInfo, info) for info in await self._api.call("GET", "secrets")]
+
+    async def remove_secret(self, name: str) -> None:
+        await self._api.call("DELETE", f"secrets/{quote(name, safe='')}")
 
     async def pull_image(
         self,

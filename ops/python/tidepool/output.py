@@ -33,6 +33,7 @@ class ExecProgress:
                     truncated=self._has_gap or line.get("truncated", False),
                     checkpoint=f"@{turn['turn']}" if follows else turn["checkpoint"],
                     diverged=turn.get("diverged"),
+                    egress=tuple(turn.get("egress", ())),
                 )
             case "error":
                 raise parse_error(line["error"])
@@ -69,5 +70,12 @@ async def collect_result(events: AsyncIterable[ExecEvent], max_output: int | Non
     stdout, stderr = map(bytes, kept.values())
     truncated = end.truncated or is_cut
     return ExecResult(
-        end.code, end.timed_out, truncated, end.checkpoint, stdout, stderr, diverged=end.diverged
+        end.code,
+        end.timed_out,
+        truncated,
+        end.checkpoint,
+        stdout,
+        stderr,
+        diverged=end.diverged,
+        egress=end.egress,
     )

@@ -104,6 +104,8 @@ class Exit:
     """The state of the sandbox after the command: an id, or `@N` if the checkpoint follows."""
     diverged: str | None = field(default=None, kw_only=True)
     """An earlier command ran again after a restore, with another result than it had returned."""
+    egress: tuple[str, ...] = field(default=(), kw_only=True)
+    """Requests to the outside that were refused, replayed or left in doubt."""
 
 
 ExecEvent = Started | Output | Exit

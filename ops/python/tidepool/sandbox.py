@@ -9,6 +9,7 @@ from typing import Any, Self, Unpack
 
 from .api import Api, make_key
 from .commands import AsyncCommand, ExecOptions, build_request, stream_with_input
+from .egress import AsyncEgress, WriteInfo, WriteMode, parse_writes
 from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError, TidepoolError
 from .files import AsyncFiles
 from .output import collect_result
@@ -27,6 +28,7 @@ class AsyncSandbox:
         self.id: str = info["id"]
         self.name: str = info["name"]
         self.files = AsyncFiles(api, self.id)
+        self.egress = AsyncEgress(api, self.id)
         self._api = api
         self._url = f"sandboxes/{self.id}"
 
@@ -97,13 +99,25 @@ class AsyncSandbox:
         turn = await self._api.call("POST", f"{self._url}/checkpoints", needs=self.id)
         return str(turn["checkpoint"])
 
-    async def fork(self, *, name: str = "", checkpoint: str | None = None) -> "AsyncSandbox":
-        """Starts a copy of the present state, or of a checkpoint."""
-        made = await self._post("fork", name=name or make_name("fork"), checkpoint=checkpoint)
+    async def fork(
+        self, *, name: str = "", checkpoint: str | None = None, writes: WriteMode | None = None
+    ) -> "AsyncSandbox":
+        """Starts a copy of the present state, or of a checkpoint.
+
+        With `writes="reject"`, the copy changes nothing outside.
+        """
+        made = await self._post(
+            "fork", writes, name=name or make_name("fork"), checkpoint=checkpoint
+        )
         return AsyncSandbox(self._api, made["sandbox"])
 
     async def fork_many(
-        self, count: int, *, name: str = "", checkpoint: str | None = None
+        self,
+        count: int,
+        *,
+        name: str = "",
+        checkpoint: str | None = None,
+        writes: WriteMode | None = None,
     ) -> "list[AsyncSandbox]":
         """Starts the copies `NAME-1` to `NAME-count` across the hosts: all of them, or none."""
         if checkpoint is None:
@@ -111,7 +125,7 @@ class AsyncSandbox:
             with suppress(DeadSandboxError):
                 checkpoint = await self.checkpoint()
         name = name or make_name("fork")
-        result = await self._post("forks", name=name, count=count, checkpoint=checkpoint)
+        result = await self._post("forks", writes, name=name, count=count, checkpoint=checkpoint)
         forks = [AsyncSandbox(self._api, made["sandbox"]) for made in result["made"]]
         if failed := result["failed"]:
             for fork in forks:
@@ -119,9 +133,13 @@ class AsyncSandbox:
             raise TidepoolError(f"{len(failed)} of {count} forks failed: {failed[0]['reason']}")
         return sorted(forks, key=lambda fork: (len(fork.name), fork.name))
 
-    async def rollback(self, checkpoint: str) -> None:
-        """Takes files and processes back to a checkpoint: an id, or a turn as `@N`."""
-        await self._post("rollback", checkpoint=checkpoint)
+    async def rollback(self, checkpoint: str) -> list[WriteInfo]:
+        """Takes files and processes back to a checkpoint: an id, or a turn as `@N`.
+
+        Returns the recorded writes to the outside that this cannot undo.
+        """
+        restored = await self._post("rollback", checkpoint=checkpoint)
+        return parse_writes(restored.get("writes_not_undone", []))
 
     async def restore(self) -> None:
         """Starts a stopped or killed sandbox from its newest checkpoint. A running one runs on."""
@@ -141,6 +159,10 @@ class AsyncSandbox:
         with suppress(NotFoundError):
             await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
 
-    async def _post(self, action: str, **fields: object) -> Any:
+    async def _post(self, action: str, writes: WriteMode | None = None, **fields: object) -> Any:
         body = fields | {"key": make_key()}
-        return await self._api.call("POST", f"{self._url}/{action}", json=body)
+        url = f"{self._url}/{action}"
+        if writes:
+            # At the plain route, a host before 0.4 would make a fork that may write.
+            url, body = f"strict/{url}", body | {"writes": writes}
+        return await self._api.call("POST", url, json=body)

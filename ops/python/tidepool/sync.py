@@ -11,6 +11,7 @@ from typing import Self
 from .blocking import Wrapper, block, derive, enter, iterate, wait_for
 from .client import RETRY_TIME_S, AsyncClient
 from .commands import AsyncCommand
+from .egress import AsyncEgress
 from .files import AsyncFiles
 from .records import FileEvent
 from .sandbox import AsyncSandbox
@@ -56,6 +57,19 @@ class Files(Wrapper[AsyncFiles]):
             yield iterate(events)
 
 
+class Egress(Wrapper[AsyncEgress]):
+    """The rules, the writes and the transaction of a sandbox."""
+
+    get_policy = block(AsyncEgress.get_policy)
+    update_policy = block(AsyncEgress.update_policy)
+    list_writes = block(AsyncEgress.list_writes)
+    resolve_writes = block(AsyncEgress.resolve_writes)
+    begin = block(AsyncEgress.begin)
+    commit = block(AsyncEgress.commit)
+    abort = block(AsyncEgress.abort)
+    get_transaction = block(AsyncEgress.get_transaction)
+
+
 def wait_for_command(work: Awaitable[AsyncCommand]) -> Command:
     return Command(wait_for(work))
 
@@ -80,6 +94,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
         self.id = inner.id
         self.name = inner.name
         self.files = Files(inner.files)
+        self.egress = Egress(inner.egress)
 
     def __enter__(self) -> Self:
         return self
@@ -135,3 +150,6 @@ class Client(Wrapper[AsyncClient]):
     get_image = block(AsyncClient.get_image)
     tag_image = block(AsyncClient.tag_image)
     remove_image = block(AsyncClient.remove_image)
+    set_secret = block(AsyncClient.set_secret)
+    list_secrets = block(AsyncClient.list_secrets)
+    remove_secret = block(AsyncClient.remove_secret)

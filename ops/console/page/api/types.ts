@@ -19,6 +19,7 @@ export interface Sandbox {
   processes_lost?: string;
   identity_lost?: string;
   diverged?: string;
+  needs?: string[];
   not_covered: string[];
   arrival?: Arrival;
   activity?: { verdicts: Partial<Record<Verdict, number>>; exposed_us: number[] };
@@ -98,8 +99,22 @@ export interface Step {
   time_ms: number;
 }
 
+export interface Write {
+  number: number;
+  after_turn: number;
+  commands: string[];
+  method: string;
+  host: string;
+  port: number;
+  path: string;
+  state: string;
+  status?: number;
+}
+
 export interface Turn {
   turn: number;
+  key: string;
+  egress?: string[];
   command: string;
   started_ms: number;
   ended_ms: number;

@@ -15,6 +15,7 @@ import { adjust } from "../shared/route";
 import type { Action } from "./ActionDialog";
 import { Changes } from "./Changes";
 import { Output } from "./Output";
+import { Requests } from "./Requests";
 import { describeStatus, hasFailed } from "./turns";
 
 const TABS = ["changes", "output", "evidence"] as const;
@@ -66,6 +67,9 @@ export function TurnDetails({ sandbox, turn, base, tab: wanted, onAct }: Props) 
       {turn.evidence.not_covered.map((what) => (
         <Notice key={what} tone="warning" text={`Not covered: ${what}`} />
       ))}
+      {sandbox.needs?.includes("tidepool.egress") && (
+        <Requests key={`requests ${turn.turn}`} sandbox={sandbox} turn={turn} />
+      )}
       <nav class="tabs" aria-label="Parts of the turn">
         {TABS.map((name) => (
           <button

@@ -12,14 +12,21 @@ from harbor.environments.capabilities import (
 )
 from harbor.environments.definition import environment_content_hash
 from harbor.environments.options import EnvironmentOptions
+from harbor.models.task.config import NetworkMode, NetworkPolicy
 from pydantic import Field
 
 from .. import AsyncClient, AsyncFiles, AsyncSandbox, ImageInfo, InvalidError, NotFoundError
+from ..egress import EgressPolicy
 from ..sandbox import make_name
 from . import MAX_OUTPUT_BYTES
 
 # The trials of a task build one after the other, so that only the first one runs its steps.
 _build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+
+def translate_policy(policy: NetworkPolicy) -> EgressPolicy:
+    is_public = policy.network_mode == NetworkMode.PUBLIC
+    return {"allow": policy.allowed_hosts, "allow_others": is_public}
 
 
 class TidepoolOptions(EnvironmentOptions):
@@ -43,7 +50,15 @@ class TidepoolEnvironment(BaseEnvironment):
 
     @property
     def capabilities(self) -> EnvironmentCapabilities:
-        return EnvironmentCapabilities(disable_internet=True)
+        return EnvironmentCapabilities(
+            disable_internet=True,
+            dynamic_network_policy=True,
+            network_allowlist=True,
+            network_allowlist_hostnames=True,
+            network_allowlist_wildcard_hostnames=True,
+            network_allowlist_ipv4_addresses=True,
+            network_allowlist_ipv4_cidrs=True,
+        )
 
     @property
     def sandbox(self) -> AsyncSandbox:
@@ -97,6 +112,7 @@ class TidepoolEnvironment(BaseEnvironment):
             cwd=self.task_env_config.workdir,
             env=self._startup_env(),
             network=self._network_is_public,
+            egress=translate_policy(self.network_policy) if self._needs_rules() else None,
             memory_bytes=memory_mb << 20 if memory_mb else None,
             disk_bytes=disk_mb << 20 if disk_mb else None,
         )
@@ -105,6 +121,13 @@ class TidepoolEnvironment(BaseEnvironment):
             await self._sandbox.start([*image.entrypoint, "sh", "-c", "sleep infinity"])
         await self.ensure_dirs(self._mount_targets(writable_only=True))
         await self._upload_environment_dir_after_start()
+
+    def _needs_rules(self) -> bool:
+        changes = any(phase != self.network_policy for phase in self._phase_network_policies)
+        return changes or self._network_is_allowlist
+
+    async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
+        await self.sandbox.egress.update_policy(**translate_policy(network_policy))
 
     async def stop(self, delete: bool) -> None:
         if self._sandbox is not None:

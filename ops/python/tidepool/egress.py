@@ -1,0 +1,117 @@
+"""The way of a sandbox to the outside: its rules, its ledger of writes and its transaction.
+
+Programs reach it as `sandbox.egress`. `proto/src/api/egress.rs` describes the fields.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, TypedDict, Unpack, cast
+
+from .api import Api, make_key
+from .records import Json, parse_record
+
+WriteMode = Literal["allow", "once", "reject"]
+TransactionWrites = Literal["allow", "reject", "defer"]
+Resolution = Literal["repeat", "done"]
+
+
+class EgressPolicy(TypedDict, total=False):
+    """The rules of a sandbox. An empty policy allows nothing."""
+
+    allow: list[str]
+    allow_others: bool
+    deny: list[str]
+    report_only: bool
+    secrets: list[str]
+    headers: dict[str, dict[str, str]]
+    writes: WriteMode
+    reads: list[str]
+    opaque: list[str]
+
+
+@dataclass(frozen=True)
+class SecretInfo:
+    name: str
+    hosts: list[str]
+    placeholder: str
+    version: int
+
+
+@dataclass(frozen=True)
+class WriteInfo:
+    number: int
+    time_ms: int
+    method: str
+    host: str
+    port: int
+    path: str
+    state: Literal["unknown", "answered", "not_sent", "deferred", "opaque"]
+    status: int | None
+    resolution: Resolution | None
+    unseen: bool | None
+    """The sandbox was restored to a state before this write, and has not repeated it."""
+
+
+@dataclass(frozen=True)
+class TransactionInfo:
+    checkpoint: str
+    writes: TransactionWrites
+    state: Literal["open", "committing", "committed", "aborting", "aborted"]
+    ledger: list[WriteInfo]
+
+
+def parse_writes(writes: list[Json]) -> list[WriteInfo]:
+    return [parse_record(WriteInfo, write) for write in writes]
+
+
+def parse_transaction(fields: Json) -> TransactionInfo:
+    return parse_record(TransactionInfo, fields | {"ledger": parse_writes(fields["ledger"])})
+
+
+class AsyncEgress:
+    """The rules, the writes and the transaction of a sandbox."""
+
+    def __init__(self, api: Api, sandbox_id: str) -> None:
+        self._api = api
+        self._id = sandbox_id
+        self._url = f"sandboxes/{sandbox_id}"
+
+    async def get_policy(self) -> EgressPolicy:
+        return cast(EgressPolicy, await self._api.call("GET", f"{self._url}/egress"))
+
+    async def update_policy(self, **changes: Unpack[EgressPolicy]) -> None:
+        """Replaces the named rules, and closes the connections that they forbid."""
+        policy = await self.get_policy() | changes
+        await self._api.call("POST", f"{self._url}/egress", json=policy)
+
+    async def list_writes(self) -> list[WriteInfo]:
+        return parse_writes(await self._api.call("GET", f"{self._url}/writes"))
+
+    async def resolve_writes(
+        self, resolution: Resolution, numbers: Sequence[int] | None = None
+    ) -> list[WriteInfo]:
+        """Decides about writes that block others; by default all unknown and all unseen ones."""
+        if numbers is not None and not numbers:
+            return []
+        request = {"resolution": resolution, "numbers": list(numbers or ())}
+        url = f"{self._url}/writes/resolve"
+        return parse_writes(await self._api.call("POST", url, json=request, needs=self._id))
+
+    async def begin(self, writes: TransactionWrites = "allow") -> TransactionInfo:
+        """Begins a transaction at a new checkpoint."""
+        return await self._advance("", json={"writes": writes, "key": make_key()})
+
+    async def commit(self) -> TransactionInfo:
+        """Sends the deferred writes in order. One that fails raises `ConflictError`."""
+        return await self._advance("/commit")
+
+    async def abort(self) -> TransactionInfo:
+        """Takes the sandbox back to the start of its transaction, and drops deferred writes."""
+        return await self._advance("/abort")
+
+    async def get_transaction(self) -> TransactionInfo:
+        return parse_transaction(await self._api.call("GET", f"{self._url}/transaction"))
+
+    async def _advance(self, step: str, json: Json | None = None) -> TransactionInfo:
+        url = f"{self._url}/transaction{step}"
+        return parse_transaction(await self._api.call("POST", url, json=json, needs=self._id))

@@ -19,6 +19,7 @@ use crate::rig::client::{Client, Entrance, Failure};
 use crate::rig::faults::Injection;
 use crate::rig::machine::Machine;
 use crate::rig::machines::{CLIENT, HOST_PORT, Machines};
+use crate::rig::payments::Payments;
 use crate::rig::ticks::Ticks;
 use crate::violation::{Checked, Kind};
 
@@ -27,6 +28,7 @@ pub(crate) struct World {
     pub(crate) client: Client,
     pub(crate) machines: Arc<Mutex<Machines>>,
     pub(crate) ticks: Ticks,
+    pub(crate) payments: Payments,
     /// The choices of the step under way.
     pub(crate) random: Random,
     /// The sandboxes by their place, without that of the step under way.
@@ -62,6 +64,7 @@ impl World {
                 netns: machines.network().open(CLIENT).expect("a namespace"),
                 operator_identity: (setup.hosts > 1).then(issue),
             },
+            payments: Payments::start(&machines.network().open(CLIENT).expect("a namespace")),
             machines: Arc::new(Mutex::new(machines)),
             ticks: Ticks::new(dir.path().join("out")),
             random: Random::new(0),

@@ -166,6 +166,11 @@ pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
             options.extend((!of_sandbox.is_empty()).then(|| of_sandbox.into()));
         }
     }
+    // By the seed alone, so that the shortest run has writes too.
+    if seed % 3 != 2 {
+        let ledger = ["--writes=once", "--private-networks"];
+        setup.sandbox_options[0].extend(ledger.map(String::from));
+    }
 }
 
 fn draw_setup(random: &mut Random) -> Setup {

@@ -6,4 +6,5 @@ pub(crate) mod image;
 pub(crate) mod machine;
 pub(crate) mod machines;
 pub(crate) mod mounts;
+pub(crate) mod payments;
 pub(crate) mod ticks;

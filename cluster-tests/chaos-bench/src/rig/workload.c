@@ -222,6 +222,18 @@ static void ask_model(void) {
     }
 }
 
+// One write to the outside, never retried. `payment` is the server's address and a path.
+static void pay(const char *payment) {
+    char address[16], path[64];
+    if (!payment || sscanf(payment, "%15s %63s", address, path) != 2) return;
+    struct sockaddr_in server = {AF_INET, htons(80), {inet_addr(address)}, {0}};
+    int fd = must(socket(AF_INET, SOCK_STREAM, 0), "socket");
+    if (!connect(fd, &server, sizeof server))
+        dprintf(fd, "POST /%s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n", path, address);
+    while (read(fd, content, sizeof content) > 0) {}
+    close(fd);
+}
+
 static void act(const char *file) {
     int exists = !access(file, F_OK);
     if (is("write")) write_version(file, asked.version);
@@ -252,5 +264,6 @@ int main(int argc, char **argv) {
     must(flock(must(open("/chaos", O_RDONLY), "/chaos"), LOCK_EX), "flock");
     drop_ballast();
     report_files();
+    pay(getenv("PAYMENT"));
     act(name_slot(asked.slot));
 }

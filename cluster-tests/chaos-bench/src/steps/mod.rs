@@ -48,6 +48,7 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
             .ticks
             .check(&sandbox.name, sandbox.phase == Running || done.is_err())?;
     }
+    world.payments.check()?;
     done.map(|()| true)
 }
 

@@ -1,11 +1,14 @@
 //! Turns: commands, their replays, uploads and checkpoints.
 
 use tidepool_cluster_tests::api::{ExecAnswer, calls};
+use tidepool_cluster_tests::network::ip;
+use tidepool_proto::api::egress::{Resolution, ResolveWrites};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecRequest, SandboxState};
 
 use crate::plan::model::{Command, SLOTS, Sandbox};
 use crate::plan::script::{Action, name_variant};
+use crate::rig::machines::CLIENT;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
 
@@ -55,7 +58,13 @@ pub(super) fn take_turn(world: &mut World, sandbox: &mut Sandbox, action: Action
 }
 
 pub(super) fn run_command(world: &mut World, sandbox: &mut Sandbox, command: Command) -> Checked {
-    let (name, request) = (sandbox.name.clone(), build_request(world, command));
+    let (name, mut request) = (sandbox.name.clone(), build_request(world, command));
+    let pays = sandbox.has_option("--writes") && command.action != Action::Read;
+    if pays {
+        request
+            .env
+            .push(format!("PAYMENT={} {}", ip(CLIENT), request.key));
+    }
     let answer = world.ask_about(sandbox, |api| api.exec(&name, &request))?;
     let report = read_report(&name, &answer)?;
     let found = sandbox.state.match_report(&report);
@@ -71,7 +80,29 @@ pub(super) fn run_command(world: &mut World, sandbox: &mut Sandbox, command: Com
     }
     sandbox.acknowledge(&answer.turn);
     sandbox.last_command = Some((request, report));
+    if pays {
+        check_payment(world, sandbox, &answer)?;
+    }
     Ok(())
+}
+
+/// A write arrives, or the result tells why not. Only a fault may cut it off without a word.
+fn check_payment(world: &mut World, sandbox: &mut Sandbox, answer: &ExecAnswer) -> Checked {
+    let key = &answer.turn.key;
+    if answer.turn.egress.is_empty() {
+        let is_explained = world.payments.has_arrived(key) || world.client.is_disturbed;
+        return Kind::Refused.unless(is_explained, || format!("the write of {key} is lost"));
+    }
+    // After a rollback, the earlier writes would block all further ones.
+    let request = ResolveWrites {
+        numbers: Vec::new(),
+        resolution: Resolution::Done,
+    };
+    world
+        .ask_about(sandbox, |api| {
+            api.ask(calls::resolve_writes(&sandbox.name, &request))
+        })
+        .map(drop)
 }
 
 /// After a checkpoint without processes: finds out whether they live, and ends their debugger.

@@ -80,6 +80,17 @@ fn checkpoint_bench_times_dumps_and_restores() {
 }
 
 #[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn egress_bench_doubles_a_write_only_without_the_ledger() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["egress", "--binaries"]);
+    bench.arg(program("tidepool-host").with_file_name(""));
+    let figures = "doubled_without_ledger download_ratio install_ratio";
+    let report = run_command(bench, "--kills=7 --rounds=1 --mib=8", figures);
+    assert_eq!(report["doubled_writes"], 0);
+}
+
+#[test]
 fn failover_bench_recovers_from_a_kill() {
     let report = run_bench("failover", "--kills=1 --memory=1 --seed=1", "recovered");
     assert_eq!(report["digest_equal"], true);

@@ -40,6 +40,13 @@ fn e2b_javascript_sdk_runs_unchanged_while_sandboxes_and_hosts_die() {
 }
 
 #[test]
+fn filtered_sandboxes_keep_to_rules_hide_secrets_and_write_once() {
+    let mut suite = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/egress/test"));
+    suite.arg(tidepool_cluster_tests::program("tidepool-host").with_file_name(""));
+    assert!(suite.status().unwrap().success());
+}
+
+#[test]
 fn e2b_gateway_speaks_https_and_takes_a_renewed_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();

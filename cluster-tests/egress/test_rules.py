@@ -1,0 +1,117 @@
+import base64
+import subprocess
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from conftest import expect
+from hosts import CliError
+from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE
+
+GREET = f"""s = socket.create_connection(('api.good.test', {GREETING_PORT})); first = s.recv(9)
+s.send(b'x'); s.shutdown(1); print(first + s.recv(9))"""
+MARKER = "marker-5f1c0e7a9b2d4c68"
+
+
+def send_tls(address, name, host):
+    return f"""s = socket.create_connection(('{address}', 443))
+s = ssl.create_default_context().wrap_socket(s, server_hostname='{name}')
+s.send(b'GET /echo HTTP/1.1\\r\\nHost: {host}\\r\\n\\r\\n'); print(s.recv(12).decode()[9:])"""
+
+
+def test_forbidden_server_is_reached_in_no_way(create, outside):
+    datagram = f"print(socket.socket(type=socket.SOCK_DGRAM).sendto(b'x', ('{FORBIDDEN}', 443)))"
+    result = expect(
+        create("--allow *.good.test"),
+        (datagram, "1"),
+        ("ask('/echo')", "200"),
+        (GREET, r"b'hello\nX'"),
+        ("ask('https://api.bad.test')", "error"),
+        (f"ask('http://{FORBIDDEN}')", "403 forbidden tidepool: the sandbox's rules do not allow"),
+        (f"ask('https://{FORBIDDEN}')", "403"),
+        ("ask('/redirect')", "403"),
+        ("ask('http://api.good.test/echo', Host='shared.bad.test')", "403"),
+        (send_tls(ALLOWED, "shared.bad.test", "shared.bad.test"), "403"),
+        # An allowed name leads to its own server, whatever the address.
+        (f"ask('http://{FORBIDDEN}/echo', Host='api.good.test')", "200"),
+        (send_tls(FORBIDDEN, "api.good.test", "api.good.test"), "200"),
+        ("ask('http://inner.good.test')", "403"),
+        ("ask('http://host.good.test')", "403"),
+    )
+    assert not {FORBIDDEN, PRIVATE, HOST, "udp"} & set(outside.contacts)
+    assert "bad.test" not in str([outside.lookups, outside.requests])
+    assert "do not allow api.bad.test" in str(result.egress)
+
+
+def test_change_closes_connections_and_outlasts_a_rollback(create, host, outside):
+    box = create(f"--allow api.good.test --allow {PRIVATE}/32:80 --private-networks")
+    expect(box, (f"ask('http://{PRIVATE}/echo')", "200"), (f"ask('https://{PRIVATE}')", "403"))
+
+    ended, revoke = threading.Event(), f"egress revoke {box.id} api.good.test"
+    outside.cues["received /echo"] = lambda: (host.cli(revoke), ended.wait(120))
+    expect(box, ("ask('/echo')", "error"))
+    ended.set()
+    box.rollback("@1")
+    expect(box, (f"ask('http://{ALLOWED}/echo', Host='api.good.test')", "403"))
+    host.cli(f"egress set {box.id} --report-only")
+    assert "would not allow api.good.test:443" in str(expect(box, ("ask('/echo')", "200")).egress)
+    with pytest.raises(CliError, match="is no destination"):
+        host.cli(f"egress allow {box.id} https://a.test")
+
+
+def test_nothing_passes_while_no_daemon_runs(create, host, outside):
+    box = create(f"--allow {ALLOWED}")
+    [init] = host.list_pids()
+    host.kill_daemon()
+    connect = ["nsenter", f"--net=/proc/{init}/ns/net", "bash", "-c", f": </dev/tcp/{ALLOWED}/80"]
+    assert subprocess.run(connect).returncode == 1
+    assert not outside.contacts
+    host.revive()
+    expect(box, (f"ask('http://{ALLOWED}/echo')", "200"), (f"ask('http://{FORBIDDEN}')", "403"))
+
+
+def read_memory(pid):
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
+            start, end = (int(address, 16) for address in line.split()[0].split("-"))
+            if " rw" in line:
+                with suppress(OSError):
+                    memory.seek(start)
+                    yield memory.read(end - start)
+
+
+def test_secret_goes_only_to_its_verified_host(create, host, client, outside):
+    host.cli("secret set TOKEN --host api.good.test,uncertified.test", stdin=MARKER + "\n")
+    box = create("--secret TOKEN --writes once")
+    token = "Authorization='Bearer ' + os.environ['TOKEN']"
+    basic = "Authorization='Basic ' + base64.b64encode(b'x:' + os.environb[b'TOKEN']).decode()"
+    result = expect(
+        box,
+        (f"ask('/echo', 'body', {token})", "200"),
+        (f"import base64; ask('/echo', {basic})", "200"),
+        (f"ask('http://api.good.test/echo', {token})", "200"),
+        (f"ask('https://other.good.test/echo', {token})", "200"),
+        (f"ask('https://uncertified.test/echo', {token})", "502 failed tidepool: no verified TLS"),
+        (f"ask('/echo', Host='other.good.test', {token})", "403"),
+        ("print('stays', flush=True); os.fork() or __import__('signal').pause()", "stays"),
+    )
+    encoded = base64.b64encode(f"x:{MARKER}".encode()).decode()
+    [placeholder] = [secret.placeholder for secret in client.list_secrets()]
+    sent = [request.headers["authorization"].split()[1] for request in outside.requests]
+    assert sent == [MARKER, encoded, placeholder, placeholder]
+
+    memory = b"".join(part for pid in host.list_pids() for part in read_memory(pid))
+    assert placeholder.encode() in memory and MARKER.encode() not in memory
+    box.rollback("@1")
+    replayed = expect(box, (f"ask('/echo', 'body', {token})", "200 replayed"))
+    shown = str([result, replayed, host.cli("events"), host.cli("secret list")])
+    assert MARKER not in shown and encoded not in shown
+    places = [host.directory / "log", host.state / "store", *host.state.glob("sandboxes/*/*/upper")]
+    assert not subprocess.run(["grep", "-rlF", MARKER, *places], capture_output=True).stdout
+
+    client.remove_secret("TOKEN")
+    assert placeholder in expect(box, (f"ask('/echo', {token})", "200")).text
+    with pytest.raises(CliError, match="there is no secret TOKEN"):
+        create("--secret TOKEN")

@@ -1,0 +1,106 @@
+import shlex
+
+import pytest
+from tidepool import ConflictError
+
+from conftest import INSIDE, expect, recover
+from hosts import CliError, wait_until
+from test_rules import GREET
+
+PAY = "ask('/pay', 'a')"
+WEB_SOCKET = r"""s = socket.create_connection(('api.good.test', 80)).makefile('rwb', 0)
+s.write(b'GET /socket HTTP/1.1\r\nHost: api.good.test\r\nUpgrade: websocket\r\n\r\n')
+status = list(iter(s.readline, b'\r\n'))[0][9:12]; s.write(b'x\n'); print(status + s.readline())"""
+
+
+def test_rerun_gets_recorded_responses_and_refuses_an_unknown_write(create, host, outside):
+    box = create("--writes once")
+    expect(box, (PAY, "201 - 1"))
+    outside.cues["received /mail"] = host.kill_machine
+    with pytest.raises(CliError):
+        code = f"{INSIDE}\n{PAY}; {PAY}; ask('/long', 'l'); ask('/mail', 'm')"
+        host.exec(f"{box.id} --key k", f"python3 -c {shlex.quote(code)}")
+    recover(host, box)
+    result = expect(
+        box,
+        (PAY, "201 replayed 2"),
+        ("ask('/pay', 'other')", "422 differs"),
+        (PAY, "201 replayed 3"),
+        ("ask('/long', 'l')", "422 answered tidepool: not sent again: write 4"),
+        ("ask('/mail', 'm')", "422 unknown"),
+        key="k",
+    )
+    assert "write 5 (POST api.good.test:443/mail) is unknown" in str(result.egress)
+    assert len(outside.requests) == 5
+    expect(box, (PAY, "201 - 4"), ("ask('/mail', 'n')", "422 unknown"))
+    host.cli(f"write resolve {box.id} 5 --as done")
+    expect(box, ("ask('/mail', 'm')", "422 answered"), ("ask('/mail', 'n')", "201 - 2"))
+    expect(box, ("ask('/hang-up', '')", "422 unknown"), ("ask('/hang-up', '')", "422 unknown"))
+    assert len(outside.list_writes("/hang-up")) == 1
+
+
+def test_rollbacks_forks_backups_and_retention_know_the_ledger(create, host, tmp_path):
+    box = create("--writes once")
+    expect(box, (PAY, "201 - 1"), (GREET, r"b'hello\nX'"), (WEB_SOCKET, r"b'101X\n'"))
+    with box.fork(checkpoint="@1") as fork:
+        expect(fork, (PAY, "201 replayed 1"))
+    host.cli("backup create --location", str(tmp_path))
+    box.remove()
+    host.cli("backup restore --location", str(tmp_path))
+    assert [write.state for write in box.rollback("@1")] == ["answered", "opaque", "opaque"]
+    assert "may be repeated" in str(expect(box, (PAY, "201 replayed 1")).egress)
+    box.rollback("@1")
+    box.egress.resolve_writes("repeat")
+    expect(box, (PAY, "201 - 2"))
+
+    for old in host.cli(f"checkpoint list {box.id}")[:-1]:
+        host.cli(f"checkpoint rm {box.id} {old['id']}")
+    host.cli(f"restore --force {box.id}")
+    wait_until("the entries expire", lambda: not box.egress.list_writes())
+
+
+def test_rejecting_fork_of_a_plain_sandbox_only_reads(create, outside):
+    parent = create("--network")
+    parent.start("sleep infinity")
+    [fork] = parent.fork_many(1, writes="reject")
+    fork.egress.update_policy(reads=["api.good.test/search"])
+    expect(
+        fork,
+        ("ask('/echo')", "200"),
+        ("ask('/search/all', 'a')", "201"),
+        ("ask('/search/../pay', 'a')", "422 rejected"),
+        (PAY, "422 rejected"),
+        (WEB_SOCKET, "b'422"),
+    )
+    assert [request.path for request in outside.requests] == ["/echo", "/search/all"]
+    with pytest.raises(ConflictError, match="created without rules"):
+        parent.egress.begin("defer")
+
+
+def test_deferred_writes_survive_the_host_and_leave_once_in_order(client, host, outside):
+    box = client.create("root", egress={"allow": ["api.good.test"]})
+    begun = box.egress.begin("defer")
+    expect(box, ("open('/draft', 'w'); ask('/pay', 'dropped')", "202 deferred"))
+    with pytest.raises(CliError, match="kept"):
+        host.cli(f"checkpoint rm {box.id} {begun.checkpoint}")
+    assert [write.state for write in box.egress.abort().ledger] == ["not_sent"]
+    assert box.exec("test -e /draft").code == 1
+
+    host.cli(f"transaction begin {box.id} --writes defer")
+    expect(box, *[(f"ask('/pay', '{body}')", "202") for body in ("a", "bad", "c")])
+    assert not outside.requests
+    outside.cues["received /pay"] = host.kill_machine
+    with pytest.raises(CliError):
+        host.cli(f"transaction commit {box.id}")
+    recover(host, box)
+    for number, cause in [(2, "has an unknown outcome"), (3, "got status 500")]:
+        with pytest.raises(ConflictError, match=f"write {number} .* {cause}"):
+            box.egress.commit()
+        box.egress.resolve_writes("done", [number])
+    assert box.egress.commit().state == box.egress.commit().state == "committed"
+    assert outside.list_writes("/pay") == [b"a", b"bad", b"c"]
+
+    for writes, start, left in [("reject", "422 rejected", []), ("allow", "201", ["answered"])]:
+        box.egress.begin(writes)
+        expect(box, ("ask('/pay', 'd')", start))
+        assert [write.state for write in box.egress.abort().ledger] == left

@@ -112,7 +112,12 @@ impl InodeWriter {
             }
         );
         let tail = &mut raw[128 + usize::from(EXTRA_INODE_BYTES)..];
-        if let Some(block) = write_attributes(&list_attributes(meta, is_impure)?, tail)? {
+        let mut write = |is_impure| {
+            tail.fill(0);
+            write_attributes(&list_attributes(meta, is_impure)?, tail)
+        };
+        // If that mark does not fit, the original disk had no space for it either.
+        if let Some(block) = write(is_impure).or_else(|_| write(false))? {
             put32(&mut raw, 104, self.share_attributes(block) as u32);
             blocks += 1;
         }

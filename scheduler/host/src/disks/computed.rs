@@ -154,7 +154,8 @@ impl ComputedDisks {
         }
         let plan = Arc::new(self.make_plan(order, source)?);
         *slot = Arc::downgrade(&plan);
-        if matches!(&plan.form, Form::Plain(layout, _) if KEPT_BYTES.contains(&count_contents(layout)))
+        if let Form::Plain(layout, _) = &plan.form
+            && KEPT_BYTES.contains(&count_contents(layout))
         {
             let plan = plan.clone();
             *self.kept.lock() = Some(AbortOnDropHandle::new(tokio::spawn(async move {

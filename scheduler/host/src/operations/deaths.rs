@@ -112,7 +112,10 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
         .as_ref()
         .and_then(|name| host.backend.find_disk_failure(name));
     let lost_memory = name.and_then(|name| host.backend.find_memory_loss(&name));
-    tracing::warn!(sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk, "sandbox died");
+    tracing::warn!(
+        sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk,
+        "sandbox died"
+    );
     let cause = match reason {
         _ if failed_disk.is_some() => "its disk failed",
         _ if lost_memory.is_some() => "it lost memory pages",

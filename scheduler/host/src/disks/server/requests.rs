@@ -82,7 +82,7 @@ impl Server {
             }
             Request::Zero(range) => {
                 match self.change_once(slot, id, &[], || sectors.zero(marks, range.clone())) {
-                    // The host's file system has no holes. The kernel writes zeros where it needs them.
+                    // The host's file system has no holes. The kernel then writes zeros.
                     Err(e) if e.kind() == ErrorKind::Unsupported => {
                         respond(&self.device, id, libc::EOPNOTSUPP, &[]).map(drop)
                     }

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from conftest import expect
-from hosts import CliError
+from hosts import CliError, wait_until
 from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE
 
 GREET = f"""s = socket.create_connection(('api.good.test', {GREETING_PORT})); first = s.recv(9)
@@ -43,6 +43,18 @@ def test_forbidden_server_is_reached_in_no_way(create, outside):
     assert not {FORBIDDEN, PRIVATE, HOST, "udp"} & set(outside.contacts)
     assert "bad.test" not in str([outside.lookups, outside.requests])
     assert "do not allow api.bad.test" in str(result.egress)
+
+
+def test_changed_dns_answer_opens_nothing(create, outside):
+    box, name = create("--allow moving.good.test"), "moving.good.test"
+    request = f"ask('http://{name}/echo')"
+    outside.names[name] = ALLOWED
+    expect(box, (request, "200"))
+    outside.names[name] = PRIVATE
+    look_up = (f"print(socket.gethostbyname('{name}'))", "")
+    wait_until("the answer has changed", lambda: PRIVATE in expect(box, look_up).text)
+    expect(box, (request, "403"), (f"ask('http://{ALLOWED}/echo')", "403"))
+    assert outside.contacts and set(outside.contacts) == {ALLOWED}
 
 
 def test_change_closes_connections_and_outlasts_a_rollback(create, host, outside):

@@ -87,6 +87,9 @@ def confine_source(text):
 def confine(case, operation, body):
     """Keeps a request away from the machine, and from work without an end."""
     replace_text(body, "source", confine_source)
+    # schemathesis reuses names from responses, and all later requests need this image.
+    if case.method == "DELETE" and (case.path_parameters or {}).get("image") == "small":
+        case.path_parameters["image"] = tag_spare_image()
     # No location of backups may name a bucket, or another directory.
     for container in [case.query, body]:
         if isinstance(container, dict) and container.get("location") is not None:

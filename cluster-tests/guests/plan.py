@@ -5,7 +5,7 @@ from __future__ import annotations
 # The Debian suites, oldest first, and the probe set that the daemon has to choose on their kernels.
 PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
-DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "fuzz"]
+DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "disks", "fuzz"]
 STEPS = [*DEFAULT_STEPS, "effects", "firewalls", "shell"]
 
 
@@ -16,7 +16,8 @@ def continues_oldest(suite: str, chosen: list[str]) -> bool:
 
 def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
     """Returns the steps of each boot: one boot, and a second one for `reboot`."""
-    first: list[str] = [step for step in ("check", "session", "calls", "restart") if step in chosen]
+    early = ("check", "session", "calls", "disks", "restart")
+    first: list[str] = [step for step in early if step in chosen]
     if "reboot" in chosen or ("upgrade" in chosen and suite == OLDEST):
         first.append("remember")
     if first or "firewalls" in chosen or "shell" in chosen:

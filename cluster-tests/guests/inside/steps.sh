@@ -39,6 +39,7 @@ step_upgrade() {
 # Returns the disk of the oldest kernel to the state of a server that never had Tidepool.
 step_uninstall() {
     tidepool sandbox rm keeper
+    if tidepool sandbox show served >/dev/null 2>&1; then tidepool sandbox rm served; fi
     dpkg --purge tidepool
     rm -rf /var/lib/tidepool /root/session "$WORD_FILE"
 }
@@ -83,6 +84,23 @@ step_calls() {
         printf 'shorter\nshorter\n' | cat - /input/blocked_calls.txt | diff - found
         tidepool sandbox rm "$sandbox"
     done
+}
+
+step_disks() {
+    local written describe='import os, zlib
+print(zlib.crc32(open("/root/db", "rb").read()), os.stat("/root/db").st_ctime_ns, os.listdir("/root"))'
+    import_image
+    tidepool sandbox create large --image debian
+    tidepool exec large -- python3 -IS -c 'import os
+open("/root/db", "wb").write(os.urandom(9 << 20))
+for number in range(90): open(f"/root/{number:060}", "w")'
+    tidepool fork large served
+    pgrep --full disk-server
+    written="$(tidepool exec served -- python3 -IS -c "open('/root/db', 'r+b').write(b'row'); $describe")"
+    tidepool restore --force served
+    expect_equal "the restored files" "$written" "$(tidepool exec served -- python3 -IS -c "$describe")"
+    tidepool sandbox rm large
+    # The other one stays: its disk's servers must not hold up the shutdown.
 }
 
 step_restart() {

@@ -186,8 +186,12 @@ async fn read_start(
                 return Err(refusal.into());
             }
         };
-        let first = server.read_u8().await?;
-        io::Result::Ok((to, prepend(vec![first], server)))
+        // All that has arrived: many clients expect the greeting in one read.
+        let mut greeting = Vec::with_capacity(MAX_SNIFFED_BYTES);
+        if server.read_buf(&mut greeting).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        io::Result::Ok((to, prepend(greeting, server)))
     };
     let mut start = Vec::with_capacity(4096);
     let greeted = tokio::select! {

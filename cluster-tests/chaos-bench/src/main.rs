@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
-use crate::plan::generate::{add_unreleased_options, draw_script};
+use crate::plan::generate::{add_unreleased_options, add_unreleased_steps, draw_script};
 use crate::plan::script::{Script, Step, name_variant};
 use crate::plan::shrink::shrink;
 use crate::rig::client::STOP;
@@ -96,6 +96,7 @@ impl Arguments {
         let mut script = draw_script(seed, self.steps, self.fault_weight);
         if self.release.is_none() {
             add_unreleased_options(&mut script.setup, seed);
+            add_unreleased_steps(&mut script.steps, seed);
         }
         script
     }

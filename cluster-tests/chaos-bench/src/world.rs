@@ -29,6 +29,8 @@ pub(crate) struct World {
     pub(crate) machines: Arc<Mutex<Machines>>,
     pub(crate) ticks: Ticks,
     pub(crate) payments: Payments,
+    /// The hosts of the acknowledged secret, which differ for each version.
+    pub(crate) secret_hosts: Option<Vec<String>>,
     /// The choices of the step under way.
     pub(crate) random: Random,
     /// The sandboxes by their place, without that of the step under way.
@@ -67,6 +69,7 @@ impl World {
             payments: Payments::start(&machines.network().open(CLIENT).expect("a namespace")),
             machines: Arc::new(Mutex::new(machines)),
             ticks: Ticks::new(dir.path().join("out")),
+            secret_hosts: None,
             random: Random::new(0),
             sandboxes: BTreeMap::new(),
             backup: BTreeMap::new(),

@@ -127,6 +127,14 @@ const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--without-shortcut=lazy-files", "", 10),
 ];
 
+/// Operations on features that the newest release lacks, each with the steps among which one has it.
+const UNRELEASED_OPERATIONS: &[(Operation, u64)] = &[
+    (Operation::Transact, 25),
+    (Operation::RevokeRules, 50),
+    (Operation::ChangeSecret, 50),
+    (Operation::Turn(Action::Patch), 12),
+];
+
 /// Operations that start a sandbox from its checkpoint.
 const RECOVERIES: &[Operation] = &[
     Operation::Restore,
@@ -168,8 +176,26 @@ pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
     }
     // By the seed alone, so that the shortest run has writes too.
     if seed % 3 != 2 {
-        let ledger = ["--writes=once", "--private-networks"];
+        let ledger = ["--writes=once", "--private-networks", "--secret=TOKEN"];
         setup.sandbox_options[0].extend(ledger.map(String::from));
+    }
+}
+
+/// Inserts those operations, and more often right after the start of a fault.
+pub(crate) fn add_unreleased_steps(steps: &mut Vec<Step>, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(32));
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        for &(operation, rarity) in UNRELEASED_OPERATIONS {
+            if random.one_in(if is_fault { rarity / 6 } else { rarity }) {
+                steps.push(Step {
+                    operation,
+                    seed: random.number() as u32,
+                    ..step
+                });
+            }
+        }
     }
 }
 

@@ -47,6 +47,7 @@ impl State {
         (self.has_ballast, self.may_lack_memory) = (false, action == Action::Trace);
         match action {
             Action::Write => self.set(name_file(slot), version),
+            Action::Patch => self.set(format!("patch{slot}"), version),
             Action::Delete => drop(self.versions.remove(&name_file(slot))),
             Action::Rename => {
                 if let Some(moved) = self.versions.remove(&name_file(slot)) {

@@ -55,6 +55,9 @@ pub(crate) enum Operation {
     Forget,
     RemoveCheckpoint,
     KeepCheckpoint,
+    Transact,
+    RevokeRules,
+    ChangeSecret,
     ReplaceImage,
     Retention,
     Collect,
@@ -81,6 +84,8 @@ pub(crate) enum Action {
     Read,
     Write,
     Rewrite,
+    /// Changes a few bytes of a large file in place.
+    Patch,
     Touch,
     Rename,
     Delete,

@@ -21,6 +21,8 @@
 #include <unistd.h>
 
 enum { SLOTS = 6, REGION_WORDS = 32 << 10, DAMAGED = -1, TICK_MS = 100 };
+enum { LARGE_REGIONS = 9, PATCH_WORDS = 600, PATCH_DISTANCE = 450000 };
+static const char LARGE[] = "/w/large";
 static const struct sockaddr_un SERVER = {AF_UNIX, "\0chaos"};
 static const char GROUP_NOTE[] = "/dev/shm/group";
 
@@ -82,6 +84,31 @@ static void write_version(const char *path, long version) {
     close(fd);
 }
 
+// The large file has a patch for each slot. A capture reads only its changed ranges.
+static void write_patch(int fd, long slot, long version) {
+    fill(content, PATCH_WORDS, version);
+    if (pwrite(fd, content, 8 * PATCH_WORDS, slot * PATCH_DISTANCE) != 8 * PATCH_WORDS) err(1, LARGE);
+}
+
+static void patch_large_file(void) {
+    int is_new = access(LARGE, F_OK), fd = must(open(LARGE, O_WRONLY | O_CREAT, 0644), LARGE);
+    for (long part = 0; is_new && part < LARGE_REGIONS; part++) {
+        fill(content, REGION_WORDS, ~part);
+        must(write(fd, content, 8 * REGION_WORDS), LARGE);
+    }
+    for (long slot = 0; is_new && slot < SLOTS; slot++) write_patch(fd, slot, 0);
+    write_patch(fd, asked.slot, asked.version);
+    close(fd);
+}
+
+static long read_patch(long slot) {
+    if (access(LARGE, F_OK)) return 0;
+    int fd = must(open(LARGE, O_RDONLY), LARGE);
+    long bytes = must(pread(fd, content, 8 * PATCH_WORDS, slot * PATCH_DISTANCE), LARGE);
+    close(fd);
+    return bytes == 8 * PATCH_WORDS ? verify(content, PATCH_WORDS) : DAMAGED;
+}
+
 static void append_to_log(void) {
     int fd = must(open("/w/log", O_WRONLY | O_CREAT | O_APPEND, 0644), "/w/log");
     must(write(fd, "x", 1), "/w/log");
@@ -91,6 +118,7 @@ static void append_to_log(void) {
 static void report_files(void) {
     struct stat found;
     for (long slot = 0; slot < SLOTS; slot++) printf("file%ld=%ld\n", slot, read_version(name_slot(slot)));
+    for (long slot = 0; slot < SLOTS; slot++) printf("patch%ld=%ld\n", slot, read_patch(slot));
     printf("log=%ld\n", stat("/w/log", &found) ? 0 : found.st_size);
     printf("upload=%ld\n", stat("/w/upload", &found) ? 0 : found.st_size);
     printf("memory-shm=%ld\n", read_version("/dev/shm/file"));
@@ -229,7 +257,8 @@ static void pay(const char *payment) {
     struct sockaddr_in server = {AF_INET, htons(80), {inet_addr(address)}, {0}};
     int fd = must(socket(AF_INET, SOCK_STREAM, 0), "socket");
     if (!connect(fd, &server, sizeof server))
-        dprintf(fd, "POST /%s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\n\r\n", path, address);
+        dprintf(fd, "POST /%s HTTP/1.1\r\nHost: %s\r\nAuthorization: %s\r\nConnection: close\r\n\r\n", path, address,
+                getenv("TOKEN") ?: "none");
     while (read(fd, content, sizeof content) > 0) {}
     close(fd);
 }
@@ -238,6 +267,7 @@ static void act(const char *file) {
     int exists = !access(file, F_OK);
     if (is("write")) write_version(file, asked.version);
     else if (is("rewrite") && exists) write_version(file, read_version(file));
+    else if (is("patch")) patch_large_file();
     else if (is("touch") && exists) must(utimensat(AT_FDCWD, file, NULL, 0), file);
     else if (is("rename") && exists) must(rename(file, name_slot(asked.slot + 1)), file);
     else if (is("delete") && exists) must(unlink(file), file);

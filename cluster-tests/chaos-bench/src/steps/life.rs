@@ -3,6 +3,7 @@
 use tidepool_cluster_tests::api::calls;
 use tidepool_proto::api::{RestoreRequest, SandboxState};
 
+use super::egress::set_secret;
 use super::turns::{acknowledge_key, save_memory};
 use crate::plan::model::{Sandbox, State};
 use crate::rig::client::unless_gone;
@@ -20,6 +21,9 @@ pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
         sandbox
             .options
             .extend(world.machines.lock().model.options());
+    }
+    if sandbox.has_option("--secret") {
+        set_secret(world)?;
     }
     let (out, options) = (world.ticks.dir.display(), sandbox.options.join(" "));
     let line = format!("sandbox create {name} {IMAGE} --key={name} --mount={out}:/out {options}");

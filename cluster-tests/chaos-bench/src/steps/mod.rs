@@ -1,6 +1,7 @@
 //! Takes one step: sends its requests, compares the responses with the model, and updates that.
 
 pub(crate) mod audit;
+mod egress;
 mod history;
 pub(crate) mod hosts;
 mod life;
@@ -69,6 +70,7 @@ fn applies(world: &World, step: Step) -> bool {
         | Operation::Pause
         | Operation::Restore
         | Operation::Merge => runs,
+        Operation::Transact | Operation::RevokeRules => runs && sandbox.has_option("--writes"),
         Operation::Replay => runs && sandbox.last_command.is_some(),
         Operation::Wake => !runs,
         Operation::Stop => sandbox.phase != Dead,
@@ -115,6 +117,9 @@ fn dispatch(
         Operation::Merge => lend(world, place, history::merge_fork),
         Operation::RemoveCheckpoint => lend(world, place, history::remove_any_checkpoint),
         Operation::KeepCheckpoint => lend(world, place, history::keep_checkpoint),
+        Operation::Transact => lend(world, place, egress::run_transaction),
+        Operation::RevokeRules => lend(world, place, egress::revoke_rules),
+        Operation::ChangeSecret => egress::change_secret(world),
         Operation::ReplaceImage => store::replace_image(world),
         Operation::Retention => store::set_rule(world, place),
         Operation::Collect => store::collect_garbage(world),

@@ -1,7 +1,8 @@
 //! Turns: commands, their replays, uploads and checkpoints.
 
-use tidepool_cluster_tests::api::{ExecAnswer, calls};
+use tidepool_cluster_tests::api::{Api, ExecAnswer, calls};
 use tidepool_cluster_tests::network::ip;
+use tidepool_proto::TurnNo;
 use tidepool_proto::api::egress::{Resolution, ResolveWrites};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecRequest, SandboxState};
@@ -58,9 +59,40 @@ pub(super) fn take_turn(world: &mut World, sandbox: &mut Sandbox, action: Action
 }
 
 pub(super) fn run_command(world: &mut World, sandbox: &mut Sandbox, command: Command) -> Checked {
-    let (name, mut request) = (sandbox.name.clone(), build_request(world, command));
-    let pays = sandbox.has_option("--writes") && command.action != Action::Read;
-    if pays {
+    let request = build_request(world, command);
+    let answer = send_request(world, sandbox, command, request)?;
+    if pays(sandbox, command) {
+        check_payment(world, sandbox, &answer)?;
+    }
+    Ok(())
+}
+
+/// Runs a command whose write to the outside must not arrive. Returns its key.
+pub(super) fn take_withheld_turn(world: &mut World, sandbox: &mut Sandbox) -> Checked<String> {
+    // Only a check tells whether the processes live.
+    let action = if sandbox.state.may_lack_memory {
+        Action::Check
+    } else {
+        Action::Write
+    };
+    let command = draw_command(world, action);
+    let request = build_request(world, command);
+    world.payments.withhold(&request.key);
+    Ok(send_request(world, sandbox, command, request)?.turn.key)
+}
+
+fn pays(sandbox: &Sandbox, command: Command) -> bool {
+    sandbox.has_option("--writes") && command.action != Action::Read
+}
+
+fn send_request(
+    world: &World,
+    sandbox: &mut Sandbox,
+    command: Command,
+    mut request: ExecRequest,
+) -> Checked<ExecAnswer> {
+    let name = sandbox.name.clone();
+    if pays(sandbox, command) {
         request
             .env
             .push(format!("PAYMENT={} {}", ip(CLIENT), request.key));
@@ -80,10 +112,7 @@ pub(super) fn run_command(world: &mut World, sandbox: &mut Sandbox, command: Com
     }
     sandbox.acknowledge(&answer.turn);
     sandbox.last_command = Some((request, report));
-    if pays {
-        check_payment(world, sandbox, &answer)?;
-    }
-    Ok(())
+    Ok(answer)
 }
 
 /// A write arrives, or the result tells why not. Only a fault may cut it off without a word.
@@ -94,15 +123,16 @@ fn check_payment(world: &mut World, sandbox: &mut Sandbox, answer: &ExecAnswer) 
         return Kind::Refused.unless(is_explained, || format!("the write of {key} is lost"));
     }
     // After a rollback, the earlier writes would block all further ones.
+    world.ask_about(sandbox, |api| confirm_writes(api, &sandbox.name))
+}
+
+/// Resolves all unseen and unknown writes as done.
+pub(super) fn confirm_writes(api: &Api, name: &str) -> anyhow::Result<()> {
     let request = ResolveWrites {
         numbers: Vec::new(),
         resolution: Resolution::Done,
     };
-    world
-        .ask_about(sandbox, |api| {
-            api.ask(calls::resolve_writes(&sandbox.name, &request))
-        })
-        .map(drop)
+    api.ask(calls::resolve_writes(name, &request)).map(drop)
 }
 
 /// After a checkpoint without processes: finds out whether they live, and ends their debugger.
@@ -152,6 +182,15 @@ pub(super) fn acknowledge_key(world: &World, sandbox: &mut Sandbox, key: &str) -
         .ask(|| calls::list_turns(&sandbox.name, from, 1000))?;
     let turn = turns.iter().find(|turn| turn.key == key);
     sandbox.acknowledge(turn.ok_or_else(|| Kind::WrongState.with(format!("{key} has no turn")))?);
+    Ok(())
+}
+
+pub(super) fn acknowledge_turn(world: &World, sandbox: &mut Sandbox, turn: TurnNo) -> Checked {
+    let listed = world
+        .client
+        .ask(|| calls::list_turns(&sandbox.name, turn.0, 1))?;
+    let absent = || Kind::WrongState.with(format!("there is no turn {turn}"));
+    sandbox.acknowledge(listed.first().ok_or_else(absent)?);
     Ok(())
 }
 

@@ -36,7 +36,7 @@ const TAG_LEN: usize = 16;
 const ZSTD_LEVEL: i32 = 1;
 
 thread_local! {
-    // Contexts are kept, since each new one allocates and clears its tables.
+    // Contexts are kept until an error, since each new one allocates and clears its tables.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
@@ -219,23 +219,19 @@ fn sealing_aad(name: &ChunkName, flags: u8, plain_len: u32) -> Vec<u8> {
 
 /// The links are the dictionary: names that the plaintext repeats cost almost nothing.
 fn compress(plain: &[u8], link_bytes: &[u8]) -> std::io::Result<Vec<u8>> {
-    match link_bytes {
-        [] => COMPRESSOR.with_borrow_mut(|kept| match kept {
-            Some(compressor) => compressor.compress(plain),
-            None => kept.insert(Compressor::new(ZSTD_LEVEL)?).compress(plain),
-        }),
-        _ => Compressor::with_dictionary(ZSTD_LEVEL, link_bytes)?.compress(plain),
-    }
+    let mut compressor = COMPRESSOR.take().unwrap_or_default();
+    compressor.set_dictionary(ZSTD_LEVEL, link_bytes)?;
+    let payload = compressor.compress(plain)?;
+    COMPRESSOR.set(Some(compressor));
+    Ok(payload)
 }
 
 fn decompress(payload: &[u8], link_bytes: &[u8], len: usize) -> std::io::Result<Vec<u8>> {
-    match link_bytes {
-        [] => DECOMPRESSOR.with_borrow_mut(|kept| match kept {
-            Some(decompressor) => decompressor.decompress(payload, len),
-            None => kept.insert(Decompressor::new()?).decompress(payload, len),
-        }),
-        _ => Decompressor::with_dictionary(link_bytes)?.decompress(payload, len),
-    }
+    let mut decompressor = DECOMPRESSOR.take().unwrap_or_default();
+    decompressor.set_dictionary(link_bytes)?;
+    let plain = decompressor.decompress(payload, len)?;
+    DECOMPRESSOR.set(Some(decompressor));
+    Ok(plain)
 }
 
 fn split_links(link_bytes: &[u8]) -> Vec<ChunkName> {

@@ -396,20 +396,21 @@ impl Entry {
         if meta.mode & !0o7777 != 0 || meta.mtime_ns >= 1_000_000_000 {
             return Err(r.invalid("mode or time is out of range"));
         }
+        let (mut last_key, mut times): (&[u8], _) = (&[], None);
         for _ in 0..r.count(MAX_XATTRS + 2, MIN_XATTR_LEN)? {
-            let key = r.bytes(MAX_NAME)?.to_vec();
-            let value = r.bytes(MAX_XATTR_VALUE)?.to_vec();
-            if key.is_empty()
-                || key.contains(&0)
-                || meta.xattrs.last().is_some_and(|(last, _)| *last >= key)
-            {
+            let (key, value) = (r.bytes(MAX_NAME)?, r.bytes(MAX_XATTR_VALUE)?);
+            if key <= last_key || key.contains(&0) {
                 return Err(r.invalid("extended attributes are not in order"));
             }
-            meta.xattrs.push((key, value));
-        }
-        if let Some(place) = meta.xattrs.iter().position(|(k, _)| k == IDENTITY_XATTR) {
-            let identity = Identity::decode(&meta.xattrs.remove(place).1);
-            meta.identity = Some(identity.ok_or_else(|| r.invalid("an identity is too short"))?);
+            last_key = key;
+            match key {
+                IDENTITY_XATTR => {
+                    let too_short = || r.invalid("an identity is too short");
+                    meta.identity = Some(Identity::decode(value).ok_or_else(too_short)?);
+                }
+                TIMES_XATTR => times = Some(value),
+                _ => meta.xattrs.push((key.to_vec(), value.to_vec())),
+            }
         }
         let kind = match r.u8()? {
             tag @ 0..=2 => {
@@ -453,9 +454,8 @@ impl Entry {
             8 => Kind::Socket,
             tag => return Err(r.invalid(format!("unknown kind of entry {tag}"))),
         };
-        if let Some(place) = meta.xattrs.iter().position(|(k, _)| k == TIMES_XATTR) {
-            let (_, value) = meta.xattrs.remove(place);
-            let times = InodeTimes::decode(&value, checksum_entry(&meta, &kind));
+        if let Some(value) = times {
+            let times = InodeTimes::decode(value, checksum_entry(&meta, &kind));
             if let Some(identity) = &mut meta.identity {
                 identity.times = times;
             }

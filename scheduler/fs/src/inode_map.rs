@@ -3,13 +3,14 @@
 //! `TreeIndex` uses it, because each incremental capture clones the previous index. The id of a
 //! directory serves as a key too.
 
-use std::collections::HashMap;
 use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
 
 /// The number of groups, and of the parts in each.
 const FANOUT: usize = 64;
 
-type Group<V> = [Arc<HashMap<u64, V>>; FANOUT];
+type Group<V> = [Arc<FxHashMap<u64, V>>; FANOUT];
 
 #[derive(Clone)]
 pub(crate) struct InodeMap<V> {
@@ -31,7 +32,7 @@ impl<V: Clone> InodeMap<V> {
         Self { groups }
     }
 
-    fn part_mut(&mut self, key: u64) -> &mut HashMap<u64, V> {
+    fn part_mut(&mut self, key: u64) -> &mut FxHashMap<u64, V> {
         let (group, part) = locate(key);
         Arc::make_mut(&mut Arc::make_mut(&mut self.groups[group])[part])
     }

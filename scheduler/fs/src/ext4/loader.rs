@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
 use tidepool_proto::TreeId;
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::tree::{Entry, Identity, InodeTimes, Kind, Meta};
@@ -42,7 +43,8 @@ pub fn load_tree(
         .flat_map(|entry| &entry.meta.identity);
     let possible = FIRST_NUMBER..=geometry.count_inodes();
     let lacks_numbers = nodes[0].iter().all(|root| root.meta.identity.is_none());
-    let mut reserved = HashMap::with_capacity(nodes.iter().map(Vec::len).sum());
+    let mut reserved = FxHashMap::default();
+    reserved.reserve(nodes.iter().map(Vec::len).sum());
     reserved.extend(
         recorded
             .filter(|id| possible.contains(&id.inode))
@@ -135,7 +137,7 @@ fn load_nodes(
 struct IndexBuilder {
     index: TreeIndex,
     /// The numbers of the tree, and whether one has been given out.
-    reserved: HashMap<u64, bool>,
+    reserved: FxHashMap<u64, bool>,
     /// Inodes without a number get the unreserved ones from here on.
     next_spare: u64,
     renumbered: usize,

@@ -56,7 +56,7 @@ impl Base {
     }
 
     fn read_marks(&self) -> Vec<u8> {
-        let mut marks = vec![0; self.contents.clone().step_by(128 << 10).count()];
+        let mut marks = vec![0; self.contents.clone().step_by(32 << 10).count()];
         self.file.read_exact_at(&mut marks, self.marks_at).unwrap();
         marks
     }
@@ -154,16 +154,16 @@ fn contents_come_before_a_checkpoint_drops_them_and_a_read_waits_for_the_next_da
     base.forget_contents();
     let first = run_inside(&host, "true");
     assert_eq!(first["turn"]["stats"]["captured_bytes"], 0, "{first}");
-    // Each file has 24 pieces.
+    // Each file has 96 pieces.
     assert_eq!(
-        base.read_marks()[28..],
-        vec![0; base.read_marks().len() - 28]
+        base.read_marks()[112..],
+        vec![0; base.read_marks().len() - 112]
     );
     run_inside(&host, "rm /root/b");
-    assert_eq!(base.read_marks()[28..48], [1; 20]);
+    assert_eq!(base.read_marks()[112..192], [1; 80]);
     assert_eq!(
-        base.read_marks()[52..],
-        vec![0; base.read_marks().len() - 52]
+        base.read_marks()[208..],
+        vec![0; base.read_marks().len() - 208]
     );
 
     host.kill();

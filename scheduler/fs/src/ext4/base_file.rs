@@ -17,7 +17,7 @@ use super::layout::Layout;
 use crate::chunks::ChunkSource;
 use crate::restore::RestoreError;
 
-pub const PIECE_BYTES: u64 = 128 << 10;
+pub const PIECE_BYTES: u64 = 32 << 10;
 const MAGIC: &[u8; 8] = b"tpbase\0\x01";
 const TRAILER_BYTES: usize = 40;
 const SLICE_BYTES: usize = 56;

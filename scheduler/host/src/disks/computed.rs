@@ -137,8 +137,9 @@ impl ComputedDisks {
         drop(plans);
         let mut slot = slot.lock();
         let is_usable = |plan: &Arc<Plan>| match &plan.form {
-            _ if self.is_store_damaged.load(Relaxed) || self.supplier.has_suspects() => false,
-            Form::Plain(..) => true,
+            _ if self.is_store_damaged.load(Relaxed) => false,
+            Form::Plain(layout, _) => !self.supplier.suspects_any(layout.chunks()),
+            Form::Served(base) if self.supplier.suspects_base(&base.file) => false,
             // This fails once the last disk of the base has ended.
             Form::Served(base) => linkat(
                 base.file.file(),
@@ -174,7 +175,8 @@ impl ComputedDisks {
         let tree = tree.map_err(|e| restore_error(&e))?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let now = (now.as_secs() as i64, now.subsec_nanos());
-        let layout = Layout::of_tree(&tree.index, geometry, now, source);
+        let layout = tracing::debug_span!("layout")
+            .in_scope(|| Layout::of_tree(&tree.index, geometry, now, source));
         let layout = layout.map_err(|e| restore_error(&e))?;
         let stamps = layout.stamps.clone();
         let form = match self.reserve_base(order, &layout) {

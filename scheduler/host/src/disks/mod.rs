@@ -5,6 +5,7 @@ pub(crate) mod computed;
 pub(crate) mod detached_mount;
 pub mod free_space;
 pub(crate) mod loop_device;
+mod read_ahead;
 pub mod sandbox_dir;
 pub mod sandbox_disk;
 pub(crate) mod served_disk;

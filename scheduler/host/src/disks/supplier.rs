@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use crate::disks::free_space::Promise;
+use crate::disks::read_ahead::ReadAhead;
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::LOST;
 use crate::error::{Context, HostError, Result};
@@ -24,9 +25,7 @@ use crate::store::history::restore_error;
 use crate::store::transfer::Store;
 
 /// The most pieces of one fetch.
-const BATCH_PIECES: usize = 32;
-/// The pieces that are fetched ahead. Their number doubles while the reads are in sequence.
-const LEAST_AHEAD: u64 = 2;
+const BATCH_PIECES: usize = 128;
 /// The background leaves the CPUs to the restore and its first command for so long.
 const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a failed background fetch doubles up to this.
@@ -111,8 +110,10 @@ impl Supplier {
         !suspects.is_empty() && chunks.any(|name| suspects.contains(name))
     }
 
-    pub(super) fn has_suspects(&self) -> bool {
-        !self.suspects.lock().is_empty()
+    /// Tells whether a base may still need a chunk that the store could not give. Blocks.
+    pub(super) fn suspects_base(&self, base: &BaseFile) -> bool {
+        let suspects = self.suspects.lock().clone();
+        !suspects.is_empty() && !base.list_needy(&suspects).is_ok_and(|all| all.is_empty())
     }
 
     /// Fetches the contents that a collection may take once `after` is the newest checkpoint in
@@ -137,7 +138,7 @@ impl Supplier {
     }
 
     async fn answer_server(self: &Arc<Self>, base: &Arc<Base>, listener: UnixListener) {
-        let mut ahead = 0..0;
+        let mut ahead = ReadAhead::default();
         loop {
             let answered = match listener.accept().await.context("accepting a disk server") {
                 Ok((server, _)) => self.answer_request(base, server, &mut ahead).await,
@@ -154,30 +155,21 @@ impl Supplier {
         self: &Arc<Self>,
         base: &Arc<Base>,
         server: UnixStream,
-        ahead: &mut Range<u64>,
+        ahead: &mut ReadAhead,
     ) -> Result<()> {
         let (mut server, mut line) = (BufReader::new(server), String::new());
         let _ = server.read_line(&mut line).await;
         let pieces: Vec<u64> = serde_json::from_str(&line).map_err(HostError::caused_by)?;
-        let next = pieces.last().map_or(0, |last| last + 1);
-        let follows = pieces
-            .iter()
-            .any(|piece| (ahead.start..=ahead.end).contains(piece));
-        let count = if follows {
-            2 * (ahead.end - ahead.start)
-        } else {
-            0
-        };
-        let start = if follows { next.max(ahead.end) } else { next };
-        *ahead = start..start + count.clamp(LEAST_AHEAD, BATCH_PIECES as u64);
+        let window = ahead.choose_window(&pieces, BATCH_PIECES as u64);
         let _urgent = base.urgent.acquire().await;
         if !self.fetch_on_thread(base, pieces).await? {
             let _ = server.write_all(&[LOST]).await;
         }
         drop(server);
-        self.fetch_on_thread(base, ahead.clone().collect())
-            .await
-            .map(drop)
+        if !window.is_empty() {
+            self.fetch_on_thread(base, window.collect()).await?;
+        }
+        Ok(())
     }
 
     async fn fill(self: &Arc<Self>, base: &Arc<Base>) {

@@ -13,6 +13,7 @@ mod certificates;
 mod document;
 mod egress;
 mod events;
+mod forks;
 mod health;
 mod hosts;
 mod images;
@@ -21,6 +22,7 @@ pub mod model;
 mod responses;
 mod sandboxes;
 mod store;
+mod strict;
 mod unread_body;
 mod views;
 
@@ -74,6 +76,7 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(sandboxes::list_own_routes().into_openapi())
         .merge_from(builds::list_routes().into_openapi())
         .merge_from(sandboxes::list_forwarded_routes().into_openapi())
+        .merge_from(forks::list_routes().into_openapi())
         .merge_from(egress::list_own_routes().into_openapi())
         .merge_from(egress::list_forwarded_routes().into_openapi())
         .merge_from(egress::list_running_routes().into_openapi())
@@ -100,6 +103,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(egress::list_own_routes())
         .merge(egress::list_forwarded_routes().route_layer(to_holder.clone()))
         .merge(egress::list_running_routes().route_layer(to_running.clone()))
+        .merge(forks::list_routes().route_layer(to_holder.clone()))
         .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
         .merge(builds::list_routes())
         .merge(inside::list_routes().route_layer(to_running));

@@ -1,7 +1,6 @@
-//! Requests about images and sandboxes: their lives, commands, checkpoints and forks. `api::router`
+//! Requests about images and sandboxes: their lives, commands and checkpoints. `api::router`
 //! includes these routes. Each handler calls one function of `operations/` or `cluster/`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -10,8 +9,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures::StreamExt;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tidepool_proto::TurnNo;
 use tidepool_proto::api::*;
 use tidepool_runtime::SignalScope;
@@ -22,15 +20,16 @@ use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
+use super::strict::Strict;
 use crate::cluster::exec::ExecRelay;
-use crate::cluster::{entrypoint, forks, prefetch};
+use crate::cluster::{entrypoint, prefetch};
 use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
 use crate::operations::{
-    annotations, checkpoint, commands, create, exec, fork, history, lifecycle, merge, pause,
+    annotations, checkpoint, commands, create, exec, history, lifecycle, pause,
 };
 use crate::progress::QUEUED_EVENTS;
 
@@ -73,11 +72,6 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
-        .routes(routes!(fork_sandbox))
-        .routes(routes!(fork_many))
-        .routes(routes!(fork_sandbox_strictly))
-        .routes(routes!(fork_many_strictly))
-        .routes(routes!(merge_sandbox))
 }
 
 /// The result of a prefetch, which is `null`.
@@ -175,27 +169,6 @@ async fn create_sandbox(
             None => Ok(info),
         }
     })
-}
-
-/// A request whose unknown fields are an error.
-#[derive(Deserialize)]
-struct Strict<T> {
-    #[serde(flatten)]
-    known: T,
-    #[serde(flatten)]
-    unknown: BTreeMap<String, IgnoredAny>,
-}
-
-impl<T> Strict<T> {
-    fn into_known(self) -> Result<T> {
-        if let Some(field) = self.unknown.keys().next() {
-            return Err(HostError::invalid(format!(
-                "this host does not know the setting \"{field:.80}\"; correct it, or \
-                 upgrade the host"
-            )));
-        }
-        Ok(self.known)
-    }
 }
 
 /// Creates and starts a sandbox, unless this host would ignore a field of the request.
@@ -551,108 +524,5 @@ async fn roll_back(
         let event = actor.restored("sandbox.rolled_back", &restored);
         host.events.record(event).await;
         Ok(restored)
-    })
-}
-
-/// Creates a sandbox from a checkpoint of this one.
-#[utoipa::path(
-    post, path = "/v1/sandboxes/{sandbox}/fork", tag = "checkpoints",
-    request_body = ForkRequest,
-    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
-)]
-async fn fork_sandbox(
-    State(host): WithHost,
-    actor: Actor,
-    Path(name): Path<String>,
-    Json(request): Json<ForkRequest>,
-) -> Response {
-    stream_work(|report| async move {
-        let parent = host.sandboxes.find_or_learn(&name).await;
-        let made = fork::fork_sandbox(&host, &name, request, report).await?;
-        if let Some(parent) = parent.ok().filter(|_| !actor.is_peer) {
-            host.events.record(actor.forked(&parent, &made)).await;
-        }
-        Ok(made)
-    })
-}
-
-/// Creates up to 1,000 sandboxes from one checkpoint, on all hosts.
-#[utoipa::path(
-    post, path = "/v1/sandboxes/{sandbox}/forks", tag = "checkpoints",
-    request_body = ForkMany, responses((status = 200, body = Event<Forks>, content_type = LINES)),
-)]
-async fn fork_many(
-    State(host): WithHost,
-    actor: Actor,
-    Path(name): Path<String>,
-    Json(request): Json<ForkMany>,
-) -> Response {
-    stream_work(|report| async move {
-        let parent = host.sandboxes.find(&name)?;
-        let forks = forks::fork_many(host.clone(), &name, request, report).await?;
-        for made in &forks.made {
-            host.events.note(actor.forked(&parent, made));
-        }
-        host.events.flush().await;
-        Ok(forks)
-    })
-}
-
-/// Creates a fork, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/fork", tag = "checkpoints",
-    request_body = ForkRequest,
-    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
-)]
-async fn fork_sandbox_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    Json(request): Json<Strict<ForkRequest>>,
-) -> Result<Response> {
-    Ok(fork_sandbox(host, actor, name, Json(request.into_known()?)).await)
-}
-
-/// Creates many forks, unless this host would ignore a field of the request.
-#[utoipa::path(
-    post, path = "/v1/strict/sandboxes/{sandbox}/forks", tag = "checkpoints",
-    request_body = ForkMany,
-    responses((status = 200, body = Event<Forks>, content_type = LINES)),
-)]
-async fn fork_many_strictly(
-    host: WithHost,
-    actor: Actor,
-    name: Path<String>,
-    Json(request): Json<Strict<ForkMany>>,
-) -> Result<Response> {
-    Ok(fork_many(host, actor, name, Json(request.into_known()?)).await)
-}
-
-/// Merges the file changes of another sandbox into this one.
-#[utoipa::path(
-    post, path = "/v1/sandboxes/{sandbox}/merge", tag = "checkpoints",
-    request_body = MergeRequest,
-    responses((status = 200, body = Event<MergeInfo>, content_type = LINES)),
-)]
-async fn merge_sandbox(
-    State(host): WithHost,
-    actor: Actor,
-    Path(name): Path<String>,
-    Json(request): Json<MergeRequest>,
-) -> Response {
-    stream_work(|report| async move {
-        let (sandbox, from) = (host.sandboxes.find(&name)?, request.from.clone());
-        let merged = merge::merge_sandbox(host.clone(), &name, request, report).await?;
-        if let Some(turn) = merged.turn.as_ref().map(|turn| turn.turn) {
-            let name = &sandbox.record.name;
-            let message = format!("merged the files of {from} into sandbox {name}");
-            let mut event = actor.did("sandbox.merged", message).about(name, sandbox.id);
-            if let Ok(other) = host.sandboxes.find(&from) {
-                event = event.involving("source", &other.record.name, other.id);
-            }
-            let event = event.once_for(format!("{} {turn}", sandbox.id));
-            host.events.record(event.with("turn", turn)).await;
-        }
-        Ok(merged)
     })
 }

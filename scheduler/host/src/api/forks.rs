@@ -1,0 +1,132 @@
+//! Requests for forks and merges. The parent's host answers them.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::response::Response;
+use tidepool_proto::api::*;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::actor::Actor;
+use super::responses::{LINES, stream_work};
+use super::strict::Strict;
+use crate::cluster::forks;
+use crate::error::Result;
+use crate::host::Host;
+use crate::operations::{fork, merge};
+
+type WithHost = State<Arc<Host>>;
+
+pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(fork_sandbox))
+        .routes(routes!(fork_many))
+        .routes(routes!(fork_sandbox_strictly))
+        .routes(routes!(fork_many_strictly))
+        .routes(routes!(merge_sandbox))
+}
+
+/// Creates a sandbox from a checkpoint of this one.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/fork", tag = "checkpoints",
+    request_body = ForkRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
+async fn fork_sandbox(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(request): Json<ForkRequest>,
+) -> Response {
+    stream_work(|report| async move {
+        let parent = host.sandboxes.find_or_learn(&name).await;
+        let made = fork::fork_sandbox(&host, &name, request, report).await?;
+        if let Some(parent) = parent.ok().filter(|_| !actor.is_peer) {
+            host.events.record(actor.forked(&parent, &made)).await;
+        }
+        Ok(made)
+    })
+}
+
+/// Creates up to 1,000 sandboxes from one checkpoint, on all hosts.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/forks", tag = "checkpoints",
+    request_body = ForkMany, responses((status = 200, body = Event<Forks>, content_type = LINES)),
+)]
+async fn fork_many(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(request): Json<ForkMany>,
+) -> Response {
+    stream_work(|report| async move {
+        let parent = host.sandboxes.find(&name)?;
+        let forks = forks::fork_many(host.clone(), &name, request, report).await?;
+        for made in &forks.made {
+            host.events.note(actor.forked(&parent, made));
+        }
+        host.events.flush().await;
+        Ok(forks)
+    })
+}
+
+/// Creates a fork, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/fork", tag = "checkpoints",
+    request_body = ForkRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
+async fn fork_sandbox_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<ForkRequest>>,
+) -> Result<Response> {
+    Ok(fork_sandbox(host, actor, name, Json(request.into_known()?)).await)
+}
+
+/// Creates many forks, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/forks", tag = "checkpoints",
+    request_body = ForkMany,
+    responses((status = 200, body = Event<Forks>, content_type = LINES)),
+)]
+async fn fork_many_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<ForkMany>>,
+) -> Result<Response> {
+    Ok(fork_many(host, actor, name, Json(request.into_known()?)).await)
+}
+
+/// Merges the file changes of another sandbox into this one.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/merge", tag = "checkpoints",
+    request_body = MergeRequest,
+    responses((status = 200, body = Event<MergeInfo>, content_type = LINES)),
+)]
+async fn merge_sandbox(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(request): Json<MergeRequest>,
+) -> Response {
+    stream_work(|report| async move {
+        let (sandbox, from) = (host.sandboxes.find(&name)?, request.from.clone());
+        let merged = merge::merge_sandbox(host.clone(), &name, request, report).await?;
+        if let Some(turn) = merged.turn.as_ref().map(|turn| turn.turn) {
+            let name = &sandbox.record.name;
+            let message = format!("merged the files of {from} into sandbox {name}");
+            let mut event = actor.did("sandbox.merged", message).about(name, sandbox.id);
+            if let Ok(other) = host.sandboxes.find(&from) {
+                event = event.involving("source", &other.record.name, other.id);
+            }
+            let event = event.once_for(format!("{} {turn}", sandbox.id));
+            host.events.record(event.with("turn", turn)).await;
+        }
+        Ok(merged)
+    })
+}

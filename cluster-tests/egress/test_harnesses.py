@@ -5,7 +5,7 @@ import subprocess
 
 import httpx
 import pytest
-from e2b import Sandbox, Secret
+from e2b import Sandbox, Secret, Template
 
 from conftest import expect, long
 from hosts import E2B_KEY, OPS, wait_until
@@ -18,10 +18,16 @@ class Echo(h.BaseHTTPRequestHandler):
 h.HTTPServer(("127.0.0.1", 8000), Echo).serve_forever()"""
 
 
-def test_e2b_network_with_secrets_updates_and_private_ports(host, client, outside, monkeypatch):
+@pytest.fixture
+def url(host, monkeypatch):
+    """Leads E2B's SDK to the host."""
     url = f"http://{host.e2b_address}"
     for name, value in {"API_URL": url, "SANDBOX_URL": url, "API_KEY": E2B_KEY}.items():
         monkeypatch.setenv(f"E2B_{name}", value)
+    return url
+
+
+def test_e2b_network_with_secrets_updates_and_private_ports(url, client, outside):
     Secret.update(Secret.create("Key", "first value").secret_id, "second value")
     assert [secret.name for secret in Secret.list().next_items()] == ["key"]
     headers = {"X-Key": "${e2b.secrets.key}", "X-Plain": "plain value"}
@@ -52,6 +58,19 @@ def test_e2b_network_with_secrets_updates_and_private_ports(host, client, outsid
         web.headers["e2b-traffic-access-token"] = sandbox.traffic_access_token
         wait_until("the server listens", lambda: web.get(url).status_code != 502)
         assert "localhost:8000" in web.get(url).text
+
+
+@long
+def test_e2b_template_starts_under_rules(url, client):
+    template = Template().from_template("root").set_start_cmd("touch /tmp/up", "test -e /tmp/up")
+    Template.build(template, "started")
+    network = {"allow_out": ["api.good.test"], "deny_out": ["0.0.0.0/0"]}
+    expect(
+        client.get(Sandbox.create("started", 3600, network=network).sandbox_id),
+        ("print(os.path.exists('/tmp/up'))", "True"),
+        ("ask('/echo')", "200"),
+        (f"ask('https://{FORBIDDEN}/echo')", "403"),
+    )
 
 
 @long

@@ -39,14 +39,18 @@ def test_rerun_gets_recorded_responses_and_refuses_an_unknown_write(create, host
     assert len(outside.list_writes("/hang-up")) == 1
 
 
-def test_rollbacks_forks_backups_and_retention_know_the_ledger(create, host, tmp_path):
+def test_rollbacks_forks_backups_and_retention_know_the_ledger(create, host, client, tmp_path):
     box = create("--writes once")
     expect(box, (PAY, "201 - 1"), (GREET, r"b'hello\nX'"), (WEB_SOCKET, r"b'101X\n'"))
     with box.fork(checkpoint="@1") as fork:
         expect(fork, (PAY, "201 replayed 1"))
+    kept = client.set_secret("KEPT", "kept value", hosts=["api.good.test"])
     host.cli("backup create --location", str(tmp_path))
     box.remove()
+    client.remove_secret("KEPT")
     host.cli("backup restore --location", str(tmp_path))
+    assert kept in client.list_secrets()
+    client.remove_secret("KEPT")
     assert [write.state for write in box.rollback("@1")] == ["answered", "opaque", "opaque"]
     assert "may be repeated" in str(expect(box, (PAY, "201 replayed 1")).egress)
     box.rollback("@1")

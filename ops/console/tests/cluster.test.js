@@ -182,6 +182,23 @@ await clusterTest("an operator previews a rule and sets it, and a user sees no r
   assert.deepEqual([...faults, ...own.faults], []);
 });
 
+await clusterTest("a turn shows its recorded writes and its refused requests", async () => {
+  tidepool("sandbox", "create", "shop", "--image", "small", "--allow", "shop.test");
+  tidepool("transaction", "begin", "shop", "--writes", "defer");
+  // One is deferred and one refused, so neither leaves the host.
+  const post = `import http.client as h
+for name in "shop.test", "other.test":
+  c = h.HTTPConnection("192.0.2.7"); c.request("POST", "/pay", "", {"Host": name})
+  c.getresponse().read()`;
+  const { turn } = tidepool("exec", "shop", "--", "python3", "-c", post);
+  await page.keyboard.press("c");
+  await region(page, "Sandboxes").getByRole("link", { name: "shop" }).click();
+  await chooseTurn(turn.turn);
+  await details.getByText("POST shop.test:80/pay deferred").waitFor();
+  await details.getByText("do not allow other.test").waitFor();
+  assert.deepEqual(faults, []);
+});
+
 await browser.close();
 user.stop();
 operator?.stop();

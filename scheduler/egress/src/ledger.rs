@@ -14,7 +14,7 @@ use crate::keeper::Keeper;
 use crate::notes::Notes;
 use crate::refusal::Refusal;
 
-/// A capture waits for open writes until the newest is so old.
+/// A capture waits for open writes until the newest request or response is so old.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
 const PARALLEL_REMOVALS: usize = 16;
 
@@ -139,9 +139,12 @@ impl Ledger {
         hold
     }
 
-    pub(crate) async fn wait_for_capture(&self) {
+    /// Waits until a response may pass. The next capture gives its client time to read it, however
+    /// slow the server was.
+    pub(crate) async fn begin_delivery(&self) {
         self.wait_until(|state| state.phase != Phase::Capturing)
             .await;
+        self.change(|state| state.newest_write = Instant::now());
     }
 
     /// Decides about an entry between two captures. `is_current` is asked at that very moment.

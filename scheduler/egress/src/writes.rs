@@ -93,7 +93,7 @@ pub(crate) async fn pass_write(
             }
             Admission::New(entry) => send_once(&proxy, &entry, write).await?,
         };
-        proxy.ledger.wait_for_capture().await;
+        proxy.ledger.begin_delivery().await;
         Ok(watch_delivery(proxy, response, ticket, ports))
     });
     finished

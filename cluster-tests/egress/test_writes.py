@@ -19,7 +19,7 @@ def test_rerun_gets_recorded_responses_and_refuses_an_unknown_write(create, host
     outside.cues["received /mail"] = host.kill_machine
     with pytest.raises(CliError):
         code = f"{INSIDE}\n{PAY}; {PAY}; ask('/long', 'l'); ask('/mail', 'm')"
-        host.exec(f"{box.id} --key k", f"python3 -c {shlex.quote(code)}")
+        host.exec(f"{box.id} --key k --checkpoint-every never", f"python3 -c {shlex.quote(code)}")
     recover(host, box)
     result = expect(
         box,

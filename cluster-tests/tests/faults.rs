@@ -3,6 +3,7 @@
 //!
 //! Each fault gives the right error or warning, and undamaged checkpoints stay restorable.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -174,6 +175,11 @@ fn list_segment_files(store: &Path) -> Vec<PathBuf> {
 
 /// Damages the chunks of a stopped host.
 pub(crate) fn flip_bits(host: &TestHost) {
+    flip_bits_after(host, &HashMap::new());
+}
+
+/// Spares so many bytes at the start of each file.
+fn flip_bits_after(host: &TestHost, spared: &HashMap<PathBuf, u64>) {
     let files = list_segment_files(&host.state().join("store"));
     assert!(!files.is_empty(), "bodies lie in segment files");
     for path in &files {
@@ -184,7 +190,8 @@ pub(crate) fn flip_bits(host: &TestHost) {
             .unwrap();
         let len = file.metadata().unwrap().len();
         // Flip one bit in every 8 KiB between the header and the footer of the file.
-        for at in (4096..len.saturating_sub(4096)).step_by(8192) {
+        let first = spared.get(path).unwrap_or(&0) + 4096;
+        for at in (first..len.saturating_sub(4096)).step_by(8192) {
             let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();
             file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
@@ -219,10 +226,14 @@ fn restore_from_damaged_chunks_is_refused() {
     let mut host = TestHost::new();
     host.create("a");
     host.create("b");
+    let of_image = list_segment_files(&host.state().join("store")).into_iter();
+    let spared = of_image
+        .map(|file| (file.clone(), file.metadata().unwrap().len()))
+        .collect();
     host.exec("a", "head -c 3000000 /dev/urandom > /root/noise");
     let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
     host.stop();
-    flip_bits(&host);
+    flip_bits_after(&host, &spared);
     host.start();
     // The running sandbox has the only good copy of its files, so a failed restore must not end it.
     for command in [

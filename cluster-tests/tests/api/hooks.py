@@ -88,8 +88,10 @@ def confine(case, operation, body):
     """Keeps a request away from the machine, and from work without an end."""
     replace_text(body, "source", confine_source)
     # schemathesis reuses names from responses, and all later requests need this image.
-    if case.method == "DELETE" and (case.path_parameters or {}).get("image") == "small":
+    if case.method in ("DELETE", "PUT") and (case.path_parameters or {}).get("image") == "small":
         case.path_parameters["image"] = tag_spare_image()
+    if operation.endswith("_image"):
+        replace_text(body, "name", lambda name: "spare" if name == "small" else name)
     # No location of backups may name a bucket, or another directory.
     for container in [case.query, body]:
         if isinstance(container, dict) and container.get("location") is not None:

@@ -402,7 +402,9 @@ class Row(threading.Thread):
     def read_call(self):
         try:
             with open(f"/proc/self/task/{self.native_id}/syscall") as file:
-                return [int(word, 0) for word in file.read().split()]
+                call = [int(word, 0) for word in file.read().split()]
+            # A thread that waits for a page has three numbers.
+            return call if len(call) > 3 else []
         except (OSError, ValueError):
             return []
 

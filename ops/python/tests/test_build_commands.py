@@ -60,7 +60,7 @@ def test_limits_of_the_user_namespace_are_named(client: Client, tmp_path: Path) 
             tar.addfile(member)
     steps = f"""FROM {IMAGE}
         RUN --mount=target=/mnt tar xf /mnt/release.tar && chgrp 8 c && mkfifo d
-        RUN echo $(stat -c %u:%g a b c) ${{USER-none}}; mknod zero c 1 5"""
+        RUN echo $(stat -c %u:%g a b c) ${{USER-none}}; mknod zero c 1 5 2>&1"""
     (tmp_path / "Dockerfile").write_text(steps)
     log: list[str] = []
     with pytest.raises(

@@ -132,6 +132,12 @@ impl LoadedChunks {
 
 impl ChunkSource for LoadedChunks {
     fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
+        <&Self>::get(&mut &*self, names)
+    }
+}
+
+impl ChunkSource for &LoadedChunks {
+    fn get(&mut self, names: &[ChunkName]) -> Result<Vec<Vec<u8>>, SourceError> {
         let copy = |name: &ChunkName| {
             let plain = self.0.get(name).cloned();
             plain.ok_or(SourceError::Missing { name: *name })

@@ -9,9 +9,12 @@ use std::process::Command;
 
 use rustix::fs::{AtFlags, CWD, FileType, IFlags, Mode, Timespec, Timestamps, XattrFlags};
 use tidepool_fs::capture::{capture_dirty, capture_tree};
-use tidepool_fs::ext4::{BaseFile, Geometry, Layout, LoadedTree, load_tree};
+use tidepool_fs::ext4::{
+    BaseFile, Geometry, Layout, LoadedTree, PIECE_BYTES, Placement, load_tree,
+};
 use tidepool_fs::{
-    CaptureOptions, CapturedTree, TreeIndex, find_dropped_chunks, find_ignorable_changes,
+    CaptureOptions, CapturedTree, IndexNodes, TreeIndex, find_dropped_chunks,
+    find_ignorable_changes,
 };
 use tidepool_proto::TreeId;
 
@@ -57,8 +60,9 @@ impl Disk {
 
     fn compute(tree: TreeId, size: u64, chunks: &mut Chunks) -> (Self, LoadedTree, Layout) {
         let geometry = Geometry::new(size).unwrap();
-        let mut loaded = load_tree(tree, geometry, chunks).unwrap();
-        let layout = Layout::of_tree(&loaded.index, geometry, (1, 0), chunks).unwrap();
+        let mut loaded = load_tree(tree, geometry, None, chunks).unwrap();
+        let placement = Placement::of_tree(&loaded.index, geometry, chunks).unwrap();
+        let layout = placement.encode((1, 0)).unwrap();
         let contents = layout.fetch_contents(layout.contents(), &loaded.index, chunks);
         let this = Self::mount(size, &layout, &contents.unwrap());
         loaded.index = loaded
@@ -228,6 +232,30 @@ fn change(random: &mut Random, root: &Path, paths: &mut Vec<PathBuf>) -> std::io
     Ok(())
 }
 
+/// Checks that the help of each known index gives the very disk that the store alone gives.
+fn check_known_indexes(tree: TreeId, known: &[&TreeIndex], size: u64, chunks: &mut Chunks) {
+    let (dir, geometry) = (Scratch::new("known"), Geometry::new(size).unwrap());
+    let mut compute = |known| {
+        let _ = fs::remove_file(dir.join("base"));
+        let file = File::create_new(dir.join("base")).unwrap();
+        let index = load_tree(tree, geometry, known, chunks).unwrap().index;
+        let placement = Placement::of_tree(&index, geometry, chunks).unwrap();
+        let layout = match known {
+            Some(_) => placement.encode_into((1, 0), &file),
+            None => placement.encode((1, 0)),
+        };
+        BaseFile::create(file, &layout.unwrap()).unwrap();
+        let all = capture_all(dir.path(), None, &mut Chunks::default()).index;
+        let children = all.root_node().as_root().unwrap().1.cloned().unwrap();
+        let mut node = IndexNodes::new([&all]).find(&children).unwrap();
+        node.entries.remove(0).kind
+    };
+    let alone = compute(None);
+    for index in known {
+        assert!(compute(Some(index)) == alone, "{index:?}");
+    }
+}
+
 fn check_seed(seed: u64) {
     let (random, chunks) = (&mut Random(seed), &mut Chunks::default());
     let (size, mut paths) = (SIZES[seed as usize % SIZES.len()], vec![PathBuf::new()]);
@@ -269,6 +297,9 @@ fn check_seed(seed: u64) {
         copy.capture(Some(&index), chunks).tree,
         "seed {seed}"
     );
+    for tree in [before.tree, after.tree] {
+        check_known_indexes(tree, &[&before.index, &index, &after.index], size, chunks);
+    }
     let dropped = find_dropped_chunks(&index, &after.index, chunks).unwrap();
     let kept = tidepool_fs::walk_chunks(chunks, after.tree).unwrap();
     assert!(
@@ -290,6 +321,20 @@ fn disks_of_many_random_trees_are_sound_and_give_the_same_trees() {
 }
 
 #[test]
+fn many_directories_load_alike_on_two_threads_and_from_a_known_index() {
+    let (original, chunks) = (Disk::empty(SIZES[1]), &mut Chunks::default());
+    for n in 0..600 {
+        let dir = original.upper().join(n.to_string());
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("file"), n.to_string()).unwrap();
+    }
+    let captured = original.capture(None, chunks);
+    let (copy, ..) = Disk::compute(captured.tree, SIZES[1], chunks);
+    assert_eq!(copy.capture(None, chunks).tree, captured.tree);
+    check_known_indexes(captured.tree, &[&captured.index], SIZES[1], chunks);
+}
+
+#[test]
 fn deep_trees_of_names_and_extents_and_shared_attributes_are_sound() {
     let (original, chunks) = (Disk::empty(SIZES[1]), &mut Chunks::default());
     let sparse = File::create(original.upper().join("sparse")).unwrap();
@@ -306,7 +351,7 @@ fn deep_trees_of_names_and_extents_and_shared_attributes_are_sound() {
     let (copy, ..) = Disk::compute(tree, SIZES[1], chunks);
     assert_eq!(copy.capture(None, chunks).tree, tree);
     assert!(copy.list() == original.list());
-    let refused = load_tree(tree, Geometry::new(SIZES[0]).unwrap(), chunks)
+    let refused = load_tree(tree, Geometry::new(SIZES[0]).unwrap(), None, chunks)
         .err()
         .unwrap();
     assert!(
@@ -373,9 +418,10 @@ fn base_gets_the_same_bytes_piece_by_piece() {
         capture_all(dir.path(), None, chunks).tree,
         Geometry::new(SIZES[0]).unwrap(),
     );
-    let index = load_tree(tree, geometry, chunks).unwrap().index;
-    let layout = Layout::of_tree(&index, geometry, (0, 0), chunks).unwrap();
+    let index = load_tree(tree, geometry, None, chunks).unwrap().index;
+    let placement = Placement::of_tree(&index, geometry, chunks).unwrap();
     let file = File::create_new(dir.join("base")).unwrap();
+    let layout = placement.encode_into((0, 0), &file).unwrap();
     BaseFile::create(file.try_clone().unwrap(), &layout).unwrap();
     let base = BaseFile::open(file).unwrap();
     base.fetch(0..u64::MAX, &mut Chunks::default()).unwrap_err();
@@ -384,7 +430,9 @@ fn base_gets_the_same_bytes_piece_by_piece() {
     let needy = base
         .list_needy(&base.list_chunks(5).unwrap().into_iter().collect())
         .unwrap();
-    assert!(needy.contains(&5) && needy.len() <= 3, "{needy:?}");
+    // The largest chunk may reach beyond either end of the piece.
+    let most = 1 + 2 * (64u64 << 10).div_ceil(PIECE_BYTES) as usize;
+    assert!(needy.contains(&5) && needy.len() <= most, "{needy:?}");
     while !base.list_missing(0..u64::MAX).unwrap().is_empty() {
         let first = all[random.below(all.len())];
         base.fetch(first..first + random.below(4) as u64, chunks)

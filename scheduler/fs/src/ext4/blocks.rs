@@ -35,6 +35,19 @@ impl Run {
         Self { first, bytes }
     }
 
+    /// Takes the blocks before the last one out, once they are worth a write.
+    pub(super) fn take_finished(&mut self) -> Option<Self> {
+        const LEAST_BYTES: usize = 96 << 10;
+        let finished = self
+            .bytes
+            .len()
+            .checked_sub(BLOCK)
+            .filter(|len| *len >= LEAST_BYTES)?;
+        let (first, mut bytes) = (self.end() - 1, Vec::with_capacity(LEAST_BYTES + BLOCK));
+        bytes.extend(self.bytes.drain(finished..));
+        Some(std::mem::replace(self, Self { first, bytes }))
+    }
+
     pub(super) fn end(&self) -> u64 {
         self.first + (self.bytes.len() / BLOCK) as u64
     }

@@ -66,7 +66,7 @@ impl ContentMap {
     }
 
     pub(super) fn place_recipe(&mut self, inode: u32, recipe: &Recipe) -> Vec<Extent> {
-        let (mut extents, mut position) = (Vec::new(), 0);
+        let (mut extents, mut position) = (Vec::with_capacity(1), 0);
         for segment in &recipe.segments {
             if let Segment::Data { chunk, offset, len } = *segment {
                 let at = self.allocate(&mut extents, position, len);

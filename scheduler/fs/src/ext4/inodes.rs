@@ -73,7 +73,9 @@ pub(super) struct InodeWriter {
     pub(super) used: Vec<UsedInode>,
     pub(super) stamps: InodeStamps,
     /// Equal blocks of attributes are shared, as on the disk from which the tree came.
-    attribute_blocks: HashMap<Vec<u8>, u64>,
+    attribute_blocks: HashMap<Vec<u8>, usize>,
+    /// Those blocks with their counts of references. They replace the ones among `blocks`.
+    pub(super) attributes: Vec<Run>,
     now: (i64, u32),
 }
 
@@ -86,6 +88,7 @@ impl InodeWriter {
             used: Vec::new(),
             stamps: InodeStamps { geometry, ctimes },
             attribute_blocks: HashMap::new(),
+            attributes: Vec::new(),
             now,
         }
     }
@@ -160,6 +163,16 @@ impl InodeWriter {
         Ok(())
     }
 
+    /// Passes on blocks that no later inode changes.
+    pub(super) fn pass_finished(&mut self, sink: &mut dyn FnMut(Run)) {
+        let tables = &mut self.tables.0;
+        tables
+            .drain(..tables.len().saturating_sub(1))
+            .for_each(&mut *sink);
+        let open = tables.iter_mut().chain([&mut self.blocks]);
+        open.filter_map(Run::take_finished).for_each(sink);
+    }
+
     /// Returns the inode's length, its count of blocks and its flags.
     fn write_body(&mut self, body: &Body<'_>, field: &mut [u8]) -> Result<(u64, u64, u32), String> {
         match *body {
@@ -226,12 +239,18 @@ impl InodeWriter {
 
     fn share_attributes(&mut self, bytes: Vec<u8>) -> u64 {
         let known = self.attribute_blocks.remove(&bytes);
-        let number = known.unwrap_or_else(|| self.blocks.append(&bytes));
-        let block = self.blocks.edit_block(number);
+        let place = known.unwrap_or_else(|| {
+            let mut run = Run::new(self.blocks.append(&bytes));
+            run.append(&bytes);
+            self.attributes.push(run);
+            self.attributes.len() - 1
+        });
+        let number = self.attributes[place].first;
+        let block = &mut self.attributes[place].bytes;
         let references = get32(block, 4) + 1;
         put32(block, 4, references);
         if references < MAX_ATTRIBUTE_REFERENCES {
-            self.attribute_blocks.insert(bytes, number);
+            self.attribute_blocks.insert(bytes, place);
         }
         number
     }

@@ -5,7 +5,9 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
 
 use tidepool_proto::ChunkName;
 use tidepool_proto::tree::{Content, Kind, Meta};
@@ -29,6 +31,7 @@ const LARGE_FILE_BYTES: u64 = 4 << 20;
 const MAX_FILE_BYTES: u64 = u32::MAX as u64 * BLOCK_BYTES;
 /// Stored recipes are fetched for this many files at once.
 const BATCH_FILES: usize = 4096;
+const QUEUED_RUNS: usize = 32;
 
 /// A whole disk but for the bytes of its chunks. All other bytes are zeros.
 pub struct Layout {
@@ -50,19 +53,20 @@ enum Member<'a> {
     Leaf(&'a PlacedLeaf<'a>),
 }
 
-impl Layout {
-    /// Computes a disk without files.
-    pub fn empty(geometry: Geometry) -> Result<Self, RestoreError> {
-        let map = ContentMap::new(geometry.find_first_free_block());
-        Self::encode(&TreeIndex::new(0), &[], map, geometry, (0, 0))
-    }
+/// The places of a tree's contents on its disk: the first step to a [`Layout`].
+pub struct Placement<'a> {
+    index: &'a TreeIndex,
+    geometry: Geometry,
+    leaves: Vec<PlacedLeaf<'a>>,
+    map: ContentMap,
+}
 
-    /// Computes a disk whose directory `upper` is a tree that [`super::load_tree`] has loaded.
-    /// Fetches only long recipes. `now` becomes the access time of all files.
+impl<'a> Placement<'a> {
+    /// Begins a disk whose directory `upper` is a tree that [`super::load_tree`] has loaded.
+    /// Fetches only long recipes.
     pub fn of_tree(
-        index: &TreeIndex,
+        index: &'a TreeIndex,
         geometry: Geometry,
-        now: (i64, u32),
         source: &mut dyn ChunkSource,
     ) -> Result<Self, RestoreError> {
         let mut map = ContentMap::new(geometry.find_first_free_block());
@@ -74,23 +78,70 @@ impl Layout {
             });
             let recipes = LoadedChunks::load(source, names.copied().collect());
             let path = "the large files".into();
-            let mut recipes = recipes.map_err(|source| RestoreError::Source { path, source })?;
+            let recipes = recipes.map_err(|source| RestoreError::Source { path, source })?;
             for placed in batch {
-                placed.extents = place_content(index, placed.leaf, &mut map, &mut recipes)?;
+                placed.extents = place_content(index, placed.leaf, &mut map, &recipes)?;
                 require_blocks(geometry, map.blocks.end)?;
             }
         }
-        Self::encode(index, &leaves, map, geometry, now)
+        Ok(Self {
+            index,
+            geometry,
+            leaves,
+            map,
+        })
     }
 
-    fn encode(
-        index: &TreeIndex,
-        leaves: &[PlacedLeaf<'_>],
-        map: ContentMap,
-        geometry: Geometry,
+    /// Returns the bytes of the disk that the contents of files take.
+    pub fn count_contents(&self) -> u64 {
+        (self.map.blocks.end - self.map.blocks.start) * BLOCK_BYTES
+    }
+
+    /// Lists the chunks of those contents, with repetitions.
+    pub fn chunks(&self) -> impl Iterator<Item = &ChunkName> {
+        self.map.slices.iter().flat_map(|slice| &slice.chunk)
+    }
+
+    /// Computes all other blocks in memory. `now` becomes the access time of all files.
+    pub fn encode(self, now: (i64, u32)) -> Result<Layout, RestoreError> {
+        let mut metadata = Vec::new();
+        let layout = self.encode_runs(now, &mut |run| metadata.push(run))?;
+        Ok(Layout { metadata, ..layout })
+    }
+
+    /// The same, while a second thread writes those blocks into a file that reads as zeros. The
+    /// layout lacks them, so it suits only that file.
+    pub fn encode_into(self, now: (i64, u32), file: &File) -> Result<Layout, RestoreError> {
+        let fail = |source| RestoreError::Io {
+            op: "write".into(),
+            path: "the tables of a disk".into(),
+            source,
+        };
+        let (sender, runs) = sync_channel(QUEUED_RUNS);
+        let write = move || runs.iter().try_for_each(|run| write_run(file, &run));
+        std::thread::scope(|scope| {
+            let writer = std::thread::Builder::new().spawn_scoped(scope, write);
+            let writer = writer.map_err(fail)?;
+            // A writer that has failed takes nothing more, and returns its error below.
+            let layout = self.encode_runs(now, &mut move |run| drop(sender.send(run)));
+            let written = writer.join().unwrap_or_else(|panic| resume_unwind(panic));
+            written.map_err(fail).and(layout)
+        })
+    }
+
+    fn encode_runs(
+        self,
         now: (i64, u32),
-    ) -> Result<Self, RestoreError> {
-        let mut members = Vec::from_iter(leaves.iter().map(|p| (p.leaf.ino, Member::Leaf(p))));
+        sink: &mut dyn FnMut(Run),
+    ) -> Result<Layout, RestoreError> {
+        let Self {
+            index,
+            geometry,
+            leaves,
+            map,
+        } = self;
+        let mut members = Vec::with_capacity(leaves.len() + index.directories() as usize);
+        members.extend(leaves.iter().map(|p| (p.leaf.ino, Member::Leaf(p))));
         members.extend(index.dirs.values().map(|dir| (dir.ino, Member::Dir(dir))));
         members.sort_by_key(|(number, _)| *number);
         let mut writer = InodeWriter::new(geometry, map.blocks.end, now);
@@ -102,6 +153,7 @@ impl Layout {
             };
             added.map_err(|why| refuse(index, number, why))?;
             require_blocks(geometry, writer.blocks.end())?;
+            writer.pass_finished(sink);
         }
         let own = (1..LOST_AND_FOUND).map(|number| UsedInode {
             number,
@@ -109,14 +161,30 @@ impl Layout {
         });
         let used = Vec::from_iter(own.chain(writer.used.into_iter().filter(|i| i.number != ROOT)));
         let used_blocks = writer.blocks.end();
-        let mut metadata = geometry.encode(used_blocks, &used);
-        metadata.extend(writer.tables.0.into_iter().chain([writer.blocks]));
-        Ok(Self {
-            metadata,
+        let mut rest = geometry.encode(used_blocks, &used);
+        rest.extend(writer.tables.0.into_iter().chain([writer.blocks]));
+        rest.into_iter().chain(writer.attributes).for_each(sink);
+        Ok(Layout {
+            metadata: Vec::new(),
             map,
             used_bytes: used_blocks * BLOCK_BYTES,
             stamps: Arc::new(writer.stamps),
         })
+    }
+}
+
+impl Layout {
+    /// Computes a disk without files.
+    pub fn empty(geometry: Geometry) -> Result<Self, RestoreError> {
+        let map = ContentMap::new(geometry.find_first_free_block());
+        let (index, leaves) = (&TreeIndex::new(0), Vec::new());
+        Placement {
+            index,
+            geometry,
+            leaves,
+            map,
+        }
+        .encode((0, 0))
     }
 
     /// Returns the bytes of the disk that hold the contents of files.
@@ -131,8 +199,9 @@ impl Layout {
 
     /// Writes all but the contents into a file that reads as zeros.
     pub fn write_metadata(&self, file: &File) -> io::Result<()> {
-        let write = |run: &Run| file.write_all_at(&run.bytes, run.first * BLOCK_BYTES);
-        self.metadata.iter().try_for_each(write)
+        self.metadata
+            .iter()
+            .try_for_each(|run| write_run(file, run))
     }
 
     /// Fetches a part of [`Self::contents`]. The index gives errors their path.
@@ -150,6 +219,10 @@ impl Layout {
             RestoreError::Source { path, source }
         })
     }
+}
+
+fn write_run(file: &File, run: &Run) -> io::Result<()> {
+    file.write_all_at(&run.bytes, run.first * BLOCK_BYTES)
 }
 
 /// Lists each inode once, in the order of a walk, so that neighbours are fetched together.
@@ -194,7 +267,7 @@ fn place_content(
     index: &TreeIndex,
     leaf: &Leaf,
     map: &mut ContentMap,
-    recipes: &mut LoadedChunks,
+    mut recipes: &LoadedChunks,
 ) -> Result<Vec<Extent>, RestoreError> {
     if leaf.len() > MAX_FILE_BYTES {
         let why = format!("a file of more than {MAX_FILE_BYTES} bytes");
@@ -206,7 +279,7 @@ fn place_content(
         Some(Content::Inline(bytes)) => map.place_bytes(number, bytes),
         Some(Content::Recipe(recipe)) => map.place_recipe(number, recipe),
         Some(Content::Stored { len, recipe }) => {
-            let recipe = load_recipe(recipes, recipe, *len).map_err(|source| {
+            let recipe = load_recipe(&mut recipes, recipe, *len).map_err(|source| {
                 let path = find_path(index, leaf.ino);
                 RestoreError::Source { path, source }
             });

@@ -5,20 +5,15 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 use tidepool_proto::TreeId;
-use tidepool_proto::recipe::BlobRef;
-use tidepool_proto::tree::{Entry, Identity, InodeTimes, Kind, Meta};
+use tidepool_proto::tree::{Identity, InodeTimes, Kind, Meta};
 
 use super::groups::{Geometry, LOST_AND_FOUND};
 use super::inodes::{GENERATION, MAX_LINKS};
-use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_node, load_root};
-use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
+use super::nodes::{Entries, load_nodes};
+use crate::chunks::ChunkSource;
+use crate::index::{Child, Dir, DirId, Leaf, TreeIndex};
 use crate::restore::RestoreError;
 
-/// Nodes are fetched in batches of about this size.
-const BATCH_BYTES: u64 = 8 << 20;
-/// A few nodes that name each other many times must not fill the host's memory.
-const MAX_NAMES: u64 = 1 << 25;
-const MAX_NAMES_PER_BLOCK: u64 = 341;
 const FIRST_NUMBER: u64 = LOST_AND_FOUND as u64 + 1;
 
 pub struct LoadedTree {
@@ -31,18 +26,22 @@ pub struct LoadedTree {
 }
 
 /// Loads all nodes of a sandbox's tree, and gives each inode a number on a disk of this geometry.
+/// The index of a similar tree saves time and memory, and changes nothing else.
 pub fn load_tree(
     tree: TreeId,
     geometry: Geometry,
+    known: Option<&TreeIndex>,
     source: &mut dyn ChunkSource,
 ) -> Result<LoadedTree, RestoreError> {
-    let nodes = load_nodes(tree, geometry, source)?;
+    let nodes = load_nodes(tree, geometry, known, source)?;
     let recorded = nodes
         .iter()
         .flatten()
-        .flat_map(|entry| &entry.meta.identity);
+        .flat_map(|(_, entry)| &entry.meta.identity);
     let possible = FIRST_NUMBER..=geometry.count_inodes();
-    let lacks_numbers = nodes[0].iter().all(|root| root.meta.identity.is_none());
+    let lacks_numbers = nodes[0]
+        .iter()
+        .all(|(_, root)| root.meta.identity.is_none());
     let mut reserved = FxHashMap::default();
     reserved.reserve(nodes.iter().map(Vec::len).sum());
     reserved.extend(
@@ -92,48 +91,6 @@ pub(super) fn refuse_size(limit: String) -> RestoreError {
     }
 }
 
-/// Returns the entries of the root node, and then of each directory that has some, breadth first.
-fn load_nodes(
-    tree: TreeId,
-    geometry: Geometry,
-    source: &mut dyn ChunkSource,
-) -> Result<Vec<Vec<Entry>>, RestoreError> {
-    let fail = |source: SourceError| RestoreError::Source {
-        path: "the directories".into(),
-        source,
-    };
-    let list_subdirs = |entries: &[Entry]| {
-        Vec::from_iter(entries.iter().filter_map(|entry| match &entry.kind {
-            Kind::Dir { children } => children.clone(),
-            _ => None,
-        }))
-    };
-    let mut nodes = vec![load_root(source, tree).map_err(fail)?.entries];
-    let mut unread = std::collections::VecDeque::from(list_subdirs(&nodes[0]));
-    let (mut names, max_names) = (0, MAX_NAMES.min(geometry.blocks * MAX_NAMES_PER_BLOCK));
-    while !unread.is_empty() {
-        let (mut batch, mut bytes) = (Vec::<BlobRef>::new(), 0);
-        while bytes < BATCH_BYTES
-            && let Some(blob) = unread.pop_front()
-        {
-            bytes += blob.len;
-            batch.push(blob);
-        }
-        let chunks = batch.iter().flat_map(|blob| &blob.chunks).copied();
-        let mut loaded = LoadedChunks::load(source, chunks.collect()).map_err(fail)?;
-        for blob in batch {
-            let entries = load_node(&mut loaded, &blob).map_err(fail)?.entries;
-            names += entries.len() as u64;
-            if names > max_names {
-                return Err(refuse_size(format!("{max_names} names")));
-            }
-            unread.extend(list_subdirs(&entries));
-            nodes.push(entries);
-        }
-    }
-    Ok(nodes)
-}
-
 struct IndexBuilder {
     index: TreeIndex,
     /// The numbers of the tree, and whether one has been given out.
@@ -153,18 +110,14 @@ struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    fn add_entries(&mut self, parent: Option<DirId>, entries: Vec<Entry>) {
+    fn add_entries(&mut self, parent: Option<DirId>, entries: Entries) {
         let mut children = Vec::with_capacity(entries.len());
-        for Entry {
-            name,
-            mut meta,
-            kind,
-        } in entries
-        {
-            let (name, recorded) = (Name::from(name), meta.identity.as_ref().map(|id| id.inode));
-            let (child, ino) = match kind {
+        for (name, entry) in entries {
+            let recorded = entry.meta.identity.as_ref().map(|id| id.inode);
+            let (child, ino) = match &entry.kind {
                 Kind::Dir { children: node } => {
-                    let ino = self.assign_identity(&mut meta);
+                    let (ino, mut meta) = (self.assign_number(recorded), entry.meta.clone());
+                    complete_identity(&mut meta, ino);
                     let mtime = (meta.mtime_s, meta.mtime_ns);
                     let has_node = node.is_some();
                     let id = self.index.insert_dir(Dir {
@@ -177,7 +130,7 @@ impl IndexBuilder {
                         is_mtime_set: false,
                         meta,
                         children: BTreeMap::new(),
-                        node,
+                        node: node.clone(),
                         files: 0,
                         bytes: 0,
                         stale: false,
@@ -186,10 +139,10 @@ impl IndexBuilder {
                     (Child::Dir(id), Some(ino))
                 }
                 Kind::CharDevice { major: 0, minor: 0 } => {
-                    (Child::Leaf(self.make_whiteout(kind)), None)
+                    (Child::Leaf(self.make_whiteout(entry.kind.clone())), None)
                 }
                 _ => {
-                    let leaf = self.find_or_make_leaf(meta, kind);
+                    let leaf = self.find_or_make_leaf(entry, recorded);
                     let (ino, place) =
                         (leaf.ino, (parent.unwrap_or(self.index.root), name.clone()));
                     self.index.places.push_item(ino, place);
@@ -206,19 +159,24 @@ impl IndexBuilder {
         }
     }
 
-    fn find_or_make_leaf(&mut self, mut meta: Meta, kind: Kind) -> Arc<Leaf> {
-        let (group, special) = match kind {
+    fn find_or_make_leaf(&mut self, mut leaf: Arc<Leaf>, recorded: Option<u64>) -> Arc<Leaf> {
+        let (group, special) = match leaf.kind {
             Kind::File { link_group, .. } => (link_group, None),
-            _ => (None, meta.identity.as_ref().map(|identity| identity.inode)),
+            _ => (None, recorded),
         };
-        let is_same =
-            |first: &&Arc<Leaf>| first.kind == kind && first.meta.equals_except_identity(&meta);
+        let is_same = |first: &&Arc<Leaf>| {
+            first.kind == leaf.kind && first.meta.equals_except_identity(&leaf.meta)
+        };
         let first = group.and_then(|group| self.link_groups.get(&group));
         if let Some(first) = first.or_else(|| self.specials.get(&special?).filter(is_same)) {
             return first.clone();
         }
-        let ino = self.assign_identity(&mut meta);
-        let leaf = Arc::new(Leaf { ino, meta, kind });
+        let ino = self.assign_number(recorded);
+        if (leaf.ino, recorded) != (ino, Some(ino)) || leaf.meta.times().is_none() {
+            let own = Arc::make_mut(&mut leaf);
+            own.ino = ino;
+            complete_identity(&mut own.meta, ino);
+        }
         self.link_groups
             .extend(group.map(|group| (group, leaf.clone())));
         self.specials
@@ -235,34 +193,16 @@ impl IndexBuilder {
         Arc::new(Leaf { ino, meta, kind })
     }
 
-    /// Gives an inode its recorded number if that is free, and the times that its tree lacks.
-    fn assign_identity(&mut self, meta: &mut Meta) -> u64 {
-        let recorded = meta.identity.as_ref().map(|identity| identity.inode);
+    /// Gives an inode its recorded number if that is free.
+    fn assign_number(&mut self, recorded: Option<u64>) -> u64 {
         let take = |number: &u64| {
             let is_taken = self.reserved.get_mut(number);
             is_taken.is_some_and(|is_taken| !std::mem::replace(is_taken, true))
         };
-        let inode = recorded.filter(take).unwrap_or_else(|| {
+        recorded.filter(take).unwrap_or_else(|| {
             self.renumbered += usize::from(recorded.is_some());
             self.take_spare_number()
-        });
-        let mtime = (meta.mtime_s, meta.mtime_ns);
-        let times = meta.times().or(Some(InodeTimes {
-            changed: mtime,
-            born: mtime,
-            is_copied_dir: false,
-        }));
-        let origin = meta
-            .identity
-            .take()
-            .map(|old| old.origin)
-            .unwrap_or_default();
-        meta.identity = Some(Identity {
-            inode,
-            origin,
-            times,
-        });
-        inode
+        })
     }
 
     fn take_spare_number(&mut self) -> u64 {
@@ -272,4 +212,24 @@ impl IndexBuilder {
         self.next_spare += 1;
         self.next_spare - 1
     }
+}
+
+/// Gives an inode its number, and the times that its tree lacks.
+fn complete_identity(meta: &mut Meta, inode: u64) {
+    let mtime = (meta.mtime_s, meta.mtime_ns);
+    let times = meta.times().or(Some(InodeTimes {
+        changed: mtime,
+        born: mtime,
+        is_copied_dir: false,
+    }));
+    let origin = meta
+        .identity
+        .take()
+        .map(|old| old.origin)
+        .unwrap_or_default();
+    meta.identity = Some(Identity {
+        inode,
+        origin,
+        times,
+    });
 }

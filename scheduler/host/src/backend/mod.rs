@@ -116,6 +116,7 @@ pub(crate) trait Staged: Send + Sync {
 
 /// The instance that a back end is to start or adopt.
 pub(crate) struct Launch<'a> {
+    pub(crate) id: SandboxId,
     pub(crate) name: SandboxName,
     /// The name that users know.
     pub(crate) sandbox: &'a str,

@@ -91,7 +91,13 @@ impl Capturer for ContainerCapturer {
         let Some((capture, index)) = self.pending.take() else {
             return Err(HostError::failed("a committed turn has no capture"));
         };
-        self.running.remember(capture, index, ignored_chunks).await
+        self.running
+            .remember(capture, index, ignored_chunks)
+            .await?;
+        if let Some(index) = self.running.committed_index.clone() {
+            self.host.disks.computed.recent.note(self.running.id, index);
+        }
+        Ok(())
     }
 
     fn forget(&mut self) {

@@ -8,7 +8,7 @@ use tidepool_fs::capture::LargeFiles;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_inspector::{Inspector, SandboxSlot};
-use tidepool_proto::TreeId;
+use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::SandboxName;
 
 use crate::container::early_changes::EarlyChanges;
@@ -18,6 +18,7 @@ use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::served_disk::ServedDisk;
 
 pub(crate) struct ObservedContainer {
+    pub(crate) id: SandboxId,
     pub(crate) name: SandboxName,
     pub(crate) init_pid: u32,
     pub(crate) dir: SandboxDir,

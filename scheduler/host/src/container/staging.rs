@@ -112,6 +112,7 @@ impl ContainerHost {
         let bytes = manifest.upper_bytes.min(limit);
         let space = self.disks.space.promise(bytes, "the checkpoint")?;
         let order = DiskOrder {
+            sandbox: id,
             dir: dir.path().to_owned(),
             tree: manifest.upper,
             limit,

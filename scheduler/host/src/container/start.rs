@@ -173,6 +173,7 @@ impl<'a> Starter<'a> {
         });
         let slot = slot.map_err(|e| HostError::caused_by(e).context("observing the sandbox"))?;
         Ok(ObservedContainer {
+            id: launch.id,
             name: launch.name.clone(),
             init_pid: created.init_pid as u32,
             dir: launch.dir.clone(),

@@ -12,12 +12,13 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, linkat};
 use tidepool_fs::TreeIndex;
-use tidepool_fs::ext4::{BaseFile, InodeStamps, Layout, LoadedTree, load_tree};
-use tidepool_proto::TreeId;
+use tidepool_fs::ext4::{BaseFile, InodeStamps, Layout, LoadedTree, Placement, load_tree};
+use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::{Shortcut, Shortcuts};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::disks::free_space::{DiskSpace, Promise};
+use crate::disks::recent_trees::RecentTrees;
 use crate::disks::sandbox_disk::{Disk, choose_geometry};
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::{BASE, mount_file};
@@ -59,6 +60,7 @@ pub(crate) struct ComputedFiles {
 
 /// The disk to make.
 pub(crate) struct DiskOrder {
+    pub(crate) sandbox: SandboxId,
     pub(crate) dir: PathBuf,
     pub(crate) tree: TreeId,
     pub(crate) limit: u64,
@@ -68,6 +70,7 @@ pub(crate) struct DiskOrder {
 
 pub(crate) struct ComputedDisks {
     pub(crate) supplier: Arc<Supplier>,
+    pub(crate) recent: Arc<RecentTrees>,
     store: Store,
     space: Arc<DiskSpace>,
     plans: Mutex<HashMap<(TreeId, u64), PlanSlot>>,
@@ -89,6 +92,7 @@ impl ComputedDisks {
     pub(super) fn open(store: &Store, space: Arc<DiskSpace>, sandboxes: &Path) -> Result<Self> {
         Ok(Self {
             supplier: Supplier::start(store.clone(), sandboxes)?,
+            recent: RecentTrees::start(),
             store: store.clone(),
             space,
             plans: Mutex::default(),
@@ -121,8 +125,10 @@ impl ComputedDisks {
         }
         disk.mount_image(&image, order.limit)?;
         let root = std::fs::metadata(disk.root()).context("reading a new disk")?;
+        let index = Arc::new(plan.tree.index.for_device(root.dev()));
+        self.recent.note(order.sandbox, index.clone());
         Ok(ComputedFiles {
-            index: Arc::new(plan.tree.index.for_device(root.dev())),
+            index,
             stamps: plan.stamps.clone(),
             lost_numbers: describe_renumbered(&plan.tree),
             fetched_bytes: source.fetched().load(Relaxed),
@@ -170,43 +176,50 @@ impl ComputedDisks {
     #[tracing::instrument(level = "debug", skip_all)]
     fn make_plan(&self, order: &DiskOrder, source: &mut Fetcher) -> Result<Plan> {
         let geometry = choose_geometry(order.limit)?;
-        let tree =
-            tracing::debug_span!("load").in_scope(|| load_tree(order.tree, geometry, source));
+        // A plain disk reads everything from the store, and so finds any damage in time.
+        let lazy_from = order
+            .lazy_from
+            .filter(|_| !self.is_store_damaged.load(Relaxed));
+        let known = self.recent.find(order.sandbox, order.tree);
+        let known = known.filter(|index| lazy_from.is_some_and(|least| index.bytes() >= least));
+        let tree = tracing::debug_span!("load")
+            .in_scope(|| load_tree(order.tree, geometry, known.as_deref(), source));
         let tree = tree.map_err(|e| restore_error(&e))?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let now = (now.as_secs() as i64, now.subsec_nanos());
-        let layout = tracing::debug_span!("layout")
-            .in_scope(|| Layout::of_tree(&tree.index, geometry, now, source));
-        let layout = layout.map_err(|e| restore_error(&e))?;
-        let stamps = layout.stamps.clone();
-        let form = match self.reserve_base(order, &layout) {
+        let placement = tracing::debug_span!("place")
+            .in_scope(|| Placement::of_tree(&tree.index, geometry, source));
+        let placement = placement.map_err(|e| restore_error(&e))?;
+        let (stamps, form) = match self.reserve_base(lazy_from, &placement) {
             Some(space) => {
-                let base = File::create_new(order.dir.join(BASE));
-                let base = base.and_then(|file| BaseFile::create(file, &layout));
-                Form::Served(Base::new(
-                    base.context("writing the base of a disk")?,
-                    Some(space),
-                ))
+                let writing = "writing the base of a disk";
+                let file = File::create_new(order.dir.join(BASE)).context(writing)?;
+                let layout = placement
+                    .encode_into(now, &file)
+                    .map_err(|e| restore_error(&e))?;
+                let base = BaseFile::create(file, &layout).context(writing)?;
+                (layout.stamps, Form::Served(Base::new(base, Some(space))))
             }
             None => {
+                let layout = placement.encode(now).map_err(|e| restore_error(&e))?;
                 let first = fetch_part(&layout, layout.contents().start, &tree.index, source)?;
-                Form::Plain(layout, first)
+                (layout.stamps.clone(), Form::Plain(layout, first))
             }
         };
         Ok(Plan { tree, stamps, form })
     }
 
     /// Returns the space for a base, if the disk is to have a server.
-    fn reserve_base(&self, order: &DiskOrder, layout: &Layout) -> Option<Promise> {
-        let is_doubtful =
-            self.is_store_damaged.load(Relaxed) || self.supplier.suspects_any(layout.chunks());
+    fn reserve_base(&self, lazy_from: Option<u64>, placement: &Placement<'_>) -> Option<Promise> {
+        let (bytes, is_doubtful) = (
+            placement.count_contents(),
+            self.supplier.suspects_any(placement.chunks()),
+        );
         // A base keeps the space of files that are deleted or written over.
-        if count_contents(layout) < order.lazy_from? || is_doubtful || self.space.is_short().ok()? {
+        if bytes < lazy_from? || is_doubtful || self.space.is_short().ok()? {
             return None;
         }
-        self.space
-            .promise(count_contents(layout), "the base of a disk")
-            .ok()
+        self.space.promise(bytes, "the base of a disk").ok()
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod detached_mount;
 pub mod free_space;
 pub(crate) mod loop_device;
 mod read_ahead;
+mod recent_trees;
 pub mod sandbox_dir;
 pub mod sandbox_disk;
 pub(crate) mod served_disk;

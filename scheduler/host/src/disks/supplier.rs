@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -31,6 +32,9 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// The pause after a failed background fetch doubles up to this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The background waits so long, and at most so often in a row, while programs wait for pieces.
+const YIELD_TIME: Duration = Duration::from_millis(100);
+const MAX_YIELDS: usize = 10;
 const MAX_SUSPECTS: usize = 1 << 16;
 
 /// A base that one or more disks use.
@@ -55,6 +59,8 @@ impl Base {
 pub(crate) struct Supplier {
     store: Store,
     background: Semaphore,
+    /// A server has asked for pieces since the background last looked.
+    is_wanted: AtomicBool,
     /// The chunks of pieces that the store could not give.
     suspects: Mutex<HashSet<ChunkName>>,
 }
@@ -65,6 +71,7 @@ impl Supplier {
         let this = Arc::new(Self {
             store,
             background: Semaphore::new(1),
+            is_wanted: AtomicBool::new(false),
             suspects: Mutex::default(),
         });
         let entries = std::fs::read_dir(sandboxes).context("reading the sandboxes' directory")?;
@@ -161,6 +168,7 @@ impl Supplier {
         let _ = server.read_line(&mut line).await;
         let pieces: Vec<u64> = serde_json::from_str(&line).map_err(HostError::caused_by)?;
         let window = ahead.choose_window(&pieces, BATCH_PIECES as u64);
+        self.is_wanted.store(true, Relaxed);
         let _urgent = base.urgent.acquire().await;
         if !self.fetch_on_thread(base, pieces).await? {
             let _ = server.write_all(&[LOST]).await;
@@ -198,6 +206,9 @@ impl Supplier {
         if !missing.is_empty() {
             self.fetch_on_thread(base, missing).await?;
             tokio::time::sleep(began.elapsed().min(CHECK_INTERVAL)).await;
+            for _ in (0..MAX_YIELDS).take_while(|_| self.is_wanted.swap(false, Relaxed)) {
+                tokio::time::sleep(YIELD_TIME).await;
+            }
         }
         Ok(())
     }

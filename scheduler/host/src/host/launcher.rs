@@ -261,6 +261,7 @@ impl Launcher {
     ) -> Result<Launch<'a>> {
         let key = &self.context.store.key;
         Ok(Launch {
+            id: sandbox.id,
             name: sandbox.instance_name()?,
             sandbox: &sandbox.record.name,
             dir: &sandbox.dir,

@@ -1,0 +1,126 @@
+//! Gets the entries of all directories of a tree, for `loader.rs`.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use tidepool_proto::TreeId;
+use tidepool_proto::recipe::BlobRef;
+use tidepool_proto::tree::{Entry, Kind, TreeNode};
+
+use super::groups::Geometry;
+use super::loader::refuse_size;
+use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_node, load_root};
+use crate::index::{Child, Dir, Leaf, Name, TreeIndex};
+use crate::restore::RestoreError;
+
+/// Nodes are fetched in batches of about this size.
+const BATCH_BYTES: u64 = 8 << 20;
+/// Decoding so many nodes is worth a second thread.
+const NODES_FOR_THREAD: usize = 256;
+/// A few nodes that name each other many times must not fill the host's memory.
+const MAX_NAMES: u64 = 1 << 25;
+const MAX_NAMES_PER_BLOCK: u64 = 341;
+
+/// The entries of a directory. Here a subdirectory is a leaf too.
+pub(super) type Entries = Vec<(Name, Arc<Leaf>)>;
+
+/// Returns the entries of the root node, and then of each directory that has some, breadth first.
+/// Directories that `known` has unchanged are not fetched, and share their leaves with it.
+pub(super) fn load_nodes(
+    tree: TreeId,
+    geometry: Geometry,
+    known: Option<&TreeIndex>,
+    source: &mut dyn ChunkSource,
+) -> Result<Vec<Entries>, RestoreError> {
+    let fail = |source: SourceError| RestoreError::Source {
+        path: "the directories".into(),
+        source,
+    };
+    let dirs = known.iter().flat_map(|index| index.dirs.values());
+    let dirs = dirs.filter(|dir| !dir.stale);
+    let dirs: HashMap<_, _> = dirs.filter_map(|d| Some((d.node.as_ref()?, d))).collect();
+    let share = |blob: &BlobRef| share_entries(known?, dirs.get(blob)?);
+    let mut nodes = vec![convert_node(load_root(source, tree).map_err(fail)?)];
+    let mut unread = VecDeque::from_iter(list_subdirs(&nodes[0]));
+    let (mut names, max_names) = (0, MAX_NAMES.min(geometry.blocks * MAX_NAMES_PER_BLOCK));
+    while !unread.is_empty() {
+        let (mut batch, mut unknown, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < BATCH_BYTES
+            && let Some(blob) = unread.pop_front()
+        {
+            bytes += blob.len;
+            let shared = share(&blob);
+            unknown.extend(shared.is_none().then_some(blob));
+            batch.push(shared);
+        }
+        let mut fetched = fetch_nodes(&unknown, source).map_err(fail)?.into_iter();
+        for entries in batch
+            .into_iter()
+            .filter_map(|e| e.or_else(|| fetched.next()))
+        {
+            names += entries.len() as u64;
+            if names > max_names {
+                return Err(refuse_size(format!("{max_names} names")));
+            }
+            unread.extend(list_subdirs(&entries));
+            nodes.push(entries);
+        }
+    }
+    Ok(nodes)
+}
+
+fn list_subdirs(entries: &Entries) -> impl Iterator<Item = BlobRef> {
+    entries.iter().filter_map(|(_, leaf)| match &leaf.kind {
+        Kind::Dir { children } => children.clone(),
+        _ => None,
+    })
+}
+
+fn fetch_nodes(
+    blobs: &[BlobRef],
+    source: &mut dyn ChunkSource,
+) -> Result<Vec<Entries>, SourceError> {
+    let chunks = blobs.iter().flat_map(|blob| &blob.chunks).copied();
+    let loaded = LoadedChunks::load(source, chunks.collect())?;
+    let decode = |part: &[BlobRef]| -> Result<Vec<Entries>, SourceError> {
+        let nodes = part.iter().map(|blob| load_node(&mut &loaded, blob));
+        nodes.map(|node| node.map(convert_node)).collect()
+    };
+    if blobs.len() < NODES_FOR_THREAD {
+        return decode(blobs);
+    }
+    let (first, second) = blobs.split_at(blobs.len() / 2);
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || decode(second));
+        let mut nodes = decode(first)?;
+        let rest = thread.ok().and_then(|thread| thread.join().ok());
+        nodes.extend(rest.unwrap_or_else(|| decode(second))?);
+        Ok(nodes)
+    })
+}
+
+fn convert_node(node: TreeNode) -> Entries {
+    let mut entries = Vec::with_capacity(node.entries.len());
+    for Entry { name, meta, kind } in node.entries {
+        let ino = meta.identity.as_ref().map_or(0, |identity| identity.inode);
+        entries.push((name.into(), Arc::new(Leaf { ino, meta, kind })));
+    }
+    entries
+}
+
+fn share_entries(index: &TreeIndex, dir: &Dir) -> Option<Entries> {
+    let mut entries = Vec::with_capacity(dir.children.len());
+    for (name, child) in &dir.children {
+        let leaf = match child {
+            Child::Leaf(leaf) => leaf.clone(),
+            Child::Dir(id) => {
+                let sub = index.dirs.get(id)?;
+                let (ino, meta, children) = (sub.ino, sub.meta.clone(), sub.node.clone());
+                let kind = Kind::Dir { children };
+                Arc::new(Leaf { ino, meta, kind })
+            }
+        };
+        entries.push((name.clone(), leaf));
+    }
+    Some(entries)
+}

@@ -3,7 +3,7 @@ import shlex
 import pytest
 from tidepool import ConflictError
 
-from conftest import INSIDE, expect, recover
+from conftest import INSIDE, expect, long, recover
 from hosts import CliError, wait_until
 from test_rules import GREET
 
@@ -108,3 +108,19 @@ def test_deferred_writes_survive_the_host_and_leave_once_in_order(client, host, 
         box.egress.begin(writes)
         expect(box, ("ask('/pay', 'd')", start))
         assert [write.state for write in box.egress.abort().ledger] == left
+
+
+@long
+def test_abort_that_dies_with_its_sandbox_can_be_repeated(create, host, outside):
+    box, hook = create("--writes once"), "/etc/tidepool/on-restore"
+    program = shlex.quote(f"#!/usr/bin/python3\n{INSIDE}\nask('http://api.good.test/echo')")
+    box.exec(f"printf %s {program} >{hook}; chmod +x {hook}", check=True)
+    box.egress.begin("defer")
+    expect(box, (f"open('/draft', 'w'); {PAY}", "202 deferred"))
+    outside.cues["received /echo"] = host.kill_machine
+    with pytest.raises(CliError):
+        host.cli(f"transaction abort {box.id}")
+    host.revive()
+    wait_until("the death is known", lambda: box.describe().state == "dead")
+    assert [write.state for write in box.egress.abort().ledger] == ["not_sent"]
+    assert box.exec("test -e /draft").code == 1

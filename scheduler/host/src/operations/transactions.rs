@@ -122,8 +122,11 @@ pub(crate) async fn abort_transaction(
     if transaction.info.state == Committed {
         return Err(describe_conflict(sandbox, &transaction));
     }
-    if transaction.info.state != Aborted {
+    // Only a running sandbox can note this, and an abort that was cut short may have ended it.
+    if matches!(transaction.info.state, Open | Committing) {
         advance(host, sandbox, &mut transaction, Aborting).await?;
+    }
+    if transaction.info.state == Aborting {
         let request = RestoreRequest {
             checkpoint: Some(transaction.info.checkpoint.to_string()),
             key: format!("abort-to-turn-{}", transaction.info.turn),

@@ -19,6 +19,7 @@ pub mod overview;
 pub mod retention;
 mod sandboxes;
 pub mod store;
+pub mod teams;
 
 pub use builds::*;
 pub use exec::*;

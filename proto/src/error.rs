@@ -53,6 +53,12 @@ pub enum ErrorReason {
     UnknownUser,
     /// The working directory of the command does not exist.
     MissingCwd,
+    /// The request has no token, or one that is unknown, revoked or expired.
+    Unauthenticated,
+    /// The team is at a quota of sandboxes, CPUs, memory or stored bytes.
+    QuotaExceeded,
+    /// The team has sent too many requests. Repeat it later.
+    RateLimited,
     /// The kind says all. Also stands for reasons that a later version adds.
     #[serde(other)]
     Other,

@@ -23,7 +23,8 @@ pub const MAX_TERM: usize = 64;
 /// A claim of a cursor lasts so long.
 pub const CLAIM_MS: u64 = 30_000;
 const MAX_EVENT_BYTES: usize = 16 << 10;
-const MAX_SUBJECTS: usize = 4;
+/// Releases before 0.4 take 4. Only events of teams have more, and teams need the feature `Rows`.
+const MAX_SUBJECTS: usize = 5;
 
 /// Returns whether `kind` is the `wanted` kind or belongs to that group. An empty one wants all.
 pub fn matches_kind(kind: &str, wanted: &str) -> bool {
@@ -39,6 +40,14 @@ pub fn name_group_term(kind: &str) -> String {
     format!(" {}", find_group(kind))
 }
 
+/// Returns the subject for a full name, which may be longer than a term.
+pub fn name_subject(name: &str) -> String {
+    if name.len() > MAX_TERM {
+        return blake3::hash(name.as_bytes()).to_string();
+    }
+    name.to_owned()
+}
+
 impl StoredEvent {
     /// Fails if the store would refuse the event.
     pub fn check(&self) -> Result<(), WireError> {
@@ -48,7 +57,7 @@ impl StoredEvent {
         } else if self.kind.is_empty() || self.kind.len() > MAX_TERM {
             "the kind of an event has 1 to 64 bytes"
         } else if subjects.len() > MAX_SUBJECTS || subjects.iter().any(|s| s.len() > MAX_TERM) {
-            "an event has at most 4 subjects of 64 bytes"
+            "an event has at most 5 subjects of 64 bytes"
         } else if self.encoded_len() > MAX_EVENT_BYTES {
             "an event has at most 16 KiB"
         } else {

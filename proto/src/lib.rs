@@ -3,7 +3,7 @@
 //!
 //! Nothing here does IO or reads a clock. The modules from bottom to top:
 //!
-//! - [`ids`], [`error`], [`features`], [`needs`] and [`size`];
+//! - [`ids`], [`error`], [`features`], [`needs`], [`size`] and [`teams`];
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
@@ -46,6 +46,7 @@ pub mod needs;
 pub mod recipe;
 pub mod sealed;
 pub mod size;
+pub mod teams;
 pub mod tree;
 pub mod turn;
 pub mod wire;

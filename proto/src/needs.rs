@@ -10,9 +10,12 @@ pub const BUILT_IN: &[&str] = &[
     // The host checks needs, and keeps unknown fields of a sandbox's record.
     "tidepool.needs",
     EGRESS,
+    TEAMS,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
+/// The host applies the quotas and grants of a sandbox's team.
+pub const TEAMS: &str = "tidepool.teams";
 
 const MAX_NAMES: usize = 128;
 const MAX_NAME_BYTES: usize = 63;

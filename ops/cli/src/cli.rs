@@ -25,6 +25,8 @@ use crate::commands::sandbox::SandboxCommand;
 use crate::commands::scrub::ScrubCommand;
 use crate::commands::secret::SecretCommand;
 use crate::commands::status::StatusArgs;
+use crate::commands::team::{self, TeamCommand};
+use crate::commands::token::{self, TokenCommand};
 use crate::commands::top::TopArgs;
 use crate::commands::transaction::TransactionCommand;
 use crate::commands::turn::TurnCommand;
@@ -77,6 +79,9 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) hosts: Vec<Endpoint>,
+    /// Team for which an operator acts; a member needs only its token, in TIDEPOOL_TOKEN
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) team: Option<String>,
     /// Print the result, or the error, as one line of JSON on stdout
     #[arg(long, global = true)]
     pub(crate) json: bool,
@@ -156,6 +161,12 @@ pub(crate) enum Command {
     /// Begin, commit and abort transactions of a sandbox
     #[command(subcommand, arg_required_else_help = true, after_help = help::TRANSACTION_AFTER)]
     Transaction(TransactionCommand),
+    /// Create teams, and set their quotas and grants
+    #[command(subcommand, arg_required_else_help = true, after_help = team::AFTER_HELP)]
+    Team(TeamCommand),
+    /// Make, list and revoke the tokens of teams
+    #[command(subcommand, arg_required_else_help = true, after_help = token::AFTER_HELP)]
+    Token(TokenCommand),
     /// List, add, drain and remove the nodes of the store cluster
     #[command(arg_required_else_help = true, after_help = help::NODE_AFTER)]
     Node(NodeArgs),

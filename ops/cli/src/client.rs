@@ -7,8 +7,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use tidepool_host_client::{Call, Certificate, ClientError, Endpoint, HostClient};
+use tidepool_host_client::{Call, Certificate, ClientError, Endpoint, HostClient, TEAM, calls};
 use tidepool_proto::ErrorKind;
+use tidepool_proto::teams::Token;
 
 use crate::expiry::warn_of_expiry;
 use crate::failure::Failure;
@@ -31,24 +32,40 @@ pub(crate) struct Client {
 
 impl Client {
     /// Makes a client of `hosts`, or of the socket if there are none.
-    pub(crate) fn new(socket: &Path, hosts: &[Endpoint], ui: Ui) -> Self {
+    pub(crate) fn new(socket: &Path, hosts: &[Endpoint], ui: Ui) -> Result<Self, Failure> {
         let endpoints = match hosts {
             [] => vec![Endpoint::Socket(socket.to_owned())],
             hosts => hosts.to_vec(),
         };
         let dir = std::env::var_os("TIDEPOOL_IDENTITY").unwrap_or_else(|| DEFAULT_IDENTITY.into());
-        if hosts.iter().any(|host| matches!(host, Endpoint::Host(_))) {
+        let token = read_token()?;
+        if token.is_none() && hosts.iter().any(|host| matches!(host, Endpoint::Host(_))) {
             warn_of_expiry(dir.as_ref(), ui);
         }
-        let host = HostClient::new(endpoints, Certificate::InDirectory(dir.into()));
+        let mut host = HostClient::new(endpoints, Certificate::InDirectory(dir.into()));
+        if let Some(token) = &token {
+            host = host.with_token(token);
+        }
         let host = host.with_observer(move |request, status, delay| {
             let delay = human::micros(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX));
             ui.detail(&format!("{request}: {status} after {delay}"));
         });
-        Self {
+        Ok(Self {
             host,
             has_named_hosts: !hosts.is_empty(),
             ui,
+        })
+    }
+
+    /// Returns a client that acts as a member of a team.
+    pub(crate) async fn for_team(mut self, team: &str) -> Result<Self, Failure> {
+        self.host = self.host.with_header(TEAM, team);
+        // An older host would ignore the header, and act on another sandbox of the same name.
+        match self.ask(&calls::show_caller()).await {
+            Err(f) if f.kind() == Some(ErrorKind::NotFound) => {
+                Err(Failure::failed("this host knows no teams").hint("upgrade tidepool-host"))
+            }
+            shown => shown.map(|_| self),
         }
     }
 
@@ -106,6 +123,14 @@ impl Client {
     }
 }
 
+/// There is no option for it: other users can read a command line.
+fn read_token() -> Result<Option<Token>, Failure> {
+    let token = std::env::var_os("TIDEPOOL_TOKEN").map(|text| text.to_string_lossy().parse());
+    token
+        .transpose()
+        .map_err(|e| Failure::usage(format!("TIDEPOOL_TOKEN: {e}")))
+}
+
 impl From<ClientError> for Failure {
     fn from(e: ClientError) -> Self {
         let failure = Failure::new(e.kind(), human::escape(&e.to_string()));
@@ -116,8 +141,9 @@ impl From<ClientError> for Failure {
                 explain_socket(&path, &source).unwrap_or(failure)
             }
             ClientError::BadCertificate { .. } | ClientError::CertificateRefused(_) => failure
+                .hint("a member of a team sets TIDEPOOL_TOKEN, from `tidepool token create`")
                 .hint(
-                    "create one on a host: tidepool-store issue-client --role user \
+                    "or create a certificate on a host: tidepool-store issue-client --role user \
                  --data /var/lib/tidepool/store --out DIR; then set TIDEPOOL_IDENTITY=DIR",
                 ),
             ClientError::Unexpected { start, .. } => {

@@ -66,7 +66,14 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 }
 
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
-    let client = Client::new(&cli.global.socket, &cli.global.hosts, ui);
+    let mut client = Client::new(&cli.global.socket, &cli.global.hosts, ui)?;
+    let team = cli.global.team;
+    if let Some(team) = team
+        .as_ref()
+        .filter(|_| !matches!(cli.command, Command::Token(_)))
+    {
+        client = client.for_team(team).await?;
+    }
     // `exec` and `run` handle signals themselves, to forward Ctrl-C to their command.
     match cli.command {
         Command::Exec(args) => return exec::run(&client, ui, args).await,
@@ -76,7 +83,7 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let mut signals = signals::Signals::new()?;
     let runs_until_signal = matches!(cli.command, Command::Console(_));
     tokio::select! {
-        result = dispatch(cli.command, &client, ui) => result.map(|()| 0),
+        result = dispatch(cli.command, team, &client, ui) => result.map(|()| 0),
         _ = signals.next() => {
             if runs_until_signal {
                 return Ok(0);
@@ -86,7 +93,12 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     }
 }
 
-async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failure> {
+async fn dispatch(
+    command: Command,
+    team: Option<String>,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
     match command {
         Command::Image(command) => commands::image::run(command, client, ui).await,
         Command::Sandbox(command) => commands::sandbox::run(command, client, ui).await,
@@ -98,6 +110,8 @@ async fn dispatch(command: Command, client: &Client, ui: Ui) -> Result<(), Failu
         Command::Fork(args) => commands::restore::fork(args, client, ui).await,
         Command::Egress(command) => commands::egress::run(command, client, ui).await,
         Command::Secret(command) => commands::secret::run(command, client, ui).await,
+        Command::Team(command) => commands::team::run(command, client, ui).await,
+        Command::Token(command) => commands::token::run(command, team, client, ui).await,
         Command::Write(command) => commands::write::run(command, client, ui).await,
         Command::Transaction(command) => commands::transaction::run(command, client, ui).await,
         Command::Cp(args) => commands::files::copy(args, client, ui).await,

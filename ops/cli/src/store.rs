@@ -66,7 +66,7 @@ impl StoreArgs {
         // rights. The caller's own certificate has them.
         match identity.filter(|_| !access.is_operator) {
             Some(identity) => connect(&parse_addresses(&access)?, identity).await,
-            None => Ok(Store::Host(host)),
+            None => Ok(Store::Host(Box::new(host))),
         }
     }
 }
@@ -103,7 +103,7 @@ impl From<ClientError> for Failure {
 
 /// An open way to the store. On both ways, the same functions do the work.
 pub(crate) enum Store {
-    Host(Client),
+    Host(Box<Client>),
     Direct(store_client::Client),
 }
 

@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from "preact/hooks";
 import { LIVE_MS, type Loaded, useLoad } from "./api/load";
-import type { Health } from "./api/types";
+import type { Caller, Health } from "./api/types";
 import { ClusterView } from "./cluster/ClusterView";
 import { RetentionView } from "./retention/RetentionView";
 import { SandboxView } from "./sandbox/SandboxView";
@@ -25,9 +25,14 @@ const SHORTCUTS: [keys: string, action: string][] = [
   ["t", "Light or dark"],
 ];
 
+const CALLER_MS = 30_000;
+
 export function App() {
   const route = useRoute();
-  const health = useLoad<Health>("/v1/health", { everyMs: LIVE_MS });
+  const caller = useLoad<Caller>("/v1/caller", { everyMs: CALLER_MS });
+  const team = caller.data?.team ?? undefined;
+  const isKnown = Boolean(caller.data ?? caller.error);
+  const health = useLoad<Health>(isKnown && !team ? "/v1/health" : undefined, { everyMs: LIVE_MS });
   const [showsHelp, setShowsHelp] = useState(false);
   const isRetention = route.view === "retention";
   const title = route.parameters.name ?? (isRetention ? "Retention" : "Cluster");
@@ -41,7 +46,7 @@ export function App() {
     t: toggleTheme,
     "?": () => setShowsHelp(true),
   });
-  if (health.error?.lacksToken) return <SignIn />;
+  if (caller.error?.lacksToken || health.error?.lacksToken) return <SignIn />;
   return (
     <>
       <header class="top">
@@ -53,12 +58,12 @@ export function App() {
           <a href={link("")} aria-current={!isRetention && "page"}>
             Cluster
           </a>
-          <a href={link("retention")} aria-current={isRetention && "page"}>
+{!team && (          <a href={link("retention")} aria-current={isRetention && "page"}>
             Retention
-          </a>
+          </a>)}
         </nav>
         <a class="health" href={link("")} aria-live="polite">
-          <HealthStatus health={health} />
+          {team ? `Team ${team}${caller.data?.read_only ? ", read-only" : ""}` : <HealthStatus health={health} />}
         </a>
         <button type="button" class="quiet" aria-label="Light or dark" onClick={toggleTheme}>
           <i class="half-moon" />
@@ -68,20 +73,20 @@ export function App() {
         </button>
       </header>
       <main>
-        <View route={route} health={health} />
+        {isKnown && <View route={route} health={health} isMember={Boolean(team)} />}
       </main>
       {showsHelp && <Help onClose={() => setShowsHelp(false)} />}
     </>
   );
 }
 
-function View({ route, health }: { route: Route; health: Loaded<Health> }) {
+function View({ route, health, isMember }: { route: Route; health: Loaded<Health>; isMember: boolean }) {
   const { view, parameters } = route;
   if (view === "retention") return <RetentionView />;
   if (view === "sandbox" && parameters.name) {
     return <SandboxView key={parameters.name} name={parameters.name} parameters={parameters} />;
   }
-  return <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} />;
+  return <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} isMember={isMember} />;
 }
 
 function HealthStatus({ health: { data, error } }: { health: Loaded<Health> }) {

@@ -1,10 +1,12 @@
 //! The way from a host to outside services: models, registries, webhooks and S3. Their clients
 //! get their proxy and their root certificates from [`Outbound`].
 //!
-//! `policy` builds on `proxies`. `retry_after` and `text_file` read input that these clients share.
+//! `policy` builds on `proxies` and `public_only`. `retry_after` and `text_file` read input that
+//! these clients share.
 
 mod policy;
 mod proxies;
+mod public_only;
 mod retry_after;
 mod text_file;
 

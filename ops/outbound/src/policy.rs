@@ -104,4 +104,10 @@ impl Outbound {
             .tls_backend_preconfigured(self.build_tls_config())
             .user_agent(concat!("tidepool/", env!("CARGO_PKG_VERSION")))
     }
+
+    /// As [`Self::prepare_client`], for a client that reaches only public addresses. A proxy
+    /// resolves names itself, and so decides about them.
+    pub fn prepare_public_client(&self) -> reqwest::ClientBuilder {
+        crate::public_only::confine(self.prepare_client(), self.proxies.clone())
+    }
 }

@@ -51,6 +51,12 @@ impl Proxies {
         self.matcher.intercept(url)
     }
 
+    /// Returns whether a proxy has this host name.
+    pub(crate) fn has_host(&self, name: &str) -> bool {
+        let mut all = self.for_https.iter().chain(&self.for_http);
+        all.any(|url| url.host_str() == Some(name))
+    }
+
     pub(crate) fn choose_url(&self, url: &Url) -> Option<Url> {
         self.choose(&url.as_str().parse().ok()?)?;
         if url.scheme() == "https" {

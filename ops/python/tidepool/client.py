@@ -45,7 +45,8 @@ class AsyncClient:
     """Talks to a host or a cluster, within one event loop.
 
     `hosts` are socket paths or HOST:PORT. Default: TIDEPOOL_HOSTS, then TIDEPOOL_SOCKET.
-    `identity` is the directory of the client certificate. Default: TIDEPOOL_IDENTITY.
+    `token` is that of a team's member. Default: TIDEPOOL_TOKEN.
+    `identity` is the directory of a client certificate, in its place. Default: TIDEPOOL_IDENTITY.
     A failed request is repeated on the next host for `retry_for` seconds.
     """
 
@@ -53,10 +54,11 @@ class AsyncClient:
         self,
         hosts: str | Sequence[str] | None = None,
         *,
+        token: str | None = None,
         identity: str | Path | None = None,
         retry_for: float = RETRY_TIME_S,
     ) -> None:
-        self._api = Api(find_endpoints(hosts, identity), retry_for)
+        self._api = Api(find_endpoints(hosts, identity, token), retry_for)
 
     async def __aenter__(self) -> Self:
         return self

@@ -73,6 +73,7 @@ class TlsConnection(Connection):
 async def open_connection(endpoint: Endpoint) -> Connection:
     if endpoint.tls is None:
         return Connection(*await asyncio.open_unix_connection(endpoint.address))
+    await endpoint.prepare_tls()
     async with asyncio.timeout(CONNECT_TIME_S):
         reader, writer = await asyncio.open_connection(endpoint.url.host, endpoint.url.port or 443)
         for option in TCP_OPTIONS:

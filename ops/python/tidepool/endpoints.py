@@ -1,4 +1,4 @@
-"""The addresses of host daemons: unix sockets, or HOST:PORT with mutual TLS.
+"""The addresses of host daemons: unix sockets, or HOST:PORT with TLS.
 
 `client.py` finds the endpoints. `api.py` and `connections.py` connect to them.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 
 from .errors import InvalidError
+from .tokens import check_token, trust_authority
 
 DEFAULT_SOCKET = "/run/tidepool/host.sock"
 DEFAULT_IDENTITY = "/etc/tidepool/user"
@@ -31,9 +32,13 @@ TCP_OPTIONS = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
 class Endpoint:
     """One daemon and the open connections to it."""
 
-    def __init__(self, address: str, identity: Path) -> None:
+    def __init__(self, address: str, identity: Path, token: str | None = None) -> None:
         self.address = address
-        self.tls = None if address.startswith("/") else load_identity(identity)
+        self.headers = {"Tidepool-Token": token} if token else {}
+        self._token = token
+        self.tls: ssl.SSLContext | None = None
+        if not address.startswith("/"):
+            self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if token else load_identity(identity)
         self.url = parse_address(address) if self.tls else httpx.URL(f"http://{SERVER_NAME}")
         self.transport = httpx.AsyncHTTPTransport(
             verify=self.tls or False,
@@ -42,20 +47,30 @@ class Endpoint:
             limits=httpx.Limits(max_connections=None, max_keepalive_connections=32),
         )
 
+    async def prepare_tls(self) -> None:
+        if self._token and self.tls and not self.tls.cert_store_stats()["x509"]:
+            await trust_authority(self.tls, self.url, self._token)
+
     async def send(self, request: httpx.Request) -> httpx.Response:
+        await self.prepare_tls()
+        request.headers.update(self.headers)
         request.extensions = {"sni_hostname": SERVER_NAME, "timeout": {"connect": CONNECT_TIME_S}}
         return await self.transport.handle_async_request(request)
 
 
 def find_endpoints(
-    hosts: str | Sequence[str] | None, identity: str | Path | None
+    hosts: str | Sequence[str] | None, identity: str | Path | None, token: str | None = None
 ) -> list[Endpoint]:
     """Completes the arguments from the environment, as the `tidepool` command does."""
     hosts = hosts or os.getenv("TIDEPOOL_HOSTS")
     hosts = hosts or [os.path.abspath(os.getenv("TIDEPOOL_SOCKET") or DEFAULT_SOCKET)]
+    if token is None and identity is None:
+        token = os.getenv("TIDEPOOL_TOKEN")
+    if token is not None:
+        token = check_token(token)
     identity = Path(identity or os.getenv("TIDEPOOL_IDENTITY") or DEFAULT_IDENTITY)
     addresses = hosts.split(",") if isinstance(hosts, str) else hosts
-    return [Endpoint(address.strip(), identity) for address in addresses]
+    return [Endpoint(address.strip(), identity, token) for address in addresses]
 
 
 def parse_address(address: str) -> httpx.URL:
@@ -73,7 +88,7 @@ def load_identity(directory: Path) -> ssl.SSLContext:
         context.load_cert_chain(directory / "client.pem", directory / "client.key")
     except OSError as error:
         raise InvalidError(
-            f"cannot use the certificate in {directory}: {error}; create one with "
-            "`tidepool-store issue-client --role user`, and set TIDEPOOL_IDENTITY"
+            f"cannot use the certificate in {directory}: {error}; set TIDEPOOL_TOKEN, or create "
+            "one with `tidepool-store issue-client --role user`, and set TIDEPOOL_IDENTITY"
         ) from error
     return context

@@ -30,6 +30,10 @@ class ConflictError(TidepoolError):
     """The request conflicts with existing state, such as a name in use."""
 
 
+class DeniedError(TidepoolError):
+    """The caller may not do this. `reason` tells of a token that has ended, and of a quota."""
+
+
 class UnavailableError(TidepoolError):
     """No host carried out the request in time. It may still have taken effect."""
 
@@ -57,6 +61,7 @@ ERRORS_BY_KIND = {
     "invalid": InvalidError,
     "not_found": NotFoundError,
     "conflict": ConflictError,
+    "denied": DeniedError,
     "unavailable": UnavailableError,
     "fenced": UnavailableError,
 }

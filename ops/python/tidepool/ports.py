@@ -69,6 +69,7 @@ class PortForwarder:
 async def request_upgrade(endpoint: Endpoint, path: str) -> tuple[Connection, bytes]:
     """Returns the upgraded connection, and the bytes that came with the answer."""
     headers = f"Host: {SERVER_NAME}\r\nConnection: upgrade\r\nUpgrade: tcp\r\n"
+    headers += "".join(f"{name}: {value}\r\n" for name, value in endpoint.headers.items())
     with ExitStack() as on_failure:
         connection = on_failure.enter_context(closing(await open_connection(endpoint)))
         await connection.write(f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())

@@ -124,10 +124,11 @@ class Client(Wrapper[AsyncClient]):
         self,
         hosts: str | Sequence[str] | None = None,
         *,
+        token: str | None = None,
         identity: str | Path | None = None,
         retry_for: float = RETRY_TIME_S,
     ) -> None:
-        super().__init__(AsyncClient(hosts, identity=identity, retry_for=retry_for))
+        super().__init__(AsyncClient(hosts, token=token, identity=identity, retry_for=retry_for))
 
     def __enter__(self) -> Self:
         return self

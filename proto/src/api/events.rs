@@ -22,8 +22,12 @@ pub struct LoggedEvent {
     pub time_ms: u64,
     /// Such as `sandbox.created`. The part before the dot is its group. Later releases add kinds.
     pub kind: String,
-    /// `root@HOST`, `daemon@HOST`, a certificate as `ROLE:NAME#SERIAL`, or `tidepool`.
+    /// `root@HOST`, `daemon@HOST`, a certificate as `ROLE:NAME#SERIAL`, a token as
+    /// `token:TEAM/NAME#ID`, or `tidepool`.
     pub actor: String,
+    /// The team that it concerns, and that sees it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub team: Option<String>,
     /// The host on which it happened, or that it concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,

@@ -6,7 +6,7 @@
 //! - Decisions: [`capture_policy`] (what to capture after a turn), [`ignore`] (paths that are not
 //!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
-//!   [`life_cycle`] (the phases of a sandbox on a host).
+//!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
 //!   (three), [`pages`] (memory images) and [`rechunking`] (changed files) over [`chunking`].
 //!
@@ -44,6 +44,7 @@ pub mod life_cycle;
 pub mod merge;
 mod overlay;
 pub mod pages;
+pub mod quotas;
 pub mod rechunking;
 pub mod slicing;
 pub mod turn;

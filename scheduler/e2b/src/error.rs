@@ -17,6 +17,8 @@ pub(crate) enum Code {
     Invalid,
     Unauthenticated,
     Denied,
+    /// A team is at one of its quotas.
+    OverQuota,
     NotFound,
     Conflict,
     Failed,
@@ -36,6 +38,7 @@ impl Code {
             Self::Invalid => (StatusCode::BAD_REQUEST, "invalid_argument"),
             Self::Unauthenticated => (StatusCode::UNAUTHORIZED, "unauthenticated"),
             Self::Denied => (StatusCode::FORBIDDEN, "permission_denied"),
+            Self::OverQuota => (StatusCode::TOO_MANY_REQUESTS, "resource_exhausted"),
             Self::NotFound => (StatusCode::NOT_FOUND, "not_found"),
             Self::Conflict => (StatusCode::CONFLICT, "already_exists"),
             Self::Failed => (StatusCode::INTERNAL_SERVER_ERROR, "internal"),
@@ -109,7 +112,11 @@ impl From<ApiError> for Error {
             ErrorKind::Invalid => Code::Invalid,
             ErrorKind::NotFound => Code::NotFound,
             ErrorKind::Conflict => Code::Conflict,
-            ErrorKind::Denied => Code::Denied,
+            ErrorKind::Denied => match e.reason {
+                Some(ErrorReason::Unauthenticated) => Code::Unauthenticated,
+                Some(ErrorReason::QuotaExceeded | ErrorReason::RateLimited) => Code::OverQuota,
+                _ => Code::Denied,
+            },
             ErrorKind::Fenced | ErrorKind::Unavailable => Code::Unavailable,
             ErrorKind::Corruption | ErrorKind::Failed => Code::Failed,
         };

@@ -1,45 +1,70 @@
 //! The parts that all requests share, and the secrets that admit them.
 
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use axum::http::HeaderMap;
-use tidepool_host_client::{HostClient, calls};
+use futures::future::BoxFuture;
+use tidepool_host_client::{ACTOR, HostClient, TEAM, calls};
 use tidepool_proto::Epoch;
-use tidepool_proto::api::Annotation;
+use tidepool_proto::api::teams::TokenInfo;
+use tidepool_proto::api::{Annotation, ApiError};
+use tidepool_proto::teams::{SEPARATOR, Token, find_team, qualify};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Result};
-use crate::host::Host;
+use crate::host::{Host, generate_id};
 use crate::record::Record;
 use crate::signers::Signers;
 
 /// The version of E2B's services that the gateway matches. The SDKs refuse newer features.
 pub(crate) const ENVD_VERSION: &str = "0.6.4";
 
+/// The claim of a request to a team's token.
+pub enum Credential {
+    Token(Token),
+    /// The caller has shown a secret that it got with this token. `is_charged` counts the request.
+    Proven {
+        id: String,
+        is_charged: bool,
+    },
+}
+
+type TokenCheck =
+    dyn Fn(Credential) -> BoxFuture<'static, Result<TokenInfo, ApiError>> + Send + Sync;
+
 pub struct GatewayConfig {
     /// The socket of the host's API.
     pub socket: PathBuf,
-    /// The key that clients must send. The access tokens of sandboxes derive from it.
+    /// The key of clients without a team. The access tokens of their sandboxes derive from it.
     pub api_key: String,
+    /// Those of teams derive from this one, which only the hosts know.
+    pub teams_key: String,
+    pub check_token: Box<TokenCheck>,
     /// A server in a sandbox has the name `PORT-ID.DOMAIN`.
     pub domain: String,
     /// For sandboxes whose metadata does not choose.
     pub durable_ports: DurablePorts,
 }
 
+/// The gateway as it acts for one caller.
 pub(crate) struct Gateway {
     pub(crate) host: Host,
-    pub(crate) domain: String,
-    pub(crate) durable_ports: DurablePorts,
+    team: Option<String>,
+    token: Option<TokenInfo>,
+    common: Arc<Common>,
+}
+
+pub(crate) struct Common {
+    pub(crate) config: GatewayConfig,
     pub(crate) signers: Signers,
     /// The last turns of [`crate::commit::CommitGroup`]s.
     pub(crate) turns: NamedLocks<Option<(Instant, Epoch)>>,
-    api_key: String,
-    /// The locks of [`Self::lock_input`], by process.
+    /// The locks of [`Gateway::lock_input`], by process.
     inputs: NamedLocks<()>,
 }
 
@@ -57,37 +82,87 @@ impl<T: Default> NamedLocks<T> {
     }
 }
 
+impl Deref for Gateway {
+    type Target = Common;
+
+    fn deref(&self) -> &Common {
+        &self.common
+    }
+}
+
 impl Gateway {
-    pub(crate) fn new(
-        GatewayConfig {
-            socket,
-            api_key,
-            domain,
-            durable_ports,
-        }: GatewayConfig,
-    ) -> Self {
+    /// Makes the gateway for holders of the API key.
+    pub(crate) fn new(config: GatewayConfig) -> Self {
         Self {
-            host: Host(HostClient::on_socket(socket)),
-            domain,
-            durable_ports,
-            signers: Signers::default(),
-            turns: NamedLocks::default(),
-            api_key,
-            inputs: Default::default(),
+            host: Host(HostClient::on_socket(&config.socket)),
+            team: None,
+            token: None,
+            common: Arc::new(Common {
+                config,
+                signers: Signers::default(),
+                turns: NamedLocks::default(),
+                inputs: NamedLocks::default(),
+            }),
         }
     }
 
-    pub(crate) fn check_api_key(&self, headers: &HeaderMap) -> Result<()> {
-        check_secret(headers, "X-API-Key", &self.api_key)
+    pub(crate) fn is_api_key(&self, key: &str) -> bool {
+        is_same_secret(key, &self.config.api_key)
     }
 
-    pub(crate) fn check_access_token(&self, headers: &HeaderMap, id: &str) -> Result<()> {
-        check_secret(headers, "X-Access-Token", &self.derive_access_token(id))
+    /// Returns a gateway whose requests the host confines to a team.
+    pub(crate) fn act_for(&self, team: &str, token: Option<TokenInfo>) -> Arc<Self> {
+        let mut client = HostClient::on_socket(&self.config.socket).with_header(TEAM, team);
+        if let Some(token) = &token {
+            client = client.with_header(ACTOR, &token.name_actor());
+        }
+        Arc::new(Self {
+            host: Host(client),
+            team: Some(team.to_owned()),
+            token,
+            common: self.common.clone(),
+        })
     }
 
-    /// Derives the secret that gives access to one sandbox.
+    pub(crate) async fn admit(&self, shown: Credential) -> Result<Arc<Self>> {
+        let token = (self.config.check_token)(shown).await?;
+        Ok(self.act_for(&token.team.clone(), Some(token)))
+    }
+
+    pub(crate) fn team(&self) -> Option<&str> {
+        self.team.as_deref()
+    }
+
+    /// Returns the id of the caller's token, or an empty text.
+    pub(crate) fn token_id(&self) -> &str {
+        self.token.as_ref().map_or("", |token| &token.id)
+    }
+
+    pub(crate) fn check_right_to_write(&self) -> Result<()> {
+        if self.token.as_ref().is_some_and(|token| token.read_only) {
+            return Err(Code::Denied.because("this token is read-only"));
+        }
+        Ok(())
+    }
+
+    /// Derives the secret that gives the caller access to one sandbox.
     pub(crate) fn derive_access_token(&self, id: &str) -> String {
-        self.derive_secret("tidepool v1 e2b access token", id)
+        self.derive_access_token_of(self.team().map(|team| (team, self.token_id())), id)
+    }
+
+    /// `member` is a team and the id of a token, with which the access ends.
+    pub(crate) fn derive_access_token_of(&self, member: Option<(&str, &str)>, id: &str) -> String {
+        let purpose = "tidepool v1 e2b access token";
+        let Some((team, token_id)) = member else {
+            return self.derive_secret_of(None, purpose, id);
+        };
+        let secret = self.derive_secret_of(Some(team), purpose, &format!("{token_id}.{id}"));
+        format!("{token_id}.{secret}")
+    }
+
+    /// Makes up the id of a sandbox. It ends with the team, which requests for its ports lack.
+    pub(crate) fn generate_id(&self) -> String {
+        generate_id() + self.team().unwrap_or("")
     }
 
     /// Derives the secret that gives access to the private ports of one sandbox.
@@ -99,19 +174,35 @@ impl Gateway {
     /// they lead to a sandbox's ports.
     pub(crate) fn derive_id(&self, key: &str) -> String {
         format!(
-            "e2b{:.20}",
-            self.derive_secret("tidepool v1 e2b sandbox id", key)
+            "e2b{:.20}{}",
+            self.derive_secret("tidepool v1 e2b sandbox id", key),
+            self.team().unwrap_or("")
         )
     }
 
     pub(crate) fn derive_secret(&self, purpose: &str, text: &str) -> String {
-        let key = blake3::derive_key(purpose, self.api_key.as_bytes());
+        self.derive_secret_of(self.team(), purpose, text)
+    }
+
+    pub(crate) fn derive_secret_of(&self, team: Option<&str>, purpose: &str, text: &str) -> String {
+        let material = match team {
+            Some(team) => &format!("{} {team}", self.config.teams_key),
+            None => &self.config.api_key,
+        };
+        let key = blake3::derive_key(purpose, material.as_bytes());
         blake3::keyed_hash(&key, text.as_bytes()).to_string()
     }
 
-    /// Lists all sandboxes and snapshots with their ids, newest first.
+    /// Lists the caller's annotations. The host shows the API key those of all teams too.
+    pub(crate) async fn list_annotations(&self) -> Result<Vec<Annotation>> {
+        let mut all = self.host.ask(calls::list_annotations()).await?;
+        all.retain(|annotation| find_team(&annotation.sandbox).is_none());
+        Ok(all)
+    }
+
+    /// Lists the caller's sandboxes and snapshots with their ids, newest first.
     pub(crate) async fn list_records(&self) -> Result<Vec<(String, Record)>> {
-        let annotations = self.host.ask(calls::list_annotations()).await?;
+        let annotations = self.list_annotations().await?;
         let decode = |a: Annotation| Some((a.sandbox, Record::decode(&a.text)?));
         let mut all: Vec<_> = annotations.into_iter().filter_map(decode).collect();
         all.sort_by(|(a, of_a), (b, of_b)| (of_b.started_ms, b).cmp(&(of_a.started_ms, a)));
@@ -121,7 +212,10 @@ impl Gateway {
     /// Locks the input of a process, since two senders would choose the same offset. Between
     /// gateways init finds such a collision, unless both send the same bytes.
     pub(crate) async fn lock_input(&self, process: String) -> OwnedMutexGuard<()> {
-        self.inputs.share(process).lock_owned().await
+        self.inputs
+            .share(qualify(self.team(), &process))
+            .lock_owned()
+            .await
     }
 }
 
@@ -129,11 +223,12 @@ pub(crate) fn find_header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a 
     headers.get(name)?.to_str().ok()
 }
 
-fn check_secret(headers: &HeaderMap, name: &str, expected: &str) -> Result<()> {
-    if find_header(headers, name).is_some_and(|sent| is_same_secret(sent, expected)) {
-        return Ok(());
+/// Refuses the full name of a team's image, which the host would give to the API key.
+pub(crate) fn check_image_name(name: &str) -> Result<&str> {
+    if name.contains(SEPARATOR) {
+        return Err(Code::NotFound.because(format!("there is no template \"{name:.300}\"")));
     }
-    Err(Code::Unauthenticated.because(format!("the header {name} is missing or wrong")))
+    Ok(name)
 }
 
 /// Compares in a time that tells nothing about the secret.

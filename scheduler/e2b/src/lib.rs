@@ -15,10 +15,12 @@
 //! | `commit` | one turn for several requests |
 //! | `command` | one command, followed through restores |
 //! | `sandbox` | one sandbox: requests that outlast its host; pause, resume, kill, time-out |
+//! | `admission` | keys, tokens and access tokens |
 //! | `gateway`, `host` | secrets, and the repetition of requests to the host |
 //! | `signers`, `durable_ports` | the sandboxes that may have signed a URL; a choice of ports |
 //! | `record`, `network`, `error` | the E2B state of a sandbox; its rules; errors |
 
+mod admission;
 mod command;
 mod commit;
 mod control;
@@ -46,7 +48,7 @@ use axum::middleware::{from_fn, from_fn_with_state};
 pub use crate::durable_ports::DurablePorts;
 use crate::error::Error;
 use crate::gateway::Gateway;
-pub use crate::gateway::GatewayConfig;
+pub use crate::gateway::{Credential, GatewayConfig};
 pub use crate::inside::{is_gateway_record, serve_inside};
 pub use crate::ports::ENVD_PORT;
 pub use crate::tls::{TlsFiles, serve_https};

@@ -14,6 +14,7 @@ use futures::StreamExt;
 use tidepool_host_client::{Connection, calls};
 use tidepool_proto::Epoch;
 
+use crate::admission::{Holder, find_team_of, remove_api_key};
 use crate::commit::{CommitGroup, commit_by_command};
 use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Error, Result, allow};
@@ -23,6 +24,8 @@ use crate::sandbox::Sandbox;
 
 /// The port of E2B's services for processes and files, which the gateway answers itself.
 pub const ENVD_PORT: u16 = 49983;
+/// The port at which E2B's interpreter runs code.
+const INTERPRETER_PORT: u16 = 49999;
 /// No sandbox has a shorter id. The host would take one for a prefix, and search the store.
 const MIN_ID: usize = 16;
 const TRAFFIC_TOKEN: &str = "e2b-traffic-access-token";
@@ -47,6 +50,16 @@ pub(crate) async fn route_to_port(
     let Some((id, port)) = find_target(request.headers()).filter(|(_, port)| *port != ENVD_PORT)
     else {
         return Ok(next.run(request).await);
+    };
+    let gateway = match find_team_of(id) {
+        // A read-only token, or one that is revoked by now, has seen the sandbox's id too.
+        Some(_) if port == INTERPRETER_PORT => {
+            Holder::prove(&gateway, id, request.headers())?
+                .admit(&gateway, true)
+                .await?
+        }
+        Some(team) => gateway.act_for(team, None),
+        None => gateway,
     };
     let sandbox = Sandbox::new(&gateway, id)?;
     if id.len() < MIN_ID {
@@ -74,13 +87,10 @@ pub(crate) async fn route_to_port(
     };
     let server = Connection::over(opened.ok_or_else(closed)?).await?;
 
-    // The API key gives access to all sandboxes, so no sandbox may see it.
-    if gateway.check_api_key(request.headers()).is_ok() {
-        request.headers_mut().remove("X-API-Key");
-    }
+    remove_api_key(&gateway, request.headers_mut());
     // Older releases took any metadata.
     let chosen = DurablePorts::from_metadata(&record.metadata).unwrap_or_default();
-    if !(chosen.as_ref().unwrap_or(&gateway.durable_ports)).contains(port) {
+    if !(chosen.as_ref().unwrap_or(&gateway.config.durable_ports)).contains(port) {
         return Ok(server.relay(request).await?.map(Body::new));
     }
     // Read after the connection is open, which a later restore would break.

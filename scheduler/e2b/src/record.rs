@@ -66,6 +66,9 @@ pub(crate) struct Record {
     /// Lets a host without the API key check the access token. Without it, any token passes there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) token_digest: Option<String>,
+    /// The ids of the last tokens that have made it or connected to it. They may have signed URLs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) token_ids: Vec<String>,
     /// For a snapshot that has replaced one of its name: the id of that one, which clients go on
     /// using.
     #[serde(default, skip_serializing_if = "Option::is_none")]

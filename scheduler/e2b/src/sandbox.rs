@@ -9,15 +9,18 @@ use std::time::{Duration, Instant};
 
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::api::files::FileQuery;
-use tidepool_proto::api::{JobInfo, RestoreRequest, SandboxInfo, SandboxState};
+use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::teams::split_team;
 
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
 use crate::host::{Retry, generate_id};
 use crate::record::{Phase, Record, compute_end_ms, digest_token, now_ms};
+use crate::signers::Signer;
 
 const MAX_ID: usize = 63;
+const MAX_TOKEN_IDS: usize = 16;
 const TIMEOUT_POLL: Duration = Duration::from_secs(1);
 /// The file that a sandbox sees as its `/proc/sys/kernel/random/boot_id`.
 const BOOT_ID: &str = "/.tidepool/boot_id";
@@ -89,9 +92,17 @@ impl Sandbox {
         record.is_ok_and(|record| record.is_none_or(|r| r.phase != Phase::Running))
     }
 
-    /// Notes the access token in a record, for the hosts that answer inside the sandbox.
+    /// Notes the access token in a record, for the hosts that answer inside the sandbox. The
+    /// sandbox of a team has one for each token, and any passes inside.
     pub(crate) fn note_token(&self, record: &mut Record) {
-        record.token_digest = Some(digest_token(&self.gateway.derive_access_token(&self.id)));
+        let token_id = self.gateway.token_id();
+        if self.gateway.team().is_none() {
+            record.token_digest = Some(digest_token(&self.gateway.derive_access_token(&self.id)));
+        } else if !token_id.is_empty() {
+            record.token_ids.retain(|known| known != token_id);
+            record.token_ids.insert(0, token_id.to_owned());
+            record.token_ids.truncate(MAX_TOKEN_IDS);
+        }
     }
 
     fn require_visible(&self, record: &Record) -> Result<()> {
@@ -191,8 +202,12 @@ impl Sandbox {
             Ok(())
         });
         let record = record.await?;
-        self.wait_until_running().await?;
-        Ok(record)
+        let started = self.wait_until_running().await;
+        if started.as_ref().is_err_and(|e| e.code == Code::OverQuota) {
+            // As a running one, it would be killed at its time-out.
+            self.pause(true).await?;
+        }
+        started.map(|()| record)
     }
 
     /// As [`Self::resume`], but a paused sandbox starts from its files alone.
@@ -344,15 +359,10 @@ impl Sandbox {
 pub(crate) async fn enforce_timeouts(gateway: Arc<Gateway>) {
     loop {
         let since = Instant::now();
-        match gateway.list_records().await {
-            Ok(records) => {
-                let due = (records.iter()).filter(|(_, r)| r.find_due_change(now_ms()).is_some());
-                for (id, _) in due {
-                    let (gateway, id) = (gateway.clone(), id.clone());
-                    tokio::spawn(Sandbox { gateway, id }.enforce_timeout());
-                }
-                let visible = records.into_iter().filter(|(_, r)| r.state().is_some());
-                (gateway.signers).replace(since, visible.map(|(id, _)| id).collect());
+        match gateway.host.ask(calls::list_annotations()).await {
+            Ok(all) => {
+                let signers = all.iter().flat_map(|one| check_timeout(&gateway, one));
+                gateway.signers.replace(since, signers.collect());
             }
             Err(e) => tracing::warn!(error = e.message, "cannot check the time-outs of sandboxes"),
         }
@@ -360,4 +370,29 @@ pub(crate) async fn enforce_timeouts(gateway: Arc<Gateway>) {
         let pause = (since.elapsed() * 20).clamp(TIMEOUT_POLL, TIMEOUT_POLL * 10);
         tokio::time::sleep(pause).await;
     }
+}
+
+/// Begins the change of a sandbox that is due. Returns those who may have signed a URL for it.
+fn check_timeout(gateway: &Arc<Gateway>, annotation: &Annotation) -> Vec<Signer> {
+    let Some(record) = Record::decode(&annotation.text) else {
+        return Vec::new();
+    };
+    let (team, id) = split_team(&annotation.sandbox);
+    if record.find_due_change(now_ms()).is_some() {
+        let gateway = team.map_or_else(|| gateway.clone(), |team| gateway.act_for(team, None));
+        tokio::spawn(
+            Sandbox {
+                gateway,
+                id: id.into(),
+            }
+            .enforce_timeout(),
+        );
+    }
+    let token_ids = match (record.state(), team) {
+        (None, _) => Vec::new(),
+        (_, None) => vec![String::new()],
+        (_, Some(_)) => record.token_ids,
+    };
+    let newest = token_ids.into_iter().take(MAX_TOKEN_IDS);
+    newest.map(|token_id| (id.to_owned(), token_id)).collect()
 }

@@ -16,6 +16,7 @@ use tidepool_proto::api::health::Health;
 use tidepool_proto::api::overview::*;
 use tidepool_proto::api::retention::*;
 use tidepool_proto::api::store::*;
+use tidepool_proto::api::teams::*;
 use tidepool_proto::api::*;
 
 use crate::call::{Call, Route};
@@ -238,6 +239,44 @@ pub fn set_secret(name: &str, request: &SetSecret) -> Call<SecretInfo> {
 
 pub fn remove_secret(name: &str) -> Call<SecretInfo> {
     Route::new(Method::DELETE, &["secrets", name]).document()
+}
+
+// Teams
+
+pub fn read_authority() -> Call<String> {
+    get(&["authority"]).text()
+}
+
+pub fn show_caller() -> Call<CallerInfo> {
+    get(&["caller"]).document()
+}
+
+pub fn list_teams() -> Call<Vec<TeamInfo>> {
+    get(&["teams"]).document()
+}
+
+pub fn show_team(name: &str) -> Call<TeamInfo> {
+    get(&["teams", name]).document()
+}
+
+pub fn set_team(name: &str, request: &SetTeam) -> Call<TeamInfo> {
+    post(&["teams", name]).json(request).document()
+}
+
+pub fn remove_team(name: &str) -> Call<TeamInfo> {
+    Route::new(Method::DELETE, &["teams", name]).document()
+}
+
+pub fn list_tokens() -> Call<Vec<TokenInfo>> {
+    get(&["tokens"]).document()
+}
+
+pub fn create_token(request: &CreateToken) -> Call<TokenInfo> {
+    post(&["tokens"]).json(request).document()
+}
+
+pub fn revoke_token(id: &str) -> Call<TokenInfo> {
+    Route::new(Method::DELETE, &["tokens", id]).document()
 }
 
 // Builds

@@ -13,9 +13,10 @@ use futures::{Stream, TryStreamExt};
 use http_body_util::{Full, StreamBody};
 use hyper::Response;
 use hyper::body::{Frame, Incoming};
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::de::DeserializeOwned;
 use tidepool_proto::api::{Event, Progress};
+use tidepool_proto::teams::Token;
 use tidepool_startup::address::Address;
 
 use crate::call::Call;
@@ -27,6 +28,12 @@ use crate::response::{Events, check_status, stream_bytes};
 
 /// The header that marks a request of another host. The receiver must not forward it again.
 pub const FORWARDED: HeaderName = HeaderName::from_static("tidepool-forwarded");
+/// Names the caller of a request that a host or its E2B gateway passes on.
+pub const ACTOR: HeaderName = HeaderName::from_static("tidepool-actor");
+/// Confines a request to a team.
+pub const TEAM: HeaderName = HeaderName::from_static("tidepool-team");
+/// Carries a token, and leaves `Authorization` to the key of a model.
+pub const TOKEN: HeaderName = HeaderName::from_static("tidepool-token");
 /// A host that does not answer within this time is skipped.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// The same between hosts. It is shorter than a lease.
@@ -43,6 +50,8 @@ pub struct HostClient {
     /// The index of the daemon that answered last.
     current: Arc<AtomicUsize>,
     certificate: Certificate,
+    /// Set in each request.
+    headers: HeaderMap,
     is_peer: bool,
     detour: Option<Detour>,
     observer: Option<Observer>,
@@ -55,6 +64,7 @@ impl HostClient {
             endpoints: endpoints.into(),
             current: Arc::default(),
             certificate,
+            headers: HeaderMap::new(),
             is_peer: false,
             detour: None,
             observer: None,
@@ -83,6 +93,23 @@ impl HostClient {
             certificate,
             ..self
         }
+    }
+
+    /// Shows this token in place of a certificate.
+    pub fn with_token(mut self, token: &Token) -> Self {
+        self.certificate = Certificate::OfToken {
+            authority: token.authority,
+            trust: Arc::default(),
+        };
+        self.with_header(TOKEN, &token.reveal())
+    }
+
+    /// Sends a header with each request. Characters outside ASCII are escaped.
+    pub fn with_header(mut self, name: HeaderName, value: &str) -> Self {
+        let value = HeaderValue::try_from(value.escape_default().to_string());
+        self.headers
+            .insert(name, value.expect("an escaped text is visible ASCII"));
+        self
     }
 
     /// Calls `observe` for each response: with its request, its status and its delay.
@@ -152,6 +179,7 @@ impl HostClient {
             match connected {
                 Ok(mut connection) => {
                     self.current.store(i, Ordering::Relaxed);
+                    connection.headers = self.headers.clone();
                     if self.is_peer {
                         let mark = HeaderValue::from_static("1");
                         connection.headers.insert(FORWARDED, mark);

@@ -14,11 +14,13 @@ use tidepool_store_client::ClientIdentity;
 use tidepool_store_client::host_tls::{client_config, notice_lost_machine};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
+use crate::authority::{fetch_authority, trust_anybody};
 use crate::connection::{Connection, find_refusal};
 use crate::error::{ClientError, Result};
 
@@ -60,17 +62,35 @@ impl Endpoint {
             Self::Socket(path) => return connect_socket(path).await,
             Self::Host(addr) => addr,
         };
-        let connected = tokio::time::timeout(limit, connect_tls(addr, certificate.load()?)).await;
-        match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(stream) => Connection::over(stream).await,
-            Err(source) => Err(match find_refusal(&source) {
-                Some(why) => ClientError::CertificateRefused(format!("the host at {addr} {why}")),
-                None => ClientError::NoHost {
-                    addr: addr.to_string(),
-                    source,
-                },
-            }),
+        if let Certificate::OfToken { authority, trust } = certificate {
+            let fetch = || async {
+                fetch_authority(
+                    connect_host(addr, trust_anybody(), limit).await?,
+                    *authority,
+                )
+                .await
+            };
+            trust.get_or_try_init(fetch).await?;
         }
+        connect_host(addr, certificate.load()?, limit).await
+    }
+}
+
+async fn connect_host(
+    addr: &Address,
+    tls: Arc<ClientConfig>,
+    limit: Duration,
+) -> Result<Connection> {
+    let connected = tokio::time::timeout(limit, connect_tls(addr, tls)).await;
+    match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        Ok(stream) => Connection::over(stream).await,
+        Err(source) => Err(match find_refusal(&source) {
+            Some(why) => ClientError::CertificateRefused(format!("the host at {addr} {why}")),
+            None => ClientError::NoHost {
+                addr: addr.to_string(),
+                source,
+            },
+        }),
     }
 }
 
@@ -107,6 +127,11 @@ pub enum Certificate {
     /// The files of `tidepool-store issue-client`, read anew for each connection.
     InDirectory(PathBuf),
     Loaded(Arc<ClientConfig>),
+    /// The client shows none. It trusts the authority with this digest, once it has fetched that.
+    OfToken {
+        authority: [u8; 16],
+        trust: Arc<OnceCell<Arc<ClientConfig>>>,
+    },
 }
 
 impl Certificate {
@@ -123,6 +148,9 @@ impl Certificate {
                 .and_then(|identity| client_config(&identity))
                 .map_err(|reason| describe_unusable(format!(" in {}", dir.display()), reason)),
             Self::Loaded(config) => Ok(config.clone()),
+            Self::OfToken { trust, .. } => {
+                trust.get().cloned().map_or_else(|| Self::None.load(), Ok)
+            }
         }
     }
 }

@@ -20,10 +20,11 @@
 //! Layers, from top to bottom; imports go down:
 //! - `client`: chooses a host, and sends calls
 //! - [`calls`]: one function for each request; `call`: their parts
-//! - `endpoint`, `connection`: sockets, TLS and the exchange of one request
+//! - `endpoint`, `authority`, `connection`: sockets, TLS and the exchange of one request
 //! - `response`: documents, lines of events and refusals, each with a limit
 //! - `error`
 
+mod authority;
 mod call;
 pub mod calls;
 mod client;
@@ -33,7 +34,7 @@ mod error;
 mod response;
 
 pub use call::Call;
-pub use client::{FORWARDED, HostClient};
+pub use client::{ACTOR, FORWARDED, HostClient, TEAM, TOKEN};
 pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;

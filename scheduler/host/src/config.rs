@@ -11,6 +11,7 @@ use tidepool_inspector::ProbeSet;
 use tidepool_outbound::Outbound;
 use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
+use tidepool_proto::teams::is_team_name;
 use tidepool_scheduler_core::turn::Durability;
 use tidepool_startup::address::{Address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
@@ -112,6 +113,7 @@ impl RegistryOptions {
             insecure: self.registry_insecure.clone(),
             root_certificates: self.registry_ca.clone(),
             logins: self.docker_config.as_ref().map(|d| d.join("config.json")),
+            public_only: false,
         }
     }
 }
@@ -361,6 +363,10 @@ pub struct Config {
     #[arg(value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
+    /// Treats users' certificates as tokens of this team. Without it, a user is root on this host.
+    #[arg(long, value_name = "TEAM", value_parser = parse_team)]
+    pub confine_users: Option<String>,
+
     /// Address on which the embedded store listens [default: that of --listen, else a free port of
     /// 127.0.0.1].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
@@ -373,11 +379,10 @@ pub struct Config {
 
     /// Address of the E2B API, in plain HTTP unless --e2b-tls-cert is set.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
-    #[arg(requires = "e2b_key")]
     pub e2b: Option<SocketAddr>,
 
-    /// API key that E2B clients must send, the same on all hosts. Prefer the variable: other users
-    /// can read a command line.
+    /// API key for E2B clients without a team, the same on all hosts. Prefer the variable: other
+    /// users can read a command line [default: only tokens are keys].
     #[arg(long, env = "TIDEPOOL_E2B_KEY", value_name = "KEY", hide_env_values = true, value_parser = parse_api_key)]
     pub e2b_key: Option<String>,
 
@@ -501,6 +506,11 @@ fn parse_api_key(key: &str) -> Result<String, &'static str> {
         return Err("a key has at least 16 characters; try e2b_$(openssl rand -hex 20)");
     }
     Ok(key.to_owned())
+}
+
+fn parse_team(name: &str) -> Result<String, &'static str> {
+    let checked = is_team_name(name).then(|| name.to_owned());
+    checked.ok_or("name a team as `tidepool team list` does")
 }
 
 fn parse_feature(name: &str) -> Result<String, String> {

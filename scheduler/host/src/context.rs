@@ -23,6 +23,7 @@ use crate::state::lease::{FreezerLock, HostLease};
 use crate::state::limits::Limits;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;
+use crate::teams::Teams;
 
 const LEASE_POLL: Duration = Duration::from_millis(10);
 
@@ -36,6 +37,7 @@ pub struct HostContext {
     pub(crate) roots: tokio::sync::OnceCell<(Arc<rustls::ClientConfig>, String)>,
     pub(crate) state: StateDir,
     pub(crate) store: Store,
+    pub(crate) teams: Arc<Teams>,
     pub(crate) events: Arc<EventLog>,
     pub(crate) backend: Box<dyn Backend>,
     /// The properties of this machine that decide which process images it can restore.

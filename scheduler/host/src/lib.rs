@@ -22,12 +22,13 @@
 //! | `events` | the event log of this host's domain, and its webhooks |
 //! | `backend` | the seam: the interface of a back end and its instances |
 //! | [`images`] | images, in the store and on this host |
+//! | `teams` | teams and tokens; their rates of requests and their stored bytes |
 //! | [`store`] | chunks, turns and checkpoints in the store |
 //! | [`disks`] | the disks of sandboxes, and the free space that they share |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
-//! | `clock`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
+//! | `clock`, `key`, `keyed_locks`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
@@ -57,6 +58,7 @@ mod events;
 pub mod host;
 pub mod images;
 mod key;
+mod keyed_locks;
 pub mod membership;
 mod metrics;
 mod models;
@@ -65,4 +67,5 @@ pub mod progress;
 pub mod sandbox;
 pub mod state;
 pub mod store;
+mod teams;
 pub mod turn;

@@ -11,6 +11,7 @@ use tidepool_host::daemon::startup::start_daemon;
 use tidepool_host::daemon::stop::{Stop, StopSignals};
 use tidepool_host::disks::server as disk_server;
 use tidepool_host::error::{HostError, Result};
+use tidepool_host::host::Host;
 use tidepool_host::images::hook as image_hook;
 use tidepool_host::membership::lease_guard;
 use tidepool_runtime::{PAGE_SERVER_ARGUMENT, run_page_server};
@@ -100,7 +101,7 @@ async fn run(config: Config) -> Result<()> {
     api::serve_tcp(host.config.metrics_listen, for_monitors).await?;
     // Listen last, so that clients connect only after running sandboxes are adopted.
     let listener = api::listen(&socket).await?;
-    serve_e2b(&host.config).await?;
+    serve_e2b(host).await?;
     tracing::info!(socket = %socket.display(), "ready");
     service_manager::report_ready();
     if let Some(listener) = tls_listener {
@@ -124,17 +125,12 @@ async fn run(config: Config) -> Result<()> {
 }
 
 /// Serves the E2B API in the background, if the options ask for it.
-async fn serve_e2b(config: &Config) -> Result<()> {
-    let Some((addr, api_key)) = config.e2b.zip(config.e2b_key.clone()) else {
+async fn serve_e2b(host: &Host) -> Result<()> {
+    let config = &host.config;
+    let Some(addr) = config.e2b else {
         return Ok(());
     };
-    let domain = config.e2b_domain.clone();
-    let routes = tidepool_e2b::start_gateway(tidepool_e2b::GatewayConfig {
-        socket: config.socket.clone(),
-        api_key,
-        domain: domain.unwrap_or_else(|| format!("localhost:{}", addr.port())),
-        durable_ports: config.e2b_durable_ports.clone(),
-    });
+    let routes = api::e2b::start_router(host, addr);
     let Some((chain, key)) = config.e2b_tls_cert.clone().zip(config.e2b_tls_key.clone()) else {
         return api::serve_tcp(Some(addr), routes).await;
     };

@@ -83,7 +83,8 @@ impl Endpoint {
             return Ok(connection.clone());
         }
         let (account, settings) = (self.find_account().await?, self.settings.clone());
-        let built = tokio::task::spawn_blocking(move || build_client(&settings)).await;
+        let server = self.host().to_owned();
+        let built = tokio::task::spawn_blocking(move || build_client(&settings, &server)).await;
         let client = built.map_err(|e| RegistryError::new(ErrorKind::Failed, e.to_string()))??;
         let open = |scheme: &'static str| {
             Connection::open(
@@ -125,11 +126,15 @@ impl Endpoint {
     }
 }
 
-fn build_client(settings: &RegistrySettings) -> Result<Client> {
+fn build_client(settings: &RegistrySettings, server: &str) -> Result<Client> {
     let outbound = settings.outbound.with_roots(&settings.root_certificates);
     let outbound = outbound.map_err(|e| RegistryError::new(ErrorKind::Failed, e.to_string()))?;
-    Ok(outbound
-        .prepare_client()
+    let client = if settings.allows_private_addresses(server) {
+        outbound.prepare_client()
+    } else {
+        outbound.prepare_public_client()
+    };
+    Ok(client
         .connect_timeout(CONNECT_TIME)
         .read_timeout(READ_TIME)
         .build()?)

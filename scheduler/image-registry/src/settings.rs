@@ -21,11 +21,21 @@ pub struct RegistrySettings {
     pub root_certificates: Vec<PathBuf>,
     /// Docker's `config.json`, with the host's own accounts.
     pub logins: Option<PathBuf>,
+    /// Only mirrors and the `allowed` registries may have private addresses.
+    pub public_only: bool,
 }
 
 impl RegistrySettings {
     pub(crate) fn allows(&self, registry: &str) -> bool {
         self.allowed.is_empty() || self.allowed.iter().any(|allowed| allowed == registry)
+    }
+
+    pub(crate) fn allows_private_addresses(&self, server: &str) -> bool {
+        let mut named = self
+            .allowed
+            .iter()
+            .chain(self.mirrors.iter().map(|mirror| &mirror.host));
+        !self.public_only || named.any(|named| named == server)
     }
 
     pub(crate) fn allows_plain_http(&self, registry: &str) -> bool {

@@ -56,6 +56,10 @@ impl Services {
         Ok(())
     }
 
+    pub fn remove_keys(&mut self) {
+        self.0.values_mut().for_each(|route| route.key = None);
+    }
+
     pub fn has_key(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|route| route.key.is_some())
     }

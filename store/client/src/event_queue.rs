@@ -8,7 +8,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tidepool_proto::api::events::{EventStep, LoggedEvent, OWN_ACTOR};
 use tidepool_proto::api::health::{Condition, ConditionKind};
-use tidepool_proto::events::{AppendEvents, MAX_APPENDED, StoredEvent, join_events};
+use tidepool_proto::events::{AppendEvents, MAX_APPENDED, StoredEvent, join_events, name_subject};
+use tidepool_proto::teams::{find_team, qualify};
 use tidepool_proto::{DomainId, DomainKey, SandboxId};
 use tokio::sync::{Notify, watch};
 
@@ -73,13 +74,26 @@ impl NewEvent {
     /// Names its sandbox.
     pub fn about(mut self, name: &str, id: SandboxId) -> Self {
         (self.event.sandbox, self.event.sandbox_id) = (Some(name.to_owned()), Some(id));
-        self.subjects.extend([name.to_owned(), id.to_string()]);
+        self.subjects.extend([name_subject(name), id.to_string()]);
+        self.of_team(find_team(name))
+    }
+
+    /// Shows it to a team.
+    pub fn of_team(mut self, team: Option<&str>) -> Self {
+        self.event.team = team.map(String::from);
+        self.subjects
+            .extend(team.map(|team| qualify(Some(team), "")));
         self
+    }
+
+    /// Names its image or its secret in a detail, and shows it to the team of that.
+    pub fn concerning(self, detail: &str, name: &str) -> Self {
+        self.with(detail, name).of_team(find_team(name))
     }
 
     /// Names a second sandbox, in the details `ROLE` and `ROLE_id`. A filter finds it by both.
     pub fn involving(mut self, role: &str, name: &str, id: SandboxId) -> Self {
-        self.subjects.extend([name.to_owned(), id.to_string()]);
+        self.subjects.extend([name_subject(name), id.to_string()]);
         self.with(role, name).with(&format!("{role}_id"), id)
     }
 

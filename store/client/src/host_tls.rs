@@ -1,4 +1,4 @@
-//! TLS between hosts, and between operators and hosts: certificates of the cluster on both sides.
+//! TLS between hosts, and between operators and hosts, with certificates of the cluster.
 //!
 //! `tidepool-host` and the command line use it; the store itself does not.
 
@@ -21,7 +21,7 @@ pub fn client_config(identity: &ClientIdentity) -> Result<Arc<ClientConfig>, Str
     crate::connection::tls::client_config(identity).map(Arc::new)
 }
 
-/// Configures the side of a host. It accepts only certificates of its cluster.
+/// Configures the side of a host. It accepts certificates of its cluster, and callers without one.
 pub fn server_config(identity: &ClientIdentity) -> Result<Arc<ServerConfig>, String> {
     let Parsed { ca, cert, key } = identity.parse().map_err(|e| e.to_string())?;
     let mut roots = RootCertStore::empty();
@@ -30,6 +30,7 @@ pub fn server_config(identity: &ClientIdentity) -> Result<Arc<ServerConfig>, Str
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .allow_unauthenticated()
         .build()
         .map_err(|e| e.to_string())?;
     let config = ServerConfig::builder_with_provider(provider)

@@ -169,7 +169,7 @@ enum RoleArg {
     Host,
     /// Manages nodes and retention
     Operator,
-    /// Uses sandboxes through the API of hosts
+    /// Uses all sandboxes of a domain, and is root on its hosts unless they have --confine-users
     User,
 }
 
@@ -306,6 +306,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
                     anyhow::bail!("an operator manages all domains; leave out --domain")
                 }
             };
+            let grant = describe_grant(&role);
             let order = CertificateOrder {
                 renews: matches!(role, Role::Host(_)) && days.is_none(),
                 lifetime: days.map_or(lifetime, |days| 24 * HOUR * days),
@@ -314,8 +315,20 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             };
             Node::issue_listed(&data, order)?.save(&out)?;
             println!("{}", out.display());
+            eprintln!("note: the holder of this certificate {grant}");
             Ok(())
         }
+    }
+}
+
+fn describe_grant(role: &Role) -> &'static str {
+    match role {
+        Role::User(_) => {
+            "is root on every host of its domain that lacks --confine-users, since it may mount any \
+             directory; `tidepool token create` grants less"
+        }
+        Role::Operator => "manages the whole cluster, and is root on all its hosts",
+        _ => "reads and changes all data of its domain, and is root on all hosts of that",
     }
 }
 

@@ -76,7 +76,11 @@ pub(crate) async fn import_image(args: ImportArgs, client: &Client, ui: Ui) -> R
             .ask(&calls::import_image(&build_request(&args)?))
             .await
         {
-            Err(f) if f.kind() == Some(ErrorKind::NotFound) && local.is_some() => {
+            // A team reads no paths of the host.
+            Err(f)
+                if matches!(f.kind(), Some(ErrorKind::NotFound | ErrorKind::Denied))
+                    && local.is_some() =>
+            {
                 upload_source(&args, client, ui).await?
             }
             Ok(image) if local.is_some() && client.has_named_hosts() => {

@@ -26,6 +26,8 @@ pub(crate) mod sandbox;
 pub(crate) mod scrub;
 pub(crate) mod secret;
 pub(crate) mod status;
+pub(crate) mod team;
+pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod transaction;
 pub(crate) mod turn;

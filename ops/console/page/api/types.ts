@@ -35,6 +35,11 @@ export interface Arrival {
   restored_ms: number;
 }
 
+export interface Caller {
+  team: string | null;
+  read_only: boolean;
+}
+
 export interface Overview {
   host: string;
   version: string;

@@ -14,9 +14,11 @@ import { PAGE_SIZE, Sandboxes } from "./Sandboxes";
 interface Props {
   parameters: Route["parameters"];
   conditions: Condition[];
+  /** A team sees no hosts. */
+  isMember: boolean;
 }
 
-export function ClusterView({ parameters, conditions }: Props) {
+export function ClusterView({ parameters, conditions, isMember }: Props) {
   const { search, host } = parameters;
   const skip = readNumber(parameters.skip) ?? 0;
   const path = addQuery("/v1/overview", { search, host, skip, limit: PAGE_SIZE });
@@ -27,12 +29,12 @@ export function ClusterView({ parameters, conditions }: Props) {
       {conditions.length > 0 && <Conditions conditions={conditions} />}
       <div class="columns cluster">
         <div class="stack">
-          {overview.data && <Hosts overview={overview.data} chosen={host} />}
+          {overview.data && !isMember && <Hosts overview={overview.data} chosen={host} />}
           <Failovers />
           <Sandboxes overview={overview} search={search} host={host} skip={skip} />
         </div>
         <div class="stack">
-          {overview.data && <Storage overview={overview.data} />}
+          {overview.data && <Storage overview={overview.data} isMember={isMember} />}
           <Events limit={12} />
         </div>
       </div>
@@ -58,18 +60,18 @@ function Conditions({ conditions }: { conditions: Condition[] }) {
   );
 }
 
-function Storage({ overview }: { overview: Overview }) {
+function Storage({ overview, isMember }: { overview: Overview; isMember: boolean }) {
   const { logical_bytes: logical, stored_bytes: stored } = overview;
   const largest = Math.max(logical, stored);
   const rows: [string, number, string][] = [
     ["Logical", logical, "The living sandboxes with their images, if they shared nothing"],
-    ["Stored", stored, "One replica of all images and checkpoints"],
+    ["Stored", stored, isMember ? "The team's images and newest checkpoints" : "One replica of all images and checkpoints"],
   ];
   return (
     <section class="card storage" aria-label="Storage">
       <header>
         <h2>Storage</h2>
-        {stored > 0 && logical > stored && (
+        {!isMember && stored > 0 && logical > stored && (
           <span class="ratio">
             {formatNumber(Math.round((10 * logical) / stored) / 10)}× smaller
           </span>

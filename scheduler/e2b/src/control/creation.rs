@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path};
 use axum::http::{HeaderMap, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ use crate::control::documents::{Options, describe_sandbox};
 use crate::control::snapshots::find_snapshot;
 use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Error, Result, allow};
-use crate::gateway::{Gateway, find_header};
+use crate::gateway::{Gateway, check_image_name, find_header};
 use crate::host::generate_id;
 use crate::network::Network;
 use crate::record::{Phase, Record, compute_end_ms, now_ms};
@@ -93,13 +93,13 @@ impl NewSandbox {
 }
 
 pub(super) async fn create_sandbox(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     headers: HeaderMap,
     Options(new): Options<NewSandbox>,
 ) -> Result<(StatusCode, Json<Value>)> {
     new.check()?;
     let key = find_header(&headers, "Idempotency-Key");
-    let id = key.map_or_else(generate_id, |key| gateway.derive_id(key));
+    let id = key.map_or_else(|| gateway.generate_id(), |key| gateway.derive_id(key));
     let sandbox = Sandbox::new(&gateway, &id)?;
     start_image_or_snapshot(&sandbox, &new).await?;
     let record = begin_timeout(&sandbox, new.timeout).await?;
@@ -112,7 +112,7 @@ pub(super) async fn create_sandbox(
 
 /// Answers whether a sandbox can be created from a name without a pull.
 pub(super) async fn show_alias(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     Path(name): Path<String>,
 ) -> Result<Json<Value>> {
     let id = if let Some(id) = find_template_id(&gateway, &name).await? {
@@ -145,8 +145,8 @@ async fn start_image_or_snapshot(sandbox: &Sandbox, new: &NewSandbox) -> Result<
 
 /// Finds the stored image that a template's name means. E2B's tag `default` means no tag.
 async fn find_image(gateway: &Gateway, template: &str) -> Result<Option<ImageInfo>> {
-    // Such names are those of Tidepool's own hidden images.
-    if template.starts_with('.') {
+    // Such names are those of Tidepool's own hidden images, and of teams.
+    if template.starts_with('.') || check_image_name(template).is_err() {
         return Ok(None);
     }
     let name = template.strip_suffix(":default").unwrap_or(template);
@@ -159,7 +159,10 @@ async fn find_image(gateway: &Gateway, template: &str) -> Result<Option<ImageInf
 
 /// Starts the time-out once the sandbox is ready, so that a short one cannot end a slow creation.
 async fn begin_timeout(sandbox: &Sandbox, timeout_s: Option<u32>) -> Result<Record> {
-    sandbox.gateway.signers.add(&sandbox.id);
+    sandbox
+        .gateway
+        .signers
+        .add((sandbox.id.clone(), sandbox.gateway.token_id().into()));
     let begun = sandbox.update_record(|record| {
         (record.end_ms, record.timeout_s) = (compute_end_ms(timeout_s), timeout_s);
         sandbox.note_token(record);
@@ -172,7 +175,7 @@ async fn start_image(sandbox: &Sandbox, image: &str, new: &NewSandbox) -> Result
     let record = new.build_record();
     let create = CreateSandbox {
         name: sandbox.id.clone(),
-        image: image.to_owned(),
+        image: check_image_name(image)?.to_owned(),
         cpu_millis: new.cpu_millis(),
         memory_bytes: new.memory_mb.map(|mb| u64::from(mb) << 20),
         network: record.has_internet,
@@ -253,7 +256,9 @@ pub(super) async fn fork_sandbox(
         name: generate_id(),
         count,
         // Knowing an id gives access to that sandbox's ports, so forks get random ids, not numbers.
-        names: (0..count.min(MAX_FORKS)).map(|_| generate_id()).collect(),
+        names: (0..count.min(MAX_FORKS))
+            .map(|_| parent.gateway.generate_id())
+            .collect(),
         checkpoint: None,
         files_only: false,
         writes: None,

@@ -20,11 +20,12 @@ use crate::sandbox::Sandbox;
 
 const PAGE_SIZE: usize = 100;
 
-impl FromRequestParts<Arc<Gateway>> for Sandbox {
+impl FromRequestParts<()> for Sandbox {
     type Rejection = Error;
 
-    async fn from_request_parts(parts: &mut Parts, gateway: &Arc<Gateway>) -> Result<Self> {
-        let id = Path::<String>::from_request_parts(parts, gateway).await;
+    async fn from_request_parts(parts: &mut Parts, (): &()) -> Result<Self> {
+        let id = Path::<String>::from_request_parts(parts, &()).await;
+        let gateway: &Arc<Gateway> = parts.extensions.get().expect("the request was admitted");
         Self::new(gateway, &id.map_err(Error::invalid)?)
     }
 }
@@ -84,9 +85,8 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
         "templateID": record.template,
         "alias": record.template,
         "clientID": "tidepool",
-        "domain": sandbox.gateway.domain,
+        "domain": sandbox.gateway.config.domain,
         "envdVersion": ENVD_VERSION,
-        "envdAccessToken": sandbox.gateway.derive_access_token(&sandbox.id),
         "state": record.state(),
         "metadata": record.metadata,
         "startedAt": format_time(record.started_ms),
@@ -105,6 +105,10 @@ pub(super) fn describe_sandbox(sandbox: &Sandbox, record: &Record, limits: Sandb
     if !record.network.is_plain() {
         document["network"] = json!(record.network);
     }
+    if sandbox.gateway.check_right_to_write().is_err() {
+        return document;
+    }
+    document["envdAccessToken"] = sandbox.gateway.derive_access_token(&sandbox.id).into();
     if record.network.is_private() {
         document["trafficAccessToken"] = sandbox.gateway.derive_traffic_token(&sandbox.id).into();
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ const ID_PREFIX: &str = "sec_";
 const MAX_NAME_BYTES: usize = 128;
 const PAGE_SIZE: usize = 100;
 
-type WithGateway = State<Arc<Gateway>>;
+type WithGateway = Extension<Arc<Gateway>>;
 
 #[derive(Deserialize)]
 struct NetworkUpdate {
@@ -84,7 +84,7 @@ pub(super) struct NewSecret {
 }
 
 pub(super) async fn create_secret(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Options(new): Options<NewSecret>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let name = new.name.to_ascii_lowercase();
@@ -102,7 +102,7 @@ pub(super) async fn create_secret(
 }
 
 pub(super) async fn update_secret(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path(which): Path<String>,
     Options(mut new): Options<NewSecret>,
 ) -> Result<Json<Value>> {
@@ -112,14 +112,14 @@ pub(super) async fn update_secret(
 }
 
 pub(super) async fn show_secret(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path(which): Path<String>,
 ) -> Result<Json<Value>> {
     Ok(Json(describe_secret(&find_secret(&gateway, &which).await?)))
 }
 
 pub(super) async fn delete_secret(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path(which): Path<String>,
 ) -> Result<StatusCode> {
     let name = find_secret(&gateway, &which).await?.name;
@@ -139,7 +139,7 @@ pub(super) struct SecretPage {
 }
 
 pub(super) async fn list_secrets(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Query(page): Query<SecretPage>,
 ) -> Result<Response> {
     let mut all = read_secrets(&gateway).await?;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Query, State};
+use axum::extract::{Extension, Query};
 use axum::response::Response;
 use percent_encoding::percent_decode_str;
 use prost_types::Timestamp;
@@ -64,7 +64,7 @@ pub(super) async fn show_sandbox(sandbox: Sandbox) -> Result<Json<Value>> {
 }
 
 pub(super) async fn list_sandboxes(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     Query(filter): Query<Filter>,
     Query(page): Query<Page>,
 ) -> Result<Response> {
@@ -84,7 +84,7 @@ pub(super) async fn list_sandboxes(
 
 /// Answers the first version of the list, which has no pages and no paused sandboxes.
 pub(super) async fn list_running(
-    gateway: State<Arc<Gateway>>,
+    gateway: Extension<Arc<Gateway>>,
     mut filter: Query<Filter>,
 ) -> Result<Response> {
     filter.state = Some("running".into());

@@ -1,4 +1,5 @@
-//! E2B's control API. Every request needs the API key.
+//! E2B's control API. Every request needs the API key or a token. Handlers get the caller's
+//! [`Gateway`] as an extension.
 
 mod creation;
 mod documents;
@@ -16,6 +17,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{delete, get, post, put};
 
+use crate::admission::admit_api_key;
 use crate::error::{Code, Result};
 use crate::gateway::Gateway;
 use crate::templates;
@@ -64,14 +66,20 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router<Arc<Gateway>> {
         .route("/templates/aliases/{name}", get(creation::show_alias))
         .merge(templates::list_routes())
         .route_layer(from_fn_with_state(gateway.clone(), admit_request))
+        // No handler can ask for the gateway of the API key.
+        .with_state(())
 }
 
 async fn admit_request(
     State(gateway): State<Arc<Gateway>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Result<Response> {
-    gateway.check_api_key(request.headers())?;
+    let gateway = admit_api_key(&gateway, request.headers()).await?;
+    if !request.method().is_safe() {
+        gateway.check_right_to_write()?;
+    }
+    request.extensions_mut().insert(gateway);
     // A task of its own finishes the change even if the client disconnects.
     tokio::spawn(next.run(request))
         .await

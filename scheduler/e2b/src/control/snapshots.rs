@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query};
 use axum::http::StatusCode;
 use axum::response::Response;
 use serde::Deserialize;
@@ -72,7 +72,7 @@ pub(super) async fn create_snapshot(
 }
 
 pub(super) async fn list_snapshots(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     Query(filter): Query<Filter>,
     Query(page): Query<Page>,
 ) -> Result<Response> {
@@ -89,7 +89,7 @@ pub(super) async fn list_snapshots(
 }
 
 pub(super) async fn delete_snapshot(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     Path(which): Path<String>,
 ) -> Result<StatusCode> {
     if templates::delete_template(&gateway, &which).await? {

@@ -14,13 +14,23 @@ use serde::Deserialize;
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::files::FileQuery;
 
+use crate::admission::{Holder, find_team_of};
 use crate::error::{Code, Error, Result};
 use crate::gateway::{Gateway, find_header, is_same_secret};
 use crate::ports::find_target;
 use crate::record::now_ms;
 use crate::sandbox::Sandbox;
+use crate::signers::Signer;
 
 const DEFAULT_USER: &str = "user";
+/// These calls do not count against a team's rate of requests.
+const FOR_RUNNING_COMMANDS: [&str; 5] = [
+    "/SendInput",
+    "/StreamInput",
+    "/CloseStdin",
+    "/SendSignal",
+    "/Update",
+];
 
 /// An admitted client of a running sandbox.
 pub(super) struct Caller {
@@ -53,21 +63,26 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
         let query = parts.uri.query().filter(|_| parts.uri.path() == "/files");
         let url: FileUrl =
             serde_urlencoded::from_str(query.unwrap_or("")).map_err(Error::invalid)?;
-        let (id, user) = if url.signature.is_some() {
-            (url.find_signer(gateway, parts).await?, url.username)
+        let signer;
+        let (holder, user) = if url.signature.is_some() {
+            signer = url.find_signer(gateway, parts).await?;
+            (view_as_holder(&signer), url.username)
         } else {
             if query.is_some() && !headers.contains_key("X-Access-Token") {
                 return Err(Code::Unauthenticated.because("missing signature query parameter"));
             }
             let (id, _) = find_target(headers).unwrap_or_default();
-            gateway.check_access_token(headers, id)?;
-            (id.to_owned(), url.username.or_else(|| find_user(headers)))
+            (
+                Holder::prove(gateway, id, headers)?,
+                url.username.or_else(|| find_user(headers)),
+            )
         };
-        let sandbox = Sandbox::new(gateway, &id)?;
+        let is_charged = !FOR_RUNNING_COMMANDS.contains(&parts.uri.path());
+        let sandbox = Sandbox::new(&holder.admit(gateway, is_charged).await?, holder.sandbox)?;
         let timeout_ms = find_header(headers, "Connect-Timeout-Ms").and_then(|ms| ms.parse().ok());
         let record = sandbox.wake().await?;
         Ok(Self {
-            env: record.list_variables(&id),
+            env: record.list_variables(&sandbox.id),
             sandbox,
             user: (user.or(record.user)).unwrap_or_else(|| DEFAULT_USER.into()),
             workdir: record.workdir.unwrap_or_else(|| "~".into()),
@@ -123,7 +138,7 @@ impl Caller {
 
 impl FileUrl {
     /// Finds the sandbox whose token has signed this URL. Its host name may tell, but need not.
-    async fn find_signer(&self, gateway: &Gateway, request: &Parts) -> Result<String> {
+    async fn find_signer(&self, gateway: &Gateway, request: &Parts) -> Result<Signer> {
         if self
             .signature_expiration
             .is_some_and(|end| end < now_ms() / 1000)
@@ -136,14 +151,20 @@ impl FileUrl {
             "read"
         };
         let sent = self.signature.as_deref().unwrap_or_default();
-        let has_signed = |id: &str| {
+        let has_signed = |signer: &Signer| {
             is_same_secret(
                 sent,
-                &self.sign(operation, &gateway.derive_access_token(id)),
+                &self.sign(
+                    operation,
+                    &view_as_holder(signer).derive_access_token(gateway),
+                ),
             )
         };
         let signer = match find_target(&request.headers) {
-            Some((id, _)) => has_signed(id).then(|| id.to_owned()),
+            Some((id, _)) if find_team_of(id).is_none() => {
+                Some((id.to_owned(), String::new())).filter(has_signed)
+            }
+            Some((id, _)) => gateway.signers.find(|s| s.0 == id && has_signed(s)).await?,
             None => gateway.signers.find(has_signed).await?,
         };
         signer.ok_or_else(|| Code::Unauthenticated.because("invalid signature"))
@@ -158,6 +179,10 @@ impl FileUrl {
             STANDARD_NO_PAD.encode(digest(&SHA256, text.as_bytes()))
         )
     }
+}
+
+fn view_as_holder((sandbox, token_id): &Signer) -> Holder<'_> {
+    Holder { sandbox, token_id }
 }
 
 fn find_user(headers: &HeaderMap) -> Option<String> {

@@ -15,7 +15,7 @@ use super::record::{Build, Failure, LogEntry, Resources, Status};
 use super::steps::{BASE, FINALIZE, Plan, Source, Step, TOOLS_STEP};
 use super::template::{Template, name_snapshot, remove_sandbox};
 use crate::error::{Code, Error, Result, allow};
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, check_image_name};
 use crate::host::generate_id;
 use crate::record::{Phase, Record, now_ms};
 use crate::sandbox::Sandbox;
@@ -248,7 +248,7 @@ impl TemplateBuild {
                     return Ok((base, Some(parent.launch)));
                 }
                 let image = template.strip_suffix(":default").unwrap_or(template);
-                if !has_image(gateway, image).await? {
+                if !has_image(gateway, check_image_name(image)?).await? {
                     return Err(
                         Code::NotFound.because(format!("there is no template {template:?}"))
                     );
@@ -265,7 +265,12 @@ impl TemplateBuild {
             }
             _ => return Err(Error::invalid("name either fromImage or fromTemplate")),
         };
-        Ok((BuildBase::Image { name: name.into() }, None))
+        Ok((
+            BuildBase::Image {
+                name: check_image_name(name)?.into(),
+            },
+            None,
+        ))
     }
 
     async fn build_image(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Query, State};
+use axum::extract::{Extension, Path, Query};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -24,9 +24,9 @@ const PAGE_SIZE: usize = 100;
 /// The most log entries in one answer.
 const MAX_ENTRIES: usize = 100;
 
-type WithGateway = State<Arc<Gateway>>;
+type WithGateway = Extension<Arc<Gateway>>;
 
-pub(crate) fn list_routes() -> Router<Arc<Gateway>> {
+pub(crate) fn list_routes() -> Router {
     Router::new()
         .route("/v3/templates", post(request_build))
         .route("/templates", get(list_all))
@@ -71,7 +71,7 @@ fn check_tags(tags: &[String]) -> Result<Vec<String>> {
 }
 
 async fn request_build(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Json(new): Json<NewBuild>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let (name, tag) = split_reference(&new.name.or(new.alias).unwrap_or_default())?;
@@ -117,7 +117,7 @@ fn describe_absent_build(id: &str) -> Error {
 }
 
 async fn start_build(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path((id, build_id)): Path<(String, String)>,
     Json(definition): Json<Definition>,
 ) -> Result<StatusCode> {
@@ -146,7 +146,7 @@ struct LogRange {
 }
 
 async fn show_build(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path((id, build_id)): Path<(String, String)>,
     Query(range): Query<LogRange>,
 ) -> Result<Json<Value>> {
@@ -253,7 +253,10 @@ impl Selection {
     }
 }
 
-async fn list_all(State(gateway): WithGateway, Query(page): Query<Selection>) -> Result<Response> {
+async fn list_all(
+    Extension(gateway): WithGateway,
+    Query(page): Query<Selection>,
+) -> Result<Response> {
     let all = list_templates(&gateway).await?;
     let describe = |(template, record): &(Template, TemplateRecord)| {
         let document = describe_template(template, record);
@@ -262,14 +265,17 @@ async fn list_all(State(gateway): WithGateway, Query(page): Query<Selection>) ->
     Ok(page.answer(all.iter().map(describe).collect()))
 }
 
-async fn show_template(State(gateway): WithGateway, Path(id): Path<String>) -> Result<Json<Value>> {
+async fn show_template(
+    Extension(gateway): WithGateway,
+    Path(id): Path<String>,
+) -> Result<Json<Value>> {
     let template = Template::new(&gateway, &id);
     let record = template.read_record().await?;
     Ok(Json(describe_template(&template, &record)))
 }
 
 async fn list_builds(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Path(id): Path<String>,
     Query(page): Query<Selection>,
 ) -> Result<Response> {
@@ -292,7 +298,7 @@ async fn list_builds(
     Ok(page.answer(items))
 }
 
-async fn list_tags(State(gateway): WithGateway, Path(id): Path<String>) -> Result<Json<Value>> {
+async fn list_tags(Extension(gateway): WithGateway, Path(id): Path<String>) -> Result<Json<Value>> {
     let record = Template::new(&gateway, &id).read_record().await?;
     let tags = record.tags.iter().map(|(name, tag)| {
         json!({"tag": name, "buildID": tag.build, "createdAt": format_time(tag.created_ms)})
@@ -308,7 +314,7 @@ struct TagChange {
 }
 
 async fn assign_tags(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Json(change): Json<TagChange>,
 ) -> Result<(StatusCode, Json<Value>)> {
     let ((name, tag), tags) = (split_reference(&change.target)?, check_tags(&change.tags)?);
@@ -326,7 +332,7 @@ async fn assign_tags(
 }
 
 async fn remove_tags(
-    State(gateway): WithGateway,
+    Extension(gateway): WithGateway,
     Json(change): Json<TagChange>,
 ) -> Result<StatusCode> {
     let (name, tags) = (check_name(&change.target)?, check_tags(&change.tags)?);

@@ -13,6 +13,8 @@ use crate::record::{Phase, Record, compute_end_ms, now_ms};
 
 const ID_PREFIX: &str = "tpl";
 const ID_DIGITS: usize = 20;
+/// The empty parent counts against a team's quota for a moment.
+const EMPTY_MEMORY_BYTES: u64 = 64 << 20;
 
 /// A template that may exist.
 #[derive(Clone)]
@@ -98,6 +100,7 @@ impl Template {
         let parent = CreateSandbox {
             name: generate_id(),
             image,
+            memory_bytes: Some(EMPTY_MEMORY_BYTES),
             annotation: parent.encode(),
             key: generate_id(),
             ..CreateSandbox::default()
@@ -153,7 +156,7 @@ pub(super) async fn list_templates(
     gateway: &Arc<Gateway>,
 ) -> Result<Vec<(Template, TemplateRecord)>> {
     let mut all = Vec::new();
-    for annotation in gateway.host.ask(calls::list_annotations()).await? {
+    for annotation in gateway.list_annotations().await? {
         if let Ok(mut record) = serde_json::from_str::<TemplateRecord>(&annotation.text) {
             record.fail_silent_builds(now_ms());
             all.push((Template::new(gateway, &record.name), record));

@@ -15,7 +15,7 @@ use tidepool_proto::ids::valid_label;
 
 use super::steps::name_context;
 use crate::error::{Code, Error, Result, allow};
-use crate::gateway::{Gateway, find_header, is_same_secret};
+use crate::gateway::{Credential, Gateway, find_header, is_same_secret};
 use crate::record::now_ms;
 use crate::tls::OverTls;
 
@@ -26,6 +26,9 @@ const MAX_HASH: usize = 100;
 struct Signed {
     expires: u64,
     signature: String,
+    team: Option<String>,
+    #[serde(default)]
+    token: String,
 }
 
 /// The routes that need a signature instead of the API key.
@@ -33,16 +36,26 @@ pub(crate) fn list_signed_routes() -> Router<Arc<Gateway>> {
     Router::new().route("/template-files/{hash}", put(upload_files))
 }
 
-fn sign_upload(gateway: &Gateway, hash: &str, expires: u64) -> String {
-    gateway.derive_secret("tidepool v1 e2b upload", &format!("{expires} {hash}"))
+/// `member` is a team and the id of its token.
+fn sign_upload(
+    gateway: &Gateway,
+    member: Option<(&str, &str)>,
+    hash: &str,
+    expires: u64,
+) -> String {
+    let (team, token_id) = member.unzip();
+    let mut text = format!("{expires} {hash}");
+    text.extend(token_id.map(|id| format!(" {id}")));
+    gateway.derive_secret_of(team, "tidepool v1 e2b upload", &text)
 }
 
 pub(super) async fn offer_upload(
-    State(gateway): State<Arc<Gateway>>,
+    Extension(gateway): Extension<Arc<Gateway>>,
     Path((_, hash)): Path<(String, String)>,
     tls: Option<Extension<OverTls>>,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<Value>)> {
+    gateway.check_right_to_write()?;
     if !valid_label(&hash, MAX_HASH) {
         return Err(Error::invalid(format!("{hash:?} is not a hash")));
     }
@@ -52,21 +65,39 @@ pub(super) async fn offer_upload(
     let own = if tls.is_some() { "https" } else { "http" };
     let scheme = find_header(&headers, "X-Forwarded-Proto").unwrap_or(own);
     let expires = now_ms() + URL_LIFETIME_MS;
-    let signature = sign_upload(&gateway, &hash, expires);
-    let url =
+    let member = gateway.team().map(|team| (team, gateway.token_id()));
+    let signature = sign_upload(&gateway, member, &hash, expires);
+    let mut url =
         format!("{scheme}://{host}/template-files/{hash}?expires={expires}&signature={signature}");
+    url.extend(member.map(|(team, id)| format!("&team={team}&token={id}")));
     let offer = json!({"present": is_present, "url": url});
     Ok((StatusCode::CREATED, Json(offer)))
 }
 
 async fn upload_files(
-    State(gateway): State<Arc<Gateway>>,
+    State(mut gateway): State<Arc<Gateway>>,
     Path(hash): Path<String>,
-    Query(Signed { expires, signature }): Query<Signed>,
+    Query(Signed {
+        expires,
+        signature,
+        team,
+        token,
+    }): Query<Signed>,
     archive: Body,
 ) -> Result<StatusCode> {
-    if !is_same_secret(&signature, &sign_upload(&gateway, &hash, expires)) || expires < now_ms() {
+    let member = team.as_deref().map(|team| (team, token.as_str()));
+    if !is_same_secret(&signature, &sign_upload(&gateway, member, &hash, expires))
+        || expires < now_ms()
+    {
         return Err(Code::Unauthenticated.because("the signature is wrong or has expired"));
+    }
+    if team.is_some() {
+        gateway = gateway
+            .admit(Credential::Proven {
+                id: token,
+                is_charged: true,
+            })
+            .await?;
     }
     let call = calls::upload_context(&name_context(&hash));
     let content = archive.into_data_stream().map_err(std::io::Error::other);

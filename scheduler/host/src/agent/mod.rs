@@ -38,9 +38,12 @@ impl RunningProxy {
         };
         // The profile may be one that only another version knows.
         let side_tasks = AgentProfile::find(agent).map_or(&[][..], |p| &p.side_tasks);
+        let team = host.teams.find_settings(&sandbox.record.name).await?;
         let settings = ProxySettings {
             upstream: host.models.upstream().clone(),
-            services: host.models.list_services(&sandbox.record.model_urls)?,
+            services: host
+                .models
+                .list_services(&sandbox.record.model_urls, team.as_ref())?,
             side_tasks,
             limits: ProxyLimits {
                 idle_time: *host.config.models.model_idle_limit,

@@ -7,35 +7,43 @@ use std::sync::Arc;
 
 use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::extract::{FromRequestParts, Request, State};
+use axum::http::HeaderValue;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue};
 use axum::serve::IncomingStream;
+use tidepool_host_client::ACTOR;
+use tidepool_proto::api::teams::{TeamInfo, TokenInfo};
 use tidepool_proto::api::{RestoreInfo, SandboxInfo};
 use tidepool_store_node::Role;
 use tokio::net::UnixListener;
 
 use super::authority::Authority;
+use super::member::Member;
 use crate::events::NewEvent;
+use crate::membership::pass::Pass;
 use crate::membership::peers::FORWARDED;
 use crate::membership::tls::TlsListener;
 use crate::sandbox::Sandbox;
-
-/// Names the caller of a request that a host passes on. Only a host's certificate may set it.
-const ACTOR: HeaderName = HeaderName::from_static("tidepool-actor");
+use crate::teams::Team;
 
 /// The other end of a connection.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(super) struct Caller {
     authority: Authority,
-    origin: Origin,
+    pub(super) origin: Origin,
+    /// `None` on the socket.
+    pub(super) pass: Option<Pass>,
 }
 
 #[derive(Debug, Clone)]
-enum Origin {
-    /// The socket. The text is `root`, or `daemon` for its own gateway and its builds.
-    Local(&'static str),
+pub(super) enum Origin {
+    Root,
+    /// This process: its E2B gateway and its builds.
+    Daemon,
     Host(String),
-    Person(String),
+    Operator(String),
+    User(String),
+    /// It has shown no certificate.
+    Stranger,
 }
 
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
@@ -43,7 +51,8 @@ impl Connected<IncomingStream<'_, UnixListener>> for Caller {
         let pid = stream.io().peer_cred().ok().and_then(|peer| peer.pid());
         let is_own = pid == Some(std::process::id() as i32);
         Self {
-            origin: Origin::Local(if is_own { "daemon" } else { "root" }),
+            origin: if is_own { Origin::Daemon } else { Origin::Root },
+            pass: None,
             authority: Authority::connect_info(stream),
         }
     }
@@ -55,8 +64,11 @@ impl Connected<IncomingStream<'_, TlsListener>> for Caller {
         Self {
             origin: match stream.io().role() {
                 Some(Role::Host(_)) => Origin::Host(holder),
-                _ => Origin::Person(holder),
+                Some(Role::Operator) => Origin::Operator(holder),
+                Some(_) => Origin::User(holder),
+                None => Origin::Stranger,
             },
+            pass: Some(stream.io().pass.clone()),
             authority: Authority::connect_info(stream),
         }
     }
@@ -74,10 +86,22 @@ pub(super) async fn identify_caller(
     };
     let is_forwarded = request.headers().contains_key(FORWARDED);
     let (name, is_peer) = match (caller.origin, named) {
-        (Origin::Local(user), _) => (format!("{user}@{host_name}"), false),
-        (Origin::Host(_), Some(name)) => (String::from_utf8_lossy(name.as_bytes()).into(), false),
+        (Origin::Root, _) => (format!("root@{host_name}"), false),
+        (Origin::Daemon, None) => (format!("daemon@{host_name}"), false),
+        (Origin::Host(_) | Origin::Daemon, Some(name)) => {
+            (String::from_utf8_lossy(name.as_bytes()).into(), false)
+        }
         (Origin::Host(name), None) => (name, is_forwarded),
-        (Origin::Person(name), _) => (name, false),
+        (Origin::Operator(name) | Origin::User(name), _) => (name, false),
+        (Origin::Stranger, _) => (String::new(), false),
+    };
+    let member = request.extensions().get::<Member>().cloned();
+    let token = member.as_ref().and_then(|member| member.token.as_ref());
+    let name = token.map_or(name, TokenInfo::name_actor);
+    let authority = if member.is_some() {
+        Authority::Tenant
+    } else {
+        caller.authority
     };
     if let Ok(value) = HeaderValue::from_bytes(name.as_bytes()) {
         request.headers_mut().insert(ACTOR, value);
@@ -85,17 +109,20 @@ pub(super) async fn identify_caller(
     let actor = Actor {
         name,
         is_peer,
-        is_operator: caller.authority == Authority::Operator,
+        is_operator: authority == Authority::Operator,
+        member_of: member.map(|member| member.team),
     };
     request.extensions_mut().insert(actor);
-    (request.extensions_mut()).insert(ConnectInfo(caller.authority));
+    (request.extensions_mut()).insert(ConnectInfo(authority));
     request
 }
 
 /// An extractor for the one who asked for a request, at whichever host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Actor {
-    name: String,
+    pub(super) name: String,
+    /// Known only to the host that the member asks.
+    pub(super) member_of: Option<Arc<Team>>,
     /// Another host asks for a part of a request, and logs that request itself.
     pub(super) is_peer: bool,
     pub(super) is_operator: bool,
@@ -114,6 +141,14 @@ impl<S: Sync> FromRequestParts<S> for Actor {
 }
 
 impl Actor {
+    pub(super) fn team_info(&self) -> Option<&TeamInfo> {
+        Some(&self.member_of.as_ref()?.info)
+    }
+
+    pub(super) fn team(&self) -> Option<&str> {
+        Some(&self.team_info()?.name)
+    }
+
     pub(super) fn did(&self, kind: &str, message: impl Display) -> NewEvent {
         NewEvent::new(kind, message).by(&self.name)
     }

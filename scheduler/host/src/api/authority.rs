@@ -15,7 +15,7 @@ use crate::membership::tls::TlsListener;
 pub(super) enum Authority {
     /// Root on this host, or the holder of an operator's certificate.
     Operator,
-    /// A user or a host of this host's domain.
+    /// A user or a host of this host's domain, or a member of a team.
     Tenant,
 }
 

@@ -39,11 +39,12 @@ async fn build_image(
     actor: Actor,
     Json(request): Json<BuildImage>,
 ) -> Result<Response> {
+    let team = actor.member_of.clone();
     let describe = move |image: &ImageInfo| {
         let event = actor.did("image.built", format!("built the image {}", image.name));
-        event.with("image", &image.name)
+        event.concerning("image", &image.name)
     };
-    builds::start_build(host, request, describe).map(stream_events)
+    builds::start_build(host, team, request, describe).map(stream_events)
 }
 
 /// Shows an uploaded context.
@@ -53,9 +54,12 @@ async fn build_image(
 )]
 async fn show_context(
     State(host): WithHost,
+    actor: Actor,
     Query(ContextKey { key }): Query<ContextKey>,
 ) -> Result<Json<ImageInfo>> {
-    builds::show_context(&host, &key).await.map(Json)
+    builds::show_context(&host, actor.team(), &key)
+        .await
+        .map(Json)
 }
 
 /// Stores a tar with the files that builds copy from.
@@ -68,10 +72,13 @@ async fn show_context(
 )]
 async fn upload_context(
     State(host): WithHost,
+    actor: Actor,
     Query(ContextKey { key }): Query<ContextKey>,
     archive: Body,
 ) -> Result<Json<ImageInfo>> {
-    builds::upload_context(&host, &key, archive).await.map(Json)
+    builds::upload_context(&host, actor.team(), &key, archive)
+        .await
+        .map(Json)
 }
 
 /// Removes old entries of the build cache.
@@ -81,7 +88,10 @@ async fn upload_context(
 )]
 async fn prune_builds(
     State(host): WithHost,
+    actor: Actor,
     Json(request): Json<PruneBuilds>,
 ) -> Result<Json<PrunedBuilds>> {
-    builds::prune_builds(&host, &request).await.map(Json)
+    builds::prune_builds(&host, actor.team(), &request)
+        .await
+        .map(Json)
 }

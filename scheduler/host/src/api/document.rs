@@ -4,12 +4,13 @@
 use serde_json::{Map, Value, json};
 use utoipa::openapi::OpenApi;
 
+use super::access::name_access;
 use super::responses::{BYTES, LINES};
 
 const INTRODUCTION: &str = include_str!("introduction.md");
 
 /// The groups of requests, in the order of the reference.
-const TAGS: [(&str, &str); 13] = [
+const TAGS: [(&str, &str); 14] = [
     ("images", "The file systems that sandboxes start from."),
     ("sandboxes", "Every host answers for every sandbox."),
     ("commands", "A command is named by its idempotency key."),
@@ -17,6 +18,7 @@ const TAGS: [(&str, &str); 13] = [
     ("checkpoints", "Turns, restores, forks and merges."),
     ("egress", "Rules, secrets, writes and transactions."),
     ("agents", "`--model-listen` serves this without the rest."),
+    ("teams", "Teams, their quotas and their tokens."),
     ("hosts", "This daemon and the others of its cluster."),
     ("monitoring", "Conditions, readiness and events."),
     ("store", "Nodes, scrubs and collection. Only for operators."),
@@ -39,7 +41,8 @@ pub(super) fn complete_document(generated: &OpenApi) -> Value {
     let tags = TAGS.map(|(name, text)| json!({"name": name, "description": text}));
     document["tags"] = json!(tags);
     for (path, operations) in members(&mut document["paths"]) {
-        for operation in members(operations).values_mut() {
+        for (method, operation) in members(operations) {
+            operation["x-team-access"] = name_access(method, path).into();
             complete_operation(path, operation);
         }
     }
@@ -104,6 +107,8 @@ fn describe_parameter(name: &str) -> Value {
         "checkpoint" => ("An id, a unique prefix, or a turn as `@N`.", text),
         "key" => ("The idempotency key of a running command.", text),
         "secret" => ("The name of a secret.", text),
+        "team" => ("The name of a team.", text),
+        "token" => ("The id of a token.", text),
         "service" => ("The name of a model service, such as `anthropic`.", text),
         "path" => ("The path at the service. It may have slashes.", text),
         "port" => ("A TCP port.", number(u16::MAX.into())),

@@ -51,8 +51,8 @@ pub(super) fn list_running_routes() -> OpenApiRouter<Arc<Host>> {
     get, path = "/v1/secrets", tag = "egress",
     responses((status = 200, body = Vec<SecretInfo>)),
 )]
-async fn list_secrets(State(host): WithHost) -> Result<Json<Vec<SecretInfo>>> {
-    secrets::list_secrets(&host).await.map(Json)
+async fn list_secrets(State(host): WithHost, actor: Actor) -> Result<Json<Vec<SecretInfo>>> {
+    secrets::list_secrets(&host, actor.team()).await.map(Json)
 }
 
 /// Stores a secret, or replaces it.
@@ -68,7 +68,9 @@ async fn set_secret(
 ) -> Result<Json<SecretInfo>> {
     let info = secrets::set_secret(&host, name, new).await?;
     let event = actor.did("secret.set", format!("set the secret {}", info.name));
-    host.events.record(event.with("secret", &info.name)).await;
+    host.events
+        .record(event.concerning("secret", &info.name))
+        .await;
     Ok(Json(info))
 }
 
@@ -84,7 +86,7 @@ async fn remove_secret(
 ) -> Result<Json<SecretInfo>> {
     let info = secrets::remove_secret(&host, &name).await?;
     let event = actor.did("secret.removed", format!("removed the secret {name}"));
-    host.events.record(event.with("secret", name)).await;
+    host.events.record(event.concerning("secret", &name)).await;
     Ok(Json(info))
 }
 

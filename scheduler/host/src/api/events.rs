@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use tidepool_proto::ErrorKind;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
-use tidepool_proto::events::{MAX_PAGE, MAX_TERM};
+use tidepool_proto::events::{MAX_PAGE, MAX_TERM, name_subject};
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::teams::{qualify, strip_team};
+use tidepool_proto::{ErrorKind, SandboxId};
 use tokio::sync::mpsc;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -39,7 +40,10 @@ fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequ
         return Err(HostError::invalid(text));
     }
     for (name, filter) in [("sandbox", &range.sandbox), ("kind", &range.kind)] {
-        if let Some(text) = filter.as_ref().filter(|text| !valid_label(text, MAX_TERM)) {
+        if let Some(text) = filter
+            .as_ref()
+            .filter(|text| !valid_label(strip_team(text), MAX_TERM))
+        {
             return Err(HostError::invalid(format!(
                 "{text:.80?} names no {name}; use at most {MAX_TERM} of a-z A-Z 0-9 . _ -"
             )));
@@ -48,15 +52,23 @@ fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequ
     // The log knows names and whole ids. The start of an id names a sandbox that this host knows.
     let sandbox = range
         .sandbox
-        .map(|which| match host.sandboxes.find(&which) {
-            Ok(found) if found.record.name != which => found.id.to_string(),
-            _ => which,
+        .map(|which| qualify(actor.team(), &which))
+        .map(|which| {
+            match (
+                host.sandboxes.find(&which),
+                strip_team(&which).parse::<SandboxId>(),
+            ) {
+                (Ok(found), _) if found.record.name != which => found.id.to_string(),
+                (Err(_), Ok(id)) => id.to_string(),
+                _ => name_subject(&which),
+            }
         });
     Ok(PageRequest {
         after: range.after,
         before: range.before,
         limit,
-        sandbox: sandbox.unwrap_or_default(),
+        subject: sandbox.unwrap_or_else(|| qualify(actor.team(), "")),
+        team: actor.member_of.clone(),
         kind: range.kind.unwrap_or_default(),
         for_operators: actor.is_operator,
     })
@@ -64,7 +76,8 @@ fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequ
 
 /// Lists events of this host's domain, oldest first.
 ///
-/// The log keeps the newest 100,000. Only operators see those of their own requests.
+/// The log keeps the newest 100,000. Only operators see those of their own requests, and a team
+/// sees only its own.
 #[utoipa::path(
     get, path = "/v1/events", tag = "monitoring",
     params(EventRange), responses((status = 200, body = EventPage)),

@@ -115,6 +115,8 @@ async fn tag_image(
 async fn record_event(host: &Host, actor: &Actor, verb: &str, image: ImageInfo) -> ImageInfo {
     let message = format!("{verb} the image {}", image.name);
     let event = actor.did(&format!("image.{verb}"), message);
-    host.events.record(event.with("image", &image.name)).await;
+    host.events
+        .record(event.concerning("image", &image.name))
+        .await;
     image
 }

@@ -5,12 +5,14 @@
 //! Long requests answer with lines of JSON while they work. The work runs in a task of its own, so
 //! a client that goes away leaves nothing unfinished.
 
+mod access;
 mod actor;
 mod authority;
 mod backups;
 mod builds;
 mod certificates;
 mod document;
+pub mod e2b;
 mod egress;
 mod events;
 mod forks;
@@ -18,11 +20,13 @@ mod health;
 mod hosts;
 mod images;
 mod inside;
+mod member;
 pub mod model;
 mod responses;
 mod sandboxes;
 mod store;
 mod strict;
+mod teams;
 mod unread_body;
 mod views;
 
@@ -53,9 +57,6 @@ use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
 use crate::membership::tls::TlsListener;
 
-/// The most bytes of a JSON request.
-const MAX_REQUEST: usize = 4 << 20;
-
 /// The routes that are in no list of routes, and the errors of all.
 #[derive(OpenApi)]
 #[openapi(
@@ -69,6 +70,7 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
     let all = OtherRoutes::openapi()
         .merge_from(hosts::list_routes().into_openapi())
         .merge_from(health::list_routes().into_openapi())
+        .merge_from(teams::list_routes().into_openapi())
         .merge_from(events::list_routes().into_openapi())
         .merge_from(store::list_routes().into_openapi())
         .merge_from(backups::list_routes().into_openapi())
@@ -92,6 +94,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(backups::list_routes())
         .route_layer(from_extractor::<Operator>())
         .merge(health::list_routes())
+        .merge(teams::list_routes())
         .merge(hosts::list_routes());
     let name = Arc::<str>::from(host.config.choose_host_name());
     let to_holder = from_fn_with_state(host.clone(), forward);
@@ -107,17 +110,21 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
         .merge(builds::list_routes())
         .merge(inside::list_routes().route_layer(to_running));
-    Router::from(of_daemon.with_state::<()>(daemon))
+    let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))
         .layer(map_request_with_state(name, identify_caller))
-        .layer(DefaultBodyLimit::max(MAX_REQUEST))
+        .layer(DefaultBodyLimit::max(responses::MAX_REQUEST))
         .layer(map_response(responses::describe_rejection))
         .layer(map_request(unread_body::discard_rest_on_drop))
         .fallback(|| async { HostError::not_found("no such request; see GET /v1/openapi.json") })
-        .merge(model::router(host))
+        .merge(model::router(host.clone()))
         .layer(from_fn(refuse_other_origins))
-        .merge(serve_files())
+        .merge(serve_files());
+    // Around the routes, because it changes the path.
+    Router::new()
+        .fallback_service(routes)
+        .layer(from_fn_with_state(host, access::check_access))
 }
 
 /// Serves the API to root on this host. It never ends.

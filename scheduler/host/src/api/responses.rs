@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
+use tidepool_proto::ErrorReason;
 use tidepool_proto::api::{EmptyResult, Event};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -20,6 +21,8 @@ use crate::progress::{QUEUED_EVENTS, Reporter};
 /// The content type of a response with one JSON document in each line.
 pub(super) const LINES: &str = "application/x-ndjson";
 pub(super) const BYTES: &str = "application/octet-stream";
+/// The most bytes of a JSON request.
+pub(super) const MAX_REQUEST: usize = 4 << 20;
 /// The most bytes of a rejection that its error quotes.
 const MAX_REJECTION: usize = 1024;
 
@@ -27,7 +30,19 @@ impl IntoResponse for HostError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.kind.http_status())
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        (status, Json(self.to_api())).into_response()
+        let error = Json(self.to_api());
+        match self.reason {
+            Some(ErrorReason::Unauthenticated) => (
+                StatusCode::UNAUTHORIZED,
+                [(header::WWW_AUTHENTICATE, "Bearer")],
+                error,
+            )
+                .into_response(),
+            Some(ErrorReason::RateLimited) => {
+                (StatusCode::TOO_MANY_REQUESTS, error).into_response()
+            }
+            _ => (status, error).into_response(),
+        }
     }
 }
 

@@ -100,8 +100,8 @@ async fn prefetch_sandbox(
     get, path = "/v1/images", tag = "images",
     responses((status = 200, body = Vec<ImageInfo>)),
 )]
-async fn list_images(State(host): WithHost) -> Result<Json<Vec<ImageInfo>>> {
-    host.images.list_images().await.map(Json)
+async fn list_images(State(host): WithHost, actor: Actor) -> Result<Json<Vec<ImageInfo>>> {
+    host.images.list_images(actor.team_info()).await.map(Json)
 }
 
 /// Imports an image from a path on this host.
@@ -121,7 +121,9 @@ async fn import_image(
             "image.imported",
             format!("imported the image {}", image.name),
         );
-        host.events.record(event.with("image", &image.name)).await;
+        host.events
+            .record(event.concerning("image", &image.name))
+            .await;
         Ok(image)
     })
 }
@@ -136,15 +138,16 @@ async fn import_image(
 )]
 async fn list_sandboxes(
     State(host): WithHost,
+    actor: Actor,
     headers: HeaderMap,
     Query(range): Query<SandboxRange>,
 ) -> Result<Json<Vec<SandboxInfo>>> {
     let listed = if headers.contains_key(FORWARDED) {
         listing::list_living_here(&host, &range).await
     } else if range == SandboxRange::default() {
-        listing::list_everywhere(&host).await
+        listing::list_everywhere(&host, actor.team()).await
     } else {
-        listing::list_page(&host, &range).await
+        listing::list_page(&host, actor.team(), &range).await
     };
     listed.map(Json)
 }
@@ -204,8 +207,10 @@ async fn show_sandbox(
     get, path = "/v1/annotations", tag = "sandboxes",
     responses((status = 200, body = Vec<Annotation>)),
 )]
-async fn list_annotations(State(host): WithHost) -> Result<Json<Vec<Annotation>>> {
-    annotations::list_annotations(&host).await.map(Json)
+async fn list_annotations(State(host): WithHost, actor: Actor) -> Result<Json<Vec<Annotation>>> {
+    annotations::list_annotations(&host, actor.team())
+        .await
+        .map(Json)
 }
 
 /// Reads the annotation of a sandbox.

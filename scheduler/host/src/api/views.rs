@@ -11,6 +11,7 @@ use tidepool_proto::api::overview::{ForkRange, Overview, OverviewRange, Relative
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::actor::Actor;
 use crate::error::Result;
 use crate::host::{Host, overview};
 use crate::operations::{changes, relatives, turn_output};
@@ -35,9 +36,12 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 )]
 async fn read_overview(
     State(host): WithHost,
+    actor: Actor,
     Query(range): Query<OverviewRange>,
 ) -> Result<Json<Overview>> {
-    overview::read_overview(&host, &range).await.map(Json)
+    overview::read_overview(&host, actor.team(), &range)
+        .await
+        .map(Json)
 }
 
 /// Lists the ancestors of a sandbox, and a page of its forks.
@@ -50,9 +54,10 @@ async fn read_overview(
 async fn list_relatives(
     State(host): WithHost,
     Path(name): Path<String>,
+    actor: Actor,
     Query(range): Query<ForkRange>,
 ) -> Result<Json<Relatives>> {
-    let listed = relatives::list_relatives(&host, &name, &range);
+    let listed = relatives::list_relatives(&host, actor.team(), &name, &range);
     listed.await.map(Json)
 }
 

@@ -229,7 +229,7 @@ impl Backups {
     /// Returns the state in which a restore should leave each sandbox.
     async fn list_states(&self) -> Result<HashMap<SandboxId, SandboxState>> {
         let mut states = HashMap::new();
-        for sandbox in list_everywhere(&self.host).await? {
+        for sandbox in list_everywhere(&self.host, None).await? {
             // In a cluster, a sandbox also looks dead while its host does not respond.
             let is_wanted =
                 sandbox.state == SandboxState::Dead && self.host.membership.is_some() && {

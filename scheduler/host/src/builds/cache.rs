@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use tidepool_proto::api::{ImageInfo, ImageKind, ImportImage, PruneBuilds, PrunedBuilds};
+use tidepool_proto::teams::{BUILD_CACHE_PREFIX, is_visible, qualify};
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
 use tidepool_store_client::ClientError;
 
@@ -11,8 +12,6 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::progress::Reporter;
 use crate::store::transfer::PIN_AGAIN;
-
-const PREFIX: &str = ".build-";
 
 /// The meaning of an image in the cache.
 #[derive(Debug, Clone, Copy)]
@@ -26,8 +25,12 @@ pub(super) enum Entry<'a> {
     Unnamed(&'a str),
 }
 
+/// Each team has a cache of its own.
 #[derive(Clone, Copy)]
-pub(super) struct Cache<'a>(pub(super) &'a Host);
+pub(super) struct Cache<'a> {
+    pub(super) host: &'a Host,
+    pub(super) team: Option<&'a str>,
+}
 
 impl Cache<'_> {
     /// The name is keyed, so that domains neither collide nor learn of each other's steps.
@@ -38,14 +41,17 @@ impl Cache<'_> {
             Entry::Tree(tree) => format!("tree {tree}"),
             Entry::Unnamed(content) => format!("unnamed {content}"),
         };
-        let key = &self.0.store.key;
+        let key = &self.host.store.key;
         let hash = key.derive("tidepool v1 build cache", text.as_bytes());
-        format!("{PREFIX}{}", hex::encode(&hash[..16]))
+        format!(
+            "{BUILD_CACHE_PREFIX}{}",
+            qualify(self.team, &hex::encode(&hash[..16]))
+        )
     }
 
     /// Returns the record for an entry that is made now.
     pub(super) fn describe(self, entry: Entry<'_>, tree: TreeId) -> ImageInfo {
-        let domain = self.0.store.domain.clone();
+        let domain = self.host.store.domain.clone();
         ImageInfo {
             created_ms: now_ms(),
             ..ImageInfo::new(self.name_entry(entry), tree, domain)
@@ -53,7 +59,7 @@ impl Cache<'_> {
     }
 
     pub(super) async fn find(self, entry: Entry<'_>) -> Result<Option<ImageInfo>> {
-        match self.0.images.find_image(&self.name_entry(entry)).await {
+        match self.host.images.find_image(&self.name_entry(entry)).await {
             Err(e) if e.kind == ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }
@@ -61,7 +67,7 @@ impl Cache<'_> {
 
     /// Records an entry, unless it exists. All chunks of its tree were safe in `round`.
     pub(super) async fn put(self, info: &ImageInfo, round: GcRound) -> Result<(), ClientError> {
-        let store = &self.0.store;
+        let store = &self.host.store;
         let (record, roots) = (store.seal_record(info), [ChunkName(info.tree.0)]);
         match store
             .client
@@ -87,7 +93,7 @@ impl Cache<'_> {
 
     /// Returns a round in which an image had this tree.
     pub(super) async fn load_round(self, image: &str, tree: TreeId) -> Result<GcRound> {
-        let round = self.0.images.load_image_round(image, tree).await;
+        let round = self.host.images.load_image_round(image, tree).await;
         round.map_err(|e| match e.kind {
             ErrorKind::NotFound => HostError::new(
                 ErrorKind::Unavailable,
@@ -98,7 +104,7 @@ impl Cache<'_> {
     }
 
     pub(super) async fn remove(self, name: &str) -> Result<()> {
-        match self.0.store.client.remove_image(name).await {
+        match self.host.store.client.remove_image(name).await {
             Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
             removed => Ok(removed?),
         }
@@ -115,7 +121,10 @@ impl Cache<'_> {
             kind: Some(ImageKind::Tar),
             ..ImportImage::default()
         };
-        let imported = self.0.images.import_unchecked(request, Reporter::silent());
+        let imported = self
+            .host
+            .images
+            .import_unchecked(request, Reporter::silent());
         match imported.await {
             // Another upload was faster. Its files may have other times.
             Err(e) if e.kind == ErrorKind::Conflict => self.find(entry).await?.ok_or(e),
@@ -124,7 +133,7 @@ impl Cache<'_> {
     }
 
     pub(super) async fn prune(self, request: &PruneBuilds) -> Result<PrunedBuilds> {
-        let store = &self.0.store;
+        let store = &self.host.store;
         let newest_ms = now_ms().saturating_sub(request.older_than_ms);
         let mut pruned = PrunedBuilds {
             removed: 0,
@@ -132,7 +141,10 @@ impl Cache<'_> {
             applied: request.apply,
         };
         let mut records = store.client.images().await?;
-        records.retain(|(name, _)| name.starts_with(PREFIX));
+        records.retain(|(name, _)| {
+            name.strip_prefix(BUILD_CACHE_PREFIX)
+                .is_some_and(|rest| is_visible(self.team, rest))
+        });
         for (name, stored) in records {
             match store.open_record::<ImageInfo>(&format!("image {name}"), &stored)? {
                 Some(info) if info.created_ms <= newest_ms => {

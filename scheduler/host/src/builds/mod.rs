@@ -3,6 +3,7 @@
 mod cache;
 mod store;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,8 +11,12 @@ use axum::body::Body;
 use futures::StreamExt;
 use tidepool_builder::{BuildError, remove_abandoned_sandboxes};
 use tidepool_host_client::HostClient;
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::teams::TeamInfo;
 use tidepool_proto::api::{BuildEvent, BuildImage, ImageInfo, PruneBuilds, PrunedBuilds};
+use tidepool_proto::teams::qualify;
 use tidepool_runtime::{Network, SandboxSpec};
+use tidepool_scheduler_core::quotas::GRACE_MS;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -23,13 +28,16 @@ use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::images::records::normalize_name;
+use crate::operations::quotas::{Demand, limit_cpus};
 use crate::progress::{QUEUED_EVENTS, Reporter};
+use crate::teams::Team;
 
 /// The builds that a daemon runs at once. Others wait.
 static BUILD_SLOTS: Semaphore = Semaphore::const_new(32);
 /// When this daemon last looked for the sandboxes of dead builds.
 static LAST_SWEEP: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
 const SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
+const RENEWAL_PAUSE: Duration = Duration::from_millis(GRACE_MS / 3);
 /// The builder walks trees by recursion.
 const STACK_BYTES: usize = 32 << 20;
 const MAX_KEY: usize = 128;
@@ -40,6 +48,7 @@ const SPACE_STEP: u64 = 64 << 20;
 /// Starts a build, and returns its events. Dropping them ends the build.
 pub(crate) fn start_build(
     host: Arc<Host>,
+    team: Option<Arc<Team>>,
     mut request: BuildImage,
     describe: impl FnOnce(&ImageInfo) -> NewEvent + Send + 'static,
 ) -> Result<mpsc::Receiver<BuildEvent>> {
@@ -51,7 +60,19 @@ pub(crate) fn start_build(
         let _slot = BUILD_SLOTS.acquire().await;
         sweep_if_due(&host);
         let is_named = !request.name.is_empty();
-        let built = run_builder(host.clone(), request, events.clone()).await;
+        let built = match team {
+            Some(team) => build_within_quotas(&host, &team.info, request, events.clone()).await,
+            None => {
+                run_builder(
+                    host.clone(),
+                    None,
+                    build_spec(&request),
+                    request,
+                    events.clone(),
+                )
+                .await
+            }
+        };
         if is_named && let Ok(image) = &built {
             host.events.record(describe(image)).await;
         }
@@ -66,8 +87,50 @@ pub(crate) fn start_build(
     Ok(receiver)
 }
 
+/// A build counts as a sandbox of its team. It has no assignment, so it renews its reservation.
+async fn build_within_quotas(
+    host: &Arc<Host>,
+    team: &TeamInfo,
+    request: BuildImage,
+    events: mpsc::Sender<BuildEvent>,
+) -> Result<ImageInfo, BuildError> {
+    let mut spec = host.limits.complete(build_spec(&request), 0);
+    limit_cpus(&mut spec, &team.settings);
+    let demand = Demand {
+        host,
+        name: &qualify(Some(&team.name), "build"),
+        id: SandboxId(rand::random()),
+        spec: &spec,
+    };
+    // A build without commands starts no container.
+    let may_run = !request.dockerfile.is_empty() || !request.steps.is_empty();
+    let team = Some(team.name.clone());
+    let mut build = pin!(run_builder(
+        host.clone(),
+        team,
+        spec.clone(),
+        request,
+        events
+    ));
+    if !may_run {
+        return build.await;
+    }
+    demand.reserve().await?;
+    loop {
+        if let Ok(built) = tokio::time::timeout(RENEWAL_PAUSE, &mut build).await {
+            demand.release().await;
+            return built;
+        }
+        if let Err(error) = demand.reserve().await {
+            tracing::warn!(build = demand.name, %error, "cannot renew a reservation");
+        }
+    }
+}
+
 async fn run_builder(
     host: Arc<Host>,
+    team: Option<String>,
+    spec: SandboxSpec,
     request: BuildImage,
     events: mpsc::Sender<BuildEvent>,
 ) -> Result<ImageInfo, BuildError> {
@@ -78,10 +141,8 @@ async fn run_builder(
         let report = Reporter::new(move |now| {
             let _ = progress.try_send(BuildEvent::Progress(now));
         });
-        let store = HostBuildStore::new(&host, report);
-        let mut executor = host
-            .backend
-            .open_executor(build_spec(&request), events.clone());
+        let store = HostBuildStore::new(&host, team.as_deref(), report);
+        let mut executor = host.backend.open_executor(spec, events.clone());
         let built = tidepool_builder::build_image(&request, &store, &mut *executor, &events);
         drop(executor);
         let _ = done.send(built);
@@ -141,14 +202,19 @@ fn check_key(key: &str) -> Result<()> {
     Ok(())
 }
 
-pub(crate) async fn show_context(host: &Host, key: &str) -> Result<ImageInfo> {
+pub(crate) async fn show_context(host: &Host, team: Option<&str>, key: &str) -> Result<ImageInfo> {
     check_key(key)?;
-    let found = Cache(host).find(Entry::Context(key)).await?;
+    let found = Cache { host, team }.find(Entry::Context(key)).await?;
     found.ok_or_else(|| HostError::not_found(format!("there is no context {key:?}")))
 }
 
 /// Stores a tar as a context. One that has the key already stays.
-pub(crate) async fn upload_context(host: &Host, key: &str, archive: Body) -> Result<ImageInfo> {
+pub(crate) async fn upload_context(
+    host: &Host,
+    team: Option<&str>,
+    key: &str,
+    archive: Body,
+) -> Result<ImageInfo> {
     check_key(key)?;
     let staged = host.images.local.stage_import()?;
     let path = staged.path().join("context");
@@ -172,13 +238,17 @@ pub(crate) async fn upload_context(host: &Host, key: &str, archive: Body) -> Res
         file.write_all(&piece).await.context(writing)?;
     }
     file.flush().await.context(writing)?;
-    Cache(host).import_context(key, &path).await
+    Cache { host, team }.import_context(key, &path).await
 }
 
 /// Removes old entries of the cache, and the sandboxes of dead builds.
-pub(crate) async fn prune_builds(host: &Host, request: &PruneBuilds) -> Result<PrunedBuilds> {
-    if request.apply {
+pub(crate) async fn prune_builds(
+    host: &Host,
+    team: Option<&str>,
+    request: &PruneBuilds,
+) -> Result<PrunedBuilds> {
+    if request.apply && team.is_none() {
         sweep_sandboxes(HostClient::on_socket(&host.config.socket)).await;
     }
-    Cache(host).prune(request).await
+    Cache { host, team }.prune(request).await
 }

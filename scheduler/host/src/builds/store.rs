@@ -7,6 +7,7 @@ use tidepool_builder::{Base, BuildError, BuildStore, Checkpoint, Layer, MakeTree
 use tidepool_fs::ChunkSource;
 use tidepool_image_registry::ImageReference;
 use tidepool_proto::api::{BuildImage, ImageInfo, PullImage};
+use tidepool_proto::teams::{qualify, qualify_image};
 use tidepool_proto::{ErrorKind, GcRound};
 use tidepool_scheduler_core::engine::Urgency;
 use tokio::runtime::Handle;
@@ -42,10 +43,10 @@ fn convert_to_layer(info: &ImageInfo) -> Layer {
 }
 
 impl<'a> HostBuildStore<'a> {
-    pub(super) fn new(host: &'a Host, report: Reporter) -> Self {
+    pub(super) fn new(host: &'a Host, team: Option<&'a str>, report: Reporter) -> Self {
         Self {
             host,
-            cache: Cache(host),
+            cache: Cache { host, team },
             runtime: Handle::current(),
             report,
         }
@@ -80,7 +81,8 @@ impl BuildStore for HostBuildStore<'_> {
             credentials: request.credentials.as_ref().or(login).cloned(),
             ..PullImage::default()
         };
-        let info = self.wait_for(self.host.images.pull_image(name, pull, &self.report))?;
+        let name = qualify_image(self.cache.team, name);
+        let info = self.wait_for(self.host.images.pull_image(&name, pull, &self.report))?;
         Ok(Base {
             layer: convert_to_layer(&info),
             config: info.config(),
@@ -89,7 +91,12 @@ impl BuildStore for HostBuildStore<'_> {
 
     fn load_checkpoint(&self, name: &str) -> BuildResult<Checkpoint> {
         self.wait_for(async {
-            let sandbox = self.host.sandboxes.find_or_learn(name).await?.id;
+            let sandbox = self
+                .host
+                .sandboxes
+                .find_or_learn(&qualify(self.cache.team, name))
+                .await?
+                .id;
             let head = self.host.store.head(sandbox).await?;
             let absent = || HostError::not_found(format!("{name} has no checkpoint"));
             let (id, manifest, _) = head.ok_or_else(absent)?;

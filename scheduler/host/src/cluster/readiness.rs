@@ -53,7 +53,7 @@ pub(crate) async fn fetch_images(host: Arc<Host>) {
 }
 
 async fn fetch_likely_images(host: &Host) -> Result<()> {
-    let mut images = host.images.list_images().await?;
+    let mut images = host.images.list_images(None).await?;
     images.retain(|image| image.domain == host.store.domain);
     images.sort_by_key(|image| Reverse(image.created_ms));
     let newest = images.iter().take(NEWEST_IMAGES).map(|image| image.tree);

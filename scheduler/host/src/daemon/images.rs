@@ -28,7 +28,7 @@ pub(super) async fn resume_images(host: Arc<Host>) {
 pub(super) async fn keep_removing_layers(host: Arc<Host>) {
     loop {
         tokio::time::sleep(LAYER_REMOVAL_PAUSE).await;
-        if let Err(e) = host.images.puller.remove_unused_layers(&[]).await {
+        if let Err(e) = host.images.puller.remove_unused_layers(None).await {
             tracing::warn!(error = %e, "cannot remove unused layers");
         }
     }

@@ -46,6 +46,8 @@ pub struct Daemon {
     /// A client with an operator's rights, if a store node runs here.
     operator: Option<Client>,
     pub(crate) health: Arc<HealthMonitor>,
+    /// The certificate of the cluster's authority, as PEM.
+    pub(crate) authority: String,
     started: Instant,
 }
 
@@ -145,12 +147,12 @@ impl Daemon {
 
     /// Adds up the bytes that the live sandboxes of all hosts would need without deduplication.
     async fn count_logical_bytes(&self) -> Result<u64> {
-        let images = self.host.images.list_images().await?;
+        let images = self.host.images.list_images(None).await?;
         let image_bytes = |name: &str| {
             let image = images.iter().find(|image| image.name == name);
             image.map_or(0, |image| image.bytes)
         };
-        let sandboxes = list_everywhere(&self.host).await?;
+        let sandboxes = list_everywhere(&self.host, None).await?;
         let running = sandboxes.iter().filter(|s| s.state != SandboxState::Dead);
         Ok(running
             .map(|s| image_bytes(&s.image) + s.checkpoint_bytes)

@@ -9,6 +9,7 @@ use axum::serve::Listener;
 use tidepool_outbound::Outbound;
 use tidepool_proto::{DomainId, DomainKey};
 use tidepool_store_node::Node;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::Daemon;
@@ -46,7 +47,7 @@ use crate::images::setup::open_images;
 use crate::membership::certificate::HostCertificate;
 use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::revocations::Revocations;
-use crate::membership::tls::{Admission, TlsListener};
+use crate::membership::tls::{Admission, MAX_STRANGERS, TlsListener};
 use crate::membership::{self, Member, Membership};
 use crate::models::ModelAccess;
 use crate::operations::deaths::handle_deaths;
@@ -59,6 +60,7 @@ use crate::state::limits::{Limits, Machine};
 use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
+use crate::teams::Teams;
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
 /// returns the listener for other hosts and users.
@@ -116,6 +118,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let id = choose_host_id(&host);
     let starts = (webhooks.iter()).map(|hook| hook.clone().start(host.events.clone(), id));
     futures::future::join_all(starts).await;
+    let authority = store.certificate.get().identity.ca.clone();
     let own = OwnConditions {
         host: host.clone(),
         backups: backups.clone(),
@@ -131,6 +134,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         host,
         node: tokio::sync::Mutex::new(store.node),
         operator: store.operator,
+        authority,
         started: Instant::now(),
     };
     Ok((Arc::new(daemon), listener))
@@ -144,6 +148,7 @@ async fn start_tls(
     let admission = Admission {
         certificate: store.certificate.clone(),
         revocations: Revocations::follow(store.client.clone()).await?,
+        strangers: Arc::new(Semaphore::new(MAX_STRANGERS)),
         domain,
     };
     TlsListener::start(listener, admission)
@@ -182,11 +187,12 @@ async fn build_context(
     let lazy_files_from = prove_lazy_files(runtime.shortcuts()).then_some(config.lazy_files_from);
     let memory = ProcessMemory::open(&state, &limits, &disks, &store, &runtime).await?;
     let (registries, shortcuts) = (config.registries.to_settings(outbound), runtime.shortcuts());
+    let teams = Teams::start(&store);
     let images = Arc::new(open_images(
         registries,
         shortcuts,
         &state,
-        &store,
+        (&store, &teams),
         &disks.trash,
     )?);
     let compat = read_compat(runtime.capabilities())?;
@@ -215,6 +221,7 @@ async fn build_context(
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images,
         models,
+        teams,
         outbound: outbound.clone(),
         roots: Default::default(),
         futile_wait: Default::default(),

@@ -54,7 +54,7 @@ impl Keeper for InstanceKeeper {
     async fn read_secret(&self, name: &str) -> io::Result<Option<Secret>> {
         self.host
             .store
-            .find_secret(name)
+            .find_secret_for(&self.sandbox.record.name, name)
             .await
             .map_err(io::Error::other)
     }

@@ -1,5 +1,7 @@
 //! Reads pages of the event log, and opens their events. `EventLog::read_page` calls this.
 
+use std::sync::Arc;
+
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::events::{EventPage, LoggedEvent, OWN_ACTOR};
 use tidepool_proto::events::{EventBatch, NumberedEvent, ReadEvents, StoredEvent};
@@ -7,6 +9,7 @@ use tidepool_proto::sealed::SealedRecord;
 
 use crate::error::{HostError, Result};
 use crate::store::transfer::Store;
+use crate::teams::Team;
 
 /// A checked choice of events. Empty filters choose all.
 #[derive(Debug, Clone, Default)]
@@ -15,8 +18,9 @@ pub(crate) struct PageRequest {
     pub(crate) after: Option<u64>,
     pub(crate) before: Option<u64>,
     pub(crate) limit: u32,
-    /// The name or the whole id of a sandbox.
-    pub(crate) sandbox: String,
+    /// The name or the whole id of a sandbox, or the prefix of a team.
+    pub(crate) subject: String,
+    pub(crate) team: Option<Arc<Team>>,
     pub(crate) kind: String,
     pub(crate) for_operators: bool,
 }
@@ -27,14 +31,20 @@ pub(super) async fn read_page(store: &Store, request: &PageRequest) -> Result<Ev
         after: request.after,
         before: request.before.map_or(0, |before| before.max(1)),
         limit: request.limit,
-        subject: request.sandbox.clone(),
+        subject: request.subject.clone(),
         kind: request.kind.clone(),
         for_operators: request.for_operators,
     };
-    match request.after {
-        Some(after) => read_forward(store, range, after).await,
-        None => read_backward(store, range).await,
+    let mut page = match request.after {
+        Some(after) => read_forward(store, range, after).await?,
+        None => read_backward(store, range).await?,
+    };
+    if let Some(team) = &request.team {
+        let name = Some(&team.info.name);
+        page.events
+            .retain(|event| event.team.as_ref() == name && event.seq > team.events_after);
     }
+    Ok(page)
 }
 
 /// Returns the number of the newest event that a request can get.

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use tidepool_e2b::{ENVD_PORT, is_gateway_record, serve_inside};
 use tidepool_proto::SandboxId;
+use tidepool_proto::teams::strip_team;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::instance::Instance;
@@ -37,7 +38,11 @@ pub(super) async fn open_envd_port(
     };
     let (host, id) = (Arc::downgrade(host), sandbox.id);
     let read = move || read_annotation(host.clone(), id);
-    let served = tokio::spawn(serve_inside(listener, record.name.clone(), read));
+    let served = tokio::spawn(serve_inside(
+        listener,
+        strip_team(&record.name).to_owned(),
+        read,
+    ));
     Some(AbortOnDropHandle::new(served))
 }
 

@@ -9,6 +9,7 @@ use tidepool_host_client::calls;
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{SandboxInfo, SandboxRange, SandboxState};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
+use tidepool_proto::teams::is_visible;
 
 use crate::error::Result;
 use crate::host::Host;
@@ -23,11 +24,12 @@ const LOOKUPS: usize = 16;
 const MAX_PAGE: u32 = 1000;
 
 /// Lists the sandboxes of all hosts, oldest first.
-pub(crate) async fn list_everywhere(host: &Host) -> Result<Vec<SandboxInfo>> {
+pub(crate) async fn list_everywhere(host: &Host, team: Option<&str>) -> Result<Vec<SandboxInfo>> {
     if host.membership.is_some() {
         host.sandboxes.learn_all().await?;
     }
-    let all = host.sandboxes.describe_all();
+    let mut all = host.sandboxes.describe_all();
+    all.retain(|sandbox| is_visible(team, &sandbox.name));
     let elsewhere = ask_other_hosts(host, &SandboxRange::default()).await?;
     Ok(prefer_living(all, elsewhere))
 }
@@ -41,7 +43,11 @@ pub(crate) async fn list_living_everywhere(host: &Host) -> Result<Vec<SandboxInf
 }
 
 /// Lists a page of the sandboxes of all hosts, in the store's order.
-pub(crate) async fn list_page(host: &Host, range: &SandboxRange) -> Result<Vec<SandboxInfo>> {
+pub(crate) async fn list_page(
+    host: &Host,
+    team: Option<&str>,
+    range: &SandboxRange,
+) -> Result<Vec<SandboxInfo>> {
     let limit = range.limit.unwrap_or(MAX_PAGE).clamp(1, MAX_PAGE) as usize;
     let is_in_range = select_range(host, range).await?;
     let (mut page, mut after) = (Vec::new(), range.after);
@@ -52,6 +58,9 @@ pub(crate) async fn list_page(host: &Host, range: &SandboxRange) -> Result<Vec<S
         for stored in &records {
             if page.len() == limit || !is_in_range(stored.id) {
                 break 'pages;
+            }
+            if !is_visible(team, &stored.name) {
+                continue;
             }
             let sandbox = host.sandboxes.learn_sandbox(stored)?;
             page.extend(sandbox.map(|sandbox| host.sandboxes.describe(&sandbox)));

@@ -28,6 +28,7 @@ use crate::error::{HostError, Result};
 use crate::host::launcher::Launcher;
 use crate::host::locator::Locator;
 use crate::host::registry::Registry;
+use crate::keyed_locks::KeyedLocks;
 use crate::membership::Membership;
 use crate::membership::claims::Claims;
 use crate::sandbox::{Sandbox, TurnState};
@@ -38,6 +39,8 @@ pub struct Host {
     pub(crate) sandboxes: Registry,
     pub(crate) launcher: Launcher,
     pub(crate) claims: Claims,
+    /// Held, by team, during a change of its reservations.
+    pub(crate) reserving: KeyedLocks,
     /// None if this host is alone.
     pub(crate) membership: Option<Arc<Membership>>,
 }
@@ -61,6 +64,7 @@ impl Host {
             sandboxes: Registry::new(context.clone()),
             launcher: Launcher::new(context.clone(), deaths),
             claims: Claims::new(context.store.client.clone(), membership.clone()),
+            reserving: KeyedLocks::default(),
             membership,
             context,
         }

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use futures::future::try_join_all;
 use tidepool_proto::api::overview::{Overview, OverviewRange};
 use tidepool_proto::api::{SandboxInfo, SandboxState};
+use tidepool_proto::teams::{is_visible, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_store_client::operator::nodes::estimate_stored_bytes;
 
@@ -15,20 +16,32 @@ use crate::host::listing::list_living_everywhere;
 const DEFAULT_SANDBOXES: u32 = 25;
 const MAX_SANDBOXES: u32 = 200;
 
-pub(crate) async fn read_overview(host: &Host, range: &OverviewRange) -> Result<Overview> {
+pub(crate) async fn read_overview(
+    host: &Host,
+    team: Option<&str>,
+    range: &OverviewRange,
+) -> Result<Overview> {
     host.sandboxes.learn_all_if_due().await?;
     let mut living = list_living_everywhere(host).await?;
+    living.retain(|sandbox| is_visible(team, &sandbox.name));
     // Both hosts of a move may list its sandbox. The newer epoch counts.
     living.sort_by(|a, b| (&a.name, b.epoch).cmp(&(&b.name, a.epoch)));
     living.dedup_by_key(|sandbox| sandbox.id);
     let living_ids: HashSet<SandboxId> = living.iter().map(|sandbox| sandbox.id).collect();
     let mut others = host.sandboxes.list();
-    others.retain(|sandbox| !living_ids.contains(&sandbox.id));
+    others.retain(|s| !living_ids.contains(&s.id) && is_visible(team, &s.record.name));
     let total = living.len() + others.len();
     let logical_bytes = count_logical_bytes(host, &living).await?;
 
     let search = range.search.as_deref().unwrap_or("").to_lowercase();
-    let is_found = |name: &str| name.to_lowercase().contains(&search);
+    let is_found = |name: &str| {
+        let shown = if team.is_some() {
+            strip_team(name)
+        } else {
+            name
+        };
+        shown.to_lowercase().contains(&search)
+    };
     living.retain(|s| is_found(&s.name) && (range.host.is_none() || s.host == range.host));
     others.retain(|s| range.host.is_none() && is_found(&s.record.name));
     others.sort_by(|a, b| a.record.name.cmp(&b.record.name));
@@ -48,14 +61,17 @@ pub(crate) async fn read_overview(host: &Host, range: &OverviewRange) -> Result<
         living: living_ids.len() as u64,
         total: total as u64,
         logical_bytes,
-        stored_bytes: estimate_stored_bytes(&host.store.client).await?,
+        stored_bytes: match team {
+            Some(team) => host.teams.storage.estimate(team).await?,
+            None => estimate_stored_bytes(&host.store.client).await?,
+        },
         matches: matches as u64,
         sandboxes: page,
     })
 }
 
 async fn count_logical_bytes(host: &Host, living: &[SandboxInfo]) -> Result<u64> {
-    let images = host.images.list_images().await?.into_iter();
+    let images = host.images.list_images(None).await?.into_iter();
     let sizes: HashMap<String, u64> = images.map(|image| (image.name, image.bytes)).collect();
     let size = |s: &SandboxInfo| sizes.get(&s.image).unwrap_or(&0) + s.checkpoint_bytes;
     Ok(living.iter().map(size).sum())

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
+use tidepool_proto::teams::{is_visible, split_team, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::SandboxRecord as StoredSandbox;
@@ -68,10 +69,17 @@ impl Known {
         ids.filter_map(|id| self.by_id.get(id).cloned()).collect()
     }
 
-    fn list_prefixed(&self, prefix: &str) -> Vec<Arc<Sandbox>> {
+    /// After the name of a team, a prefix selects only among the sandboxes of that.
+    fn list_prefixed(&self, which: &str) -> Vec<Arc<Sandbox>> {
+        let (team, prefix) = split_team(which);
         let ids = expand_prefix(prefix).into_iter();
-        let found = ids.flat_map(|ids| self.by_id.range(ids));
-        found.map(|(_, sandbox)| sandbox.clone()).collect()
+        let found = ids
+            .flat_map(|ids| self.by_id.range(ids))
+            .map(|(_, sandbox)| sandbox);
+        found
+            .filter(|sandbox| is_visible(team, &sandbox.record.name))
+            .cloned()
+            .collect()
     }
 }
 
@@ -179,7 +187,7 @@ impl Registry {
             }
             Err(e) => return Err(e.into()),
         };
-        if let Some(ids) = expand_prefix(which).filter(|_| stored.is_empty()) {
+        if let Some(ids) = expand_prefix(strip_team(which)).filter(|_| stored.is_empty()) {
             let (first, last) = ids.into_inner();
             stored = if first == last {
                 Vec::from_iter(client.sandbox(first).await?)

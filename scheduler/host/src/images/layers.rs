@@ -12,14 +12,15 @@ use tidepool_fs::images::{ImageError, ImportLimits, parse_digest, store_layer};
 use tidepool_image_registry::{RegistryError, Repository, download_blob};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{ImageInfo, LAYER_PREFIX};
+use tidepool_proto::teams::{find_team, qualify};
 use tidepool_scheduler_core::engine::Urgency;
 use tokio::sync::Semaphore;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
 use crate::error::{Context, HostError, Result, chain};
-use crate::images::keyed_locks::KeyedLocks;
 use crate::images::records::{IfTaken, ImageRecords, NewImage};
+use crate::keyed_locks::KeyedLocks;
 use crate::store::transfer::{Store, source_error};
 
 /// The most layers that a host downloads and chunks at once.
@@ -68,17 +69,25 @@ impl Layers {
     }
 
     /// The domain's key is part of the name, so the store cannot tell which layers it holds.
-    fn name_layer(&self, diff_id: &str) -> String {
+    /// So is the team: a manifest that only names another team's layer must not get it.
+    fn name_layer(&self, team: Option<&str>, diff_id: &str) -> String {
         let key = &self.store.key;
-        let tag = key.derive("tidepool v1 pulled layer", diff_id.as_bytes());
+        let tag = key.derive(
+            "tidepool v1 pulled layer",
+            qualify(team, diff_id).as_bytes(),
+        );
         format!("{LAYER_PREFIX}{}", hex::encode(tag))
     }
 
     /// Finds a layer by the digest of its uncompressed tar.
-    pub(super) async fn find_layer(&self, diff_id: &str) -> Result<Option<ImageInfo>> {
+    pub(super) async fn find_layer(
+        &self,
+        team: Option<&str>,
+        diff_id: &str,
+    ) -> Result<Option<ImageInfo>> {
         let found = self
             .records
-            .look_up_image(&self.name_layer(diff_id))
+            .look_up_image(&self.name_layer(team, diff_id))
             .await?;
         Ok(found.map(|layer| ImageInfo {
             sent_bytes: 0,
@@ -120,21 +129,21 @@ impl Layers {
         &self,
         repository: &Repository,
         blob: &Descriptor,
-        diff_id: &str,
+        (team, diff_id): (Option<&str>, &str),
         on_progress: &(dyn Fn(u64) + Sync),
     ) -> Result<ImageInfo> {
-        let _alone = self.locks.lock(diff_id).await;
-        if let Some(layer) = self.find_layer(diff_id).await? {
+        let _alone = self.locks.lock(&qualify(team, diff_id)).await;
+        if let Some(layer) = self.find_layer(team, diff_id).await? {
             on_progress(blob.size);
             return Ok(layer);
         }
         let _slot = self.slots.acquire().await;
-        let purpose = parse_digest(diff_id)?;
+        let purpose = &qualify(team, parse_digest(diff_id)?);
         let file = self
             .download(repository, blob, purpose, on_progress)
             .await?;
         let opened = File::open(&file).context("opening a download")?;
-        let stored = self.store_download(opened, diff_id).await;
+        let stored = self.store_download(opened, team, diff_id).await;
         // Only a store that is away makes the file worth keeping.
         if !matches!(&stored, Err(e) if e.kind == ErrorKind::Unavailable) {
             fs::remove_file(&file).context("removing a download")?;
@@ -146,7 +155,12 @@ impl Layers {
         })
     }
 
-    async fn store_download(&self, file: File, diff_id: &str) -> Result<ImageInfo> {
+    async fn store_download(
+        &self,
+        file: File,
+        team: Option<&str>,
+        diff_id: &str,
+    ) -> Result<ImageInfo> {
         let upload = self.store.upload(None, Priority::new(Urgency::Bulk));
         let (mut sink, key, digest) = (upload.sink(), self.store.key.clone(), diff_id.to_owned());
         let stored = tokio::task::spawn_blocking(move || {
@@ -156,7 +170,7 @@ impl Layers {
         // If the upload failed, that is why the chunking failed too.
         let uploaded = upload.finish().await?;
         let stored = stored??;
-        let (name, domain) = (self.name_layer(diff_id), self.store.domain.clone());
+        let (name, domain) = (self.name_layer(team, diff_id), self.store.domain.clone());
         let info = ImageInfo {
             bytes: stored.bytes,
             files: stored.files,
@@ -174,13 +188,19 @@ impl Layers {
         self.records.put_image(new).await
     }
 
-    /// Removes the layers that no image uses, if they are old or among the `released` ones.
-    pub(super) async fn remove_unused(&self, released: &[String]) -> Result<()> {
-        let name_all =
-            |ids: &[String]| HashSet::<String>::from_iter(ids.iter().map(|id| self.name_layer(id)));
+    /// Removes the layers that no image uses, if they are old or of the `released` image.
+    pub(super) async fn remove_unused(&self, released: Option<&ImageInfo>) -> Result<()> {
+        let name_all = |image: &ImageInfo| -> HashSet<String> {
+            let team = find_team(&image.name);
+            image
+                .layers
+                .iter()
+                .map(|id| self.name_layer(team, id))
+                .collect()
+        };
         let images = self.records.list_images(true).await?;
-        let used: HashSet<String> = images.iter().flat_map(|i| name_all(&i.layers)).collect();
-        let released = name_all(released);
+        let used: HashSet<String> = images.iter().flat_map(name_all).collect();
+        let released = released.map(name_all).unwrap_or_default();
         let oldest_kept_ms = now_ms().saturating_sub(KEEP_UNUSED.as_millis() as u64);
         for layer in images {
             if layer.name.starts_with(LAYER_PREFIX)

@@ -5,7 +5,6 @@ mod contents;
 pub(crate) mod dirs;
 mod fuse;
 pub mod hook;
-mod keyed_locks;
 mod layers;
 pub(crate) mod local;
 pub(crate) mod pulls;
@@ -21,9 +20,11 @@ use futures::StreamExt;
 use tidepool_fs::TreeKind;
 use tidepool_fs::images::{self as import, ImportLimits, ImportOptions, Imported};
 use tidepool_image_registry::{RegistryError, RegistrySettings};
+use tidepool_proto::api::teams::TeamInfo;
 use tidepool_proto::api::{
     ImageInfo, ImageKind, ImportImage, PullImage, TagImage, UploadImage, is_registry_name,
 };
+use tidepool_proto::teams::strip_team;
 use tidepool_proto::{ErrorKind, GcRound, TreeId};
 use tidepool_scheduler_core::engine::Urgency;
 use tokio::io::AsyncWriteExt;
@@ -34,10 +35,13 @@ use crate::error::{Context, HostError, Result};
 use crate::images::local::LocalImages;
 use crate::images::pulls::Puller;
 pub(crate) use crate::images::records::HIDDEN_PREFIX;
-use crate::images::records::{IfTaken, ImageRecords, NewImage, describe_missing, normalize_name};
+use crate::images::records::{
+    IfTaken, ImageRecords, NewImage, describe_missing, normalize_name, select_for_team,
+};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
 use crate::store::transfer::{Store, Upload};
+use crate::teams::Teams;
 
 /// Checks the source of an import.
 fn check_source(request: &ImportImage) -> Result<()> {
@@ -85,11 +89,12 @@ impl Images {
     /// Pulls keep unfinished layers in the directory `downloads`.
     pub(crate) fn new(
         store: Store,
+        teams: Arc<Teams>,
         local: LocalImages,
         registries: RegistrySettings,
         downloads: PathBuf,
     ) -> Self {
-        let records = Arc::new(ImageRecords::new(store.clone()));
+        let records = Arc::new(ImageRecords::new(store.clone(), teams));
         Self {
             puller: Puller::new(store.clone(), records.clone(), registries, downloads),
             store,
@@ -99,9 +104,12 @@ impl Images {
         }
     }
 
-    /// Lists the images that users see, without their layers.
-    pub async fn list_images(&self) -> Result<Vec<ImageInfo>> {
+    /// Lists the images that users or a team see, without their layers.
+    pub async fn list_images(&self, team: Option<&TeamInfo>) -> Result<Vec<ImageInfo>> {
         let mut images = self.records.list_images(false).await?;
+        if let Some(team) = team {
+            select_for_team(&mut images, team);
+        }
         images.iter_mut().for_each(|image| image.layers.clear());
         Ok(images)
     }
@@ -179,7 +187,7 @@ impl Images {
         let removed = self.records.remove_image(name).await?;
         let image = removed.ok_or_else(|| describe_missing(name))?;
         if !image.layers.is_empty()
-            && let Err(e) = self.puller.remove_unused_layers(&image.layers).await
+            && let Err(e) = self.puller.remove_unused_layers(Some(&image)).await
         {
             tracing::warn!(image = image.name, error = %e, "cannot remove unused layers");
         }
@@ -297,7 +305,7 @@ impl Images {
         let options = ImportOptions {
             kind: request.kind,
             select: request.select.clone(),
-            name: request.name.clone(),
+            name: strip_team(&request.name).to_owned(),
             platform: request.platform.clone(),
             limits: ImportLimits::default(),
         };

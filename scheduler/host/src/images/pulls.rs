@@ -15,15 +15,16 @@ use tidepool_fs::images::documents::{
 use tidepool_fs::images::{ImportLimits, stack_layers};
 use tidepool_image_registry::{ImageReference, RegistryError, RegistrySettings, Repository};
 use tidepool_proto::api::{ImageInfo, PullImage};
+use tidepool_proto::teams::find_team;
 use tidepool_scheduler_core::engine::Urgency;
 use tokio::sync::RwLock;
 
 use crate::clock::now_ms;
 use crate::engine::Priority;
 use crate::error::{HostError, Result};
-use crate::images::keyed_locks::KeyedLocks;
 use crate::images::layers::Layers;
 use crate::images::records::{IfTaken, ImageRecords, NewImage, parse_reference};
+use crate::keyed_locks::KeyedLocks;
 use crate::progress::Reporter;
 use crate::store::transfer::Store;
 
@@ -117,7 +118,8 @@ impl Puller {
             let report = report.clone();
             move |e: &RegistryError| report.progress(&format!("waiting for {e}"), 0, None)
         };
-        let repository = Repository::new(&self.settings, reference, request.credentials, on_pause)?;
+        let settings = self.choose_settings(name).await?;
+        let repository = Repository::new(&settings, reference, request.credentials, on_pause)?;
         report.progress("asking the registry", 0, None);
         if let Some(image) = present {
             let digest = match reference.digest() {
@@ -130,7 +132,13 @@ impl Puller {
         }
         let remote = self.describe_remote(&repository, platform).await?;
         let diff_ids = remote.configuration.list_diff_ids(remote.layers.len())?;
-        let layers = self.obtain_layers(&repository, &remote.layers, diff_ids, report);
+        let layers = self.obtain_layers(
+            &repository,
+            find_team(name),
+            &remote.layers,
+            diff_ids,
+            report,
+        );
         let layers = layers.await?;
         report.progress("stacking the layers", 0, None);
         let image = self.record_stack(name, remote, &layers).await?;
@@ -139,6 +147,17 @@ impl Puller {
         }
         tracing::info!(image = name, digest = image.digest, "pulled an image");
         Ok(image)
+    }
+
+    /// A team pulls without the host's accounts and from public addresses, unless it has grants.
+    async fn choose_settings(&self, name: &str) -> Result<Arc<RegistrySettings>> {
+        let mut settings = self.settings.clone();
+        if let Some(team) = self.records.teams.find_settings(name).await? {
+            let settings = Arc::make_mut(&mut settings);
+            settings.logins.take_if(|_| !team.accounts);
+            settings.public_only = !team.private_networks;
+        }
+        Ok(settings)
     }
 
     async fn describe_remote(
@@ -174,13 +193,14 @@ impl Puller {
     async fn obtain_layers(
         &self,
         repository: &Repository,
+        team: Option<&str>,
         blobs: &[Descriptor],
         diff_ids: &[String],
         report: &Reporter,
     ) -> Result<Vec<ImageInfo>> {
         let (mut found, mut total, mut missing) = (Vec::new(), 0u64, 0);
         for (blob, diff_id) in blobs.iter().zip(diff_ids) {
-            let layer = self.layers.find_layer(diff_id).await?;
+            let layer = self.layers.find_layer(team, diff_id).await?;
             if layer.is_none() {
                 (total, missing) = (total.saturating_add(blob.size), missing + 1);
             }
@@ -205,9 +225,9 @@ impl Puller {
                     return Ok(layer);
                 }
                 let on_progress = move |len: u64| progress.note_length(position, len, blob.size);
-                let fetched = self
-                    .layers
-                    .fetch_layer(repository, blob, diff_id, &on_progress);
+                let fetched =
+                    self.layers
+                        .fetch_layer(repository, blob, (team, diff_id), &on_progress);
                 fetched.await
             });
         }
@@ -262,9 +282,9 @@ impl Puller {
         self.records.put_image(new).await
     }
 
-    /// Removes the layers that no image uses, if they are old or among the `released` ones, and
+    /// Removes the layers that no image uses, if they are old or of the `released` image, and
     /// old downloads. It does nothing while this host pulls.
-    pub(crate) async fn remove_unused_layers(&self, released: &[String]) -> Result<()> {
+    pub(crate) async fn remove_unused_layers(&self, released: Option<&ImageInfo>) -> Result<()> {
         let Ok(_alone) = self.pulling.try_write() else {
             return Ok(());
         };

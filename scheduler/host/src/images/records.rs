@@ -1,17 +1,21 @@
 //! The names of a domain's images, and their records in the store. Imports, pulls and new
 //! sandboxes go through [`ImageRecords`]. See `docs/design/74-pulling-images.md`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_image_registry::ImageReference;
+use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::api::{ImageInfo, qualify_image_name, unqualify_image_name};
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::teams::{find_team, qualify, split_team, strip_team};
 use tidepool_proto::wire::MAX_RECORD_NAME;
 use tidepool_proto::{ChunkName, ErrorKind, GcRound, TreeId};
 
 use crate::error::{HostError, Result};
 use crate::store::transfer::{PIN_AGAIN, Store, Uploaded};
+use crate::teams::Teams;
 
 /// Begins the names of images that hosts keep for themselves. No user's image can have such a name.
 pub(crate) const HIDDEN_PREFIX: &str = ".";
@@ -23,8 +27,9 @@ const DEFAULT_TAG: &str = ":latest";
 const NAME_TRIES: usize = 8;
 const MAX_SEEN_TREES: usize = 1 << 14;
 
-/// Returns whether a name is a label, or two with a colon between them.
+/// Returns whether a short name is a label, or two with a colon between them.
 fn is_plain_name(name: &str) -> bool {
+    let name = strip_team(name);
     let (label, tag) = match name.split_once(':') {
         Some((label, tag)) => (label, Some(tag)),
         None => (name, None),
@@ -48,9 +53,10 @@ pub(crate) fn normalize_name(name: &str) -> Result<String> {
 
 /// Parses the name of an image in a registry, and returns the form in which it is stored too.
 pub(super) fn parse_reference(name: &str) -> Result<(ImageReference, String)> {
-    let parsed = ImageReference::parse(name);
+    let (team, short) = split_team(name);
+    let parsed = ImageReference::parse(short);
     let reference = parsed.map_err(|e| HostError::invalid(e.to_string()))?;
-    let stored = reference.shorten();
+    let stored = qualify(team, &reference.shorten());
     if stored.len() > MAX_RECORD_NAME {
         return Err(HostError::invalid(format!(
             "invalid image name {name:.80?}: it has over {MAX_RECORD_NAME} bytes"
@@ -60,7 +66,7 @@ pub(super) fn parse_reference(name: &str) -> Result<(ImageReference, String)> {
 }
 
 /// Lists the stored names that `name` can mean, the best first.
-fn list_spellings(name: &str) -> Vec<String> {
+pub(crate) fn list_spellings(name: &str) -> Vec<String> {
     if name.starts_with(HIDDEN_PREFIX) {
         return vec![name.to_owned()];
     }
@@ -77,6 +83,26 @@ fn list_spellings(name: &str) -> Vec<String> {
         None => (!stored.contains(':')).then(|| format!("{stored}{DEFAULT_TAG}")),
     };
     std::iter::once(stored).chain(other).collect()
+}
+
+/// Returns whether an operator shares the image with this stored name.
+fn is_shared(name: &str, team: &TeamSettings) -> bool {
+    let names_it =
+        |shared: &String| shared == "*" || list_spellings(shared).iter().any(|s| s == name);
+    find_team(name).is_none()
+        && !name.starts_with(HIDDEN_PREFIX)
+        && team.images.iter().any(names_it)
+}
+
+/// Keeps the images of a team, and the shared ones whose names it has not taken.
+pub(super) fn select_for_team(images: &mut Vec<ImageInfo>, team: &TeamInfo) {
+    let is_own = |image: &ImageInfo| find_team(&image.name) == Some(&team.name);
+    let own = images.iter().filter(|image| is_own(image));
+    let taken: HashSet<String> = own
+        .flat_map(|i| list_spellings(strip_team(&i.name)))
+        .collect();
+    images.retain(|i| is_own(i) || is_shared(&i.name, &team.settings) && !taken.contains(&i.name));
+    images.sort_by(|a, b| strip_team(&a.name).cmp(strip_team(&b.name)));
 }
 
 pub(super) fn describe_missing(name: &str) -> HostError {
@@ -113,14 +139,19 @@ struct ImageRow {
 
 pub(crate) struct ImageRecords {
     store: Store,
+    pub(super) teams: Arc<Teams>,
     /// The round in which each tree last had a name. Commits can rest on it after that has moved.
     seen_rounds: Mutex<HashMap<TreeId, GcRound>>,
 }
 
 impl ImageRecords {
-    pub(super) fn new(store: Store) -> Self {
+    pub(super) fn new(store: Store, teams: Arc<Teams>) -> Self {
         let seen_rounds = Mutex::default();
-        Self { store, seen_rounds }
+        Self {
+            store,
+            teams,
+            seen_rounds,
+        }
     }
 
     /// Lists the images of this domain by name.
@@ -142,8 +173,16 @@ impl ImageRecords {
         self.store.open_record(&format!("image {key}"), sealed)
     }
 
+    /// Finds an image. The name of a team also leads to an image that is shared with it.
     pub(crate) async fn look_up_image(&self, name: &str) -> Result<Option<ImageInfo>> {
-        Ok(self.find_row(name).await?.map(|row| row.info))
+        if let Some(row) = self.find_row(name).await? {
+            return Ok(Some(row.info));
+        }
+        let Some(team) = self.teams.find_settings(name).await? else {
+            return Ok(None);
+        };
+        let found = self.find_row(strip_team(name)).await?.map(|row| row.info);
+        Ok(found.filter(|image| is_shared(&image.name, &team)))
     }
 
     async fn find_row(&self, name: &str) -> Result<Option<ImageRow>> {

@@ -1,5 +1,7 @@
 //! Opens the images of this host, for the daemon's start.
 
+use std::sync::Arc;
+
 use tidepool_image_registry::RegistrySettings;
 use tidepool_runtime::Shortcuts;
 
@@ -11,13 +13,14 @@ use crate::images::local::LocalImages;
 use crate::images::trial::choose_image_form;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;
+use crate::teams::Teams;
 
 /// Opens the images of this host, in the best form that works here.
 pub(crate) fn open_images(
     registries: RegistrySettings,
     shortcuts: &Shortcuts,
     state: &StateDir,
-    store: &Store,
+    (store, teams): (&Store, &Arc<Teams>),
     trash: &Trash,
 ) -> Result<Images> {
     let dirs = ImageDirs::open(state.images(), trash)?;
@@ -29,5 +32,11 @@ pub(crate) fn open_images(
     };
     let local = LocalImages::new(uncached, dirs, form);
     let downloads = state.root().join("downloads");
-    Ok(Images::new(store.clone(), local, registries, downloads))
+    Ok(Images::new(
+        store.clone(),
+        teams.clone(),
+        local,
+        registries,
+        downloads,
+    ))
 }

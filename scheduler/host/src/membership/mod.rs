@@ -10,6 +10,7 @@ pub(crate) mod invitation;
 pub(crate) mod last_call;
 pub mod lease_guard;
 pub(crate) mod links;
+pub(crate) mod pass;
 pub(crate) mod peers;
 pub mod revocations;
 pub mod tls;

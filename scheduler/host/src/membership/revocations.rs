@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::error::Result;
+use crate::membership::pass::Pass;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -52,11 +53,12 @@ impl Revocations {
     }
 }
 
-/// A connection that fails once its certificate is revoked.
+/// A connection that fails once its certificate is revoked, or its pass ends.
 pub struct AdmittedStream {
     pub(super) stream: TlsStream<TcpStream>,
     pub(super) role: Option<Role>,
-    pub(super) serial: Serial,
+    pub(super) serial: Option<Serial>,
+    pub(crate) pass: Pass,
     pub(super) revocations: Arc<Revocations>,
 }
 
@@ -71,10 +73,14 @@ impl AdmittedStream {
         tidepool_store_node::holder_of(shown).ok()
     }
 
-    fn check(&mut self) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
-        if self.revocations.contains(&self.serial) {
+    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+        let is_revoked = self
+            .serial
+            .as_ref()
+            .is_some_and(|serial| self.revocations.contains(serial));
+        if is_revoked || self.pass.poll_end(cx).is_ready() {
             let kind = io::ErrorKind::PermissionDenied;
-            return Err(io::Error::new(kind, "the certificate was revoked"));
+            return Err(io::Error::new(kind, "the caller's credentials have ended"));
         }
         Ok(Pin::new(&mut self.stream))
     }
@@ -86,7 +92,7 @@ impl AsyncRead for AdmittedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.get_mut().check()?.poll_read(cx, buf)
+        self.get_mut().check(cx)?.poll_read(cx, buf)
     }
 }
 
@@ -96,7 +102,7 @@ impl AsyncWrite for AdmittedStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().check()?.poll_write(cx, buf)
+        self.get_mut().check(cx)?.poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -104,7 +110,7 @@ impl AsyncWrite for AdmittedStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().check()?.poll_write_vectored(cx, bufs)
+        self.get_mut().check(cx)?.poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -112,7 +118,7 @@ impl AsyncWrite for AdmittedStream {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().check()?.poll_flush(cx)
+        self.get_mut().check(cx)?.poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,4 +1,5 @@
-//! The API for other hosts and for users: TCP with TLS, certificates on both sides.
+//! The API for other hosts and for users: TCP with TLS. A caller shows a certificate, or
+//! later a token.
 //! `daemon/startup.rs` starts the listener, and `main.rs` serves it.
 
 use std::convert::Infallible;
@@ -22,11 +23,14 @@ use tokio_rustls::server::TlsStream;
 
 use crate::error::{Context, HostError, Result};
 use crate::membership::certificate::HostCertificate;
+use crate::membership::pass::Pass;
 use crate::membership::revocations::{AdmittedStream, Revocations};
 
 /// Handshakes at a time. Others wait in the kernel's queue.
 const MAX_HANDSHAKES: usize = 128;
 const HANDSHAKE_TIME: Duration = Duration::from_secs(5);
+/// Connections that have shown no credentials yet. Further ones are closed.
+pub(crate) const MAX_STRANGERS: usize = 2048;
 /// A pause after a failed accept, mostly for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -36,10 +40,11 @@ type Connection = (AdmittedStream, SocketAddr);
 pub(crate) struct Admission {
     pub(crate) certificate: Arc<HostCertificate>,
     pub(crate) revocations: Arc<Revocations>,
+    pub(crate) strangers: Arc<Semaphore>,
     pub(crate) domain: DomainId,
 }
 
-/// Yields connections whose certificate allows to use the API.
+/// Yields connections that have no certificate, or one that allows to use the API.
 pub struct TlsListener {
     accepted: mpsc::Receiver<Connection>,
     addr: SocketAddr,
@@ -120,7 +125,15 @@ async fn admit(
             return None;
         }
     };
-    let shown = stream.get_ref().1.peer_certificates()?.first()?;
+    let Some([shown, ..]) = stream.get_ref().1.peer_certificates() else {
+        return Some(AdmittedStream {
+            pass: Pass::of_stranger(admission.strangers.clone().try_acquire_owned().ok()?),
+            stream,
+            role: None,
+            serial: None,
+            revocations: admission.revocations.clone(),
+        });
+    };
     let role = tidepool_store_node::role_of(shown).ok();
     let serial = CertificateFacts::from_der(shown).ok()?.serial;
     let is_revoked = admission.revocations.contains(&serial);
@@ -129,7 +142,8 @@ async fn admit(
         return Some(AdmittedStream {
             stream,
             role,
-            serial,
+            serial: Some(serial),
+            pass: Pass::of_certificate(),
             revocations: admission.revocations.clone(),
         });
     };
@@ -151,7 +165,7 @@ fn judge_role(role: Option<Role>, domain: &DomainId) -> Option<String> {
     })
 }
 
-/// Answers one request with status 403. A stranger never reaches the API's routes.
+/// Answers one request with status 403. It never reaches the API's routes.
 async fn refuse_request(stream: TlsStream<TcpStream>, reason: &str) {
     let text = format!(
         "the host refused the certificate: {reason}; use one of an operator, or of a user of the \

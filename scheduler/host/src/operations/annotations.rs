@@ -2,6 +2,7 @@
 //! E2B gateway keeps its records in them, through the API.
 
 use tidepool_proto::api::Annotation;
+use tidepool_proto::teams::is_visible;
 use tidepool_proto::{ErrorKind, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
@@ -10,14 +11,14 @@ use crate::host::Host;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 
 /// Lists the non-empty annotations of all sandboxes whose creation is complete.
-pub(crate) async fn list_annotations(host: &Host) -> Result<Vec<Annotation>> {
+pub(crate) async fn list_annotations(host: &Host, team: Option<&str>) -> Result<Vec<Annotation>> {
     let mut all = Vec::new();
     for stored in host.store.client.sandboxes().await? {
         let record = SandboxRecord::open(&host.store, &stored)?;
         let complete = record.filter(|_| stored.last_turn > TurnNo(0));
         all.extend(complete.map(|record| build_annotation(&stored, record)));
     }
-    all.retain(|annotation| !annotation.text.is_empty());
+    all.retain(|found| !found.text.is_empty() && is_visible(team, &found.sandbox));
     Ok(all)
 }
 

@@ -9,9 +9,11 @@ use std::sync::Arc;
 
 use tidepool_model_proxy::Services;
 use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo};
+use tidepool_proto::teams::{find_team, strip_team};
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs};
 use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
@@ -22,6 +24,7 @@ use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
 use crate::operations::egress::apply_policy;
 use crate::operations::lifecycle::discard_sandbox;
+use crate::operations::quotas::{Demand, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
 use crate::sandbox::file_job::check_exit;
@@ -46,10 +49,12 @@ pub(crate) async fn create_sandbox(
     check_sandbox_name(&request.name)?;
     host.check_needs(&request.needs)?;
     let origin = Origin::of(&request.key, &request)?;
+    let team = admit_to_team(host, &request.name).await?;
     let image = host.images.obtain_image(&request.image, &report).await?;
     let workdir = (request.cwd.is_none() && image.cwd.len() > 1).then(|| image.cwd.clone());
     let policy = request.egress.clone();
-    let mut record = build_record(host, request, image, origin)?;
+    let mut record = build_record(host, request, image, origin, team.as_ref())?;
+    join_team(&mut record, team.as_ref());
     if let Some(policy) = policy {
         apply_policy(host, &mut record, policy).await?;
     }
@@ -108,8 +113,9 @@ fn build_record(
     request: CreateSandbox,
     image: ImageInfo,
     origin: Option<Origin>,
+    team: Option<&TeamSettings>,
 ) -> Result<SandboxRecord> {
-    let services = host.models.list_services(&request.model_urls)?;
+    let services = host.models.list_services(&request.model_urls, team)?;
     let spec = build_spec(&request, &image, &services)?;
     let spec = host.limits.complete(spec, 0);
     spec.validate().map_err(HostError::from)?;
@@ -147,10 +153,66 @@ fn build_record(
     })
 }
 
-/// Gives a new sandbox its id and reserves its name in the store.
+/// Returns the settings of a new sandbox's team. Fails if that may store no more.
+pub(crate) async fn admit_to_team(host: &Host, name: &str) -> Result<Option<TeamSettings>> {
+    let Some(team) = find_team(name) else {
+        return Ok(None);
+    };
+    let team = host.teams.require_team(team).await?;
+    if let Err(refusal) = host.teams.storage.check(&team.info).await
+        && !is_name_taken(host, name).await?
+    {
+        return Err(refusal);
+    }
+    Ok(Some(team.info.settings.clone()))
+}
+
+pub(crate) fn join_team(record: &mut SandboxRecord, team: Option<&TeamSettings>) {
+    let Some(team) = team else { return };
+    limit_cpus(&mut record.spec, team);
+    if !record.needs.iter().any(|need| need == needs::TEAMS) {
+        record.needs.push(needs::TEAMS.into());
+    }
+}
+
+/// A repeated request must find its sandbox, even if that one has used up the quota.
+async fn is_name_taken(host: &Host, name: &str) -> Result<bool> {
+    Ok(host.store.client.sandbox_by_name(name).await?.is_some())
+}
+
+/// Gives a new sandbox its id, and reserves its name and its part of its team's quotas.
 pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Result<Arc<Sandbox>> {
+    let (id, name, spec) = (
+        SandboxId(rand::random()),
+        &record.name.clone(),
+        &record.spec.clone(),
+    );
+    let demand = Demand {
+        host,
+        name,
+        id,
+        spec,
+    };
+    if let Err(refusal) = demand.reserve().await {
+        if is_name_taken(host, name).await? {
+            return Err(HostError::conflict(format!("a sandbox {name} exists")));
+        }
+        return Err(refusal);
+    }
+    let registered = register_name(host, id, record).await;
+    if registered.is_err() {
+        demand.release().await;
+    }
+    registered
+}
+
+/// Makes the record of a sandbox in the store. That is enough for one that does not start.
+pub(crate) async fn register_name(
+    host: &Host,
+    id: SandboxId,
+    record: SandboxRecord,
+) -> Result<Arc<Sandbox>> {
     check_annotation(&record.annotation)?;
-    let id = SandboxId(rand::random());
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
     let claim = host.claims.claim_sandbox(id, &record.needs, "created here");
@@ -178,7 +240,7 @@ pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Resu
 
 /// Refuses a name that no sandbox can have.
 pub(crate) fn check_sandbox_name(name: &str) -> Result<()> {
-    if valid_label(name, MAX_NAME) {
+    if valid_label(strip_team(name), MAX_NAME) {
         return Ok(());
     }
     Err(HostError::invalid(format!(
@@ -221,7 +283,7 @@ fn build_spec(
         read_only: m.read_only,
     });
     Ok(SandboxSpec {
-        hostname: request.name.clone(),
+        hostname: strip_team(&request.name).to_owned(),
         env: [of_services.as_slice(), &image.env, of_agent, &request.env].concat(),
         cwd: request.cwd.clone().unwrap_or_else(|| image.cwd.clone()),
         user: choose_user(request, image)?,

@@ -15,6 +15,7 @@ use crate::sandbox::record::{EgressRecord, SandboxRecord};
 /// Checks a policy, and that the secrets exist which it has beyond the `old` one.
 async fn check_policy(
     host: &Host,
+    sandbox: &str,
     policy: &EgressPolicy,
     old: Option<&EgressRecord>,
 ) -> Result<Rules> {
@@ -22,7 +23,7 @@ async fn check_policy(
     let old = old.and_then(|old| Rules::parse(&old.policy).ok());
     let known = old.as_ref().map(Rules::list_secrets).unwrap_or_default();
     for name in rules.list_secrets() {
-        if !known.contains(&name) && host.store.find_secret(name).await?.is_none() {
+        if !known.contains(&name) && host.store.find_secret_for(sandbox, name).await?.is_none() {
             return Err(HostError::not_found(format!(
                 "there is no secret {name}; store it with `tidepool secret set`"
             )));
@@ -37,7 +38,7 @@ pub(crate) async fn apply_policy(
     record: &mut SandboxRecord,
     policy: EgressPolicy,
 ) -> Result<()> {
-    check_policy(host, &policy, record.egress.as_ref()).await?;
+    check_policy(host, &record.name, &policy, record.egress.as_ref()).await?;
     let spec = &mut record.spec;
     // The image's and the user's own roots come later, and so count.
     let roots = list_variables()
@@ -138,7 +139,7 @@ pub(crate) async fn replace_policy(
             .egress
             .as_mut()
             .ok_or_else(|| describe_unfiltered(sandbox))?;
-        let rules = check_policy(host, policy, Some(egress)).await?;
+        let rules = check_policy(host, &sandbox.record.name, policy, Some(egress)).await?;
         egress.policy = policy.clone();
         if running.is_some() {
             stored.epoch = state.epoch;

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{CheckpointId, ErrorKind, GcRound, TurnNo};
+use tidepool_proto::teams::strip_team;
+use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo};
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
@@ -15,7 +16,9 @@ use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::checkpoint::take_newest_checkpoint;
-use crate::operations::create::{check_sandbox_name, register_sandbox};
+use crate::operations::create::{
+    admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
+};
 use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lineage::extend_lineage;
@@ -44,6 +47,7 @@ pub(crate) async fn fork_sandbox(
     check_sandbox_name(&request.name)?;
     // The parent may run on another host and be unknown here.
     let parent = host.sandboxes.find_or_learn(which).await?;
+    let team = admit_to_team(host, &request.name).await?;
     parent.wait_for_deferred_checkpoint().await;
     // `Origin` recognizes a repeated request. It omits the checkpoint, which may be newer then.
     let origin = Origin::of(&request.key, &(parent.id, &request.name))?;
@@ -66,8 +70,14 @@ pub(crate) async fn fork_sandbox(
     }
     let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     record.forked_from = Some(checkpoint);
+    join_team(&mut record, team.as_ref());
     inherit_policy(host, &parent, &request, &mut record).await?;
-    let fork = match register_sandbox(host, record).await {
+    let registered = if request.stopped {
+        register_name(host, SandboxId(rand::random()), record).await
+    } else {
+        register_sandbox(host, record).await
+    };
+    let fork = match registered {
         Ok(fork) => fork,
         Err(e) => {
             // The name may be taken by an earlier try of this request. Otherwise this fails.
@@ -133,7 +143,7 @@ fn build_record(
     origin: Option<Origin>,
 ) -> Result<SandboxRecord> {
     let spec = SandboxSpec {
-        hostname: request.name.clone(),
+        hostname: strip_team(&request.name).to_owned(),
         cpu_millis: request.cpu_millis.or(parent.record.spec.cpu_millis),
         ..host.store.open_spec(manifest)?
     };

@@ -9,6 +9,7 @@ use crate::error::Result;
 use crate::host::Host;
 use crate::key::generate_key;
 use crate::operations::checkpoint::{take_last_checkpoint, take_last_turn};
+use crate::operations::quotas::Demand;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 
@@ -63,6 +64,7 @@ async fn checkpoint_and_stop(host: &Host, sandbox: &Sandbox, state: &mut TurnSta
 async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
+    Demand::of(host, sandbox).release().await;
     host.claims.stop_assignment(sandbox.id).await?;
     if was_paused {
         // After a failure, `restore` ends the pause all the same.
@@ -119,6 +121,7 @@ pub(crate) async fn delete_sandbox(
     state: &mut TurnState,
 ) -> Result<()> {
     host.launcher.tear_down(sandbox, state).await?;
+    Demand::of(host, sandbox).release().await;
     let client = &host.store.client;
     client.remove_sandbox(sandbox.id, state.epoch).await?;
     host.sandboxes.remove(sandbox.id);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::overview::{ForkRange, Relative, Relatives};
+use tidepool_proto::teams::is_visible;
 
 use crate::error::Result;
 use crate::host::Host;
@@ -18,13 +19,15 @@ const MAX_FORKS: u32 = 200;
 
 pub(crate) async fn list_relatives(
     host: &Host,
+    team: Option<&str>,
     which: &str,
     range: &ForkRange,
 ) -> Result<Relatives> {
     let sandbox = host.sandboxes.look_up(which).await?;
     host.sandboxes.learn_all_if_due().await?;
     let mut forks: HashMap<SandboxId, Vec<Arc<Sandbox>>> = HashMap::new();
-    for fork in host.sandboxes.list() {
+    let is_seen = |relative: &Arc<Sandbox>| is_visible(team, &relative.record.name);
+    for fork in host.sandboxes.list().into_iter().filter(is_seen) {
         if let Some(parent) = find_parent(host, &fork) {
             forks.entry(parent.sandbox).or_default().push(fork);
         }
@@ -37,7 +40,7 @@ pub(crate) async fn list_relatives(
         forks: forks.get(&relative.id).map_or(0, Vec::len) as u64,
     };
     let lineage = sandbox.record.lineage.iter().rev();
-    let ancestors = lineage.filter_map(|point| host.sandboxes.get(point.sandbox));
+    let ancestors = lineage.filter_map(|point| host.sandboxes.get(point.sandbox).filter(is_seen));
     let own = forks.get(&sandbox.id).into_iter().flatten();
     let page = own
         .skip(range.skip.unwrap_or(0) as usize)

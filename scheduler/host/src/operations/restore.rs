@@ -25,6 +25,7 @@ use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
 use crate::operations::pause::pause_instance;
+use crate::operations::quotas::Demand;
 use crate::operations::repeated::describe_repeated;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
@@ -62,7 +63,7 @@ pub(crate) struct Restore<'a> {
     host: &'a Host,
     sandbox: &'a Arc<Sandbox>,
     report: Reporter,
-    keeps_pause: bool,
+    is_unattended: bool,
 }
 
 impl<'a> Restore<'a> {
@@ -72,14 +73,14 @@ impl<'a> Restore<'a> {
             host,
             sandbox,
             report,
-            keeps_pause: false,
+            is_unattended: false,
         }
     }
 
     /// Prepares a restore that no user has asked for. A paused sandbox stays paused.
     pub(crate) fn unattended(host: &'a Host, sandbox: &'a Arc<Sandbox>) -> Self {
         Self {
-            keeps_pause: true,
+            is_unattended: true,
             ..Self::new(host, sandbox, Reporter::silent())
         }
     }
@@ -156,6 +157,11 @@ impl<'a> Restore<'a> {
         let (host, sandbox) = (self.host, self.sandbox);
         // Check the target before the claim: a claimed sandbox starts even if this request fails.
         let target = self.find_target(request).await?;
+        if self.is_unattended {
+            Demand::of(host, sandbox).insist().await;
+        } else {
+            Demand::of(host, sandbox).reserve().await?;
+        }
         self.claim_sandbox().await?;
         // Discard the dead copy's files before fetching. If space is short, wait for their
         // deletion.
@@ -372,7 +378,7 @@ impl<'a> Restore<'a> {
         }
         let fetched = staged.fetched_bytes();
         target.fetch_time = target.since.elapsed();
-        if let Some((_, newest, _)) = head.as_ref().filter(|_| self.keeps_pause) {
+        if let Some((_, newest, _)) = head.as_ref().filter(|_| self.is_unattended) {
             target.paused_ms = sandbox.read_pause(&host.store, newest).await?;
         }
         let newest_turn = sandbox.load_newest_if_journaled(host).await?;
@@ -397,7 +403,7 @@ impl<'a> Restore<'a> {
         if target.plan.notes.lacks_processes.is_some() {
             self.journal_lost_jobs(state, target).await?;
         }
-        if !self.keeps_pause {
+        if !self.is_unattended {
             sandbox.write_pause(&host.store, state.epoch, None).await?;
         }
         Ok(fetched)

@@ -2,6 +2,7 @@
 
 use tidepool_egress::{Secret, check_secret, name_placeholder};
 use tidepool_proto::api::egress::{SecretInfo, SetSecret};
+use tidepool_proto::teams::{find_team, split_team};
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
@@ -9,22 +10,24 @@ use crate::host::Host;
 
 const MAX_SECRETS: usize = 1000;
 
-pub(crate) async fn list_secrets(host: &Host) -> Result<Vec<SecretInfo>> {
-    let secrets = host.store.list_secrets().await?;
+pub(crate) async fn list_secrets(host: &Host, team: Option<&str>) -> Result<Vec<SecretInfo>> {
+    let secrets = host.store.list_secrets(team).await?;
     Ok(secrets.into_iter().map(|secret| secret.info).collect())
 }
 
 pub(crate) async fn set_secret(host: &Host, name: String, new: SetSecret) -> Result<SecretInfo> {
-    check_secret(&name, &new).map_err(HostError::invalid)?;
-    let (all, now) = (list_secrets(host).await?, now_ms());
+    let (team, short) = split_team(&name);
+    check_secret(short, &new).map_err(HostError::invalid)?;
+    let (mut all, now) = (list_secrets(host, team).await?, now_ms());
+    all.retain(|other| find_team(&other.name) == team);
     let old = all.iter().find(|old| old.name == name);
     if old.is_none() && all.len() >= MAX_SECRETS {
         return Err(HostError::conflict(format!(
-            "a domain has at most {MAX_SECRETS} secrets; remove one"
+            "a team or a domain has at most {MAX_SECRETS} secrets; remove one"
         )));
     }
     let info = SecretInfo {
-        placeholder: name_placeholder(&name),
+        placeholder: name_placeholder(short),
         name,
         hosts: new.hosts,
         version: old.map_or(1, |old| old.version + 1),

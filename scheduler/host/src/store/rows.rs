@@ -1,12 +1,13 @@
-//! Secrets, ledgers and transactions, as sealed rows in the store. Layout: `docs/formats.md`.
+//! Sealed rows in the store: secrets, ledgers, transactions, teams. Layout: `docs/formats.md`.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidepool_egress::{Entry, Secret, Treatment};
 use tidepool_proto::api::egress::{TransactionInfo, TransactionState, TransactionWrites};
 use tidepool_proto::sealed::SealedRecord;
+use tidepool_proto::teams::{find_team, qualify};
 use tidepool_proto::wire::request::WriteRow;
-use tidepool_proto::{Epoch, SandboxId};
+use tidepool_proto::{Epoch, ErrorKind, SandboxId};
 
 use crate::error::Result;
 use crate::store::records::describe_damage;
@@ -65,25 +66,97 @@ impl Store {
         }
     }
 
-    async fn open_rows<T: DeserializeOwned>(
+    fn open_row<T: DeserializeOwned>(&self, row: &WriteRow) -> Result<T> {
+        let value = self.open_record(&row.key, &row.value)?;
+        value.ok_or_else(|| describe_damage(&row.key, "this domain has not sealed it"))
+    }
+
+    /// Returns a row of the domain with its version.
+    pub(crate) async fn find_domain_row<T: DeserializeOwned>(
+        &self,
+        key: &str,
+    ) -> Result<Option<(u64, T)>> {
+        let row = self.client.read_row(None, key).await?;
+        row.map(|row| Ok((row.version, self.open_row(&row)?)))
+            .transpose()
+    }
+
+    pub(crate) async fn save_domain_row(
+        &self,
+        key: String,
+        version: u64,
+        value: &impl Serialize,
+    ) -> Result<()> {
+        Ok(self
+            .client
+            .write_row(None, self.seal_row(key, version, value))
+            .await?)
+    }
+
+    /// Removes a row of any version.
+    pub(crate) async fn remove_domain_row(&self, key: String) -> Result<()> {
+        Ok(self
+            .client
+            .write_row(None, build_removal(key, u64::MAX - 1))
+            .await?)
+    }
+
+    /// Changes a row atomically. `change` runs again if another host was faster.
+    pub(crate) async fn update_domain_row<T, R>(
+        &self,
+        key: String,
+        change: impl Fn(&mut T) -> R,
+    ) -> Result<R>
+    where
+        T: Serialize + DeserializeOwned + Default + Clone + PartialEq,
+    {
+        loop {
+            let (version, old): (u64, T) = self.find_domain_row(&key).await?.unwrap_or_default();
+            let mut new = old.clone();
+            let result = change(&mut new);
+            if new == old {
+                return Ok(result);
+            }
+            match self.save_domain_row(key.clone(), version + 1, &new).await {
+                Err(e) if e.kind == ErrorKind::Conflict => {}
+                saved => return saved.map(|()| result),
+            }
+        }
+    }
+
+    pub(crate) async fn open_rows<T: DeserializeOwned>(
         &self,
         sandbox: Option<SandboxId>,
         prefix: &str,
     ) -> Result<Vec<T>> {
-        let open = |row: &WriteRow| {
-            let value = self.open_record(&row.key, &row.value)?;
-            value.ok_or_else(|| describe_damage(&row.key, "this domain has not sealed it"))
-        };
         self.client
             .read_rows(sandbox, prefix, false)
             .await?
             .iter()
-            .map(open)
+            .map(|row| self.open_row(row))
             .collect()
     }
 
-    pub(crate) async fn list_secrets(&self) -> Result<Vec<Secret>> {
-        self.open_rows(None, SECRETS).await
+    /// Lists the secrets of a team, or all.
+    pub(crate) async fn list_secrets(&self, team: Option<&str>) -> Result<Vec<Secret>> {
+        self.open_rows(None, &format!("{SECRETS}{}", qualify(team, "")))
+            .await
+    }
+
+    /// Finds a secret of a sandbox's team, under the short name by which its rules know it.
+    pub(crate) async fn find_secret_for(
+        &self,
+        sandbox: &str,
+        name: &str,
+    ) -> Result<Option<Secret>> {
+        if find_team(name).is_some() {
+            return Ok(None);
+        }
+        let mut found = self.find_secret(&qualify(find_team(sandbox), name)).await?;
+        if let Some(secret) = &mut found {
+            secret.info.name = name.to_owned();
+        }
+        Ok(found)
     }
 
     pub(crate) async fn find_secret(&self, name: &str) -> Result<Option<Secret>> {
@@ -92,8 +165,8 @@ impl Store {
     }
 
     pub(crate) async fn save_secret(&self, secret: &Secret) -> Result<()> {
-        let row = self.seal_row(name_secret(&secret.info.name), secret.info.version, secret);
-        Ok(self.client.write_row(None, row).await?)
+        self.save_domain_row(name_secret(&secret.info.name), secret.info.version, secret)
+            .await
     }
 
     pub(crate) async fn remove_secret(&self, secret: &Secret) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Locks by name, so that concurrent pulls fetch an image or a layer once.
+//! Locks by name, for pulls of one image or layer and for the quotas of one team.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -6,10 +6,10 @@ use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 #[derive(Default)]
-pub(super) struct KeyedLocks(parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>);
+pub(crate) struct KeyedLocks(parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>);
 
 impl KeyedLocks {
-    pub(super) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock(&self, key: &str) -> OwnedMutexGuard<()> {
         self.find_lock(key).lock_owned().await
     }
 

@@ -1,0 +1,119 @@
+//! `tidepool token`: the credentials of a team's members.
+
+use clap::Subcommand;
+use tidepool_host_client::calls;
+use tidepool_proto::api::teams::{CreateToken, TokenInfo};
+
+use crate::args::parse_not_empty;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::human;
+use crate::ui::{Ui, flexible, left, table};
+
+pub(crate) const AFTER_HELP: &str = "\
+Its holder sets TIDEPOOL_TOKEN and TIDEPOOL_HOSTS, for this command and for Python. The same token \
+is an E2B_API_KEY.
+
+Examples:
+  tidepool token create ci --team search --expires 90d
+  tidepool token create dashboard --team search --read-only
+  tidepool token list --team search";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// Make a token for the team of --team, and print it this once
+    Create {
+        /// Name of its holder, for events
+        #[arg(value_parser = parse_not_empty)]
+        name: String,
+        /// It reads all of its team, also files, and changes nothing
+        #[arg(long)]
+        read_only: bool,
+        /// Time after which it ends, such as 12h or 90d [default: never]
+        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        expires: Option<u32>,
+    },
+    /// List the tokens of all teams, or those of --team
+    List,
+    /// Revoke a token on all hosts, and end its connections
+    Revoke {
+        /// Id of the token, from `tidepool token list`
+        #[arg(value_parser = parse_not_empty)]
+        id: String,
+    },
+}
+
+fn parse_lifetime(text: &str) -> Result<u32, String> {
+    let seconds = humantime::parse_duration(text)
+        .map_err(|e| e.to_string())?
+        .as_secs();
+    let fitting = u32::try_from(seconds).ok().filter(|seconds| *seconds > 0);
+    fitting.ok_or_else(|| "choose a time from 1s to 136y".into())
+}
+
+/// `client` acts for no team, and `team` is the value of `--team`.
+pub(crate) async fn run(
+    command: TokenCommand,
+    team: Option<String>,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
+    match command {
+        TokenCommand::Create {
+            name,
+            read_only,
+            expires,
+        } => {
+            let request = CreateToken {
+                team: team.ok_or_else(|| Failure::usage("name the token's team with --team"))?,
+                name,
+                read_only,
+                lifetime_s: expires,
+            };
+            let made = client.ask(&calls::create_token(&request)).await?;
+            ui.note(&format!(
+                "the token {} is shown only now",
+                human::escape(&made.id)
+            ));
+            ui.print_result(&made, || human::escape(made.token.as_deref().unwrap_or("")))
+        }
+        TokenCommand::List => {
+            let mut all = client.ask(&calls::list_tokens()).await?;
+            all.retain(|token| team.as_ref().is_none_or(|team| *team == token.team));
+            ui.print_result(&all, || build_table(&all))
+        }
+        TokenCommand::Revoke { id } => {
+            let info = client.ask(&calls::revoke_token(&id)).await?;
+            let text = format!("revoked the token {} of team {}", info.name, info.team);
+            ui.print_result(&info, || human::escape(&text))
+        }
+    }
+}
+
+fn build_table(tokens: &[TokenInfo]) -> String {
+    let columns = [
+        left("ID"),
+        left("TEAM"),
+        flexible("NAME"),
+        left("RIGHTS"),
+        left("ENDS"),
+    ];
+    let row = |token: &TokenInfo| {
+        vec![
+            human::escape(&token.id),
+            human::escape(&token.team),
+            human::escape(&token.name),
+            if token.read_only {
+                "read"
+            } else {
+                "read, write"
+            }
+            .into(),
+            match token.revoked_ms {
+                Some(ms) => format!("revoked {}", human::time(ms)),
+                None => token.expires_ms.map_or("never".into(), human::time),
+            },
+        ]
+    };
+    table(&columns, tokens.iter().map(row).collect())
+}

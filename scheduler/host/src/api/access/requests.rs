@@ -1,0 +1,151 @@
+//! Confines a member's request: its names become those of the team, and it needs the team's grants.
+
+use std::path::Path;
+
+use axum::extract::Request;
+use axum::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::teams::TeamInfo;
+use tidepool_proto::api::{CreateSandbox, MountSpec};
+use tidepool_proto::teams::{qualify, qualify_image};
+
+use super::rules::{Payload, Rule};
+use crate::api::responses::MAX_REQUEST;
+use crate::error::{HostError, Result};
+
+type Qualify = fn(Option<&str>, &str) -> String;
+
+pub(super) fn qualify_path(request: &mut Request, rule: &Rule, team: &str) -> Result<()> {
+    let mut segments = Vec::from_iter(request.uri().path().split('/').map(String::from));
+    for (segment, meaning) in segments.iter_mut().zip(rule.path.split('/')) {
+        let qualify: Qualify = match meaning {
+            "{sandbox}" | "{secret}" => qualify,
+            "{image}" => qualify_image,
+            _ => continue,
+        };
+        let full = qualify(Some(team), &percent_decode_str(segment).decode_utf8_lossy());
+        *segment = utf8_percent_encode(&full, NON_ALPHANUMERIC).to_string();
+    }
+    let mut target = segments.join("/");
+    target.extend(request.uri().query().map(|query| format!("?{query}")));
+    let invalid = |e| HostError::invalid(format!("the path of the request: {e}"));
+    *request.uri_mut() = target.parse().map_err(invalid)?;
+    Ok(())
+}
+
+/// The handler gets exactly the JSON that was checked here.
+pub(super) async fn confine_body(
+    request: &mut Request,
+    rule: &Rule,
+    team: &TeamInfo,
+) -> Result<()> {
+    let Some(payload) = rule.payload else {
+        return Ok(());
+    };
+    let bytes = axum::body::to_bytes(std::mem::take(request.body_mut()), MAX_REQUEST).await;
+    let bytes = bytes.map_err(describe_unreadable)?;
+    let fields: Map<String, Value> = serde_json::from_slice(&bytes).map_err(describe_unreadable)?;
+    let mut body = Value::Object(fields);
+    confine_fields(&mut body, payload, team)?;
+    let bytes = body.to_string();
+    request.headers_mut().remove(TRANSFER_ENCODING);
+    request
+        .headers_mut()
+        .insert(CONTENT_LENGTH, bytes.len().into());
+    *request.body_mut() = bytes.into();
+    Ok(())
+}
+
+fn describe_unreadable(e: impl std::fmt::Display) -> HostError {
+    HostError::invalid(format!("cannot read the request: {:.500}", e.to_string()))
+}
+
+fn confine_fields(body: &mut Value, payload: Payload, team: &TeamInfo) -> Result<()> {
+    // A missing name gets the prefix too. The handler then refuses it.
+    let rename = |name: &mut Value, qualify: Qualify| {
+        *name = qualify(Some(&team.name), name.as_str().unwrap_or("")).into();
+    };
+    match payload {
+        Payload::Sandbox => {
+            check_sandbox(
+                &CreateSandbox::deserialize(&*body).map_err(describe_unreadable)?,
+                team,
+            )?;
+            rename(&mut body["name"], qualify);
+            rename(&mut body["image"], qualify_image);
+        }
+        Payload::Forks => {
+            rename(&mut body["name"], qualify);
+            for name in body
+                .get_mut("names")
+                .and_then(Value::as_array_mut)
+                .into_iter()
+                .flatten()
+            {
+                rename(name, qualify);
+            }
+        }
+        Payload::Merge => rename(&mut body["from"], qualify),
+        Payload::Tag => rename(&mut body["name"], qualify),
+        Payload::Build => {
+            check_private_networks(body["private_networks"] == true, team)?;
+            if let Some(name) = body
+                .get_mut("name")
+                .filter(|name| name.as_str() != Some(""))
+            {
+                rename(name, qualify);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn check_sandbox(request: &CreateSandbox, team: &TeamInfo) -> Result<()> {
+    check_private_networks(request.private_networks, team)?;
+    // The proxy connects from the host itself.
+    if !request.model_urls.is_empty() && !team.settings.private_networks {
+        return Err(refuse(team, "name URLs of models", "--private-networks"));
+    }
+    match request
+        .mounts
+        .iter()
+        .find(|mount| !is_granted(mount, &team.settings.mounts))
+    {
+        Some(mount) => {
+            let purpose = if mount.read_only {
+                "reading"
+            } else {
+                "writing"
+            };
+            let wish = format!("mount \"{:.200}\" for {purpose}", mount.source);
+            Err(refuse(team, &wish, "--mount PATH"))
+        }
+        None => Ok(()),
+    }
+}
+
+fn check_private_networks(is_wanted: bool, team: &TeamInfo) -> Result<()> {
+    if is_wanted && !team.settings.private_networks {
+        return Err(refuse(team, "reach private networks", "--private-networks"));
+    }
+    Ok(())
+}
+
+/// A grant covers no directory below it: a sandbox could replace that with a symbolic link.
+fn is_granted(mount: &MountSpec, grants: &[String]) -> bool {
+    grants.iter().any(|grant| match grant.strip_suffix(":ro") {
+        Some(path) => mount.read_only && Path::new(path) == Path::new(&mount.source),
+        None => Path::new(grant) == Path::new(&mount.source),
+    })
+}
+
+fn refuse(team: &TeamInfo, wish: &str, option: &str) -> HostError {
+    let text = format!(
+        "team {0} may not {wish}; an operator grants that with `tidepool team set {0} {option}`",
+        team.name
+    );
+    HostError::new(ErrorKind::Denied, text)
+}

@@ -1,0 +1,168 @@
+//! Holds teams to their quotas of sandboxes, CPUs and memory. Every start reserves its part in the
+//! store first, and every stop releases it. See `docs/design/82-teams.md`.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use tidepool_proto::SandboxId;
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::teams::TeamSettings;
+use tidepool_proto::teams::{find_team, is_visible};
+use tidepool_runtime::SandboxSpec;
+use tidepool_scheduler_core::quotas::{
+    DEFAULT_CPU_MILLIS, Reservation, Reservations, needs_reservations,
+};
+
+use crate::clock::now_ms;
+use crate::error::Result;
+use crate::host::Host;
+use crate::host::listing::list_living_everywhere;
+use crate::sandbox::Sandbox;
+use crate::teams::describe_excess;
+
+/// Assignments that are read at the same time.
+const LOOKUPS: usize = 32;
+/// A store that is away holds up a stop or a failover for so long at most.
+const NOTE_TIME: Duration = Duration::from_secs(5);
+
+fn name_row(team: &str) -> String {
+    format!("reservations/{team}/")
+}
+
+/// Gives a sandbox a CPU limit if its team has a quota of CPUs.
+pub(crate) fn limit_cpus(spec: &mut SandboxSpec, team: &TeamSettings) {
+    let default = team
+        .cpu_millis
+        .map(|quota| quota.min(DEFAULT_CPU_MILLIS.into()) as u32);
+    spec.cpu_millis = spec.cpu_millis.or(default);
+}
+
+/// The claim of one sandbox or build on the quotas of its team.
+pub(crate) struct Demand<'a> {
+    pub(crate) host: &'a Host,
+    /// A full name. Without a team in it, all methods do nothing.
+    pub(crate) name: &'a str,
+    pub(crate) id: SandboxId,
+    pub(crate) spec: &'a SandboxSpec,
+}
+
+impl<'a> Demand<'a> {
+    pub(crate) fn of(host: &'a Host, sandbox: &'a Sandbox) -> Self {
+        let (name, spec) = (&sandbox.record.name, &sandbox.record.spec);
+        Self {
+            host,
+            name,
+            id: sandbox.id,
+            spec,
+        }
+    }
+
+    async fn find_quotas(&self) -> Result<Option<(&str, TeamSettings)>> {
+        let settings = self.host.teams.find_settings(self.name).await?;
+        Ok(find_team(self.name).zip(settings.filter(needs_reservations)))
+    }
+
+    fn build_reservation(&self) -> Reservation {
+        Reservation::new(self.spec.cpu_millis, self.spec.memory_bytes, now_ms())
+    }
+
+    /// Fails if the team would exceed a quota.
+    pub(crate) async fn reserve(&self) -> Result<()> {
+        let Some((team, quotas)) = self.find_quotas().await? else {
+            return Ok(());
+        };
+        let add = |all: &mut Reservations| all.add(self.id, self.build_reservation(), &quotas);
+        if update(self.host, team, add).await?.is_ok() {
+            return Ok(());
+        }
+        drop_ended(self.host, team).await?;
+        let added = update(self.host, team, add).await?;
+        added.map_err(|excess| describe_excess(team, excess))
+    }
+
+    /// Counts a sandbox that comes back after a failure. No quota may prevent that.
+    pub(crate) async fn insist(&self) {
+        self.try_to_note(|all| {
+            all.0.entry(self.id).or_insert(self.build_reservation());
+        })
+        .await;
+    }
+
+    /// The caller must still have the sandbox's assignment: another host may reserve it afterwards.
+    pub(crate) async fn release(&self) {
+        self.try_to_note(|all| {
+            all.0.remove(&self.id);
+        })
+        .await;
+    }
+
+    async fn try_to_note(&self, change: impl Fn(&mut Reservations)) {
+        let noted = tokio::time::timeout(NOTE_TIME, async {
+            match self.find_quotas().await? {
+                Some((team, _)) => update(self.host, team, change).await,
+                None => Ok(()),
+            }
+        });
+        let noted = noted.await;
+        if !matches!(noted, Ok(Ok(()))) {
+            tracing::warn!(
+                sandbox = self.name,
+                ?noted,
+                "cannot update a team's reservations"
+            );
+        }
+    }
+}
+
+async fn update<R>(host: &Host, team: &str, change: impl Fn(&mut Reservations) -> R) -> Result<R> {
+    let _alone = host.reserving.lock(team).await;
+    host.store.update_domain_row(name_row(team), change).await
+}
+
+/// Drops the reservations that nobody has released, such as those of killed sandboxes.
+async fn drop_ended(host: &Host, team: &str) -> Result<()> {
+    let seen = update(host, team, |all| all.clone()).await?;
+    let mut ended = Vec::new();
+    for batch in seen.list_old(now_ms()).chunks(LOOKUPS) {
+        let found = try_join_all(batch.iter().map(|id| find_ended(host, *id))).await?;
+        ended.extend(found.into_iter().flatten());
+    }
+    // A reservation that was renewed meanwhile has another time.
+    let is_stale = |id: &SandboxId, now: &Reservation| ended.contains(id) && seen.0[id] == *now;
+    update(host, team, |all| all.0.retain(|id, now| !is_stale(id, now))).await
+}
+
+async fn find_ended(host: &Host, id: SandboxId) -> Result<Option<SandboxId>> {
+    let runs_here = host
+        .sandboxes
+        .get(id)
+        .is_some_and(|s| s.state() != SandboxState::Dead);
+    Ok((!runs_here && !host.claims.is_wanted(id).await?).then_some(id))
+}
+
+/// Asks all hosts for the running sandboxes of a team.
+pub(crate) async fn survey_running(host: &Host, team: &str) -> Result<Reservations> {
+    let living = list_living_everywhere(host).await?.into_iter();
+    let own = living.filter(|sandbox| is_visible(Some(team), &sandbox.name));
+    let all = own.map(|s| {
+        (
+            s.id,
+            Reservation::new(s.limits.cpu_millis, s.limits.memory_bytes, 0),
+        )
+    });
+    Ok(Reservations(all.collect()))
+}
+
+/// Counts the sandboxes that began before a team had its present quotas.
+pub(crate) async fn count_anew(host: &Host, team: &str, settings: &TeamSettings) -> Result<()> {
+    if !needs_reservations(settings) {
+        return host.store.remove_domain_row(name_row(team)).await;
+    }
+    let running = survey_running(host, team).await?;
+    let complete = |all: &mut Reservations| {
+        for (id, reservation) in &running.0 {
+            all.0.entry(*id).or_insert(*reservation);
+        }
+    };
+    update(host, team, complete).await
+}

@@ -1,0 +1,72 @@
+//! The teams of this host's domain, as rows in the store. The API, images and operations ask
+//! [`Teams`]. See `docs/design/82-teams.md`.
+
+mod cached_rows;
+mod rates;
+mod storage;
+pub(crate) mod tokens;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
+use tidepool_proto::teams::{find_team, is_team_name};
+
+pub(crate) use self::cached_rows::CACHE_TIME;
+use self::cached_rows::CachedRows;
+use self::rates::Rates;
+use self::storage::Storage;
+pub(crate) use self::storage::describe_excess;
+use self::tokens::Tokens;
+use crate::error::{HostError, Result};
+use crate::store::transfer::Store;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Team {
+    pub(crate) info: TeamInfo,
+    /// The end of the event log at its creation. Earlier events are those of a namesake.
+    pub(crate) events_after: u64,
+}
+
+pub(crate) struct Teams {
+    pub(crate) rows: CachedRows<Team>,
+    pub(crate) tokens: Arc<Tokens>,
+    pub(crate) rates: Rates,
+    pub(crate) storage: Storage,
+}
+
+impl Teams {
+    pub(crate) fn start(store: &Store) -> Arc<Self> {
+        Arc::new(Self {
+            rows: CachedRows::new(store.clone(), "team/"),
+            tokens: Tokens::start(store.clone()),
+            rates: Rates::new(store.clone()),
+            storage: Storage::new(store.clone()),
+        })
+    }
+
+    pub(crate) async fn require_team(&self, name: &str) -> Result<Arc<Team>> {
+        if is_team_name(name)
+            && let Some(team) = self.rows.find(name).await?
+        {
+            return Ok(team);
+        }
+        Err(HostError::not_found(format!(
+            "there is no team \"{name:.80}\"; an operator makes one with `tidepool team create`"
+        )))
+    }
+
+    /// Returns the settings that apply to an object's full name, or `None` if it has no team. A
+    /// team that is gone has no quotas and no grants.
+    pub(crate) async fn find_settings(&self, name: &str) -> Result<Option<TeamSettings>> {
+        let Some(team) = find_team(name) else {
+            return Ok(None);
+        };
+        let found = self.rows.find(team).await?;
+        Ok(Some(
+            found
+                .map(|team| team.info.settings.clone())
+                .unwrap_or_default(),
+        ))
+    }
+}

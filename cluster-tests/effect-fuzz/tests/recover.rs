@@ -42,7 +42,7 @@ fn damage_is_found(damage: &str, phrase: &str) -> Result<()> {
 #[test]
 #[ignore = "takes minutes: ops/test --long"]
 fn removed_file_is_found() -> Result<()> {
-    damage_is_found("file", "file /etc/hostname is missing")
+    damage_is_found("file", "file /etc/hosts is missing")
 }
 
 #[test]

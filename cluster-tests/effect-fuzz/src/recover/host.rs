@@ -173,8 +173,8 @@ impl Running {
     /// Damages the sandbox from outside, where there is something to damage.
     pub(crate) fn damage(&self, damage: Damage) -> Result<()> {
         match damage {
-            // Each sandbox has its own copy of this file in its upper, unless it removed the file.
-            Damage::File => match fs::remove_file(self.upper.join("etc/hostname")) {
+            // The copy in the upper differs from the image's: it has a line for the sandbox's name.
+            Damage::File => match fs::remove_file(self.upper.join("etc/hosts")) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(e.into()),
                 _ => Ok(()),
             },

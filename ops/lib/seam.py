@@ -15,7 +15,7 @@ EXEMPT = ("container/", "daemon/startup.rs", "main.rs")
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|TotalLimits|Shortcuts?"
     r"|InitClient|INIT_PORT|Key|Job\w*|Finished|ExitStatus|ErrorKind|SignalScope"
-    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer"
+    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|join_helper_cgroup"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 
@@ -25,8 +25,13 @@ RULES = {
     # Options and errors keep their released names.
     r"\btidepool_inspector\b": ("config.rs",),
     r"(?i:criu)|(?<![A-Za-z])runc(?![a-z])|Runc": ("config.rs", "error.rs"),
-    # These look at helpers of the host, and at the callers of its own file system.
-    r'/proc(/\{|/?")': ("membership/lease_guard/", "disks/detached_mount.rs", "images/hook.rs"),
+    # These look at helpers of the host, its own pod, and the callers of its own file system.
+    r'/proc(/\{|/?")': (
+        "membership/lease_guard/",
+        "disks/detached_mount.rs",
+        "images/hook.rs",
+        "state/pod.rs",
+    ),
     r'\.merged\(\)|(join|push)\("(upper|merged)\b': ("disks/sandbox_dir.rs", "images/trial.rs"),
 }
 

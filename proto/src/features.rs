@@ -22,6 +22,8 @@ pub enum Feature {
     Needs,
     /// The sealed rows of domains and sandboxes: secrets, writes and transactions.
     Rows,
+    /// Announced restarts of hosts, and the deletion of lost ones.
+    Absences,
 }
 
 impl Feature {
@@ -37,6 +39,7 @@ impl Feature {
         Feature::LastingDrains,
         Feature::Needs,
         Feature::Rows,
+        Feature::Absences,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -51,6 +54,7 @@ impl Feature {
             Feature::LastingDrains => "lasting-drains",
             Feature::Needs => "needs",
             Feature::Rows => "rows",
+            Feature::Absences => "absences",
         }
     }
 

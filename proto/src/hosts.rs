@@ -114,6 +114,16 @@ impl Host {
             .map_or(&[], |profile| &profile.features)
     }
 
+    /// Returns whether it has announced that its daemon will be away for a while.
+    pub fn is_restarting(&self) -> bool {
+        self.restart_s > 0
+    }
+
+    /// Returns whether it would start a new sandbox now.
+    pub fn takes_sandboxes(&self) -> bool {
+        self.state == HostState::Active.code() && !self.is_restarting()
+    }
+
     /// Returns whether this host has all features that a sandbox needs.
     pub fn meets(&self, needs: &[String]) -> bool {
         check_needs(needs, &self.name, self.features()).is_ok()

@@ -58,12 +58,18 @@ export function App() {
           <a href={link("")} aria-current={!isRetention && "page"}>
             Cluster
           </a>
-{!team && (          <a href={link("retention")} aria-current={isRetention && "page"}>
-            Retention
-          </a>)}
+          {!team && (
+            <a href={link("retention")} aria-current={isRetention && "page"}>
+              Retention
+            </a>
+          )}
         </nav>
         <a class="health" href={link("")} aria-live="polite">
-          {team ? `Team ${team}${caller.data?.read_only ? ", read-only" : ""}` : <HealthStatus health={health} />}
+          {team ? (
+            `Team ${team}${caller.data?.read_only ? ", read-only" : ""}`
+          ) : (
+            <HealthStatus health={health} />
+          )}
         </a>
         <button type="button" class="quiet" aria-label="Light or dark" onClick={toggleTheme}>
           <i class="half-moon" />
@@ -72,21 +78,33 @@ export function App() {
           ?
         </button>
       </header>
-      <main>
-        {isKnown && <View route={route} health={health} isMember={Boolean(team)} />}
-      </main>
+      <main>{isKnown && <View route={route} health={health} isMember={Boolean(team)} />}</main>
       {showsHelp && <Help onClose={() => setShowsHelp(false)} />}
     </>
   );
 }
 
-function View({ route, health, isMember }: { route: Route; health: Loaded<Health>; isMember: boolean }) {
+function View({
+  route,
+  health,
+  isMember,
+}: {
+  route: Route;
+  health: Loaded<Health>;
+  isMember: boolean;
+}) {
   const { view, parameters } = route;
   if (view === "retention") return <RetentionView />;
   if (view === "sandbox" && parameters.name) {
     return <SandboxView key={parameters.name} name={parameters.name} parameters={parameters} />;
   }
-  return <ClusterView parameters={parameters} conditions={health.data?.conditions ?? []} isMember={isMember} />;
+  return (
+    <ClusterView
+      parameters={parameters}
+      conditions={health.data?.conditions ?? []}
+      isMember={isMember}
+    />
+  );
 }
 
 function HealthStatus({ health: { data, error } }: { health: Loaded<Health> }) {

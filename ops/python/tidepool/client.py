@@ -89,6 +89,7 @@ class AsyncClient:
         run_entrypoint: bool = False,
         needs: Sequence[str] = (),
         egress: EgressPolicy | None = None,
+        sleep_after: int | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -99,6 +100,7 @@ class AsyncClient:
         Changes of paths that match `ignore`, in gitignore syntax, alone need no checkpoint.
         It runs only on hosts that have the features in `needs`.
         `egress` gives it a network with rules, secrets or a ledger of writes.
+        After `sleep_after` idle seconds it sleeps until its next call; 0 for never.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -127,8 +129,11 @@ class AsyncClient:
             request["needs"] = list(needs)
         if egress is not None:
             request["egress"] = dict(egress)
+        if sleep_after is not None:
+            request["sleep_after_s"] = sleep_after
         # At the plain route, a host before 0.4 would create the sandbox without its needs.
-        route = "strict/sandboxes" if needs or egress is not None else "sandboxes"
+        is_strict = request.keys() & {"needs", "egress", "sleep_after_s"}
+        route = "strict/sandboxes" if is_strict else "sandboxes"
         sandbox = AsyncSandbox(self._api, await self._api.call("POST", route, json=request))
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")

@@ -51,11 +51,12 @@ class SandboxInfo:
     capture_error: str | None
     stranded: str | None
     diverged: str | None = None
+    asleep_since_ms: int | None = None
 
     @property
     def needs_restore(self) -> bool:
         """The sandbox was stopped or killed, and no host will start it unasked."""
-        return self.state == "dead" and self.stranded is None
+        return self.state == "dead" and self.stranded is None and self.asleep_since_ms is None
 
 
 @dataclass(frozen=True)

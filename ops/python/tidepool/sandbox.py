@@ -149,6 +149,10 @@ class AsyncSandbox:
             if (await self.describe()).needs_restore:
                 raise
 
+    async def sleep(self) -> None:
+        """Takes a checkpoint and frees the host. The next call that needs the sandbox wakes it."""
+        await self._api.call("POST", f"{self._url}/sleep", needs=self.id)
+
     async def stop(self) -> None:
         """Takes a checkpoint and ends the sandbox, until `restore`."""
         with suppress(DeadSandboxError):

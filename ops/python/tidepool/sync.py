@@ -113,6 +113,7 @@ class Sandbox(Wrapper[AsyncSandbox]):
     fork_many = derive(AsyncSandbox.fork_many, wait_for_sandboxes)
     rollback = block(AsyncSandbox.rollback)
     restore = block(AsyncSandbox.restore)
+    sleep = block(AsyncSandbox.sleep)
     stop = block(AsyncSandbox.stop)
     remove = block(AsyncSandbox.remove)
 

@@ -3,6 +3,7 @@
 //! A server listens on one IP address, and the members of a cluster know each other by it. So
 //! servers and store clients choose alike: IPv4 if a name has it, else IPv6.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -125,6 +126,15 @@ pub async fn resolve_any(addresses: &[Address]) -> Result<Vec<SocketAddr>, Addre
         Some(e) if resolved.is_empty() => Err(e),
         _ => Ok(resolved),
     }
+}
+
+/// Returns the distinct addresses of those names that have any now.
+pub async fn resolve_all(addresses: &[Address]) -> Vec<SocketAddr> {
+    let mut resolved = BTreeSet::new();
+    for address in addresses {
+        resolved.extend(address.resolve().await.unwrap_or_default());
+    }
+    resolved.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -70,6 +70,9 @@ pub struct CreateSandbox {
     /// `/v1/sandboxes`, a host before 0.4 ignores them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
+    /// It sleeps after so many idle seconds; 0 for never. Default: that of its host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sleep_after_s: Option<u32>,
     /// The text of its [`Annotation`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
@@ -143,6 +146,9 @@ pub struct SandboxInfo {
     pub image: String,
     pub domain: DomainId,
     pub state: SandboxState,
+    /// Set for a dead sandbox that only sleeps: the next request that needs it wakes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asleep_since_ms: Option<u64>,
     /// The host of the cluster that runs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -310,6 +316,9 @@ pub struct SandboxUsage {
     /// Includes `cache_bytes`.
     pub memory_bytes: u64,
     pub cache_bytes: u64,
+    /// The part of `cache_bytes` without a disk behind it: shared memory, and files in memory.
+    #[serde(default)]
+    pub shared_bytes: u64,
     pub disk_bytes: u64,
 }
 

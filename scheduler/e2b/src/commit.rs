@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use tidepool_proto::teams::qualify;
 use tidepool_proto::Epoch;
 use tidepool_proto::api::ExecRequest;
 use tidepool_proto::api::files::FILE_TOOL;
+use tidepool_proto::teams::qualify;
 use tokio::sync::Mutex;
 
 use crate::command::Command;
@@ -26,7 +26,10 @@ impl CommitGroup {
     /// Joins the group until the returned value is dropped.
     pub(crate) fn join(sandbox: &Sandbox, kind: &str) -> Self {
         Self {
-            last_turn: (sandbox.gateway.turns).share(qualify(sandbox.gateway.team(), &format!("{} {kind}", sandbox.id))),
+            last_turn: (sandbox.gateway.turns).share(qualify(
+                sandbox.gateway.team(),
+                &format!("{} {kind}", sandbox.id),
+            )),
             sandbox: sandbox.clone(),
         }
     }

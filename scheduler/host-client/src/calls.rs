@@ -121,7 +121,10 @@ pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
 
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     // At the plain route, a host before 0.4 would create the sandbox without its needs.
-    let route: &[&str] = if request.needs.is_empty() && request.egress.is_none() {
+    let route: &[&str] = if request.needs.is_empty()
+        && request.egress.is_none()
+        && request.sleep_after_s.is_none()
+    {
         &["sandboxes"]
     } else {
         &["strict", "sandboxes"]
@@ -157,6 +160,10 @@ pub fn stop_sandbox_without_memory(sandbox: &str) -> Call<()> {
     post(&["sandboxes", sandbox, "stop"])
         .query(&StopQuery { files_only: true })
         .done()
+}
+
+pub fn put_to_sleep(sandbox: &str) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "sleep"]).document()
 }
 
 pub fn move_sandbox(sandbox: &str, request: &MoveSandbox) -> Call<SandboxInfo> {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, ValueEnum};
+use clap::{ArgGroup, Args, Parser, ValueEnum};
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
 use tidepool_outbound::Outbound;
@@ -49,6 +49,10 @@ pub struct LimitOptions {
     /// Memory limit of sandboxes that are created without one [default: a quarter of the memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub sandbox_memory: Option<u64>,
+
+    /// Memory of all sandboxes together [default: 7/8 of the memory, less --dump-memory]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub total_memory: Option<u64>,
 
     /// Most processes and threads of sandboxes that are created without a limit [default: 4096]
     #[arg(long, value_name = "N")]
@@ -296,6 +300,7 @@ impl From<DurabilityOption> for Durability {
 #[derive(Debug, Clone, Parser)]
 #[command(name = "tidepool-host", about)]
 #[command(after_help = "For the command that manages hosts, see `tidepool host --help`.")]
+#[command(group(ArgGroup::new("store_access").multiple(true)))]
 pub struct Config {
     /// TOML file whose keys are these options without their dashes. Flags and variables override
     /// it. The service reads /etc/tidepool/host.toml.
@@ -344,13 +349,42 @@ pub struct Config {
         env = "TIDEPOOL_STORE",
         value_name = "HOST:PORT",
         value_delimiter = ',',
-        requires = "store_identity"
+        requires = "store_access"
     )]
     pub store: Vec<Address>,
 
     /// Directory with this host's certificate for that store, from `tidepool-store issue-client`.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", group = "store_access")]
     pub store_identity: Option<PathBuf>,
+
+    /// File with the --secret of that store, which counts in place of --store-identity. It also
+    /// gives this host an operator's rights.
+    #[arg(
+        long,
+        value_name = "FILE",
+        group = "store_access",
+        requires = "domain_key"
+    )]
+    pub store_secret: Option<PathBuf>,
+
+    /// File with the domain key, as 32 bytes or 64 hex digits. With it, a host of a separate store
+    /// needs no invitation.
+    #[arg(long, value_name = "FILE", requires = "store")]
+    pub domain_key: Option<PathBuf>,
+
+    /// How long a separate store lists this host as lost; 0s for ever. It can still come back.
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_seconds)]
+    pub forget_after: u32,
+
+    /// How long the cluster waits for the next daemon after SIGTERM, before a failover [default: 1m
+    /// in a pod and for `systemctl restart`, else 0s].
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    pub restart_time: Option<u32>,
+
+    /// PodTemplate of the pod that holds up `kubectl drain` while this host has sandboxes. With it,
+    /// the host drains while its node, which has its name, is cordoned.
+    #[arg(long, value_name = "NAME", requires = "listen")]
+    pub kubernetes_anchor: Option<String>,
 
     /// Lifetime of the certificates of the embedded store and this host, which renew themselves
     /// [default: 3 years and 1 year].
@@ -453,6 +487,11 @@ pub struct Config {
     #[arg(long, value_name = "TIME")]
     pub stop_paused_after: Option<humantime::Duration>,
 
+    /// Puts a sandbox to sleep in the store that had no request, and used under 1 % of a CPU, for
+    /// this long; 0s for never. Its next request wakes it.
+    #[arg(long, value_name = "TIME", default_value = "0s")]
+    pub sleep_after: humantime::Duration,
+
     /// Checkpoints a sandbox whose processes ran although it had no command and no turn for this
     /// long; 0s for never.
     #[arg(long, value_name = "TIME", default_value = "30s")]
@@ -506,6 +545,11 @@ fn parse_api_key(key: &str) -> Result<String, &'static str> {
         return Err("a key has at least 16 characters; try e2b_$(openssl rand -hex 20)");
     }
     Ok(key.to_owned())
+}
+
+fn parse_seconds(text: &str) -> Result<u32, String> {
+    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
+    u32::try_from(time.as_millis().div_ceil(1000)).map_err(|_| "choose at most 136y".into())
 }
 
 fn parse_team(name: &str) -> Result<String, &'static str> {

@@ -8,6 +8,7 @@
 //! | [`api`] | HTTP requests and answers |
 //! | [`daemon`] | start, status, conditions and shutdown |
 //! | [`container`] | the back end of containers: runc, CRIU, the inspector, process memory |
+//! | `kubernetes` | cordons and drains of this host's node |
 //! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
 //! | `builds` | image builds and their cache |
 //! | `cluster` | work that spans hosts: the lease, arrivals, departures, forwarding |
@@ -59,6 +60,7 @@ pub mod host;
 pub mod images;
 mod key;
 mod keyed_locks;
+mod kubernetes;
 pub mod membership;
 mod metrics;
 mod models;

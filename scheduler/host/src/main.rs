@@ -14,7 +14,8 @@ use tidepool_host::error::{HostError, Result};
 use tidepool_host::host::Host;
 use tidepool_host::images::hook as image_hook;
 use tidepool_host::membership::lease_guard;
-use tidepool_runtime::{PAGE_SERVER_ARGUMENT, run_page_server};
+use tidepool_host::state::pod::is_in_pod;
+use tidepool_runtime::{PAGE_SERVER_ARGUMENT, join_helper_cgroup, run_page_server};
 use tidepool_startup::{config_file, manuals, service_manager};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::FmtSpan;
@@ -35,7 +36,9 @@ struct Cli {
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
-    match arguments.next() {
+    let first = arguments.next();
+    leave_cgroup_if_helper(first.as_ref().and_then(|first| first.to_str()));
+    match first {
         Some(first) if first == lease_guard::ARGUMENT => return lease_guard::run(arguments),
         Some(first) if first == image_hook::ARGUMENT => return image_hook::run(),
         Some(first) if first == disk_server::ARGUMENT => disk_server::run(),
@@ -76,6 +79,20 @@ fn main() -> ExitCode {
             eprintln!("tidepool-host: error: {e}");
             ExitCode::from(e.kind.exit_code())
         }
+    }
+}
+
+/// The move takes time from a restore, so only a pod's servers make it. Without them a sandbox
+/// falls back to its checkpoint; without the guard, which always moves, it could run twice.
+fn leave_cgroup_if_helper(first_argument: Option<&str>) {
+    let servers = [
+        image_hook::ARGUMENT,
+        disk_server::ARGUMENT,
+        PAGE_SERVER_ARGUMENT,
+    ];
+    if first_argument.is_some_and(|first| servers.contains(&first)) && is_in_pod() {
+        // The guard reports the cause of a failure.
+        let _ = join_helper_cgroup();
     }
 }
 

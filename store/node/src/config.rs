@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tidepool_proto::DomainId;
+use tidepool_startup::address::Address;
 
 use crate::upkeep_options::UpkeepOptions;
 
@@ -22,6 +23,8 @@ pub struct NodeConfig {
     pub reserve_bytes: u64,
     /// Address at which nodes and clients reach this one, if it differs from `listen`.
     pub advertise: Option<SocketAddr>,
+    /// Names at which it looks for nodes that do not answer at their listed address.
+    pub peers: Vec<Address>,
     /// Dedup domain of the host in whose process the node runs. See
     /// [`Node::client_identity`](crate::Node::client_identity).
     pub domain: DomainId,
@@ -48,6 +51,7 @@ impl NodeConfig {
             listen: ([127, 0, 0, 1], 0).into(),
             reserve_bytes: 64 << 20,
             advertise: None,
+            peers: Vec::new(),
             domain: DomainId::default(),
             zone: String::new(),
             shards: DEFAULT_SHARDS,

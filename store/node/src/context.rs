@@ -17,6 +17,7 @@ use tidepool_store_state_machine::{Command, GcState, KvRead, ReadError, Reply, S
 use crate::clock::Clock;
 use crate::maintenance::free_space::FreeSpace;
 use crate::membership::host_news::HostNews;
+use crate::membership::moved_nodes::MovedNodes;
 use crate::membership::pki::Pki;
 use crate::replication::driver::{DriverError, DriverHandle, await_reply};
 use crate::replication::peers::Peers;
@@ -45,6 +46,7 @@ pub(crate) struct NodeContext {
     pub(crate) space: Arc<FreeSpace>,
     pub(crate) driver: DriverHandle,
     pub(crate) peers: Peers,
+    pub(crate) moved_nodes: MovedNodes,
     /// Reaches groups that other nodes lead.
     pub(crate) client: Client,
     pub(crate) counters: Arc<Counters>,

@@ -14,7 +14,8 @@ use tidepool_startup::lifetime::parse_lifetime;
 use tidepool_startup::{config_file, manuals, service_manager};
 use tidepool_store_client::{Client, ClientConfig};
 use tidepool_store_node::{
-    CertificateOrder, Node, NodeConfig, RefoundOrder, Role, UpkeepOptions, refound,
+    CertificateOrder, Node, NodeConfig, RefoundOrder, Role, StoreSecret, UpkeepOptions,
+    found_or_join, refound,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -47,6 +48,14 @@ enum Command {
         /// Address at which nodes and clients reach this node, if it differs from --listen
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
+        /// Names of all nodes, this one too. They find each other there, also after all have got new
+        /// addresses
+        #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
+        peers: Vec<Address>,
+        /// File with at least 32 random characters, the same on all nodes. With it, a new node joins
+        /// its peers without a token; if all are new, the first founds the cluster
+        #[arg(long, value_name = "FILE", requires = "peers")]
+        secret: Option<PathBuf>,
         /// Refuse writes if the disk has less free space than this, in MiB
         #[arg(long, default_value_t = 64)]
         reserve_mib: u64,
@@ -204,17 +213,23 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
             certificate_lifetime,
             metrics_listen,
             upkeep,
-        } => runtime()?.block_on(run(
-            metrics_listen,
-            NodeConfig {
+            peers,
+            secret,
+        } => {
+            let cfg = NodeConfig {
+                peers,
                 certificate_lifetime,
                 upkeep,
                 listen,
                 advertise,
                 reserve_bytes: reserve_mib << 20,
                 ..NodeConfig::embedded(data)
-            },
-        )),
+            };
+            if let Some(file) = secret {
+                runtime()?.block_on(found_or_join(&cfg, &StoreSecret::read(&file)?))?;
+            }
+            runtime()?.block_on(run(metrics_listen, cfg))
+        }
         Command::Init { data, shards, zone } => Ok(Node::init(&NodeConfig {
             shards,
             zone,

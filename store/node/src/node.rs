@@ -35,7 +35,7 @@ use crate::membership::issued::{self, CertificateOrder};
 use crate::membership::member::{self, NodeProfile};
 use crate::membership::pki::{Pki, Role};
 use crate::membership::renewal::{HostIssuer, Renewal, peer_tls_config};
-use crate::membership::{cluster, features, join, supervisor};
+use crate::membership::{cluster, discovery, features, join, supervisor};
 use crate::monitor::NodeMonitor;
 use crate::replication::driver::{Driver, DriverFailure, DriverHandle};
 use crate::replication::peers::{ClusterBodies, IncomingPushes, PeerInbox, PeerTransport, Peers};
@@ -151,6 +151,7 @@ impl Node {
             counters: replication.counters,
             leases: Mutex::default(),
             host_news: Default::default(),
+            moved_nodes: Default::default(),
             read_images: Mutex::default(),
             events: Default::default(),
             clock: Clock,
@@ -558,6 +559,7 @@ fn spawn_tasks(
         upkeep.spawn_tasks(&mut tasks);
     }
     tasks.spawn(member::run(context.clone(), profile));
+    tasks.spawn(discovery::run(context.clone(), cfg.peers.clone()));
     tasks.spawn(issued::follow_revocations(context.clone()));
     tasks.spawn(features::run(context.clone()));
     tasks.spawn(supervisor::run(context.clone()));

@@ -114,6 +114,7 @@ fn run_handler(kind: GroupKind, state: &dyn KvRead, command: &Command) -> Handle
         (Meta, Op::RegisterHost(c)) => hosts::register_host(state, c, scope),
         (Meta, Op::SetHostState(c)) => hosts::set_host_state(state, c),
         (Meta, Op::LoseHost(c)) => hosts::lose_host(state, c),
+        (Meta, Op::ForgetHost(c)) => hosts::forget_host(state, c),
         (Meta, Op::AssignSandbox(c)) => assignments::assign_sandbox(state, c, scope, now_ms),
         (Meta, Op::LeaveSandbox(c)) => assignments::leave_sandbox(state, c, scope, now_ms),
         (Meta, Op::ReserveName(c)) => names::reserve_name(state, c),

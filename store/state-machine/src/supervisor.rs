@@ -56,6 +56,8 @@ pub struct Leases {
     stranded: BTreeMap<Bytes, (u64, Duration)>,
     /// The last time at which no host of a domain had a lease.
     outages: BTreeMap<String, Duration>,
+    /// The time at which this leader first saw each lost run that is to be forgotten.
+    lost_since: BTreeMap<Bytes, Duration>,
     cold_start: Option<Duration>,
     last_pass: Option<Duration>,
 }
@@ -166,7 +168,8 @@ impl Leases {
         if *known_run != run {
             (*known_run, *renewed) = (run, now);
         }
-        let has_expired = now > *renewed + LEASE + CLOCK_DRIFT;
+        let has_expired =
+            now > *renewed + LEASE + CLOCK_DRIFT + Duration::from_secs(host.restart_s.into());
         if has_expired {
             self.lost.insert(run);
         }
@@ -220,10 +223,27 @@ impl Leases {
         now >= *since + RETRY_PAUSE
     }
 
+    /// Returns whether a host's record shall go: after its time, or when a namesake has joined.
+    fn is_due_to_forget(&mut self, fleet: &Fleet, host: &Host, now: Duration) -> bool {
+        if host.forget_after_s == 0 || host_state(Some(host)) != HostState::Lost {
+            return false;
+        }
+        let since = *self.lost_since.entry(host.run.clone()).or_insert(now);
+        let is_successor = |other: &Host| {
+            (&other.name, &other.domain) == (&host.name, &host.domain)
+                && host_state(Some(other)).has_lease()
+        };
+        let is_due = now >= since + Duration::from_secs(host.forget_after_s.into());
+        let names_it = |a: &Assignment| a.holder == host.id || a.leaving == host.id;
+        (is_due || fleet.hosts.iter().any(is_successor)) && !fleet.displaced.iter().any(names_it)
+    }
+
     /// Forgets lost runs that the fleet no longer has, and sandboxes that are no longer displaced.
     fn forget_obsolete(&mut self, fleet: &Fleet) {
         let exists = |run: &HostRun| fleet.hosts.iter().any(|host| host.run == run.0[..]);
         self.lost.retain(exists);
+        self.lost_since
+            .retain(|run, _| fleet.hosts.iter().any(|host| host.run == *run));
         let displaced: BTreeSet<&Bytes> = fleet.displaced.iter().map(|a| &a.sandbox).collect();
         self.stranded
             .retain(|sandbox, _| displaced.contains(sandbox));
@@ -263,6 +283,14 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
             commands.push(command);
         }
     }
+    for host in fleet
+        .hosts
+        .iter()
+        .filter(|host| leases.is_due_to_forget(fleet, host, now))
+    {
+        let (host, run) = (host.id.clone(), host.run.clone());
+        commands.push(Op::ForgetHost(op::LoseHost { host, run }));
+    }
     commands
 }
 
@@ -279,9 +307,12 @@ pub fn foresee_successors(fleet: &Fleet) -> Vec<(HostId, Bytes)> {
     held.filter_map(choose).collect()
 }
 
+/// Lists the hosts that are expected to renew a lease.
 fn list_lease_holders(fleet: &Fleet) -> impl Iterator<Item = HostId> {
     let holders = (fleet.hosts.iter()).filter(|host| host_state(Some(host)).has_lease());
-    holders.filter_map(|host| read_id(&host.id))
+    holders
+        .filter(|host| !host.is_restarting())
+        .filter_map(|host| read_id(&host.id))
 }
 
 fn declare_lost(host: &Host) -> Op {
@@ -369,8 +400,7 @@ fn list_candidates(fleet: &Fleet, assignment: &Assignment) -> Vec<Candidate> {
         false => &assignment.holder,
     };
     let origin = find_host(fleet, origin);
-    let fits =
-        |host: &&Host| host_state(Some(host)) == HostState::Active && assignment.fits(host, origin);
+    let fits = |host: &&Host| host.takes_sandboxes() && assignment.fits(host, origin);
     let describe = |host: &Host| {
         Some(Candidate {
             id: read_id(&host.id)?,

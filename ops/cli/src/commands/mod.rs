@@ -47,6 +47,13 @@ fn state_name(state: SandboxState) -> &'static str {
     }
 }
 
+fn name_state_or_sleep(sandbox: &SandboxInfo) -> &'static str {
+    match sandbox.asleep_since_ms {
+        Some(_) => "asleep",
+        None => state_name(sandbox.state),
+    }
+}
+
 /// Warns about steps of an agent that end no turn.
 fn warn_about_unrecognized_requests(sandbox: &SandboxInfo, ui: Ui) {
     let name = human::escape(&sandbox.name);

@@ -9,11 +9,11 @@ use tidepool_proto::api::{
     SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
 
-use crate::args::{SandboxArg, parse_not_empty, parse_variable};
+use crate::args::{SandboxArg, parse_not_empty, parse_seconds, parse_variable};
 use crate::client::Client;
 use crate::commands::egress::EgressOptions;
 use crate::commands::image_pull::create_with_login;
-use crate::commands::{state_name, warn_about_gaps, warn_about_unrecognized_requests};
+use crate::commands::{name_state_or_sleep, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
 use crate::human;
@@ -47,6 +47,11 @@ pub(crate) enum SandboxCommand {
     /// Freeze all processes of a sandbox, and take a checkpoint
     #[command(after_help = help::SANDBOX_PAUSE_AFTER)]
     Pause {
+        #[command(flatten)]
+        sandbox: SandboxArg,
+    },
+    /// Checkpoint a sandbox and free its host; its next request wakes it
+    Sleep {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
@@ -148,6 +153,9 @@ pub(crate) struct SandboxOptions {
     /// Run only on hosts with this feature, as in `tidepool host list`; repeatable
     #[arg(long, value_name = "FEATURE")]
     need: Vec<String>,
+    /// Let it sleep after this idle time, until its next request; 0s for never [default: the host's]
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    sleep_after: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
@@ -204,6 +212,7 @@ impl SandboxOptions {
             },
             nested_namespaces: self.nested_namespaces,
             needs: self.need,
+            sleep_after_s: self.sleep_after,
             ..CreateSandbox::default()
         }
     }
@@ -288,6 +297,9 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
         SandboxCommand::Pause { sandbox } => {
             change_state(calls::pause_sandbox(&sandbox.name), client, ui).await
         }
+        SandboxCommand::Sleep { sandbox } => {
+            change_state(calls::put_to_sleep(&sandbox.name), client, ui).await
+        }
         SandboxCommand::Move { sandbox, host } => {
             move_sandbox(&sandbox.name, host, client, ui).await
         }
@@ -315,7 +327,7 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
             human::escape(&info.name),
             info.id.short(),
             human::escape(&info.image),
-            state_name(info.state),
+            name_state_or_sleep(&info),
         )
     })
 }
@@ -460,7 +472,7 @@ fn describe(s: &SandboxInfo) -> String {
 
 /// Names the state, and in a cluster the host.
 fn describe_state(s: &SandboxInfo) -> String {
-    let state = state_name(s.state);
+    let state = name_state_or_sleep(s);
     match &s.host {
         Some(host) => format!("{state} on {}", human::escape(host)),
         None => state.to_owned(),
@@ -524,7 +536,7 @@ async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Resul
         format!(
             "{} is {}",
             human::escape(&info.name),
-            state_name(info.state)
+            name_state_or_sleep(&info)
         )
     })
 }
@@ -533,7 +545,11 @@ async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> R
     let call = calls::move_sandbox(sandbox, &MoveSandbox { host });
     let info = client.ask(&call).await?;
     ui.print_result(&info, || {
-        format!("{} is {}", human::escape(&info.name), describe_state(&info))
+        format!(
+            "{} is {}",
+            human::escape(&info.name),
+            name_state_or_sleep(&info)
+        )
     })
 }
 
@@ -643,20 +659,20 @@ fn describe_removal(done: &Removal) -> String {
             (Some(i), true) => format!(
                 "would remove {name} ({}), its {} and all its checkpoints; \
                  nothing could be restored",
-                state_name(i.state),
+                name_state_or_sleep(i),
                 human::count(i.turn.0, "turn", "turns"),
             ),
             (Some(i), false) => match i.checkpoint {
                 Some(checkpoint) => format!(
                     "would remove {name} ({}); what happened since turn {} would be lost, \
                      checkpoint {} kept",
-                    state_name(i.state),
+                    name_state_or_sleep(i),
                     i.turn,
                     checkpoint.short(),
                 ),
                 None => format!(
                     "would remove {name} ({}); it has no checkpoint and could not be restored",
-                    state_name(i.state)
+                    name_state_or_sleep(i)
                 ),
             },
         };

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use tidepool_host_client::calls;
 use tidepool_proto::api::teams::{CreateToken, TokenInfo};
 
-use crate::args::parse_not_empty;
+use crate::args::{parse_not_empty, parse_seconds};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
@@ -30,7 +30,7 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         read_only: bool,
         /// Time after which it ends, such as 12h or 90d [default: never]
-        #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
+        #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         expires: Option<u32>,
     },
     /// List the tokens of all teams, or those of --team
@@ -41,14 +41,6 @@ pub(crate) enum TokenCommand {
         #[arg(value_parser = parse_not_empty)]
         id: String,
     },
-}
-
-fn parse_lifetime(text: &str) -> Result<u32, String> {
-    let seconds = humantime::parse_duration(text)
-        .map_err(|e| e.to_string())?
-        .as_secs();
-    let fitting = u32::try_from(seconds).ok().filter(|seconds| *seconds > 0);
-    fitting.ok_or_else(|| "choose a time from 1s to 136y".into())
 }
 
 /// `client` acts for no team, and `team` is the value of `--team`.

@@ -8,6 +8,7 @@ export interface Sandbox {
   name: string;
   image: string;
   state: "running" | "paused" | "dead" | "starting";
+  asleep_since_ms?: number;
   host?: string;
   turn: number;
   checkpoint_bytes?: number;

@@ -65,7 +65,13 @@ function Storage({ overview, isMember }: { overview: Overview; isMember: boolean
   const largest = Math.max(logical, stored);
   const rows: [string, number, string][] = [
     ["Logical", logical, "The living sandboxes with their images, if they shared nothing"],
-    ["Stored", stored, isMember ? "The team's images and newest checkpoints" : "One replica of all images and checkpoints"],
+    [
+      "Stored",
+      stored,
+      isMember
+        ? "The team's images and newest checkpoints"
+        : "One replica of all images and checkpoints",
+    ],
   ];
   return (
     <section class="card storage" aria-label="Storage">

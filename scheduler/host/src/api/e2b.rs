@@ -4,10 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::middleware::map_request;
 use futures::{FutureExt, TryFutureExt};
 use tidepool_e2b::{Credential, GatewayConfig, start_gateway};
 use tidepool_proto::api::teams::TokenInfo;
 
+use super::unread_body::discard_rest_on_drop;
 use crate::error::Result;
 use crate::host::Host;
 use crate::teams::Teams;
@@ -30,6 +32,7 @@ pub fn start_router(host: &Host, addr: SocketAddr) -> Router {
         domain: domain.unwrap_or_else(|| format!("localhost:{}", addr.port())),
         durable_ports: config.e2b_durable_ports.clone(),
     })
+    .layer(map_request(discard_rest_on_drop))
 }
 
 async fn check_token(teams: Arc<Teams>, shown: Credential) -> Result<TokenInfo> {

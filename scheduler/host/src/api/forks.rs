@@ -25,7 +25,11 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(fork_many))
         .routes(routes!(fork_sandbox_strictly))
         .routes(routes!(fork_many_strictly))
-        .routes(routes!(merge_sandbox))
+}
+
+/// The routes that wake a sleeping sandbox.
+pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new().routes(routes!(merge_sandbox))
 }
 
 /// Creates a sandbox from a checkpoint of this one.

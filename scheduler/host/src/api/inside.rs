@@ -39,6 +39,11 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(list_jobs))
         .routes(routes!(send_input))
         .routes(routes!(resize_terminal))
+}
+
+/// The routes that wake no sandbox.
+pub(super) fn list_quiet_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
         .routes(routes!(read_usage))
         .routes(routes!(stop_sandbox))
 }

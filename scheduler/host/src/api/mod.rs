@@ -24,6 +24,7 @@ mod member;
 pub mod model;
 mod responses;
 mod sandboxes;
+mod sleep;
 mod store;
 mod strict;
 mod teams;
@@ -49,12 +50,14 @@ use tidepool_proto::api::ApiError;
 use tidepool_proto::api::files::FileError;
 use tokio::net::{TcpListener, UnixListener};
 use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
 
 use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
 use crate::cluster::forwarding::{forward, forward_to_running};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
+use crate::host::Host;
 use crate::membership::tls::TlsListener;
 
 /// The routes that are in no list of routes, and the errors of all.
@@ -82,10 +85,17 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(egress::list_own_routes().into_openapi())
         .merge_from(egress::list_forwarded_routes().into_openapi())
         .merge_from(egress::list_running_routes().into_openapi())
+        .merge_from(list_waking_routes().into_openapi())
+        .merge_from(sleep::list_routes().into_openapi())
+        .merge_from(inside::list_quiet_routes().into_openapi())
         .merge_from(views::list_routes().into_openapi())
         .merge_from(inside::list_routes().into_openapi());
     format!("{:#}\n", document::complete_document(&all))
 });
+
+fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
+    sandboxes::list_waking_routes().merge(forks::list_waking_routes())
+}
 
 /// Builds the API's routes.
 fn router(daemon: Arc<Daemon>) -> Router {
@@ -99,17 +109,25 @@ fn router(daemon: Arc<Daemon>) -> Router {
     let name = Arc::<str>::from(host.config.choose_host_name());
     let to_holder = from_fn_with_state(host.clone(), forward);
     let to_running = from_fn_with_state(host.clone(), forward_to_running);
+    let awake = from_fn_with_state(host.clone(), sleep::keep_awake);
+    let of_holder = list_waking_routes()
+        .route_layer(awake.clone())
+        .merge(egress::list_forwarded_routes())
+        .merge(forks::list_routes())
+        .merge(sandboxes::list_forwarded_routes());
+    let of_running = inside::list_routes()
+        .merge(egress::list_running_routes())
+        .route_layer(awake)
+        .merge(inside::list_quiet_routes())
+        .merge(sleep::list_routes());
     let of_host = sandboxes::list_own_routes()
         .merge(events::list_routes())
         .merge(images::list_routes())
         .merge(views::list_routes())
         .merge(egress::list_own_routes())
-        .merge(egress::list_forwarded_routes().route_layer(to_holder.clone()))
-        .merge(egress::list_running_routes().route_layer(to_running.clone()))
-        .merge(forks::list_routes().route_layer(to_holder.clone()))
-        .merge(sandboxes::list_forwarded_routes().route_layer(to_holder))
         .merge(builds::list_routes())
-        .merge(inside::list_routes().route_layer(to_running));
+        .merge(of_holder.route_layer(to_holder))
+        .merge(of_running.route_layer(to_running));
     let routes = Router::from(of_daemon.with_state::<()>(daemon))
         .merge(of_host.with_state::<()>(host.clone()))
         .route("/v1/openapi.json", get(read_openapi))

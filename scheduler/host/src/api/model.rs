@@ -10,6 +10,7 @@ use axum::routing::any;
 use tidepool_model_proxy::box_body;
 use tidepool_proto::ErrorKind;
 
+use super::sleep::keep_awake;
 use crate::cluster::forwarding::forward;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
@@ -19,6 +20,7 @@ use crate::membership::peers::FORWARDED;
 pub fn router(host: Arc<Host>) -> Router {
     Router::new()
         .route("/v1/sandboxes/{sandbox}/model/{*path}", any(ask_model))
+        .route_layer(from_fn_with_state(host.clone(), keep_awake))
         .route_layer(from_fn_with_state(host.clone(), forward))
         .with_state(host)
 }

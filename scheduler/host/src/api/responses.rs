@@ -115,9 +115,10 @@ fn encode_line(event: &impl Serialize) -> Bytes {
 }
 
 /// Accepts a request with `Upgrade: tcp`, and joins its connection to `server`.
-pub(super) fn upgrade_to_tunnel(request: Request, mut server: TcpStream) -> Response {
+pub(super) fn upgrade_to_tunnel(mut request: Request, mut server: TcpStream) -> Response {
     tokio::spawn(async move {
-        if let Ok(client) = hyper::upgrade::on(request).await {
+        // The request lives as long as the tunnel, and so keeps its sandbox awake.
+        if let Ok(client) = hyper::upgrade::on(&mut request).await {
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut server).await;
         }
     });

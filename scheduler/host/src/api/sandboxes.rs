@@ -59,19 +59,24 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(show_sandbox))
         .routes(routes!(remove_sandbox))
-        .routes(routes!(pause_sandbox))
-        .routes(routes!(resume_sandbox))
         .routes(routes!(list_execs))
         .routes(routes!(stream_stdin))
         .routes(routes!(signal_exec))
         .routes(routes!(list_turns))
         .routes(routes!(list_checkpoints))
-        .routes(routes!(take_checkpoint))
         .routes(routes!(show_checkpoint))
         .routes(routes!(remove_checkpoint))
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
+}
+
+/// The forwarded routes that wake a sleeping sandbox.
+pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new()
+        .routes(routes!(pause_sandbox))
+        .routes(routes!(resume_sandbox))
+        .routes(routes!(take_checkpoint))
 }
 
 /// The result of a prefetch, which is `null`.

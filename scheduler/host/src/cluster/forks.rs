@@ -7,7 +7,6 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
-use tidepool_proto::hosts::HostState;
 use tidepool_proto::{CheckpointId, ErrorKind};
 
 use crate::error::{HostError, Result};
@@ -100,9 +99,7 @@ async fn list_other_hosts(host: &Host, needs: &[String]) -> Result<Vec<SocketAdd
     };
     let hosts = host.store.client.hosts().await?;
     let others = hosts.iter().filter(|other| {
-        other.id != membership.id.0[..]
-            && HostState::of(other.state) == Some(HostState::Active)
-            && other.meets(needs)
+        other.id != membership.id.0[..] && other.takes_sandboxes() && other.meets(needs)
     });
     Ok(others.filter_map(|other| other.addr.parse().ok()).collect())
 }

@@ -8,10 +8,11 @@ use axum::extract::{Path, Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tidepool_proto::ErrorKind;
+use tidepool_proto::hosts::HostState;
 
 use crate::error::Result;
 use crate::host::Host;
-use crate::host::locator::Location;
+use crate::host::locator::{Location, RemoteSandbox};
 use crate::membership::peers::FORWARDED;
 
 /// How long a request waits for a host that does not answer. A lost one has a successor by then.
@@ -19,6 +20,16 @@ const WAIT: Duration = Duration::from_secs(10);
 /// How long a request waits until any host runs its sandbox.
 const FAILOVER_WAIT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(50);
+const RESTART_POLL: Duration = Duration::from_millis(200);
+
+/// An announced restart ends in time, with a new daemon or with a failover.
+async fn is_restarting(host: &Host, remote: &RemoteSandbox) -> bool {
+    let info = host.store.client.assignment(remote.id).await;
+    info.is_ok_and(|info| {
+        info.holder
+            .is_some_and(|holder| holder.is_restarting() && holder.state != HostState::Lost.code())
+    })
+}
 
 /// Sends a request for a sandbox to the host that has it, or lets this one answer.
 pub(crate) async fn forward(
@@ -37,7 +48,7 @@ pub(crate) async fn forward(
         let _ = host.locator().locate_sandbox(which).await;
         return next.run(request).await;
     }
-    let until = Instant::now() + WAIT;
+    let mut until = Instant::now() + WAIT;
     loop {
         let remote = match host.locator().locate_sandbox(which).await {
             Ok(Location::At(remote)) => remote,
@@ -48,6 +59,10 @@ pub(crate) async fn forward(
             Ok(connection) => {
                 let response = connection.send(request).await;
                 return response.unwrap_or_else(IntoResponse::into_response);
+            }
+            Err(_) if is_restarting(&host, &remote).await => {
+                until = Instant::now() + WAIT;
+                tokio::time::sleep(RESTART_POLL).await;
             }
             Err(e) if Instant::now() > until => return e.into_response(),
             Err(_) => tokio::time::sleep(RETRY).await,
@@ -67,13 +82,18 @@ pub(crate) async fn forward_to_running(
     };
     let was_forwarded = request.headers().contains_key(FORWARDED);
     let which = parameters.get("sandbox").map_or("", String::as_str);
-    let until = Instant::now() + FAILOVER_WAIT;
+    let mut until = Instant::now() + FAILOVER_WAIT;
     loop {
         let obstacle = match host.locator().locate_sandbox(which).await {
             Ok(Location::Here(_)) => return Ok(next.run(request).await),
             Ok(moved @ Location::At(_)) if was_forwarded => return Err(moved.describe(which)),
             Ok(Location::At(remote)) => match membership.peers.connect(remote.addr).await {
                 Ok(connection) => return connection.send(request).await,
+                Err(e) if is_restarting(&host, &remote).await => {
+                    until = Instant::now() + FAILOVER_WAIT;
+                    tokio::time::sleep(RESTART_POLL).await;
+                    e
+                }
                 Err(e) => {
                     membership.peers.links.check_hope(remote.addr)?;
                     e

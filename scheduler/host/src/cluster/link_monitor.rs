@@ -69,6 +69,9 @@ async fn probe_unsuspected(membership: Arc<Membership>, addr: SocketAddr) {
 
 async fn list_peers(host: &Host, own: HostId) -> Result<Vec<Peer>> {
     let read = |record: HostRecord| {
+        if record.is_restarting() {
+            return None;
+        }
         let peer = Peer {
             id: HostId(record.id.as_ref().try_into().ok()?),
             addr: record.addr.parse().ok()?,

@@ -16,6 +16,7 @@ use crate::disks::free_space::DiskSpace;
 use crate::disks::sandbox_disk::Disk;
 use crate::error::{Context, HostError, Result, chain};
 use crate::sandbox::shorten;
+use crate::state::pod::check_pod;
 use crate::state::state_dir::StagingDir;
 
 const DISK_BYTES: u64 = 64 << 20;
@@ -33,7 +34,7 @@ const KEY: [u8; 32] = [0; 32];
 /// # Errors
 /// `Unavailable` if there is any warning, even one with which the daemon would start.
 pub async fn check_machine(config: &Config) -> Result<()> {
-    let mut warnings = Vec::new();
+    let mut warnings = check_pod(&config.state_dir);
     let kernel = rustix::system::uname();
     print_line("kernel", &kernel.release().to_string_lossy());
     let inspector = load_inspector(config, &mut warnings);

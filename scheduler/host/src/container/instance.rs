@@ -112,6 +112,7 @@ impl Instance for Container {
             cpu_us: usage.cpu_us,
             memory_bytes: usage.memory_bytes,
             cache_bytes: usage.cache_bytes,
+            shared_bytes: usage.shared_bytes,
             disk_bytes: disk.map_or(0, |disk| disk.used),
         })
     }

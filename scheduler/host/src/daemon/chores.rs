@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
 use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
 use crate::host::Host;
@@ -15,6 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_following_upkeep(host.clone()));
     tokio::spawn(keep_stopping_paused(host.clone()));
+    tokio::spawn(keep_finding_idle(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(keep_removing_layers(host.clone()));

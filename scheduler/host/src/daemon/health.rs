@@ -23,7 +23,7 @@ use tidepool_store_node::monitor::{
 };
 use tokio::time::timeout;
 
-use super::own_conditions::{OwnConditions, list_local_sandboxes};
+use super::own_conditions::{OwnConditions, list_local_sandboxes, read_used_memory};
 use crate::clock::now_ms;
 use crate::host::Host;
 use crate::metrics::METRICS;
@@ -281,6 +281,21 @@ impl HealthMonitor {
             "host_ready",
             "1 if /readyz answers with status 200",
             is_ready.into(),
+        );
+        let total = host.limits.total.memory_bytes;
+        add_gauge(
+            r,
+            "sandbox_memory_bytes",
+            "Memory for all sandboxes of this host",
+            total,
+        );
+        let free = total.saturating_sub(read_used_memory(host).await);
+        let help = "The part of it that no sandbox uses, or 0 if the host takes no sandboxes";
+        add_gauge(
+            r,
+            "sandbox_memory_free_bytes",
+            help,
+            if is_ready { free } else { 0 },
         );
         if let Ok(bytes) = host.disks.space.read_free_bytes() {
             add_gauge(

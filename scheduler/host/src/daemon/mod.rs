@@ -2,6 +2,7 @@
 
 mod chores;
 pub(crate) mod health;
+mod idle_sandboxes;
 mod images;
 mod imported_key;
 mod own_conditions;
@@ -32,6 +33,7 @@ use crate::cluster::fleet::Fleet;
 use crate::error::{HostError, Result, chain};
 use crate::host::Host;
 use crate::host::listing::list_everywhere;
+use crate::kubernetes::KubernetesNode;
 use crate::operations::reboot;
 
 /// How long the shutdown waits for the turn of each sandbox.
@@ -43,11 +45,12 @@ pub struct Daemon {
     pub(crate) backups: Arc<Backups>,
     /// The embedded store node, until the shutdown. None if the store runs elsewhere.
     node: tokio::sync::Mutex<Option<Node>>,
-    /// A client with an operator's rights, if a store node runs here.
+    /// A client with an operator's rights, if a store node runs here or the host has the secret.
     operator: Option<Client>,
     pub(crate) health: Arc<HealthMonitor>,
     /// The certificate of the cluster's authority, as PEM.
     pub(crate) authority: String,
+    kubernetes: Option<Arc<KubernetesNode>>,
     started: Instant,
 }
 
@@ -63,8 +66,14 @@ impl Daemon {
 
     /// Waits for turns that are being committed and closes the store.
     pub async fn shutdown(&self, stop: Stop) {
-        if stop == Stop::Machine {
+        let is_leaving = match &self.kubernetes {
+            Some(node) => node.is_leaving().await,
+            None => false,
+        };
+        if stop == Stop::Machine || is_leaving {
             reboot::end_all_sandboxes(&self.host).await;
+        } else {
+            succession::announce_restart(&self.host).await;
         }
         for sandbox in self.host.sandboxes.list() {
             // A command that still runs does not end with the daemon.

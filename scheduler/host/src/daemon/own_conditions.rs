@@ -17,6 +17,7 @@ use crate::backup::Backups;
 use crate::clock::now_ms;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
+use crate::kubernetes::KubernetesNode;
 use crate::membership::certificate::HostCertificate;
 
 /// A response without a checkpoint is a condition for so long.
@@ -29,6 +30,7 @@ pub(super) struct OwnConditions {
     pub(super) webhooks: Vec<Arc<Webhook>>,
     /// The defects of this machine that the start found.
     pub(super) defects: Vec<String>,
+    pub(super) kubernetes: Option<Arc<KubernetesNode>>,
     /// For each sandbox with unprotected responses: their number, and when it was first seen.
     pub(super) unprotected: Mutex<BTreeMap<SandboxId, (u64, Instant)>>,
 }
@@ -43,6 +45,19 @@ pub(super) fn list_local_sandboxes(host: &Host) -> Vec<SandboxInfo> {
         .collect()
 }
 
+/// Adds up the memory that the sandboxes on this host use, without their cached files.
+pub(super) async fn read_used_memory(host: &Host) -> u64 {
+    let mut used = 0;
+    for sandbox in host.sandboxes.list_on_disk().unwrap_or_default() {
+        if let Some(instance) = sandbox.instance()
+            && let Ok(usage) = instance.read_usage().await
+        {
+            used += usage.memory_bytes.saturating_sub(usage.cache_bytes) + usage.shared_bytes;
+        }
+    }
+    used
+}
+
 impl OwnConditions {
     pub(super) fn list(&self, name: &str) -> Vec<Condition> {
         let host = &self.host;
@@ -55,6 +70,16 @@ impl OwnConditions {
         if let Some(refusals) = host.store.unsealed.describe_refusals() {
             let message = format!("host {name} {refusals}");
             let remedy = "otherwise find out who wrote them";
+            conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
+        }
+        if let Some(why) = self
+            .kubernetes
+            .as_ref()
+            .and_then(|node| node.failure.lock().clone())
+        {
+            let message =
+                format!("host {name} cannot follow its node, so a drain may miss it: {why}");
+            let remedy = "check the API server of Kubernetes, and the pod's service account";
             conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
         }
         for problem in host.backend.list_network_problems() {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tidepool_proto::DomainId;
-use tidepool_store_client::{Client, ClientIdentity};
+use tidepool_store_client::certificate::CertificateFacts;
+use tidepool_store_client::{Client, ClientIdentity, IdentityError};
 use tidepool_store_node::{HostIssuer, Role, role_of_identity};
 
 use crate::clock::now_ms;
@@ -15,13 +16,61 @@ use crate::membership::certificate::{HostCertificate, LoadedCertificate};
 
 /// The origin of a host's next certificate.
 pub(super) enum Source {
-    /// The authority of the embedded node. It also renews the certificate of `operator`.
-    OwnNode {
+    /// The embedded node, or the secret of the store. It also renews the certificate of `operator`.
+    Authority {
         issuer: HostIssuer,
         operator: Client,
     },
-    /// A separate store, or an operator who replaces the files in `dir`. `saved` is their content.
-    Directory { dir: PathBuf, saved: ClientIdentity },
+    /// A separate store, or an operator who replaces the files.
+    Files(CertificateFiles),
+}
+
+/// In the state directory: the renewed certificate of files that cannot be written.
+const RENEWED_DIR: &str = "certificate";
+
+pub(super) struct CertificateFiles {
+    dir: PathBuf,
+    /// The content of `dir`.
+    saved: ClientIdentity,
+    spare_dir: PathBuf,
+}
+
+impl CertificateFiles {
+    /// Also returns their identity, or its renewal from the state directory.
+    pub(super) fn open(dir: &Path, state_dir: &Path) -> Result<(Self, ClientIdentity)> {
+        let saved = ClientIdentity::load(dir);
+        let saved =
+            saved.map_err(|e| HostError::failed(format!("the store's certificate: {e}")))?;
+        let (dir, spare_dir) = (dir.to_owned(), state_dir.join(RENEWED_DIR));
+        let end = |of: &ClientIdentity| {
+            CertificateFacts::from_pem(&of.cert)
+                .ok()
+                .map(|f| f.validity.expires_ms)
+        };
+        let spare = ClientIdentity::load(&spare_dir).ok();
+        let renewed = spare.filter(|spare| spare.key == saved.key && end(spare) > end(&saved));
+        let identity = renewed.unwrap_or_else(|| saved.clone());
+        Ok((
+            Self {
+                dir,
+                saved,
+                spare_dir,
+            },
+            identity,
+        ))
+    }
+
+    fn save(&mut self, renewed: &ClientIdentity) -> Result<(), IdentityError> {
+        if *renewed == self.saved || renewed.save_renewed(&self.dir).is_ok() {
+            self.saved.clone_from(renewed);
+            return Ok(());
+        }
+        match ClientIdentity::load(&self.spare_dir) {
+            Ok(spare) if spare == *renewed => Ok(()),
+            Ok(spare) if spare.key == renewed.key => renewed.save_renewed(&self.spare_dir),
+            _ => renewed.save(&self.spare_dir),
+        }
+    }
 }
 
 pub(super) struct Renewal {
@@ -36,8 +85,8 @@ impl Renewal {
         loop {
             tokio::time::sleep(self.certificate.get().validity.check_interval()).await;
             let checked = match &mut source {
-                Source::OwnNode { issuer, operator } => self.renew_by_node(issuer, operator),
-                Source::Directory { dir, saved } => self.renew_in_directory(dir, saved).await,
+                Source::Authority { issuer, operator } => self.renew_by_node(issuer, operator),
+                Source::Files(files) => self.renew_in_directory(files).await,
             };
             let failure = checked.err().map(|e| e.to_string());
             if let Some(error) = &failure
@@ -58,21 +107,16 @@ impl Renewal {
         self.use_identity(issue(Role::Host(self.domain.clone()))?)
     }
 
-    async fn renew_in_directory(&self, dir: &Path, saved: &mut ClientIdentity) -> Result<()> {
+    async fn renew_in_directory(&self, files: &mut CertificateFiles) -> Result<()> {
         // Files that cannot be used must not keep the present certificate from its renewal.
-        let adopted = self.adopt_changed_files(dir, saved);
+        let adopted = self.adopt_changed_files(&files.dir, &mut files.saved);
         let present = self.certificate.get();
         if present.validity.renews && present.validity.is_due(now_ms()) {
             self.use_identity(self.client.renew_certificate(&present.identity).await?)?;
         }
         adopted?;
-        let present = self.certificate.get();
-        if present.identity != *saved {
-            let written = present.identity.save_renewed(dir);
-            written.map_err(|e| HostError::caused_by(e).context("saving it for the next start"))?;
-            saved.clone_from(&present.identity);
-        }
-        Ok(())
+        let written = files.save(&self.certificate.get().identity);
+        written.map_err(|e| HostError::caused_by(e).context("saving it for the next start"))
     }
 
     fn adopt_changed_files(&self, dir: &Path, saved: &mut ClientIdentity) -> Result<()> {

@@ -44,6 +44,7 @@ use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
 use crate::images::setup::open_images;
+use crate::kubernetes::KubernetesNode;
 use crate::membership::certificate::HostCertificate;
 use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::revocations::Revocations;
@@ -57,6 +58,7 @@ use crate::state::affiliation::{check_domain, check_store};
 use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
 use crate::state::limits::{Limits, Machine};
+use crate::state::pod::check_pod;
 use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
@@ -72,6 +74,11 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let outbound = Outbound::from_env().with_roots(&config.outbound_ca);
     let outbound = outbound.map_err(|e| HostError::invalid(format!("--outbound-ca: {e}")))?;
     let webhooks = Webhook::prepare_all(&config.webhooks, &outbound)?;
+    // First, since a missing setting may be the cause of any later error.
+    let of_pod = check_pod(&config.state_dir);
+    for warning in &of_pod {
+        tracing::warn!("{warning}");
+    }
     let state = StateDir::open(&config.state_dir, config.image_gib, &config.dump_dir)?;
     let mut warnings: Vec<String> = state.note.iter().cloned().collect();
     let listener = config.listen.map(membership::listen).transpose()?;
@@ -119,12 +126,14 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
     let starts = (webhooks.iter()).map(|hook| hook.clone().start(host.events.clone(), id));
     futures::future::join_all(starts).await;
     let authority = store.certificate.get().identity.ca.clone();
+    let kubernetes = KubernetesNode::start(&host)?;
     let own = OwnConditions {
+        kubernetes: kubernetes.clone(),
         host: host.clone(),
         backups: backups.clone(),
         certificate: store.certificate,
         webhooks,
-        defects: warnings,
+        defects: [of_pod, warnings].concat(),
         unprotected: Default::default(),
     };
     let node_monitor = store.node.as_ref().map(Node::monitor);
@@ -135,6 +144,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
         node: tokio::sync::Mutex::new(store.node),
         operator: store.operator,
         authority,
+        kubernetes,
         started: Instant::now(),
     };
     Ok((Arc::new(daemon), listener))
@@ -248,6 +258,12 @@ fn open_membership(
         compat: &context.compat,
         features: context.config.list_features(),
         memory_bytes: context.limits.total.memory_bytes,
+        // A lost store node needs an operator, and the record of its host names it.
+        forget_after_s: if context.config.store.is_empty() {
+            0
+        } else {
+            context.config.forget_after
+        },
         certificate,
     };
     Membership::open(context.state.root(), guard, member)

@@ -4,13 +4,14 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidepool_proto::{DomainId, DomainKey, ErrorKind};
-use tidepool_startup::address::resolve_any;
+use tidepool_startup::address::{Address, resolve_all, resolve_any};
 use tidepool_store_client::{Client, ClientConfig, ClientIdentity};
-use tidepool_store_node::{Node, NodeConfig, Role, StoreError};
+use tidepool_store_node::{HostIssuer, Node, NodeConfig, Role, StoreError, StoreSecret};
 
-use super::renewal::{Renewal, Source, check_certificate};
+use super::renewal::{CertificateFiles, Renewal, Source, check_certificate};
 use super::unused_store::{is_store_unused, set_store_aside};
 use super::waiting::wait_for;
 use crate::config::Config;
@@ -27,12 +28,13 @@ use crate::state::synced_file::write_synced;
 pub(super) struct StoreConnection {
     pub(super) client: Client,
     pub(super) certificate: Arc<HostCertificate>,
-    /// This and `node` are absent if the store runs elsewhere.
+    /// Absent if the store runs elsewhere, and this host lacks its secret.
     pub(super) operator: Option<Client>,
     pub(super) node: Option<Node>,
 }
 
 pub(super) const KEY_FILE: &str = "domain.key";
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 
 impl StoreConnection {
     /// Connects to the store of the options, or starts a node in this process. Also returns the
@@ -46,15 +48,16 @@ impl StoreConnection {
         // The same port as the API, by UDP.
         let shared = listener.and_then(|listener| listener.local_addr().ok());
         let listen = config.store_listen.or(shared);
-        let elsewhere = config.store_identity.as_ref();
         if !config.store.is_empty() && config.upkeep.retention.is_some() {
             return Err(HostError::invalid(
                 "--retention is for an embedded store; with --store, give it to tidepool-store",
             ));
         }
-        let separate = match elsewhere.filter(|_| !config.store.is_empty()) {
-            Some(identity) => Some(Self::connect(config, domain, identity).await?),
-            None => None,
+        let separate = match (&config.store_secret, &config.store_identity) {
+            _ if config.store.is_empty() => None,
+            (Some(file), _) => Some(Self::connect_with_secret(config, domain, file).await?),
+            (None, Some(dir)) => Some(Self::connect(config, domain, dir, state).await?),
+            (None, None) => None,
         };
         match (&separate, &config.join) {
             (Some(store), _) => leave_for_separate_store(config, state, &store.client).await?,
@@ -62,6 +65,9 @@ impl StoreConnection {
             (None, None) => {}
         }
         let key_file = state.root().join(KEY_FILE);
+        if let Some(given) = &config.domain_key {
+            domain_key::install(given, &key_file)?;
+        }
         // A host that has the key has joined before, and ignores the token.
         let invitation = config.join.as_deref().filter(|_| !key_file.exists());
         let invitation = invitation.map(Invitation::decode).transpose()?;
@@ -83,24 +89,40 @@ impl StoreConnection {
     }
 
     /// Connects to the store of the options with the certificate in `dir`.
-    async fn connect(config: &Config, domain: &DomainId, dir: &Path) -> Result<Self> {
-        let identity = ClientIdentity::load(dir);
-        let identity = identity.map_err(|e| describe_failure("the store's certificate", &e))?;
+    async fn connect(
+        config: &Config,
+        domain: &DomainId,
+        dir: &Path,
+        state: &StateDir,
+    ) -> Result<Self> {
+        let (files, identity) = CertificateFiles::open(dir, state.root())?;
         check_certificate(&identity, domain)?;
-        let connect = || async {
-            // A name may appear only when its machine has started.
-            let addrs = resolve_any(&config.store).await;
-            let addrs = addrs.map_err(|e| HostError::new(ErrorKind::Unavailable, e.to_string()))?;
-            Ok(Client::connect(ClientConfig::new(addrs, identity.clone())).await?)
+        let client = connect_by_names(&config.store, &identity).await?;
+        Ok(Self {
+            certificate: keep_renewed(identity, &client, domain, Source::Files(files))?,
+            client,
+            operator: None,
+            node: None,
+        })
+    }
+
+    /// Connects to the store of the options with certificates that this host signs itself.
+    async fn connect_with_secret(config: &Config, domain: &DomainId, file: &Path) -> Result<Self> {
+        let failed = |e| describe_failure("--store-secret", &e as &StoreError);
+        let secret = StoreSecret::read(file).map_err(failed)?;
+        let issuer = HostIssuer::of_secret(secret, config.certificate_lifetime);
+        let identity = issuer.issue(Role::Host(domain.clone())).map_err(failed)?;
+        let client = connect_by_names(&config.store, &identity).await?;
+        let operator = issuer.issue(Role::Operator).map_err(failed)?;
+        let operator = connect_by_names(&config.store, &operator).await?;
+        let source = Source::Authority {
+            issuer,
+            operator: operator.clone(),
         };
-        let addresses: Vec<_> = config.store.iter().map(ToString::to_string).collect();
-        let client = wait_for(&format!("the store at {}", addresses.join(", ")), connect).await?;
-        let (dir, saved) = (dir.to_owned(), identity.clone());
-        let source = Source::Directory { dir, saved };
         Ok(Self {
             certificate: keep_renewed(identity, &client, domain, source)?,
             client,
-            operator: None,
+            operator: Some(operator),
             node: None,
         })
     }
@@ -137,7 +159,7 @@ impl StoreConnection {
         let operator = operator.map_err(|e| describe_failure("the store's certificate", &e))?;
         let client = Client::connect(ClientConfig::new(addrs.clone(), identity.clone())).await?;
         let operator = Client::new(ClientConfig::new(addrs, operator))?;
-        let source = Source::OwnNode {
+        let source = Source::Authority {
             issuer,
             operator: operator.clone(),
         };
@@ -163,6 +185,26 @@ impl StoreConnection {
             e = own_failure => Err(describe_failure("starting the store", &e)),
         }
     }
+}
+
+/// Waits for a separate store. The client follows its names to new addresses.
+async fn connect_by_names(names: &[Address], identity: &ClientIdentity) -> Result<Client> {
+    let connect = || async {
+        // A name may appear only when its machine has started.
+        let addrs = resolve_any(names).await;
+        let addrs = addrs.map_err(|e| HostError::new(ErrorKind::Unavailable, e.to_string()))?;
+        Ok(Client::connect(ClientConfig::new(addrs, identity.clone())).await?)
+    };
+    let listed: Vec<_> = names.iter().map(ToString::to_string).collect();
+    let client = wait_for(&format!("the store at {}", listed.join(", ")), connect).await?;
+    let (following, names) = (client.clone(), names.to_vec());
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(LOOKUP_INTERVAL).await;
+            following.suggest_addresses(resolve_all(&names).await);
+        }
+    });
+    Ok(client)
 }
 
 /// Starts the renewal of the certificate that `client` shows.
@@ -232,7 +274,7 @@ async fn leave_for_separate_store(
         return fits;
     }
     // Without a token the key stays: the operator may have put the domain's there.
-    let key = config.join.as_ref().map(|_| KEY_FILE);
+    let key = (config.join.is_some() || config.domain_key.is_some()).then_some(KEY_FILE);
     set_store_aside(state, key.as_slice())
 }
 

@@ -1,12 +1,12 @@
-//! The time between the last lease of an earlier daemon and the first of this one. `startup.rs`
-//! calls these steps in their order here.
+//! The time between the last lease of an earlier daemon and the first of this one. The shutdown
+//! and `startup.rs` call these steps in their order here.
 
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::hosts::HostState;
+use tidepool_proto::hosts::{Host as HostRecord, HostState};
 use tidepool_proto::{HostId, HostRun};
 use tidepool_store_client::Client;
 
@@ -15,11 +15,38 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::membership::lease_guard::LeaseGuard;
 use crate::membership::load_id;
+use crate::state::boot::is_service_restarting;
+use crate::state::pod::is_in_pod;
 
 /// Exists from the start of a member's daemon until it has adopted its sandboxes.
 const STARTING_FILE: &str = "starting";
 /// After this, the sandboxes of a daemon that still starts are better off elsewhere.
 const START_TIME: Duration = Duration::from_secs(30);
+const DEFAULT_RESTART_S: u32 = 60;
+const ANNOUNCE_TIME: Duration = Duration::from_secs(15);
+
+/// Asks the store to leave this host its sandboxes, if another daemon is about to follow. They
+/// stand still from the end of the lease until then.
+pub(super) async fn announce_restart(host: &Host) {
+    let Some(membership) = host.membership.as_ref() else {
+        return;
+    };
+    let default = || (is_in_pod() || is_service_restarting()).then_some(DEFAULT_RESTART_S);
+    let Some(restart_s @ 1..) = host.config.restart_time.or_else(default) else {
+        return;
+    };
+    let announcement = host.store.client.register_host(HostRecord {
+        restart_s,
+        ..membership.record()
+    });
+    match tokio::time::timeout(ANNOUNCE_TIME, announcement).await {
+        Ok(Ok(_)) => tracing::info!(restart_s, "announced a restart"),
+        failure => tracing::warn!(
+            ?failure,
+            "cannot announce the restart, it may be a failover"
+        ),
+    }
+}
 
 pub(super) struct Succession {
     pub(super) guard: Arc<LeaseGuard>,

@@ -139,6 +139,9 @@ async fn ask_host(
     other: &HostRecord,
     range: &SandboxRange,
 ) -> Option<Vec<SandboxInfo>> {
+    if other.is_restarting() {
+        return None;
+    }
     let (addr, since) = (other.addr.parse().ok()?, Instant::now());
     let list = peers.ask(addr, calls::list_sandbox_range(range));
     if let Ok(Ok(list)) = tokio::time::timeout(LIST_TIME, list).await {
@@ -197,6 +200,7 @@ async fn describe_if_assigned(
     Ok(record.map(|record| SandboxInfo {
         state: SandboxState::of_running(record.pause.is_some()),
         host: Some(holder.name.clone()),
+        asleep_since_ms: None,
         epoch: stored.epoch,
         turn: stored.last_turn,
         ..known.clone()

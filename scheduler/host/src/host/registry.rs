@@ -242,10 +242,17 @@ impl Registry {
     /// Returns the sandbox of a stored record, and adds it if it is new. Returns `None` if it
     /// belongs to another domain.
     pub(crate) fn learn_sandbox(&self, stored: &StoredSandbox) -> Result<Option<Arc<Sandbox>>> {
+        let store = &self.context.store;
         if let Some(sandbox) = self.get(stored.id) {
+            if sandbox.sleep.is_older_than(stored.meta_version)
+                && let Some(record) = SandboxRecord::open(store, stored)?
+            {
+                sandbox
+                    .sleep
+                    .learn(stored.meta_version, record.asleep_since_ms);
+            }
             return Ok(Some(sandbox));
         }
-        let store = &self.context.store;
         let Some(record) = SandboxRecord::open(store, stored)? else {
             return Ok(None);
         };
@@ -254,6 +261,9 @@ impl Registry {
         }
         let state = TurnState::new(stored.epoch, stored.last_turn);
         let sandbox = self.build_sandbox(stored.id, record, state);
+        sandbox
+            .sleep
+            .learn(stored.meta_version, sandbox.record.asleep_since_ms);
         // Another task may have learned it meanwhile. The first one stays.
         let mut known = self.known.write();
         if !known.by_id.contains_key(&stored.id) {

@@ -81,6 +81,7 @@ pub(crate) struct Member<'a> {
     pub(crate) compat: &'a Compat,
     pub(crate) features: Vec<String>,
     pub(crate) memory_bytes: u64,
+    pub(crate) forget_after_s: u32,
     pub(crate) certificate: Arc<HostCertificate>,
 }
 
@@ -97,6 +98,7 @@ impl Membership {
                 features: member.features,
                 ..member.compat.into()
             }),
+            forget_after_s: member.forget_after_s,
             ..HostRecord::default()
         };
         Ok(Self {

@@ -147,6 +147,8 @@ fn build_record(
         forked_from: None,
         unsealed_turns: None,
         pause: None,
+        asleep_since_ms: None,
+        sleep_after_s: request.sleep_after_s,
         needs: request.needs,
         egress: None,
         unknown: UnknownFields::default(),

@@ -171,6 +171,8 @@ fn build_record(
         forked_from: None,
         unsealed_turns: None,
         pause: None,
+        asleep_since_ms: None,
+        sleep_after_s: parent.record.sleep_after_s,
         needs: parent.record.needs.clone(),
         egress: None,
         // Other fields may tell of the parent's own state.

@@ -62,6 +62,9 @@ async fn checkpoint_and_stop(host: &Host, sandbox: &Sandbox, state: &mut TurnSta
 
 /// Ends a sandbox that keeps its checkpoints. From now on, a retention rule can let it expire.
 async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+    if sandbox.sleep.since_ms().is_some() {
+        sandbox.write_sleep(&host.store, state.epoch, None).await?;
+    }
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
     Demand::of(host, sandbox).release().await;

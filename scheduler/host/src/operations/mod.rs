@@ -27,6 +27,7 @@ mod repeated;
 pub(crate) mod restore;
 pub(crate) mod salvage;
 pub(crate) mod secrets;
+pub(crate) mod sleep;
 pub(crate) mod teams;
 pub(crate) mod transactions;
 pub(crate) mod turn_output;

@@ -405,6 +405,8 @@ impl<'a> Restore<'a> {
         }
         if !self.is_unattended {
             sandbox.write_pause(&host.store, state.epoch, None).await?;
+        } else if sandbox.sleep.since_ms().is_some() {
+            sandbox.write_sleep(&host.store, state.epoch, None).await?;
         }
         Ok(fetched)
     }

@@ -50,6 +50,10 @@ impl Sandbox {
         self.look().life.state()
     }
 
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.sleep.since_ms().is_some() && self.state() == SandboxState::Dead
+    }
+
     /// Returns the version of the assignment under which it was started here; 0 without a cluster.
     pub(crate) fn assignment(&self) -> u64 {
         self.public.lock().life.assignment()
@@ -104,6 +108,7 @@ impl Sandbox {
         let text = match reason {
             ErrorReason::Moved => format!("{name} has moved to another host; repeat the request"),
             ErrorReason::Starting => format!("{name} does not run yet; repeat the request"),
+            _ if self.is_asleep() => format!("{name} sleeps; a command wakes it"),
             _ => format!("{name} does not run here; `tidepool restore {name}` brings it back"),
         };
         HostError::unavailable(reason, text)

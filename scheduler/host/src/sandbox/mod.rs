@@ -19,6 +19,7 @@ mod pause;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
+pub(crate) mod sleep;
 pub(crate) mod unknown_fields;
 
 use std::sync::Arc;
@@ -52,6 +53,7 @@ use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
+use crate::sandbox::sleep::SleepState;
 use crate::state::lease::PauseMark;
 
 /// A sandbox that the store knows, whether it runs here or not.
@@ -59,6 +61,7 @@ pub struct Sandbox {
     pub id: SandboxId,
     pub record: SandboxRecord,
     pub dir: SandboxDir,
+    pub(crate) sleep: SleepState,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -205,6 +208,7 @@ impl Sandbox {
             list_ignore_rules(&config.ignore, &record.agent, &record.ignore).unwrap_or_default();
         let rules = IgnoreRules::new(&ignore).unwrap_or_default();
         let sandbox = Self {
+            sleep: SleepState::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -258,6 +262,10 @@ impl Sandbox {
             image: self.record.image_name.clone(),
             domain: self.record.domain.clone(),
             state: p.life.state(),
+            asleep_since_ms: self
+                .sleep
+                .since_ms()
+                .filter(|_| p.life.state() == SandboxState::Dead),
             host: None,
             epoch: p.epoch,
             turn: p.turn,

@@ -1,10 +1,10 @@
-//! The pause of a sandbox in the store, where its next host finds it. Pauses, resumes and restores
-//! call this: see `docs/design/67-pauses.md`.
+//! The pause or the sleep of a sandbox in the store, where its next host finds it. Pauses, resumes
+//! and restores call this: see `docs/design/67-pauses.md`.
 
 use std::time::Duration;
 
 use tidepool_proto::manifest::Manifest;
-use tidepool_proto::{Epoch, ErrorKind};
+use tidepool_proto::{Epoch, ErrorKind, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
 use crate::error::{HostError, Result};
@@ -26,27 +26,57 @@ impl Sandbox {
         Ok((!has_run_since).then_some(pause.since_ms))
     }
 
-    /// Notes since when the sandbox is paused, or that it is not. Fails if `epoch` is outdated.
+    /// Notes since when the sandbox is paused, or that it is not. That also ends a sleep.
     pub(crate) async fn write_pause(
         &self,
         store: &Store,
         epoch: Epoch,
         since_ms: Option<u64>,
     ) -> Result<()> {
+        self.update_record(store, epoch, |record, turn| {
+            record.pause = since_ms.map(|since_ms| Pause { since_ms, turn });
+            record.asleep_since_ms = None;
+        })
+        .await
+    }
+
+    /// Notes since when the sandbox sleeps, or that it does not.
+    pub(crate) async fn write_sleep(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        since_ms: Option<u64>,
+    ) -> Result<()> {
+        self.update_record(store, epoch, |record, _| record.asleep_since_ms = since_ms)
+            .await
+    }
+
+    /// `change` also gets the newest turn. Fails if `epoch` is outdated.
+    async fn update_record(
+        &self,
+        store: &Store,
+        epoch: Epoch,
+        change: impl Fn(&mut SandboxRecord, TurnNo),
+    ) -> Result<()> {
         let write = async {
             loop {
                 let (mut stored, mut record) = self.load_record(store).await?;
-                let turn = stored.last_turn;
-                let pause = since_ms.map(|since_ms| Pause { since_ms, turn });
-                if record.pause == pause {
+                let old = record.clone();
+                change(&mut record, stored.last_turn);
+                if record == old {
                     return Ok(());
                 }
-                (stored.epoch, record.pause) = (epoch, pause);
+                stored.epoch = epoch;
                 let meta = record.seal(store);
                 match store.client.swap_sandbox_meta(&stored, meta).await {
                     // A client has replaced the annotation meanwhile.
                     Err(e) if e.kind() == ErrorKind::Conflict => {}
-                    swapped => return swapped.map_err(HostError::from),
+                    Err(e) => return Err(e.into()),
+                    Ok(()) => {
+                        self.sleep
+                            .learn(stored.meta_version + 1, record.asleep_since_ms);
+                        return Ok(());
+                    }
                 }
             }
         };
@@ -62,6 +92,8 @@ impl Sandbox {
         let absent = || HostError::not_found(format!("{} was removed", self.record.name));
         let stored = store.client.sandbox(self.id).await?.ok_or_else(absent)?;
         let record = SandboxRecord::open(store, &stored)?.ok_or_else(absent)?;
+        self.sleep
+            .learn(stored.meta_version, record.asleep_since_ms);
         Ok((stored, record))
     }
 }

@@ -76,6 +76,11 @@ pub struct SandboxRecord {
     /// Set while it is paused. Like the annotation, it is current only in the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Pause>,
+    /// Set from its sleep until its next start or stop. It is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asleep_since_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep_after_s: Option<u32>,
     /// Features that each of its hosts must have. They never change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,

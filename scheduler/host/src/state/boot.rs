@@ -26,3 +26,22 @@ pub(crate) fn is_machine_stopping() -> bool {
     let mut is_stopping = || systemctl.output().is_ok_and(|o| o.stdout == b"stopping\n");
     Path::new("/run/systemd/system").exists() && is_stopping()
 }
+
+/// Asks systemd whether it ends the daemon in order to start it again.
+pub(crate) fn is_service_restarting() -> bool {
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let Some(unit) = cgroups
+        .split(['/', '\n'])
+        .rfind(|name| name.ends_with(".service"))
+    else {
+        return false;
+    };
+    let jobs = Command::new("systemctl")
+        .args(["list-jobs", "--no-legend", unit])
+        .output();
+    jobs.is_ok_and(|jobs| {
+        jobs.stdout
+            .split(u8::is_ascii_whitespace)
+            .any(|word| word == b"restart")
+    })
+}

@@ -35,6 +35,37 @@ pub fn load_or_create(path: &Path) -> Result<DomainKey> {
     }
 }
 
+/// Copies the key of the option `--domain-key` to `path`, unless it is there.
+pub(crate) fn install(given: &Path, path: &Path) -> Result<()> {
+    let bytes = fs::read(given).context(format!("reading {}", given.display()))?;
+    let text = bytes
+        .strip_prefix("\u{feff}".as_bytes())
+        .unwrap_or(&bytes)
+        .trim_ascii();
+    let key = hex::decode(text)
+        .ok()
+        .filter(|key| key.len() == 32)
+        .unwrap_or(bytes);
+    if key.len() != 32 {
+        return Err(HostError::invalid(format!(
+            "{} has neither 32 bytes nor 64 hex digits; make a key with `openssl rand -hex 32`",
+            given.display()
+        )));
+    }
+    if !path.exists() {
+        return write_synced(path, &key, 0o600);
+    }
+    if load_or_create(path)?.as_bytes()[..] != key {
+        return Err(HostError::conflict(format!(
+            "{} differs from {}, with which this host has sealed its data; give that key, or use \
+             another state directory",
+            given.display(),
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

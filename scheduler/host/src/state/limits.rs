@@ -63,19 +63,22 @@ impl Limits {
         // A quarter of the memory for large dumps, and a sixteenth for small dumps.
         let dump_bytes = options.dump_memory.unwrap_or(memory / 16 * 5);
         let disk = machine.disk_bytes;
+        let share = (memory / 4).clamp((2 * GIB).min(memory / 2), 16 * GIB);
         Self {
             memory_bytes: options
                 .sandbox_memory
-                .unwrap_or((memory / 4).clamp((2 * GIB).min(memory / 2), 16 * GIB)),
+                .unwrap_or(share.min(options.total_memory.unwrap_or(share))),
             pids: options.sandbox_pids.unwrap_or((machine.pids / 8).min(4096)),
             disk_bytes: options
                 .sandbox_disk
                 .unwrap_or((disk / 4).clamp(256 * MIB, 20 * GIB)),
             total: TotalLimits {
                 // The rest is for the daemon, the store and the host's own programs.
-                memory_bytes: (memory - memory / 8)
-                    .saturating_sub(dump_bytes)
-                    .max(memory / 4),
+                memory_bytes: options.total_memory.unwrap_or(
+                    (memory - memory / 8)
+                        .saturating_sub(dump_bytes)
+                        .max(memory / 4),
+                ),
                 pids: machine.pids / 4 * 3,
             },
             dump_bytes,

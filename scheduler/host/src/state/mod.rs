@@ -10,6 +10,7 @@ pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod lease_memory;
 pub mod limits;
+pub mod pod;
 pub(crate) mod programs;
 pub mod state_dir;
 pub mod synced_file;

@@ -24,6 +24,8 @@ pub struct Usage {
     /// Includes `cache_bytes`.
     pub memory_bytes: u64,
     pub cache_bytes: u64,
+    /// The part of `cache_bytes` that has no disk behind it.
+    pub shared_bytes: u64,
 }
 
 /// The mounted cgroup hierarchies of this host.
@@ -197,10 +199,12 @@ impl Cgroups {
         let read = |file, label| self.read_number(cgroup, file, label);
         let memory = read("memory.usage_in_bytes", "").or_else(|| read("memory.current", ""));
         let cache = read("memory.stat", "total_cache ").or_else(|| read("memory.stat", "file "));
+        let shared = read("memory.stat", "total_shmem ").or_else(|| read("memory.stat", "shmem "));
         Usage {
             cpu_us: self.read_processor_time(cgroup).as_micros() as u64,
             memory_bytes: memory.unwrap_or(0),
             cache_bytes: cache.unwrap_or(0),
+            shared_bytes: shared.unwrap_or(0),
         }
     }
 

@@ -19,6 +19,7 @@ mod turns;
 mod upkeep;
 mod upload;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -49,6 +50,11 @@ impl Client {
             router: Arc::new(Router::new(cfg)?),
             sessions: Arc::default(),
         })
+    }
+
+    /// Replaces the further addresses at which it looks for nodes, after a new lookup of names.
+    pub fn suggest_addresses(&self, addrs: Vec<SocketAddr>) {
+        self.router.suggest_addresses(addrs);
     }
 
     /// Connects to one node and learns the cluster from it. A wrong address or certificate fails

@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::{Connection, Endpoint, TokioRuntime};
+use quinn::{Connection, Endpoint};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::wire::{self, response};
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -32,6 +33,7 @@ type SharedSlot = Arc<Mutex<Slot>>;
 
 pub(crate) struct ConnectionPool {
     endpoint: Endpoint,
+    runtime: Handle,
     tls: StdMutex<quinn::ClientConfig>,
     server_name: String,
     slots: StdMutex<HashMap<SocketAddr, SharedSlot>>,
@@ -56,11 +58,10 @@ impl ConnectionPool {
                 format!("cannot open a UDP socket on {local}: {e}"),
             )
         };
-        let socket = transport::socket(local).map_err(socket_error)?;
-        let endpoint = Endpoint::new(transport::endpoint(), None, socket, Arc::new(TokioRuntime))
-            .map_err(socket_error)?;
+        let endpoint = transport::open_dialer(local.ip()).map_err(socket_error)?;
         Ok(Self {
             endpoint,
+            runtime: Handle::current(),
             tls: StdMutex::new(configure_tls(&config.identity, &config.addrs)?),
             server_name: config.server_name.clone(),
             slots: StdMutex::default(),
@@ -137,7 +138,14 @@ impl ConnectionPool {
         {
             return Err(AttemptError::Unreachable(error.clone()));
         }
-        let result = self.handshake(addr, patience.handshake_timeout()).await;
+        let fresh = match slot.last_failure {
+            Some(_) => self.open_fresh_endpoint().await,
+            None => None,
+        };
+        let endpoint = fresh.as_ref().unwrap_or(&self.endpoint);
+        let result = self
+            .handshake(endpoint, addr, patience.handshake_timeout())
+            .await;
         match &result {
             Ok(connection) => slot.connection = Some(connection.clone()),
             Err(AttemptError::Unreachable(error)) => {
@@ -148,14 +156,24 @@ impl ConnectionPool {
         result
     }
 
+    /// It belongs to the runtime of the first one, and so to its network namespace.
+    async fn open_fresh_endpoint(&self) -> Option<Endpoint> {
+        let ip = self.endpoint.local_addr().ok()?.ip();
+        self.runtime
+            .spawn(async move { transport::open_dialer(ip) })
+            .await
+            .ok()?
+            .ok()
+    }
+
     async fn handshake(
         &self,
+        endpoint: &Endpoint,
         addr: SocketAddr,
         limit: Duration,
     ) -> Result<Connection, AttemptError> {
         let tls = (self.tls.lock().unwrap_or_else(PoisonError::into_inner)).clone();
-        let connecting = self
-            .endpoint
+        let connecting = endpoint
             .connect_with(tls, addr, &self.server_name)
             .map_err(|e| {
                 AttemptError::Final(ClientError::new(

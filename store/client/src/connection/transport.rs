@@ -10,14 +10,14 @@
 //!   leaves unread for want of memory cannot block the others.
 
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::{
-    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, EndpointConfig, MtuDiscoveryConfig,
-    TransportConfig, VarInt,
+    AckFrequencyConfig, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig,
+    MtuDiscoveryConfig, TokioRuntime, TransportConfig, VarInt,
 };
 
 const MTU: u16 = 6000;
@@ -142,6 +142,18 @@ pub fn socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     }
     let _ = rustix::net::sockopt::set_socket_send_buffer_size(&socket, SOCKET_BUFFER);
     Ok(socket)
+}
+
+/// Opens an endpoint for outgoing connections. After a failure, the next attempt needs a new one:
+/// a NAT, as that of a Kubernetes Service, sends a port's packets to a dead server as long as they
+/// keep coming.
+pub fn open_dialer(ip: IpAddr) -> io::Result<Endpoint> {
+    Endpoint::new(
+        endpoint(),
+        None,
+        socket((ip, 0).into())?,
+        Arc::new(TokioRuntime),
+    )
 }
 
 /// Returns the stream priority of a message of `len` bytes.

@@ -29,6 +29,8 @@ pub(super) struct Attempts {
 /// The configured addresses, the cluster map, and the nodes that failed recently.
 pub(super) struct KnownNodes {
     configured: Vec<SocketAddr>,
+    /// The present addresses of the names behind `configured`.
+    suggested: parking_lot::Mutex<Vec<SocketAddr>>,
     zone: Option<String>,
     map: RwLock<Option<Arc<ClusterMap>>>,
     /// Index into `configured` of the address for requests without a known leader.
@@ -40,6 +42,7 @@ impl KnownNodes {
     pub(super) fn new(config: &ClientConfig) -> Self {
         Self {
             configured: config.addrs.clone(),
+            suggested: Default::default(),
             zone: config.zone.clone(),
             map: RwLock::default(),
             preferred: AtomicUsize::default(),
@@ -67,9 +70,14 @@ impl KnownNodes {
         *map = Some(Arc::new(new));
     }
 
-    /// Returns the configured addresses, then those of the map.
+    pub(super) fn suggest(&self, mut addrs: Vec<SocketAddr>) {
+        addrs.retain(|addr| !self.configured.contains(addr));
+        *self.suggested.lock() = addrs;
+    }
+
+    /// Returns the configured addresses, then the suggested ones and those of the map.
     fn addresses(&self) -> Vec<SocketAddr> {
-        let mut addresses = self.configured.clone();
+        let mut addresses = [&self.configured[..], &self.suggested.lock()].concat();
         if let Some(map) = self.map() {
             for addr in map.nodes().filter_map(|n| map.addr(n)) {
                 if !addresses.contains(&addr) {

@@ -85,6 +85,10 @@ impl Router {
         self.pool.replace_identity(identity, &self.config.addrs)
     }
 
+    pub(crate) fn suggest_addresses(&self, addrs: Vec<SocketAddr>) {
+        self.nodes.suggest(addrs);
+    }
+
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
         self.nodes.map()
     }

@@ -60,6 +60,11 @@ pub(super) async fn register_host(
         // An older node would store the host without them. A later lease asks for them again.
         profile.features.clear();
     }
+    if !context.features.is_agreed(Feature::Absences)
+        && let Some(host) = &mut r.host
+    {
+        (host.restart_s, host.forget_after_s) = (0, 0);
+    }
     let Some(host) = r.host.clone() else {
         return Err(RequestError::invalid("the registration has no host"));
     };

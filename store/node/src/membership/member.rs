@@ -54,7 +54,7 @@ async fn check_membership(
     progress: &mut Progress,
 ) -> Result<(), RequestError> {
     let state = cluster::load_state(context)?;
-    context.peers.set_nodes(&cluster::list_others(context)?);
+    connect_members(context)?;
     let Some(state) = state else {
         if profile.is_first {
             create_cluster(context, profile).await?;
@@ -86,6 +86,13 @@ async fn check_membership(
         }
     }
     send_targets(context, state, progress);
+    Ok(())
+}
+
+pub(super) fn connect_members(context: &NodeContext) -> Result<(), RequestError> {
+    let mut others = cluster::list_others(context)?;
+    context.moved_nodes.correct(&mut others);
+    context.peers.set_nodes(&others);
     Ok(())
 }
 

@@ -2,13 +2,17 @@
 //! follows the list of nodes. The records of hosts and their supervisor are here too.
 
 pub(crate) mod cluster;
+pub(crate) mod discovery;
 pub(crate) mod features;
+pub(crate) mod founding;
 pub(crate) mod host_news;
 pub(crate) mod host_records;
 pub(crate) mod identity;
 pub(crate) mod issued;
 pub(crate) mod join;
 pub(crate) mod member;
+pub(crate) mod moved_nodes;
 pub(crate) mod pki;
 pub(crate) mod renewal;
+pub(crate) mod secret;
 pub(crate) mod supervisor;

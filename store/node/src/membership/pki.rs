@@ -162,7 +162,7 @@ fn domain_of(certificate: &X509Certificate<'_>) -> Result<DomainId, StoreError> 
     })
 }
 
-fn pki_error(e: impl std::fmt::Display) -> StoreError {
+pub(super) fn pki_error(e: impl std::fmt::Display) -> StoreError {
     StoreError::Pki(e.to_string())
 }
 
@@ -227,6 +227,30 @@ pub(crate) struct Pki {
 }
 
 impl Pki {
+    /// Makes the certificates of a node that has an authority, and no id yet.
+    pub(super) fn of_authority(ca_cert: String, ca_key: String) -> Result<Self, StoreError> {
+        let key = KeyPair::generate().map_err(pki_error)?;
+        Ok(Self {
+            node_cert: sign(
+                node_params(NodeId(0), NODE_LIFETIME)?,
+                &key,
+                &ca_cert,
+                &ca_key,
+            )?,
+            node_key: key.serialize_pem(),
+            ca_cert,
+            ca_key,
+        })
+    }
+
+    /// Lets the first start in `data` found a cluster with this authority.
+    pub(super) fn save_authority(&self, data: &Path) -> Result<(), StoreError> {
+        files::create_private_dir(data)?;
+        let dir = open_dir(data)?;
+        write_pem(&dir, CA_KEY, &self.ca_key)?;
+        write_pem(&dir, CA_CERT, &self.ca_cert)
+    }
+
     /// Like [`Pki::open`], but first creates an authority in a directory without certificates.
     pub(crate) fn open_or_create(data: &Path, node: NodeId) -> Result<Self, StoreError> {
         let dir = open_dir(data)?;
@@ -583,13 +607,17 @@ fn node_params(node: NodeId, valid: Duration) -> Result<CertificateParams, Store
     Ok(params)
 }
 
-/// Returns the key and the certificate of a new authority, as PEM.
-fn create_authority() -> Result<(String, String), StoreError> {
+pub(super) fn authority_params() -> Result<CertificateParams, StoreError> {
     let mut params = certificate_params("tidepool authority", "authority", AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+/// Returns the key and the certificate of a new authority, as PEM.
+fn create_authority() -> Result<(String, String), StoreError> {
     let key = KeyPair::generate().map_err(pki_error)?;
-    let cert = params.self_signed(&key).map_err(pki_error)?;
+    let cert = authority_params()?.self_signed(&key).map_err(pki_error)?;
     Ok((key.serialize_pem(), cert.pem()))
 }
 

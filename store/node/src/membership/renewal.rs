@@ -14,11 +14,12 @@ use crate::config::NodeConfig;
 use crate::context::NodeContext;
 use crate::error::StoreError;
 use crate::membership::pki::{CLIENT_LIFETIME, NODE_LIFETIME, Pki, Role};
+use crate::membership::secret::StoreSecret;
 use crate::replication::driver::now_ms;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Signs the certificates of the host that embeds a node.
+/// Signs the certificates of a host that embeds a node, or has the store's secret.
 #[derive(Clone)]
 pub struct HostIssuer {
     pki: Pki,
@@ -30,6 +31,13 @@ impl HostIssuer {
         Self {
             pki: pki.clone(),
             lifetime: cfg.certificate_lifetime.unwrap_or(CLIENT_LIFETIME),
+        }
+    }
+
+    pub fn of_secret(secret: StoreSecret, lifetime: Option<Duration>) -> Self {
+        Self {
+            pki: secret.0,
+            lifetime: lifetime.unwrap_or(CLIENT_LIFETIME),
         }
     }
 

@@ -67,9 +67,7 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
         // The next pass plans refused or lost commands again.
         let command = Command::from(keep_drain(context, op.clone()));
         context.propose_here(GroupId::META, command).await?;
-        if let op::Op::SetHostState(lost) = op {
-            log_loss(context, &fleet, &lost.host);
-        }
+        log_change(context, &fleet, op);
         context.host_news.wake_hosts();
     }
     if !silent.is_empty() {
@@ -93,12 +91,17 @@ fn keep_drain(context: &NodeContext, planned: op::Op) -> op::Op {
     }
 }
 
-fn log_loss(context: &NodeContext, fleet: &Fleet, id: &[u8]) {
+fn log_change(context: &NodeContext, fleet: &Fleet, done: op::Op) {
+    let (id, kind, news) = match done {
+        op::Op::SetHostState(c) => (c.host, "host.lost", "is lost: its lease has expired"),
+        op::Op::ForgetHost(c) => (c.host, "host.forgotten", "stayed lost, and is forgotten"),
+        _ => return,
+    };
     if let Some(host) = fleet.hosts.iter().find(|host| host.id == id)
         && let Ok(domain) = read_domain(&host.domain)
     {
-        let message = format!("host {} is lost: its lease has expired", host.name);
-        let event = NewEvent::new("host.lost", message).on_host(&host.name);
+        let message = format!("host {} {news}", host.name);
+        let event = NewEvent::new(kind, message).on_host(&host.name);
         context.log_event(&domain, event);
     }
 }

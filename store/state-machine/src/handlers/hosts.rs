@@ -47,6 +47,13 @@ pub(crate) fn register_host(
     }
     let old_state = old.as_ref().map(|old| host_state(Some(old)));
     let same_run = old.as_ref().is_some_and(|old| old.run == new.run);
+    // A late announcement must not bring back a run whose sandboxes have gone to others.
+    if new.is_restarting() && !same_run {
+        return refuse(
+            ErrorKind::Fenced,
+            format!("this run of host {} has ended", new.name),
+        );
+    }
     let key = keys::host_drain(&id);
     let was_draining = state.get(&key)?.is_some();
     let new_state = match old_state {
@@ -164,6 +171,24 @@ pub(crate) fn lose_host(state: &dyn KvRead, c: &op::LoseHost) -> HandlerResult {
         accepted.writes.push(Write::Put { key, value });
     }
     Ok(accepted)
+}
+
+/// Deletes the record of a lost host. If it comes back, it joins like a new one.
+pub(crate) fn forget_host(state: &dyn KvRead, c: &op::LoseHost) -> HandlerResult {
+    let id = parse_host_id(&c.host)?;
+    match load_host(state, id)? {
+        None => accept_unchanged(Reply::Done),
+        Some(host) if host.run == c.run && host_state(Some(&host)) == HostState::Lost => accept(
+            Reply::Done,
+            vec![Write::Delete {
+                key: keys::host(&id),
+            }],
+        ),
+        Some(host) => refuse(
+            ErrorKind::Conflict,
+            format!("host {} is not lost", host.name),
+        ),
+    }
 }
 
 /// Refuses to remove a live host with sandboxes: other hosts would start them a second time.

@@ -64,6 +64,26 @@ fn stall_of_the_leader_costs_no_living_host_its_lease() {
 }
 
 #[test]
+fn announced_restart_delays_the_loss_and_cannot_undo_it() {
+    let (mut leader, mut announce) = (Leader::new(), register(1, 1));
+    if let Op::RegisterHost(registration) = &mut announce {
+        registration.host.as_mut().unwrap().restart_s = 20;
+    }
+    leader.supervise(1, &[1, 2]);
+    leader.meta.run(announce.clone()).unwrap();
+    leader.supervise(22, &[2]);
+    assert_eq!(leader.read_states(), [Active, Active]);
+    let (host, run) = (id(1), id(1));
+    let forget = Op::ForgetHost(LoseHost { host, run });
+    leader.meta.run(forget.clone()).expect_err("it is not lost");
+    leader.supervise(3, &[2]);
+    assert_eq!(leader.meta.assignment().holder, id(2));
+    leader.meta.run(announce).expect_err("that run is over");
+    leader.meta.run(forget).unwrap();
+    assert_eq!(load_host(&leader.meta, HostId([1; 16])).unwrap(), None);
+}
+
+#[test]
 fn store_that_has_just_started_waits_for_slow_hosts_but_not_for_ever() {
     let mut leader = Leader::new();
     leader.leases.note_cold_start(Some(leader.now));

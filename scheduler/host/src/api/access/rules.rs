@@ -115,6 +115,7 @@ const RULES: &[Rule] = &[
     rule("GET", "/v1/sandboxes/{sandbox}/usage", Read),
     rule("POST", "/v1/sandboxes/{sandbox}/pause", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/resume", Write),
+    rule("POST", "/v1/sandboxes/{sandbox}/sleep", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/stop", Write),
 
     rule("POST", "/v1/sandboxes/{sandbox}/exec", Write).raw(),

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tidepool_runtime::SandboxFreezer;
+use tidepool_runtime::{SandboxFreezer, join_helper_cgroup};
 
 use super::sentry::Sentry;
 use crate::error::{Context, HostError, Result};
@@ -38,6 +38,7 @@ fn guard_sandboxes(cgroup_parent: &str) -> Result<()> {
     let freezer = SandboxFreezer::new(cgroup_parent)?;
     // Later failures have no reader.
     freezer.list_cgroups()?;
+    join_helper_cgroup()?;
     avoid_kills();
     // SAFETY: this process has a single thread.
     match unsafe { libc::fork() } {

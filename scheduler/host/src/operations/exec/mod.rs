@@ -36,6 +36,7 @@ use crate::error::{Context, HostError, Result};
 use crate::host::Host;
 use crate::operations::background::StartGate;
 use crate::operations::deaths::handle_death;
+use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::copy::SandboxCopy;
@@ -101,6 +102,7 @@ impl Exec {
     /// Answers from the journal, or runs the command and commits its turn. Returns the last event.
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
+        let _using = use_sandbox(host, sandbox).await?;
         let _shown = self.show_command().await?;
         self.catch_up_on_checkpoint().await;
         let state = loop {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, Endpoint};
 use tidepool_proto::{ChunkName, NodeId};
+use tidepool_store_client::transport;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 
@@ -144,7 +145,16 @@ impl Peers {
         let mut warned = false;
         loop {
             let tls = self.pool.tls.lock().clone();
-            match dial::connect(&self.pool.endpoint, &tls, node, addr).await {
+            let reopen = || transport::open_dialer(self.pool.endpoint.local_addr()?.ip());
+            let fresh = warned.then(reopen).and_then(Result::ok);
+            match dial::connect(
+                fresh.as_ref().unwrap_or(&self.pool.endpoint),
+                &tls,
+                node,
+                addr,
+            )
+            .await
+            {
                 Ok(connection) => {
                     (wait, warned) = (FIRST_RETRY, false);
                     self.run(node, connection).await;

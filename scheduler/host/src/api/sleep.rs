@@ -1,0 +1,78 @@
+//! The request for sleep, and the middleware of the requests that wake a sandbox.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use http_body_util::BodyExt;
+use tidepool_proto::ErrorReason;
+use tidepool_proto::api::SandboxInfo;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::actor::Actor;
+use crate::cluster::forwarding::forward_to_running;
+use crate::error::Result;
+use crate::host::Host;
+use crate::operations::sleep::{sleep_now, use_sandbox};
+
+pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
+    OpenApiRouter::new().routes(routes!(put_to_sleep))
+}
+
+/// Checkpoints a sandbox, and ends it until a request needs it.
+///
+/// It is a conflict if a command or a connection is open, or if its processes cannot be kept.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/sleep", tag = "sandboxes",
+    responses((status = 200, body = SandboxInfo)),
+)]
+async fn put_to_sleep(
+    State(host): State<Arc<Host>>,
+    actor: Actor,
+    Path(name): Path<String>,
+) -> Result<Json<SandboxInfo>> {
+    let sandbox = host.sandboxes.find(&name)?;
+    let sleep = async move {
+        if sleep_now(&host, &sandbox).await? {
+            let name = &sandbox.record.name;
+            let event = actor.did("sandbox.slept", format!("put sandbox {name} to sleep"));
+            host.events.record(event.about(name, sandbox.id)).await;
+        }
+        Ok(Json(sandbox.info()))
+    };
+    tokio::spawn(sleep).await?
+}
+
+/// Wakes the sandbox of a request that this host is to answer, and keeps it awake until the end of
+/// the response. A tunnel keeps the extensions of its request for that.
+pub(super) async fn keep_awake(
+    State(host): State<Arc<Host>>,
+    Path(parameters): Path<HashMap<String, String>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response> {
+    let which = parameters.get("sandbox").map_or("", String::as_str);
+    let Ok(sandbox) = host.sandboxes.find(which) else {
+        return Ok(next.run(request).await);
+    };
+    let using = match use_sandbox(&host, &sandbox).await {
+        Err(e) if e.reason == Some(ErrorReason::Starting) => {
+            return forward_to_running(State(host), Path(parameters), request, next).await;
+        }
+        using => Arc::new(using?),
+    };
+    request.extensions_mut().insert(using.clone());
+    let hold = move |error| {
+        let _held = &using;
+        error
+    };
+    Ok(next
+        .run(request)
+        .await
+        .map(|body| Body::new(body.map_err(hold))))
+}

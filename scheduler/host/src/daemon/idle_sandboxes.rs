@@ -1,0 +1,85 @@
+//! Finds idle sandboxes, and puts them to sleep. `chores.rs` starts the loop.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::{Epoch, SandboxId};
+
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::operations::sleep::fall_asleep;
+use crate::sandbox::Sandbox;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// An idle sandbox uses less than one part in so many of a CPU.
+const CPU_DIVISOR: u32 = 100;
+/// The wait after an attempt that has failed, since each takes a checkpoint.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// A time in which an instance has had no request.
+struct Lull {
+    since: Instant,
+    cpu_us: u64,
+}
+
+pub(super) async fn keep_finding_idle(host: Arc<Host>) {
+    let mut lulls: HashMap<(SandboxId, Epoch), Lull> = HashMap::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let mut earlier = std::mem::take(&mut lulls);
+        for sandbox in host.sandboxes.list_on_disk().unwrap_or_default() {
+            let own = sandbox
+                .record
+                .sleep_after_s
+                .map(|s| Duration::from_secs(s.into()));
+            let limit = own.unwrap_or(*host.config.sleep_after);
+            if !limit.is_zero() && sandbox.state() == SandboxState::Running {
+                let instance = (sandbox.id, sandbox.info().epoch);
+                let lull = follow_lull(&host, &sandbox, earlier.remove(&instance), limit).await;
+                lulls.extend(lull.map(|lull| (instance, lull)));
+            }
+        }
+    }
+}
+
+/// Begins, extends or ends a lull. One of the length `limit` ends in sleep.
+async fn follow_lull(
+    host: &Host,
+    sandbox: &Sandbox,
+    lull: Option<Lull>,
+    limit: Duration,
+) -> Option<Lull> {
+    let unused = sandbox.sleep.lock_if_unused()?;
+    let lull = lull.filter(|lull| !unused.was_used_since(lull.since));
+    if lull
+        .as_ref()
+        .is_some_and(|lull| lull.since.elapsed() < limit)
+    {
+        return lull;
+    }
+    let mut next = Lull {
+        since: Instant::now(),
+        cpu_us: sandbox.instance()?.read_usage().await.ok()?.cpu_us,
+    };
+    let has_rested = |lull: Lull| {
+        let worked = Duration::from_micros(next.cpu_us.saturating_sub(lull.cpu_us));
+        worked < lull.since.elapsed() / CPU_DIVISOR
+    };
+    if !lull.is_some_and(has_rested) {
+        return Some(next);
+    }
+    let name = &sandbox.record.name;
+    if let Err(error) = fall_asleep(host, sandbox, unused).await {
+        tracing::info!(sandbox = %name, %error, "an idle sandbox stays awake");
+        next.since += RETRY_PAUSE;
+        return Some(next);
+    }
+    let event = NewEvent::new(
+        "sandbox.slept",
+        format!("put the idle sandbox {name} to sleep"),
+    );
+    host.events.note(event.about(name, sandbox.id));
+    None
+}

@@ -1,0 +1,190 @@
+//! This host as a node of Kubernetes. It drains while its node is cordoned, and keeps an *anchor*
+//! there while it has sandboxes. See `docs/design/84-kubernetes.md`.
+
+mod api_server;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tidepool_proto::api::EvacuateHost;
+use tidepool_proto::hosts::HostState;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::api_server::ApiServer;
+use crate::cluster::evacuation::leave_machine;
+use crate::error::{Context, Result};
+use crate::events::NewEvent;
+use crate::host::Host;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The anchor is compared with the sandboxes at each change, and after so many rounds.
+const ANCHOR_ROUNDS: u64 = 15;
+/// Commands with input are cut off shortly before the end of this time.
+const EVACUATION_MS: u64 = 60_000;
+/// Exists in the state directory while a cordon is the cause of this host's drain.
+const CORDON_FILE: &str = "cordoned";
+/// Autoscalers set these in place of a cordon.
+const LEAVING_TAINTS: [&str; 2] = ["ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted"];
+
+pub(crate) struct KubernetesNode {
+    host: Arc<Host>,
+    server: ApiServer,
+    /// The name of the anchor's `PodTemplate`.
+    template: String,
+    name: String,
+    /// The error of the last round.
+    pub(crate) failure: Mutex<Option<String>>,
+}
+
+fn is_cordoned(node: &Value) -> bool {
+    let mut taints = node["spec"]["taints"].as_array().into_iter().flatten();
+    node["spec"]["unschedulable"] == true
+        || taints.any(|taint| LEAVING_TAINTS.iter().any(|key| taint["key"] == *key))
+}
+
+/// The kubelet tells of a shutdown only in the message of a condition.
+fn is_shutting_down(node: &Value) -> bool {
+    let conditions = node["status"]["conditions"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    conditions
+        .filter_map(|c| c["message"].as_str())
+        .any(|text| text.contains("node is shutting down"))
+}
+
+impl KubernetesNode {
+    /// Begins to follow the node, if the options ask for it.
+    pub(crate) fn start(host: &Arc<Host>) -> Result<Option<Arc<Self>>> {
+        let Some(template) = host.config.kubernetes_anchor.clone() else {
+            return Ok(None);
+        };
+        let node = Arc::new(Self {
+            host: host.clone(),
+            server: ApiServer::find()?,
+            template,
+            name: host.config.choose_host_name(),
+            failure: Mutex::default(),
+        });
+        tokio::spawn(node.clone().run());
+        Ok(Some(node))
+    }
+
+    async fn read_node(&self) -> Result<Value> {
+        self.server.read(&format!("nodes/{}", self.name)).await
+    }
+
+    /// Returns whether the node is about to go, so that no pod may follow this one.
+    pub(crate) async fn is_leaving(&self) -> bool {
+        self.read_node()
+            .await
+            .is_ok_and(|node| is_cordoned(&node) || is_shutting_down(&node))
+    }
+
+    async fn run(self: Arc<Self>) {
+        let (mut evacuation, mut has_anchor) = (None, None);
+        for round in 0u64.. {
+            let mut result = self.follow_cordon(&mut evacuation).await;
+            let needs_anchor = !self.host.sandboxes.list_living().is_empty();
+            if has_anchor != Some(needs_anchor) || round.is_multiple_of(ANCHOR_ROUNDS) {
+                let placed = self.place_anchor(needs_anchor).await;
+                has_anchor = placed.is_ok().then_some(needs_anchor);
+                result = result.and(placed);
+            }
+            *self.failure.lock() = result.err().map(|e| e.message);
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn follow_cordon(&self, evacuation: &mut Option<AbortOnDropHandle<()>>) -> Result<()> {
+        let marker = self.host.state.root().join(CORDON_FILE);
+        if !is_cordoned(&self.read_node().await?) {
+            *evacuation = None;
+            if marker.exists() {
+                self.change_state(HostState::Active, "no longer cordoned")
+                    .await?;
+                std::fs::remove_file(&marker).context("removing the note of a cordon")?;
+            }
+        } else if evacuation.is_none() {
+            std::fs::write(&marker, "").context("noting a cordon")?;
+            self.change_state(HostState::Draining, "cordoned").await?;
+            let task = tokio::spawn(keep_evacuating(self.host.clone()));
+            *evacuation = Some(AbortOnDropHandle::new(task));
+        }
+        Ok(())
+    }
+
+    async fn change_state(&self, state: HostState, cause: &str) -> Result<()> {
+        let id = self.host.require_membership()?.id;
+        self.host.store.client.change_host(id, state).await?;
+        let message = format!(
+            "host {} is now {}: its node is {cause}",
+            self.name,
+            state.name()
+        );
+        self.host
+            .events
+            .note(NewEvent::new("host.changed", message).with("state", state.name()));
+        Ok(())
+    }
+
+    async fn place_anchor(&self, is_needed: bool) -> Result<()> {
+        let (server, name) = (&self.server, format!("{}-{}", self.template, self.name));
+        let pods = format!("namespaces/{}/pods", server.namespace);
+        let path = format!("{pods}/{name}");
+        if let Some(pod) = server.ask(Method::GET, &path, None).await? {
+            let has_ended = matches!(
+                pod["status"]["phase"].as_str(),
+                Some("Failed" | "Succeeded")
+            );
+            if is_needed && !has_ended {
+                return Ok(());
+            }
+            server
+                .ask(
+                    Method::DELETE,
+                    &format!("{path}?gracePeriodSeconds=0"),
+                    None,
+                )
+                .await?;
+        }
+        if is_needed {
+            let path = format!(
+                "namespaces/{}/podtemplates/{}",
+                server.namespace, self.template
+            );
+            let anchor = build_anchor(&server.read(&path).await?, &name, &self.name);
+            server.ask(Method::POST, &pods, Some(anchor)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A successor may appear only after the deadline of the first evacuation.
+async fn keep_evacuating(host: Arc<Host>) {
+    let request = EvacuateHost {
+        deadline_ms: EVACUATION_MS,
+    };
+    while leave_machine(&host, &request).await.is_ok() {
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// `kubectl drain` refuses a pod without a controller. As its owner, the template also takes the
+/// anchor with it.
+fn build_anchor(template: &Value, name: &str, node: &str) -> Value {
+    let (mut pod, owner) = (template["template"].clone(), &template["metadata"]);
+    pod["spec"]["nodeName"] = node.into();
+    pod["metadata"]["name"] = name.into();
+    pod["metadata"]["ownerReferences"] = json!([{
+        "apiVersion": "v1",
+        "kind": "PodTemplate",
+        "name": owner["name"],
+        "uid": owner["uid"],
+        "controller": true,
+    }]);
+    pod
+}

@@ -1,0 +1,138 @@
+//! Puts sandboxes to sleep in the store, and wakes them. See `docs/design/83-sleep.md`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::seq::IteratorRandom;
+use tidepool_proto::api::RestoreRequest;
+use tidepool_proto::hosts::Host as HostRecord;
+use tidepool_proto::{ErrorKind, ErrorReason, HostId};
+
+use crate::clock::now_ms;
+use crate::error::{HostError, Result};
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::operations::checkpoint::take_checkpoint;
+use crate::operations::quotas::Demand;
+use crate::operations::restore::Restore;
+use crate::progress::Reporter;
+use crate::sandbox::Sandbox;
+use crate::sandbox::sleep::{Unused, Use};
+
+/// How long a user's request for sleep waits for the end of other requests.
+const USE_TIME: Duration = Duration::from_secs(2);
+
+fn refuse(sandbox: &Sandbox, why: &str) -> HostError {
+    HostError::conflict(format!("{} cannot sleep: {why}", sandbox.record.name))
+}
+
+/// Puts a sandbox to sleep for a user. Returns false if it sleeps already.
+pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
+    let unused = sandbox.sleep.wait_until_unused(USE_TIME).await;
+    let busy = || {
+        refuse(
+            sandbox,
+            "a command, a file request or a connection to a port is open",
+        )
+    };
+    let unused = unused.ok_or_else(busy)?;
+    if sandbox.is_asleep() {
+        return Ok(false);
+    }
+    fall_asleep(host, sandbox, unused).await.map(|()| true)
+}
+
+/// Checkpoints a sandbox and ends it until its next request. It runs on if that would lose anything.
+pub(crate) async fn fall_asleep(host: &Host, sandbox: &Sandbox, _unused: Unused<'_>) -> Result<()> {
+    sandbox.wait_for_deferred_checkpoint().await;
+    let mut state = sandbox.begin_turn().await;
+    if !sandbox.active_here(&mut state)?.jobs.is_empty() {
+        return Err(refuse(
+            sandbox,
+            "it has open commands; see `tidepool command list`",
+        ));
+    }
+    take_checkpoint(host, sandbox, &mut state).await?;
+    if let Some(why) = sandbox.info().lacks_processes {
+        return Err(refuse(
+            sandbox,
+            &format!("it would lose its processes: {why}"),
+        ));
+    }
+    sandbox
+        .write_sleep(&host.store, state.epoch, Some(now_ms()))
+        .await?;
+    host.comebacks.remove(sandbox.id);
+    host.launcher.tear_down(sandbox, &mut state).await?;
+    Demand::of(host, sandbox).release().await;
+    host.claims.stop_assignment(sandbox.id).await
+}
+
+/// Wakes a sandbox if it sleeps, and keeps it awake.
+///
+/// # Errors
+/// The reason `Starting` tells that another host wakes it.
+pub(crate) async fn use_sandbox(host: &Arc<Host>, sandbox: &Arc<Sandbox>) -> Result<Use> {
+    let using = sandbox.sleep.begin_use().await;
+    if sandbox.sleep.since_ms().is_some() {
+        // In a task: a client that goes away must not leave half a restore.
+        tokio::spawn(wake_sandbox(host.clone(), sandbox.clone())).await??;
+    }
+    Ok(using)
+}
+
+async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
+    let mut state = sandbox.lock_turn_state().await;
+    if !sandbox.is_asleep() {
+        return Ok(());
+    }
+    let (name, restore) = (
+        &sandbox.record.name,
+        Restore::new(&host, &sandbox, Reporter::silent()),
+    );
+    let error = match restore.revive(&mut state, &RestoreRequest::default()).await {
+        Ok(_) => {
+            let event = NewEvent::new("sandbox.woke", format!("woke sandbox {name}"));
+            host.events.note(event.about(name, sandbox.id));
+            return Ok(());
+        }
+        Err(e) => e.context(format!("waking {name}")),
+    };
+    if error.kind != ErrorKind::Denied && hand_over(&host, &sandbox).await? {
+        return Err(HostError::unavailable(ErrorReason::Starting, error.message));
+    }
+    Err(error)
+}
+
+/// Leaves the start to the cluster, since this host drains or does not fit. Returns whether any
+/// host will try.
+async fn hand_over(host: &Host, sandbox: &Sandbox) -> Result<bool> {
+    let Some(membership) = &host.membership else {
+        return Ok(false);
+    };
+    if host.claims.is_wanted(sandbox.id).await? {
+        return Ok(true);
+    }
+    let (client, needs) = (&host.store.client, &sandbox.record.needs);
+    let fits = |other: &HostRecord| {
+        other.id != membership.id.0[..] && other.takes_sandboxes() && other.meets(needs)
+    };
+    let chosen = client
+        .hosts()
+        .await?
+        .into_iter()
+        .filter(fits)
+        .choose(&mut rand::rng());
+    let Some(id) = chosen.and_then(|other| other.id.as_ref().try_into().ok()) else {
+        return Ok(false);
+    };
+    Demand::of(host, sandbox).reserve().await?;
+    match client
+        .assign_with_needs(sandbox.id, needs, HostId(id), "woken by a request", true)
+        .await
+    {
+        // A third host was faster.
+        Err(e) if e.kind() == ErrorKind::Conflict => Ok(true),
+        assigned => Ok(assigned.map(|_| true)?),
+    }
+}

@@ -1,0 +1,67 @@
+//! Whether a sandbox sleeps, and the requests that keep it awake. See `docs/design/83-sleep.md`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
+
+#[derive(Default)]
+pub(crate) struct SleepState {
+    /// The version of the stored record that was last seen, and its `asleep_since_ms`.
+    known: Mutex<(u64, Option<u64>)>,
+    /// Requests share the lock. It holds the end of the last one.
+    uses: Arc<RwLock<Mutex<Option<Instant>>>>,
+}
+
+/// Keeps a sandbox awake until it is dropped.
+pub(crate) struct Use(OwnedRwLockReadGuard<Mutex<Option<Instant>>>);
+
+impl Drop for Use {
+    fn drop(&mut self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+}
+
+/// Holds new requests back until it is dropped.
+pub(crate) struct Unused<'a>(RwLockWriteGuard<'a, Mutex<Option<Instant>>>);
+
+impl Unused<'_> {
+    pub(crate) fn was_used_since(&self, time: Instant) -> bool {
+        *self.0.lock() > Some(time)
+    }
+}
+
+impl SleepState {
+    pub(crate) fn since_ms(&self) -> Option<u64> {
+        self.known.lock().1
+    }
+
+    pub(crate) fn is_older_than(&self, version: u64) -> bool {
+        self.known.lock().0 < version
+    }
+
+    pub(crate) fn learn(&self, version: u64, since_ms: Option<u64>) {
+        let mut known = self.known.lock();
+        if known.0 <= version {
+            *known = (version, since_ms);
+        }
+    }
+
+    /// Waits if the sandbox is falling asleep.
+    pub(crate) async fn begin_use(&self) -> Use {
+        Use(self.uses.clone().read_owned().await)
+    }
+
+    /// Returns `None` while a request is under way.
+    pub(crate) fn lock_if_unused(&self) -> Option<Unused<'_>> {
+        self.uses.try_write().ok().map(Unused)
+    }
+
+    pub(crate) async fn wait_until_unused(&self, limit: Duration) -> Option<Unused<'_>> {
+        tokio::time::timeout(limit, self.uses.write())
+            .await
+            .ok()
+            .map(Unused)
+    }
+}

@@ -1,0 +1,67 @@
+//! Finds the other nodes by the names of `--peers`. A new address enters the list of nodes only
+//! through a majority, so that list is useless once most nodes have moved.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::Endpoint;
+use tidepool_proto::wire::{ALPN, SERVER_NAME};
+use tidepool_startup::address::{Address, resolve_all};
+use tidepool_store_client::{ClientIdentity, tls_config};
+use tokio::task::JoinSet;
+
+use crate::context::NodeContext;
+use crate::membership::cluster::list_others;
+use crate::membership::member::connect_members;
+use crate::membership::pki::{Caller, Role};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIME: Duration = Duration::from_secs(2);
+/// The lifetime of a certificate for probes.
+pub(super) const PROBING_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Returns the nodes that answer at these addresses, as their certificates describe them.
+pub(super) async fn probe_all(
+    addrs: &[SocketAddr],
+    own: &ClientIdentity,
+) -> Vec<(SocketAddr, Caller)> {
+    let probes = JoinSet::from_iter(addrs.iter().map(|addr| probe(*addr, own.clone())));
+    probes.join_all().await.into_iter().flatten().collect()
+}
+
+async fn probe(addr: SocketAddr, own: ClientIdentity) -> Option<(SocketAddr, Caller)> {
+    let local = match addr {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    };
+    let (endpoint, tls) = (Endpoint::client(local).ok()?, tls_config(&own, ALPN).ok()?);
+    let connecting = endpoint.connect_with(tls, addr, SERVER_NAME).ok()?;
+    let connection = tokio::time::timeout(PROBE_TIME, connecting)
+        .await
+        .ok()?
+        .ok()?;
+    Some((addr, Caller::of(&connection).ok()?))
+}
+
+/// Searches the nodes that are not connected, until the task is aborted.
+pub(crate) async fn run(context: Arc<NodeContext>, peers: Vec<Address>) {
+    while !peers.is_empty() {
+        tokio::time::sleep(INTERVAL).await;
+        let addrs = resolve_all(&peers).await;
+        context.client.suggest_addresses(addrs.clone());
+        let mut missing = list_others(&context).unwrap_or_default();
+        missing.retain(|(node, _)| !context.peers.connected().contains(node));
+        if !missing.is_empty()
+            && let Ok(own) = context.pki.issue(Role::Operator, PROBING_LIFETIME)
+        {
+            for (addr, found) in probe_all(&addrs, &own).await {
+                let wanted = missing.iter().find(|(node, _)| found.node() == Some(*node));
+                let moved = wanted.map(|(node, listed)| (*node, (*listed, addr)));
+                context.moved_nodes.0.lock().extend(moved);
+            }
+            // The loop of `member.rs` may be waiting for a majority.
+            let _ = connect_members(&context);
+        }
+    }
+}

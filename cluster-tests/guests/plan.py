@@ -6,7 +6,7 @@ from __future__ import annotations
 PROBE_SETS = {"bookworm": "trampoline", "trixie": "ext4", "forky": "ctime"}
 OLDEST = next(iter(PROBE_SETS))
 DEFAULT_STEPS = ["check", "session", "restart", "reboot", "upgrade", "calls", "disks", "fuzz"]
-STEPS = [*DEFAULT_STEPS, "effects", "firewalls", "shell"]
+STEPS = [*DEFAULT_STEPS, "effects", "firewalls", "pod", "shell"]
 
 
 def continues_oldest(suite: str, chosen: list[str]) -> bool:
@@ -20,10 +20,11 @@ def plan_boots(suite: str, chosen: list[str]) -> list[list[str]]:
     first: list[str] = [step for step in early if step in chosen]
     if "reboot" in chosen or ("upgrade" in chosen and suite == OLDEST):
         first.append("remember")
-    if first or "firewalls" in chosen or "shell" in chosen:
+    if first or {"firewalls", "pod", "shell"} & set(chosen):
         first.insert(0, "install")
     if continues_oldest(suite, chosen):
         first = ["upgrade", *(["uninstall", *first] if first else [])]
     # The newer kernels wait for the first boot of the oldest, so the long steps come last.
-    last: list[str] = [step for step in ("fuzz", "effects", "firewalls", "shell") if step in chosen]
+    late = ("fuzz", "effects", "firewalls", "pod", "shell")
+    last: list[str] = [step for step in late if step in chosen]
     return [first, ["reboot", *last]] if "reboot" in chosen else [first + last]

@@ -5,6 +5,8 @@
 . /input/inside/keeper.sh
 # shellcheck source=cluster-tests/guests/inside/firewalls.sh
 . /input/inside/firewalls.sh
+# shellcheck source=cluster-tests/guests/inside/pod.sh
+. /input/inside/pod.sh
 
 # Far longer than any wait for an event. Ends a hang.
 HANG_SECONDS=600

@@ -1,0 +1,108 @@
+"""A Kubernetes on this machine, and the commands of its users."""
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+# Far longer than any step. Ends a hang.
+LIMIT_S = 400
+
+
+class StepError(Exception):
+    pass
+
+
+def wait_until(event: str, has_happened: Callable[[], object]) -> None:
+    deadline, last = time.monotonic() + LIMIT_S, ""
+    while time.monotonic() < deadline:
+        try:
+            if has_happened():
+                return
+        except StepError as error:
+            if last != f": {error}":
+                print(f"    waiting until {event}: {error}".strip("\n: ")[:500], file=sys.stderr)
+            last = f": {error}"
+        time.sleep(1)
+    raise StepError(f"waited in vain until {event}{last}")
+
+
+class Cluster:
+    def __init__(self, directory: Path, binaries: Path) -> None:
+        self.directory, self.binaries = directory, binaries
+        self.token = ""
+        self.hosts = ",".join(f"192.168.77.{node}:7440" for node in (1, 2, 3))
+
+    def control(self, action: str, node: int, *words: str, stdin: str = "") -> str:
+        argv = [str(HERE / "machines"), str(self.directory), action, str(node), *words]
+        try:
+            done = subprocess.run(
+                argv,
+                cwd=self.directory,
+                input=stdin,
+                capture_output=True,
+                text=True,
+                timeout=LIMIT_S,
+            )
+        except subprocess.TimeoutExpired as error:
+            raise StepError(error) from error
+        if done.returncode != 0:
+            raise StepError(f"{' '.join(argv[2:])[-150:]}: {(done.stdout + done.stderr)[-2000:]}")
+        return done.stdout.strip()
+
+    def kubectl(self, words: str, stdin: str = "") -> str:
+        return self.control("run", 0, "kubectl", "-n", "tidepool", *words.split(), stdin=stdin)
+
+    def list_pods(self, component: str, node: int) -> list[str]:
+        chosen = f"-l app.kubernetes.io/component={component}"
+        return self.kubectl(
+            f"get pods -o name {chosen} --field-selector spec.nodeName=node{node}"
+        ).split()
+
+    def operate(self, words: str) -> Any:
+        """Runs `tidepool` as an operator, on the node that no step takes away."""
+        pod = " ".join(self.list_pods("host", 1))
+        return json.loads(self.kubectl(f"exec {pod} -- tidepool --json {words}"))
+
+    def use(self, words: str, *more: str, node: int = 0) -> str:
+        """Runs `tidepool` with the token."""
+        variables = [f"TIDEPOOL_TOKEN={self.token}", f"TIDEPOOL_HOSTS={self.hosts}"]
+        return self.control(
+            "run", node, *variables, f"{self.binaries}/tidepool", *words.split(), *more
+        )
+
+    def start(self) -> None:
+        for node in range(3):
+            self.control("start", node)
+        for number in range(3):
+            path = self.directory / f"volume-{number}"
+            path.mkdir()
+            spec = {
+                "capacity": {"storage": "100Gi"},
+                "accessModes": ["ReadWriteOnce"],
+                "local": {"path": str(path)},
+                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [
+                    {"key": "kubernetes.io/hostname", "operator": "In", "values": ["node1"]}
+                ]}]}},
+            }  # fmt: skip
+            volume = {
+                "apiVersion": "v1",
+                "kind": "PersistentVolume",
+                "metadata": {"name": path.name},
+            }
+            self.kubectl("create -f -", json.dumps(volume | {"spec": spec}))
+
+    def show_logs(self) -> None:
+        with suppress(StepError):
+            print(self.kubectl("get pods -o wide"), file=sys.stderr)
+        for log in sorted(self.directory.glob("*/log/pods/*/*/*.log")):
+            print("---", log, *log.read_text().splitlines()[-25:], sep="\n", file=sys.stderr)
+
+    def end(self) -> None:
+        for running in sorted(self.directory.glob("?/cgroups"), reverse=True):
+            self.control("kill", int(running.parent.name))

@@ -48,7 +48,7 @@ run_nextest() {
     local tools
     tools="$("$TIDEPOOL_OPS/linters/install")" || return 1
     # Only nextest comes from there: the linters' Python must not become that of the tests.
-    "$(PATH="$tools" command -v cargo-nextest)" nextest run --workspace "$@"
+    env -u TIDEPOOL_TOKEN -u TIDEPOOL_TEAM "$(PATH="$tools" command -v cargo-nextest)" nextest run --workspace "$@"
 }
 
 # version_at_least HAVE WANT: compares dotted versions numerically.

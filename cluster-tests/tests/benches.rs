@@ -102,6 +102,14 @@ fn inspector_bench_times_verdicts() {
 }
 
 #[test]
+fn sleep_bench_times_a_wake() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["sleep", "--binaries"]);
+    bench.arg(program("tidepool-host").with_file_name(""));
+    run_command(bench, "--sleepers=2 --rounds=1", "wake_ratio");
+}
+
+#[test]
 fn soak_bench_writes_and_follows_the_disks() {
     let options = "--turns=6 --file=1 --kills=0 --certificate-lifetime=1h";
     run_bench("soak", options, "turns disk_peak_ratio rss_mib");

@@ -47,6 +47,13 @@ fn filtered_sandboxes_keep_to_rules_hide_secrets_and_write_once() {
 }
 
 #[test]
+fn teams_stay_apart_on_a_cluster_whose_sandboxes_sleep_and_whose_hosts_restart() {
+    let mut suite = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/teams/test"));
+    suite.arg(tidepool_cluster_tests::program("tidepool-host").with_file_name(""));
+    assert!(suite.status().unwrap().success());
+}
+
+#[test]
 fn e2b_gateway_speaks_https_and_takes_a_renewed_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();

@@ -11,6 +11,8 @@ pub(crate) enum Kind {
     RunsTwice,
     /// A paused or stopped sandbox runs.
     RunsUnasked,
+    /// A member of a team saw or did more than it may.
+    BeyondRights,
     /// A request fails without a fault, or long after the last one has ended.
     Refused,
     Hang,

@@ -187,7 +187,12 @@ impl World {
                 let hosts = is_member
                     .then(|| entrance.api.ask(calls::list_hosts()))
                     .transpose()?;
+                // A forgotten host is in no list until it is back.
+                let is_listed = hosts
+                    .as_ref()
+                    .is_none_or(|all| all.iter().any(|h| h.name == entrance.name));
                 if is_ready
+                    && is_listed
                     && hosts
                         .iter()
                         .flatten()

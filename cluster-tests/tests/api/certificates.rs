@@ -75,6 +75,35 @@ fn hosts_certificate_renews_itself_and_a_users_warns_before_it_expires() {
 }
 
 #[test]
+fn host_with_read_only_files_keeps_its_renewed_certificate_in_its_state() {
+    with_listening_host(|first, scratch| {
+        let mut second = TestHost::prepare();
+        let files = second.state().with_file_name("secret");
+        let issued = issue_short(first, "host", scratch);
+        let mount = [
+            "--mkdir",
+            "-rB",
+            issued.to_str().unwrap(),
+            files.to_str().unwrap(),
+        ];
+        run_command("mount", &mount);
+        second.add_option("--store", ADDR);
+        second.add_option("--store-identity", &files);
+        second.add_option("--domain-key", first.state().join("domain.key"));
+        second.start();
+        let later = issue_short(first, "user", scratch);
+        wait_until("both have expired", || {
+            run_as(first, &later, "image list").code != 0
+        });
+        second.stop();
+        run_command("umount", &[&files]);
+        std::fs::rename(issued, files).unwrap();
+        second.start();
+        assert_eq!(run(&second, "image list").json()[0]["name"], "small");
+    });
+}
+
+#[test]
 fn revoked_user_loses_its_running_command_and_is_refused() {
     with_listening_host(|host, scratch| {
         let user = issue(host, "user", scratch);

@@ -34,6 +34,7 @@ def run_sessions(binaries: Path, rootfs: Path) -> None:
             run_script(machine, read_script("README.md", "A first session"))
             machine.remove_sandboxes()
             run_script(machine, read_script("docs/first-steps.md"))
+            run_script(machine, read_script("docs/teams.md"))
             # The chapter on retention needs a history.
             machine.run("tidepool sandbox create web debian")
             run_script(machine, read_script("docs/first-steps.md", "Start a server"))

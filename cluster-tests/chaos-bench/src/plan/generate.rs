@@ -125,6 +125,9 @@ const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--without-shortcut=changed-ranges", "", 10),
     ("--lazy-files-from=0", "", 2),
     ("--without-shortcut=lazy-files", "", 10),
+    ("--restart-time=4s", "", 2),
+    ("--forget-after=1s", "", 3),
+    ("--total-memory=4GiB", "", 4),
 ];
 
 /// Operations on features that the newest release lacks, each with the steps among which one has it.
@@ -133,6 +136,8 @@ const UNRELEASED_OPERATIONS: &[(Operation, u64)] = &[
     (Operation::RevokeRules, 50),
     (Operation::ChangeSecret, 50),
     (Operation::Turn(Action::Patch), 12),
+    (Operation::Sleep, 30),
+    (Operation::VisitAsTeam, 120),
 ];
 
 /// Operations that start a sandbox from its checkpoint.

@@ -47,6 +47,9 @@ pub(crate) enum Operation {
     Stop,
     /// Resumes a paused sandbox, or restores a stopped one.
     Wake,
+    /// Puts a sandbox to sleep, and wakes it with a turn on another host.
+    Sleep,
+    VisitAsTeam,
     Restore,
     Rollback,
     Fork,

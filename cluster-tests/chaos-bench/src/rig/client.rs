@@ -131,6 +131,16 @@ impl Client {
     }
 
     pub(crate) fn try_cli(&self, entrance: &Entrance, line: &str) -> Tried<Value> {
+        self.try_cli_as(None, entrance, line)
+    }
+
+    /// With a token, it runs as the member of a team.
+    pub(crate) fn try_cli_as(
+        &self,
+        token: Option<&str>,
+        entrance: &Entrance,
+        line: &str,
+    ) -> Tried<Value> {
         let mut command = Command::new("timeout");
         command
             .args(["--kill-after=5", "180"])
@@ -138,9 +148,11 @@ impl Client {
             .arg("--json");
         command.args(line.split_whitespace()).env_clear();
         command.env("TIDEPOOL_HOSTS", &entrance.address);
+        command.envs(token.map(|token| ("TIDEPOOL_TOKEN", token)));
         command.envs(
             self.operator_identity
                 .iter()
+                .filter(|_| token.is_none())
                 .map(|dir| ("TIDEPOOL_IDENTITY", dir)),
         );
         command

@@ -89,6 +89,31 @@ pub(super) fn replace_holder(world: &mut World, place: usize) -> Checked {
     drop(machine);
     world.learn_hosts();
     world.client.is_disturbed = true;
+    let forgets = world
+        .setup
+        .host_options
+        .iter()
+        .any(|o| o.starts_with("--forget-after"));
+    if forgets && world.setup.store_nodes > 0 {
+        wait_until_forgotten(world, &name)?;
+    } else {
+        remove_lost_host(world, &name)?;
+    }
+    start_host(world, number)?;
+    world.settle()
+}
+
+fn wait_until_forgotten(world: &World, name: &str) -> Checked {
+    world.client.retry(|entrance| {
+        let hosts = entrance.api.ask(calls::list_hosts())?;
+        let is_gone = hosts.iter().all(|host| host.name != name);
+        is_gone
+            .then_some(())
+            .ok_or_else(|| Failure::not_yet(format!("{name} is still listed")))
+    })
+}
+
+fn remove_lost_host(world: &World, name: &str) -> Checked {
     let noticed =
         world.client.retry(
             |entrance| match entrance.api.ask(calls::read_health())?.state {
@@ -99,7 +124,8 @@ pub(super) fn replace_holder(world: &mut World, place: usize) -> Checked {
             },
         );
     noticed.map_err(|violation| Kind::WrongHealth.with(violation.message))?;
-    world.client.run_cli(&format!("host remove {name}"))?;
-    start_host(world, number)?;
-    world.settle()
+    world
+        .client
+        .run_cli(&format!("host remove {name}"))
+        .map(drop)
 }

@@ -4,8 +4,9 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_proto::api::{RestoreRequest, SandboxState};
 
 use super::egress::set_secret;
-use super::turns::{acknowledge_key, save_memory};
+use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
+use crate::plan::script::Action;
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::Checked;
@@ -50,6 +51,18 @@ pub(super) fn stop_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     }
     sandbox.phase = SandboxState::Dead;
     world.ticks.check(&sandbox.name, true)
+}
+
+pub(super) fn sleep_and_wake(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    world.ask_about(sandbox, |api| {
+        match api.ask(calls::put_to_sleep(&sandbox.name)) {
+            Err(e) if e.to_string().contains("would lose its processes") => Ok(()),
+            slept => slept.map(drop),
+        }
+    })?;
+    world.client.choice.set(world.client.choice.get() + 1);
+    take_turn(world, sandbox, Action::Check)
 }
 
 pub(super) fn wake_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {

@@ -6,6 +6,7 @@ mod history;
 pub(crate) mod hosts;
 mod life;
 pub(crate) mod store;
+mod teams;
 mod turns;
 
 use tidepool_cluster_tests::random::Random;
@@ -69,6 +70,7 @@ fn applies(world: &World, step: Step) -> bool {
         | Operation::Checkpoint
         | Operation::Pause
         | Operation::Restore
+        | Operation::Sleep
         | Operation::Merge => runs,
         Operation::Transact | Operation::RevokeRules => runs && sandbox.has_option("--writes"),
         Operation::Replay => runs && sandbox.last_command.is_some(),
@@ -105,6 +107,8 @@ fn dispatch(
         Operation::Stop => lend(world, place, life::stop_sandbox),
         Operation::Wake => lend(world, place, life::wake_sandbox),
         Operation::Restore => lend(world, place, life::restore_sandbox),
+        Operation::Sleep => lend(world, place, life::sleep_and_wake),
+        Operation::VisitAsTeam => teams::visit_as_team(world),
         Operation::Forget => life::clear_place(world, place),
         Operation::Rollback => lend(world, place, history::roll_back),
         Operation::Fork => {

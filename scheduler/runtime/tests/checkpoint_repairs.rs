@@ -130,6 +130,24 @@ async fn renamed_and_linked_unix_sockets_answer_under_their_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn child_with_both_ends_of_a_pair_still_talks_to_its_parent() {
+    let program = "
+kinds = [socket.SOCK_STREAM, socket.SOCK_SEQPACKET, socket.SOCK_DGRAM]
+pairs = [socket.socketpair(type=kind)[::way] for kind in kinds for way in (1, -1)]
+if os.fork() == 0:
+    for _, far in pairs:
+        far.send(far.recv(9).upper())
+    os._exit(0)
+for _, far in pairs:
+    far.close()
+checkpoint()
+for near, _ in pairs:
+    near.send(b'ping')
+    expect(near.recv(9), b'PING')";
+    check_over_forks(program).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn odd_paths_stay_watched_and_memory_files_keep_their_times() {
     check_over_forks(include_str!("programs/odd_paths.py")).await;
 }

@@ -51,6 +51,6 @@ mod tests {
     fn secret_gives_the_same_certificate_in_every_release() {
         let derived = StoreSecret::derive(&[b'a'; 32]).unwrap();
         let hash = blake3::hash(derived.0.authority().0.as_bytes());
-        assert_eq!(&hash.to_hex()[..16], "PINNED");
+        assert_eq!(&hash.to_hex()[..16], "ee9ad311f75bd9d6");
     }
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 const MAX_IMAGE_BYTES: u64 = 256 << 20;
 /// Limit of the first message of an image that has raw data after it.
 const MAX_HEAD_BYTES: u64 = 64 << 10;
-const FILES: &str = "files.img";
+pub(crate) const FILES: &str = "files.img";
 const REMAPS: &str = "remap-fpath.img";
 const REMAPS_MAGIC: u32 = 0x5913_3954;
 

@@ -7,7 +7,7 @@ use super::list::Repairs;
 use super::processes::stand_ins::PlannedTree;
 use super::processes::unmapped_vdso;
 use super::sockets::queued_bytes::QueuedBytes;
-use super::sockets::{socket_files, tcp};
+use super::sockets::{socket_files, tcp, unix_pairs};
 use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::{FrozenSandbox, open_path};
@@ -63,6 +63,7 @@ impl PendingRepairs {
         unmapped_vdso::edit_images(images)?;
         proc_files::edit_images(&repairs.proc_files, images)?;
         socket_files::edit_images(&repairs.socket_files, images)?;
+        unix_pairs::edit_images(images)?;
         match PlannedTree::read(images) {
             Ok(tree) => self.tree = tree,
             // Earlier versions did not check their dumps. CRIU may still manage.

@@ -12,7 +12,7 @@ import httpx
 import pytest
 import tidepool
 from hosts import CliError, Host, build_root, end_hosts, wait_until
-from outside import Outside
+from outside import PRIVATE, Outside
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])
 ROOT = build_root("lean")
@@ -23,6 +23,7 @@ STORES = [f"127.0.0.1:{port}" for port in range(7401, 7407)]
 COUNTER = """mkfifo /root/in /root/out
     (n=0; while read _ </root/in; do n=$((n + 1)); echo $n >/root/out; done) >/dev/null 2>&1 &"""
 COUNT = "echo >/root/in; cat /root/out"
+MODEL_KEY = "the-key-of-the-hosts"
 numbers = itertools.count()
 
 
@@ -96,6 +97,12 @@ def shared_hosts(store, outside):
     common = [f"--store={address}" for address in STORES]
     common += [f"--store-secret={store.secret}", f"--domain-key={directory}/key"]
     common += [f"--outbound-ca={outside.root_certificate}", "--total-memory=3GiB"]
+    (directory / "model.key").write_text(MODEL_KEY)
+    common += [
+        "--model-url=openai=https://api.good.test",
+        f"--model-key=openai=file:{directory}/model.key",
+    ]
+    common += ["--registries=inner.good.test", f"--registries={PRIVATE}"]
     own = [[], ["--confine-users=confined", "--restart-time=10m", "--forget-after=1s"]]
     hosts = [
         Host(BINARIES, directory / f"host-{n}", [*common, f"--listen={address}", *own[n]])

@@ -12,7 +12,7 @@ from e2b import Sandbox
 from hosts import E2B_KEY, OPS, wait_until
 from outside import PRIVATE
 
-from conftest import ADDRESSES, BINARIES, COUNT, COUNTER, Member, refused
+from conftest import ADDRESSES, BINARIES, COUNT, COUNTER, MODEL_KEY, Member, refused
 
 
 def test_two_teams_use_the_same_names_on_any_host(operator, found, join):
@@ -86,6 +86,51 @@ def test_paths_and_private_networks_need_a_grant(operator, found, tmp_path):
     operator("team set --private-networks", member.team)
     member.cli(f"sandbox create open root --network --private-networks --mount {tmp_path}:/data:ro")
     member.client.get("open").exec(ask, check=True)
+
+
+def test_pull_from_a_private_address_needs_a_grant(found, outside):
+    for grant in ["", "--private-networks"]:
+        member = found(grant)
+        for registry in ["inner.good.test", PRIVATE]:
+            outside.contacts.clear()
+            with refused("error" if grant else "private"):
+                member.cli(f"image pull {registry}/absent:1")
+            assert (PRIVATE in outside.contacts) == bool(grant)
+
+
+def test_model_key_of_the_hosts_needs_a_grant(found, outside):
+    code = """import os, urllib.request as r
+key = {"Authorization": "Bearer " + os.getenv("OPENAI_API_KEY", "own")}
+r.urlopen(r.Request(os.environ["OPENAI_BASE_URL"] + "/models", headers=key))"""
+    for grant in ["", "--accounts"]:
+        outside.requests.clear()
+        member = found(grant)
+        member.cli("sandbox create web root --agent other")
+        member.client.get("web").exec(["python3", "-c", code])
+        assert (MODEL_KEY in outside.requests[0].headers["authorization"]) == bool(grant)
+
+
+def test_e2b_program_of_a_member_pauses_snapshots_and_serves(found, gateway, monkeypatch):
+    member, other = found(), found()
+    monkeypatch.setenv("E2B_API_KEY", member.token)
+    sandbox = Sandbox.create("root", 3600)
+    sandbox.files.write("/tmp/note", "kept")
+    sandbox.commands.run("python3 -m http.server -d /tmp", background=True, timeout=0)
+    sandbox.pause()
+    snapshot = sandbox.connect().create_snapshot().snapshot_id
+    copy = Sandbox.create(snapshot, 3600)
+    assert (
+        gateway.get(copy.download_url("/tmp/note"), headers={"Host": copy.get_host(49983)}).text
+        == "kept"
+    )
+    port = {"Host": copy.get_host(8000)}
+    wait_until("it serves", lambda: gateway.get("/note", headers=port).text == "kept")
+    with pytest.raises(Exception, match="404|not found"):
+        Sandbox.create(snapshot, api_key=other.token)
+    keys = [member.token, other.token, E2B_KEY]
+    assert [len(Sandbox.list(api_key=key).next_items()) for key in keys] == [2, 0, 0]
+    copy.set_timeout(1)
+    wait_until("it has ended", lambda: copy.sandbox_id not in member.list_names("sandbox"))
 
 
 def test_token_expires_and_goes_to_no_other_cluster(found, join):

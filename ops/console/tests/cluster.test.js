@@ -199,6 +199,25 @@ for name in "shop.test", "other.test":
   assert.deepEqual(faults, []);
 });
 
+await test("a member sees the sandboxes of its team, and no hosts", async () => {
+  const operate = (line) => tidepool(...(SOCKETS ? ["--hosts", SOCKETS] : []), ...line.split(" "));
+  operate("team create lab --image small");
+  process.env.TIDEPOOL_TOKEN = operate("token create viewer --team lab").token;
+  tidepool("sandbox", "create", "own", "small");
+  exec("own", "echo ours >/root/note");
+  tidepool("sandbox", "sleep", "own");
+  const member = await startConsole();
+  const own = await openPage(browser, member.url);
+  const sandboxes = region(own.page, "Sandboxes");
+  await sandboxes.getByText("asleep").waitFor();
+  assert.doesNotMatch(await own.page.textContent("main"), /web|twin/);
+  assert.equal(await region(own.page, "Hosts").count(), 0);
+  await sandboxes.getByRole("link", { name: "own", exact: true }).click();
+  await own.page.locator(".turns").getByText("echo ours").waitFor();
+  assert.deepEqual(own.faults, []);
+  member.stop();
+});
+
 await browser.close();
 user.stop();
 operator?.stop();

@@ -44,11 +44,14 @@ def wait_until(event: str, has_happened: Callable[[], object]) -> None:
 
 
 class Host:
-    def __init__(self, binaries: Path, directory: Path, options: list[str]) -> None:
+    def __init__(
+        self, binaries: Path, directory: Path, options: list[str], *, may_pull: bool = False
+    ) -> None:
         self.binaries, self.directory, self.name = binaries, directory, directory.name
         self.socket, self.state = directory / "host.sock", directory / "state"
         self.e2b_address = f"127.0.0.1:{next(PORTS)}"
         self._options = [*options, f"--e2b={self.e2b_address}", f"--e2b-key={E2B_KEY}"]
+        self._may_pull = may_pull
         self._killing = threading.Lock()
         directory.mkdir()
         self.spawn()
@@ -57,6 +60,8 @@ class Host:
         argv = [f"{self.binaries}/tidepool-host", f"--state-dir={self.state}", *self._options]
         argv += [f"--socket={self.socket}", f"--host-name={self.name}"]
         env = os.environ | {"TIDEPOOL_REGISTRIES": "none"}
+        if self._may_pull:
+            del env["TIDEPOOL_REGISTRIES"]
         with (self.directory / "log").open("ab") as log:
             # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
             self.daemon = subprocess.Popen(

@@ -12,7 +12,7 @@ import httpx
 import pytest
 import tidepool
 from hosts import CliError, Host, build_root, end_hosts, wait_until
-from outside import PRIVATE, Outside
+from outside import Outside
 
 BINARIES = Path(os.environ["TIDEPOOL_TEST_BINARIES"])
 ROOT = build_root("lean")
@@ -102,10 +102,14 @@ def shared_hosts(store, outside):
         "--model-url=openai=https://api.good.test",
         f"--model-key=openai=file:{directory}/model.key",
     ]
-    common += ["--registries=inner.good.test", f"--registries={PRIVATE}"]
     own = [[], ["--confine-users=confined", "--restart-time=10m", "--forget-after=1s"]]
     hosts = [
-        Host(BINARIES, directory / f"host-{n}", [*common, f"--listen={address}", *own[n]])
+        Host(
+            BINARIES,
+            directory / f"host-{n}",
+            [*common, f"--listen={address}", *own[n]],
+            may_pull=n == 1,
+        )
         for n, address in enumerate(ADDRESSES)
     ]
     try:

@@ -88,9 +88,9 @@ def test_paths_and_private_networks_need_a_grant(operator, found, tmp_path):
     member.client.get("open").exec(ask, check=True)
 
 
-def test_pull_from_a_private_address_needs_a_grant(found, outside):
+def test_pull_from_a_private_address_needs_a_grant(found, join, outside):
     for grant in ["", "--private-networks"]:
-        member = found(grant)
+        member = join(found(grant).team, at=1)
         for registry in ["inner.good.test", PRIVATE]:
             outside.contacts.clear()
             with refused("error" if grant else "private"):

@@ -51,12 +51,18 @@ def read_host_khz() -> int:
     return 1000 * (int(match[1]) if match else 2000)
 
 
+def has_own_clock(steps: list[str]) -> bool:
+    """Whether a nanosecond passes with each instruction. In real time, hosts lose their leases."""
+    return "pod" in steps
+
+
 def build_kernel_arguments(steps: list[str]) -> list[str]:
+    khz = 1_000_000 if has_own_clock(steps) else read_host_khz()
     return [
         *("console=ttyS0", "loglevel=6", "panic=-1", "systemd.show_status=0"),
         "systemd.journald.forward_to_console=1",
         # An emulated CPU is too uneven for the kernel to calibrate its clock.
-        *(f"tsc_early_khz={read_host_khz()}", "tsc=reliable", "no_timer_check"),
+        *(f"tsc_early_khz={khz}", "tsc=reliable", "no_timer_check"),
         # These only save time. Tidepool cannot tell the difference.
         *("mitigations=off", "init_on_alloc=0", "cryptomgr.notests", "nowatchdog"),
         # The kernel passes the two variables on to systemd.
@@ -71,6 +77,7 @@ def build_command(machine: Machine, steps: list[str], logs: Path) -> list[str]:
         str(machine.qemu / "qemu"),
         *("-nodefaults", "-no-reboot", "-display", "none", "-nic", "none"),
         *("-accel", "tcg", "-cpu", CPU),
+        *(["-icount", "shift=0"] if has_own_clock(steps) else []),
         *("-m", "3G", "-kernel", str(machine.kernel / "vmlinuz")),
         *("-initrd", str(machine.kernel / "initrd")),
         *("-append", " ".join(build_kernel_arguments(steps))),

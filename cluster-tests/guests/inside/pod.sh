@@ -71,9 +71,13 @@ step_pod() {
     new="$(find_keeper_pid | grep -vx "$old")"
     grep -x 'frozen 1' "/sys/fs/cgroup$(cut -d : -f 3 "/proc/$old/cgroup")/cgroup.events"
     kill -KILL "$old"
+    await test ! -e "/proc/$old/exe"
     systemctl stop kubelet containerd
 
-    # Under emulation, a daemon needs longer for its start than a lease lasts.
+    # This start takes longer than a lease lasts.
+    mkdir /run/systemd/system/tidepool-host.service.d
+    printf '[Service]\nExecStartPre=sleep 5\n' >/run/systemd/system/tidepool-host.service.d/slow.conf
+    systemctl daemon-reload
     tidepool events --kind host.lost --json | grep -o '"seq":[0-9]*' >losses
     systemctl restart tidepool-host
     journalctl --unit tidepool-host | grep 'announced a restart'

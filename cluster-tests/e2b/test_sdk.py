@@ -158,9 +158,10 @@ def test_signed_urls_give_access_to_one_file(box):
     httpx.post(box().upload_url("f"), files={"file": b"signed"}, timeout=120).raise_for_status()
     url = box().download_url("f", use_signature_expiration=600)
     assert httpx.get(url, timeout=120).text == "signed"
-    assert httpx.post(url, content=b"").status_code == 401
-    assert httpx.get(url.replace("path=f", "path=g")).status_code == 401
-    assert httpx.get(box.sandbox.download_url("f", use_signature_expiration=-9)).status_code == 401
+    assert httpx.post(url, content=b"", timeout=120).status_code == 401
+    assert httpx.get(url.replace("path=f", "path=g"), timeout=120).status_code == 401
+    expired = box.sandbox.download_url("f", use_signature_expiration=-9)
+    assert httpx.get(expired, timeout=120).status_code == 401
 
 
 def test_watcher_reports_each_change_once(box):

@@ -145,6 +145,7 @@ def list_valid_fields(operation):
         "fork_sandbox_strictly": {"name": name, "checkpoint": None},
         "fork_many_strictly": {"name": name, "names": [], "count": 1, "checkpoint": None},
         "set_secret": {"value": "value", "hosts": ["a.test"]},
+        "create_token": {"team": "lab", "name": "holder"},
         "begin_transaction": {"key": ""},
         "build_image": {"name": name, "dockerfile": "FROM small", "base": None, "steps": []},
         "merge_sandbox": {"from": "twin"},
@@ -167,6 +168,7 @@ def aim(case, operation, body):
     replace_text(parameters, "sandbox", "web")
     replace_text(parameters, "checkpoint", "@1")
     replace_text(parameters, "secret", "TOKEN")
+    replace_text(parameters, "team", "lab")
     replace_text(parameters, "image", lambda _: tag_spare_image())
     replace_text(parameters, "key", lambda _: start_command())
     if isinstance(parameters.get("node"), int):

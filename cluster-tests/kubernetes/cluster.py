@@ -25,8 +25,6 @@ def wait_until(event: str, has_happened: Callable[[], object]) -> None:
             if has_happened():
                 return
         except StepError as error:
-            if last != f": {error}":
-                print(f"    waiting until {event}: {error}".strip("\n: ")[:500], file=sys.stderr)
             last = f": {error}"
         time.sleep(1)
     raise StepError(f"waited in vain until {event}{last}")

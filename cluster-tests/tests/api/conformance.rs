@@ -61,7 +61,10 @@ fn few_random_requests_get_responses_within_the_document() {
 #[test]
 #[ignore = "takes minutes"]
 fn boundary_values_and_many_random_requests_get_responses_within_the_document() {
-    run_schemathesis("--phases=coverage,fuzzing --max-examples=25");
+    let paths = std::env::var("TIDEPOOL_API_PATHS").unwrap_or("/".into());
+    run_schemathesis(&format!(
+        "--phases=coverage,fuzzing --max-examples=25 --include-path-regex={paths}"
+    ));
 }
 
 #[test]
@@ -83,7 +86,17 @@ fn bad_requests_are_refused_as_invalid_and_keep_their_connection() {
         pids: Some((1 << 22) + 1),
         ..CreateSandbox::default()
     }));
-    for (refusal, text) in [(no_tar, "is not a tar"), (too_many, "at most 4194304")] {
+    let too_much = api.expect_failure(calls::create_sandbox(&CreateSandbox {
+        name: "web".into(),
+        image: "empty".into(),
+        memory_bytes: Some(1 << 63),
+        ..CreateSandbox::default()
+    }));
+    for (refusal, text) in [
+        (too_much, "below 8 EiB"),
+        (no_tar, "is not a tar"),
+        (too_many, "at most 4194304"),
+    ] {
         assert_eq!(refusal.kind(), ErrorKind::Invalid, "{refusal}");
         assert!(refusal.to_string().contains(text), "{refusal}");
     }

@@ -254,6 +254,9 @@ impl SandboxSpec {
         if self.memory_bytes.is_some_and(|m| m < 16 * 1024 * 1024) {
             return invalid("a sandbox needs at least 16 MiB of memory");
         }
+        if self.memory_bytes.is_some_and(|m| m > i64::MAX as u64) {
+            return invalid("the memory limit must be below 8 EiB");
+        }
         if self.pids.is_some_and(|p| p < 4) {
             return invalid("a sandbox needs room for at least 4 processes");
         }

@@ -58,9 +58,8 @@ class Cluster:
 
     def list_pods(self, component: str, node: int) -> list[str]:
         chosen = f"-l app.kubernetes.io/component={component}"
-        return self.kubectl(
-            f"get pods -o name {chosen} --field-selector spec.nodeName=node{node}"
-        ).split()
+        chosen += f" --field-selector spec.nodeName=node{node},status.phase=Running"
+        return self.kubectl(f"get pods -o name {chosen}").split()
 
     def operate(self, words: str) -> Any:
         """Runs `tidepool` as an operator, on the node that no step takes away."""

@@ -156,6 +156,13 @@ class Steps:
         self.cluster.kubectl("delete pods -l app.kubernetes.io/component=store")
         self.wait_for_health(1, 3)
 
+    def reinstall(self) -> None:
+        """The store's nodes all get new addresses."""
+        self.cluster.control("run", 0, "helm", "uninstall", "tidepool", "-n", "tidepool")
+        wait_until("all pods are gone", lambda: not self.cluster.kubectl("get pods -o name"))
+        self.run_manual("Install")
+        self.wait_for_health(1, 3)
+
     def wrong_pod(self) -> None:
         """A pod without one of the chart's settings names it."""
         template = json.loads(self.cluster.kubectl("get daemonset tidepool-host -o json"))
@@ -180,4 +187,5 @@ STEPS = [
     Steps.new_node,
     Steps.deleted_store,
     Steps.wrong_pod,
+    Steps.reinstall,
 ]

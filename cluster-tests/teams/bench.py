@@ -46,6 +46,9 @@ def count_costs(host: Host) -> dict[str, int]:
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, UnicodeError):
             text = "".join((process / name).read_text() for name in ["status", "cgroup", "cmdline"])
+            # It has ended, and waits for this machine's init.
+            if "(zombie)" in text and "PPid:\t1\n" in text:
+                continue
             is_child = f"PPid:\t{host.daemon.pid}\n" in text
             processes += is_child or not ids.isdisjoint(re.findall("[0-9a-f]{32}", text))
     status = Path(f"/proc/{host.daemon.pid}/status").read_text()

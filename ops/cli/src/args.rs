@@ -17,12 +17,6 @@ pub(crate) fn parse_not_empty(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a time such as `90d`, and rounds it up to seconds.
-pub(crate) fn parse_seconds(text: &str) -> Result<u32, String> {
-    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
-    u32::try_from(time.as_millis().div_ceil(1000)).map_err(|_| "choose at most 136y".into())
-}
-
 /// Checks an environment variable: `KEY=VALUE`.
 pub(crate) fn parse_variable(text: &str) -> Result<String, String> {
     match text.split_once('=') {

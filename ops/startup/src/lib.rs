@@ -5,10 +5,12 @@
 //! - [`config_file`]: options from a TOML file
 //! - [`lifetime`]: the lifetime of certificates in options
 //! - [`manuals`]: man pages and shell completions, for the packages
+//! - [`seconds`]: other times in options
 //! - [`service_manager`]: messages to systemd
 
 pub mod address;
 pub mod config_file;
 pub mod lifetime;
 pub mod manuals;
+pub mod seconds;
 pub mod service_manager;

@@ -15,6 +15,7 @@ use tidepool_proto::teams::is_team_name;
 use tidepool_scheduler_core::turn::Durability;
 use tidepool_startup::address::{Address, parse_listen_address};
 use tidepool_startup::lifetime::parse_lifetime;
+use tidepool_startup::seconds::parse_seconds;
 use tidepool_store_backup::{CredentialSource, Location};
 use tidepool_store_node::UpkeepOptions;
 
@@ -545,11 +546,6 @@ fn parse_api_key(key: &str) -> Result<String, &'static str> {
         return Err("a key has at least 16 characters; try e2b_$(openssl rand -hex 20)");
     }
     Ok(key.to_owned())
-}
-
-fn parse_seconds(text: &str) -> Result<u32, String> {
-    let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
-    u32::try_from(time.as_millis().div_ceil(1000)).map_err(|_| "choose at most 136y".into())
 }
 
 fn parse_team(name: &str) -> Result<String, &'static str> {

@@ -8,8 +8,9 @@ use tidepool_proto::api::{
     Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, ResultDurability,
     SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
+use tidepool_startup::seconds::parse_seconds;
 
-use crate::args::{SandboxArg, parse_not_empty, parse_seconds, parse_variable};
+use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
 use crate::commands::egress::EgressOptions;
 use crate::commands::image_pull::create_with_login;

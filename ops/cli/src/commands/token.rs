@@ -3,8 +3,9 @@
 use clap::Subcommand;
 use tidepool_host_client::calls;
 use tidepool_proto::api::teams::{CreateToken, TokenInfo};
+use tidepool_startup::seconds::parse_seconds;
 
-use crate::args::{parse_not_empty, parse_seconds};
+use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;

@@ -209,11 +209,14 @@ impl MountImage {
     fn add(&mut self, point: &Path) -> io::Result<()> {
         let mut mount = self.find_mount(point)?.clone();
         mount.set_number(MOUNT_PARENT, mount.number(MOUNT_ID));
-        // CRIU takes mounts of one device for copies of each other.
-        for tag in [MOUNT_ID, MOUNT_DEVICE] {
+        let find_free = |tag| {
             let taken = self.image.entries.iter().map(|other| other.number(tag));
-            mount.set_number(tag, taken.max().unwrap_or_default() + 1);
-        }
+            taken.max().unwrap_or_default() + 1
+        };
+        // The root's parent is not listed, and may have the highest id: the kernel reuses them.
+        mount.set_number(MOUNT_ID, find_free(MOUNT_ID).max(find_free(MOUNT_PARENT)));
+        // CRIU takes mounts of one device for copies of each other.
+        mount.set_number(MOUNT_DEVICE, find_free(MOUNT_DEVICE));
         for tag in [MOUNT_POINT, MOUNT_EXTERNAL_KEY] {
             mount.set_bytes(tag, point.as_os_str().as_bytes());
         }
@@ -236,5 +239,30 @@ impl MountImage {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_mount_does_not_become_the_parent_of_the_root() {
+        let mut root = Message::from_numbers(&[(MOUNT_ID, 7), (MOUNT_PARENT, 8)]);
+        root.set_bytes(MOUNT_POINT, b"/");
+        let image = Image {
+            magic: [0; 2],
+            entries: vec![root],
+        };
+        let mut mounts = MountImage {
+            name: String::new(),
+            image,
+        };
+        mounts.add(CGROUP_ROOT.as_ref()).unwrap();
+        let added = &mounts.image.entries[1];
+        assert_eq!(
+            [MOUNT_ID, MOUNT_PARENT].map(|tag| added.number(tag)),
+            [9, 7]
+        );
     }
 }

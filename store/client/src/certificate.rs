@@ -3,6 +3,7 @@
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use tidepool_proto::NodeId;
 use tidepool_proto::certificates::{CLOCK_SKEW, Serial, Validity};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
@@ -49,4 +50,24 @@ impl CertificateFacts {
         };
         Ok(Self { serial, validity })
     }
+}
+
+/// Returns the certificate of the other side of a connection. TLS has verified it.
+pub fn find_peer_certificate(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
+    let chain = connection
+        .peer_identity()?
+        .downcast::<Vec<CertificateDer<'static>>>();
+    chain.ok()?.into_iter().next()
+}
+
+/// Returns the id in the common name of a store node.
+pub fn parse_node_name(name: &str) -> Option<NodeId> {
+    NodeId::read_optional(name.strip_prefix("node-")?.parse().ok()?)
+}
+
+pub(crate) fn identify_node(connection: &quinn::Connection) -> Option<NodeId> {
+    let der = find_peer_certificate(connection)?;
+    let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+    let name = certificate.subject().iter_common_name().next()?;
+    parse_node_name(name.as_str().ok()?)
 }

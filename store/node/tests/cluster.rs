@@ -4,6 +4,7 @@
 mod certificates;
 mod growth;
 mod integrity;
+mod moves;
 mod refounding;
 
 use std::collections::BTreeMap;

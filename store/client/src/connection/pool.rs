@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint};
-use tidepool_proto::ErrorKind;
 use tidepool_proto::wire::{self, response};
+use tidepool_proto::{ErrorKind, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::exchange::{AttemptError, Patience, classify_connection_error, exchange};
 use super::tls::tls_config;
 use super::transport;
+use crate::certificate::identify_node;
 use crate::config::ClientConfig;
 use crate::error::ClientError;
 use crate::identity::ClientIdentity;
@@ -26,6 +27,8 @@ use crate::identity::ClientIdentity;
 #[derive(Default)]
 struct Slot {
     connection: Option<Connection>,
+    /// The node at its other end.
+    node: Option<NodeId>,
     last_failure: Option<(Instant, ClientError)>,
 }
 
@@ -95,6 +98,26 @@ impl ConnectionPool {
         slots.entry(addr).or_default().clone()
     }
 
+    /// Fails if another node has the address of `node` by now.
+    pub(crate) async fn expect_node(
+        &self,
+        addr: SocketAddr,
+        node: NodeId,
+        patience: Patience,
+    ) -> Result<(), AttemptError> {
+        let slot = self.slot(addr);
+        self.connect(&slot, addr, patience).await?;
+        match slot.lock().await.node {
+            Some(other) if other != node => Err(AttemptError::Unreachable(ClientError::new(
+                ErrorKind::Unavailable,
+                format!(
+                    "store node {other} answers at {addr}, the last known address of node {node}"
+                ),
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Sends a request to an address and waits for the reply.
     pub(crate) async fn exchange(
         &self,
@@ -147,7 +170,10 @@ impl ConnectionPool {
             .handshake(endpoint, addr, patience.handshake_timeout())
             .await;
         match &result {
-            Ok(connection) => slot.connection = Some(connection.clone()),
+            Ok(connection) => {
+                slot.connection = Some(connection.clone());
+                slot.node = identify_node(connection);
+            }
             Err(AttemptError::Unreachable(error)) => {
                 slot.last_failure = Some((Instant::now(), error.clone()));
             }

@@ -178,7 +178,7 @@ impl Router {
                         "node does not lead the group"
                     );
                     let leader = NodeId::read_optional(reply.leader);
-                    self.note_leader(&reply, deadline).await;
+                    self.note_leader(addr, &reply, deadline).await;
                     if relays > 0 && leader.is_some() && !self.is_reachable(leader) {
                         let relayed = self.relay(addr, &request, relays, deadline).await;
                         if let Some(reply) =
@@ -253,12 +253,19 @@ impl Router {
     }
 
     /// Writes the leader that a reply names into the map, and requests a new map if the present
-    /// one does not know that node or that group.
-    async fn note_leader(&self, reply: &response::NotLeader, deadline: Instant) {
+    /// one does not know that node, its address or that group.
+    async fn note_leader(
+        &self,
+        sender: SocketAddr,
+        reply: &response::NotLeader,
+        deadline: Instant,
+    ) {
         let (group, leader) = (GroupId(reply.group), NodeId::read_optional(reply.leader));
         let set_leader =
             |m: &mut ClusterMap| m.set_leader(group, leader) && m.shards.has_group(group);
-        if !self.nodes.update_map(set_leader) {
+        // The sender may have taken over the leader's address, which then never fails.
+        let has_moved = leader.and_then(|node| self.map()?.addr(node)) == Some(sender);
+        if !self.nodes.update_map(set_leader) || has_moved {
             self.refresh_map(deadline).await;
             self.nodes.update_map(set_leader);
         }
@@ -301,7 +308,13 @@ impl Router {
             }
         };
         loop {
-            let error = match self.attempt(addr, &frame, &self.in_flight).await {
+            let attempt = async {
+                self.pool
+                    .expect_node(addr, node, self.nodes.patience(addr))
+                    .await?;
+                self.attempt(addr, &frame, &self.in_flight).await
+            };
+            let error = match attempt.await {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptError::Unreachable(e)) => e,
                 Err(AttemptError::Final(e) | AttemptError::Retry(e)) => return Err(e),
@@ -398,11 +411,12 @@ impl Router {
                 }
                 // An older node does not know this request; its cluster has no other nodes.
                 Ok(Ok(_) | Err(AttemptError::Final(_))) => break,
-                Ok(Err(AttemptError::Retry(_) | AttemptError::Unreachable(_))) | Err(_) => {
-                    if Instant::now() >= limit {
-                        break;
-                    }
-                }
+                // Or the next request would spend its time on the same dead addresses.
+                _ if self.pool.rtt(addr).is_none() => self.nodes.mark_unreachable(addr),
+                Ok(Err(AttemptError::Retry(_) | AttemptError::Unreachable(_))) | Err(_) => {}
+            }
+            if Instant::now() >= limit {
+                break;
             }
         }
         *requested_at = Some(Instant::now());

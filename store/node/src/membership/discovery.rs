@@ -5,10 +5,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::Endpoint;
 use tidepool_proto::wire::{ALPN, SERVER_NAME};
 use tidepool_startup::address::{Address, resolve_all};
-use tidepool_store_client::{ClientIdentity, tls_config};
+use tidepool_store_client::{ClientIdentity, tls_config, transport};
 use tokio::task::JoinSet;
 
 use crate::context::NodeContext;
@@ -32,10 +31,13 @@ pub(super) async fn probe_all(
 
 async fn probe(addr: SocketAddr, own: ClientIdentity) -> Option<(SocketAddr, Caller)> {
     let local = match addr {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let (endpoint, tls) = (Endpoint::client(local).ok()?, tls_config(&own, ALPN).ok()?);
+    let (endpoint, tls) = (
+        transport::open_dialer(local).ok()?,
+        tls_config(&own, ALPN).ok()?,
+    );
     let connecting = endpoint.connect_with(tls, addr, SERVER_NAME).ok()?;
     let connection = tokio::time::timeout(PROBE_TIME, connecting)
         .await

@@ -27,7 +27,9 @@ use rustls::server::danger::ClientCertVerifier;
 use tidepool_proto::certificates::{CLOCK_SKEW, IssuedCertificate, Serial};
 use tidepool_proto::wire::{ALPN, HOST_SERVER_NAME, PEER_ALPN, SERVER_NAME};
 use tidepool_proto::{DomainId, NodeId};
-use tidepool_store_client::certificate::{CertificateFacts, RENEWS_URI};
+use tidepool_store_client::certificate::{
+    CertificateFacts, RENEWS_URI, find_peer_certificate, parse_node_name,
+};
 use tidepool_store_client::{ClientIdentity, transport};
 use tidepool_store_state_machine::DomainScope;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -180,14 +182,10 @@ pub(crate) struct Caller {
 impl Caller {
     /// Identifies the other side of a connection. TLS has verified its certificate.
     pub(crate) fn of(connection: &quinn::Connection) -> Result<Self, StoreError> {
-        let identity = connection
-            .peer_identity()
-            .and_then(|i| i.downcast::<Vec<CertificateDer<'static>>>().ok())
-            .ok_or_else(|| pki_error("the connection has no certificate"))?;
-        let certificate = identity
-            .first()
-            .ok_or_else(|| pki_error("the connection has no certificate"))?;
-        Self::from_certificate(certificate)
+        let certificate = find_peer_certificate(connection);
+        Self::from_certificate(
+            &certificate.ok_or_else(|| pki_error("the connection has no certificate"))?,
+        )
     }
 
     fn from_certificate(der: &[u8]) -> Result<Self, StoreError> {
@@ -212,8 +210,7 @@ impl Caller {
 
     /// Returns the id of a store node, or `None` for other callers.
     pub(crate) fn node(&self) -> Option<NodeId> {
-        let number = self.name.strip_prefix("node-")?.parse().ok()?;
-        NodeId::read_optional(number).filter(|_| self.role == Role::Store)
+        parse_node_name(&self.name).filter(|_| self.role == Role::Store)
     }
 }
 

@@ -1,0 +1,31 @@
+//! Nodes that take over each other's addresses, as pods do.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_follow_nodes_that_swap_their_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Node::start(config(dir.path(), 1, free_port())).await;
+    let mut nodes = BTreeMap::from([(1, first.unwrap())]);
+    for n in [2, 3] {
+        nodes.insert(n, join(dir.path(), n, &nodes[&1]).await);
+    }
+    wait_until_settled(&nodes, 3).await;
+    let (writer, asker) = (host(&nodes).await, host(&nodes).await);
+    let mut worker = Worker::new(&writer, 1).await;
+    worker.work(&writer, 5).await;
+    let ask = || asker.call_node(NodeId(2), request::Op::Topology(TopologyRequest {}));
+    ask().await.unwrap();
+
+    let [second, third] = [2, 3].map(|n| nodes[&n].local_addr());
+    for n in [2, 3] {
+        nodes.remove(&n).unwrap().shutdown().await;
+    }
+    for (n, addr) in [(2, third), (3, second)] {
+        nodes.insert(n, Node::start(config(dir.path(), n, addr)).await.unwrap());
+    }
+    wait_until_settled(&nodes, 3).await;
+    worker.work(&writer, 10).await;
+    worker.check(&writer).await;
+    assert!(matches!(ask().await, Ok(response::Op::Topology(t)) if t.node == 2));
+}

@@ -45,9 +45,13 @@ fn compile_all() -> Result<(), String> {
              information"
         );
     }
-    for form in FORMS {
+    let sources = FORMS.map(|form| (form, "bpf/effects.bpf.c"));
+    for (form, source) in sources
+        .into_iter()
+        .chain([("KERNEL_STATE", "bpf/kernel_state.bpf.c")])
+    {
         let object = out.join(format!("{form}.o"));
-        compile(&clang, form, &object)?;
+        compile(&clang, form, source, &object)?;
         if let Some(strip) = &strip {
             let status = Command::new(strip).arg("-g").arg(&object).status();
             if !status.is_ok_and(|s| s.success()) {
@@ -58,7 +62,7 @@ fn compile_all() -> Result<(), String> {
     Ok(())
 }
 
-fn compile(clang: &str, form: &str, object: &Path) -> Result<(), String> {
+fn compile(clang: &str, form: &str, source: &str, object: &Path) -> Result<(), String> {
     let arch = env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
     let output = Command::new(clang)
         // v3 has atomic operations that fetch, which are ordered. Linux 5.12.
@@ -67,7 +71,7 @@ fn compile(clang: &str, form: &str, object: &Path) -> Result<(), String> {
         .arg(format!("-D{form}"))
         // Multiarch distributions keep <asm/types.h> here, which <linux/bpf.h> includes.
         .arg(format!("-idirafter/usr/include/{arch}-linux-gnu"))
-        .arg("bpf/effects.bpf.c")
+        .arg(source)
         .arg("-o")
         .arg(object)
         .output()

@@ -43,6 +43,9 @@ PROGRAMS = {
     "chromium": Program(
         f"node -e '{BROWSER}' >/root/log 2>&1 &", "curl -sf 127.0.0.1:8000 | grep open"
     ),
+    # None of them runs in a turn.
+    "sleepers": Program("for _ in {1..300}; do sleep 1d >/dev/null 2>&1 & done", "pgrep sleep"),
+    "nothing": Program("true", "true"),
 }
 
 

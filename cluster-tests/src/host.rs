@@ -551,6 +551,11 @@ pub fn is_init(pid: &u32) -> bool {
     pids.is_some_and(|l| l.ends_with("\t1"))
 }
 
+/// Returns whether a process is the QEMU of a microVM.
+pub fn is_qemu(pid: &u32) -> bool {
+    std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"qemu-tidepool\n")
+}
+
 impl Default for TestHost {
     fn default() -> Self {
         Self::new()

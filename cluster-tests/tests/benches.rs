@@ -125,3 +125,17 @@ fn store_bench_times_commits_puts_and_reads() {
 fn turns_bench_times_parallel_streams() {
     run_bench("turns", "parallel --pairs=1", "parallel_ratio checkpoints");
 }
+
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn vm_bench_compares_a_write_with_a_full_snapshot() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["vm", "--binaries"]);
+    bench.arg(program("tidepool-host").with_file_name(""));
+    let figures =
+        "small_write_bytes_ratio small_write_pause_ratio fork_private_memory_ratio create_ratio";
+    assert_eq!(
+        run_command(bench, "--rounds=1", figures)["clean_turn_bytes"],
+        0
+    );
+}

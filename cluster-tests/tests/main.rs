@@ -22,6 +22,7 @@ mod lifecycle;
 mod limits;
 mod machine;
 mod merge;
+mod microvms;
 mod one_host;
 mod operator;
 mod programs;

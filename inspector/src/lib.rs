@@ -5,6 +5,7 @@
 //! programs.
 //!
 //! ```text
+//! summary                  an observation as the capture policy takes it
 //! observation              one complete look at a sandbox at a turn boundary
 //! inspector, thaw_watch    the public interface to the probes
 //! disk_watch               the written ranges of a disk
@@ -34,9 +35,11 @@ mod inspector;
 pub mod observation;
 mod processes;
 mod registry;
+pub mod summary;
 mod thaw_watch;
 
 pub use disk_watch::DiskWatch;
+pub use ebpf::kernel_watch::KernelWatch;
 pub use ebpf::options::InspectorOptions;
 pub use ebpf::probe_set::ProbeSet;
 pub use ebpf::waits::{ThreadWait, WaitReader};

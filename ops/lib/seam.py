@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-# The container's side, and the two files that put the daemon together.
-EXEMPT = ("container/", "daemon/startup.rs", "main.rs")
+# The back ends, and the two files that put the daemon together.
+EXEMPT = ("container/", "vm/", "daemon/startup.rs", "main.rs")
 
 # The names of `tidepool_runtime` that hold for every back end.
 SHARED = re.compile(
@@ -22,6 +22,7 @@ RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 # Forbidden patterns, each with the places that may have it all the same.
 RULES = {
     r"\bcontainer::|::container\b|\bcontainer as\b|\binit_pid\b": (),
+    r"\bvm::|::vm\b|\btidepool_guest\b|(?i:qemu)": (),
     # Options and errors keep their released names.
     r"\btidepool_inspector\b": ("config.rs",),
     r"(?i:criu)|(?<![A-Za-z])runc(?![a-z])|Runc": ("config.rs", "error.rs"),
@@ -72,7 +73,7 @@ def check_sources(root: Path) -> str | None:
     if not (root / "backend").is_dir():
         return f"{root} has no backend/: name the sources of the host"
     leaks = [
-        f"{path}:{line}: `{name}` belongs to the container's side; go through backend/"
+        f"{path}:{line}: `{name}` belongs to a back end; go through backend/"
         for path in sorted(root.rglob("*.rs"))
         for line, name in find_leaks(str(path.relative_to(root)), path.read_text())
     ]

@@ -10,6 +10,7 @@ declare -A PART_FILTERS=(
     [clusters]='binary(end_to_end) & test(/^(backups|cluster|failover)::/)'
     [fuzzers]='package(tidepool-effect-fuzz)'
     [hostile]='package(tidepool-hostile-fuzz)'
+    [microvms]='binary(end_to_end) & test(/^microvms::/)'
     [programs]='binary(end_to_end) & test(/^(images|programs)::/)'
     [upgrades]='binary(end_to_end) & test(/^upgrade::/)'
 )

@@ -114,6 +114,15 @@ def use_package() -> dict[str, float]:
     return seconds
 
 
+def use_vm_package() -> None:
+    run(f"{APT} install ./tidepool-vm.deb")
+    run("""echo 'vm-accelerator = "tcg"' >>/etc/tidepool/host.toml""")
+    with run_service("/usr"):
+        run("tidepool sandbox create box --image small --isolation vm")
+        expect("a microVM has its own kernel", "cloud" in run("tidepool exec box -- uname -r"), True)
+        run("tidepool sandbox rm box")
+
+
 def check_installed_files() -> None:
     enabled = [unit.name for unit in ENABLED_UNITS.glob("tidepool*")]
     expect("only the host is enabled", enabled, ["tidepool-host.service"])
@@ -140,6 +149,8 @@ def main() -> None:
     run(f"{APT} update")
     seconds = use_package()
     check_installed_files()
+    if Path("tidepool-vm.deb").exists():
+        use_vm_package()
     use_tarball_after_purge()
     print(json.dumps({"passed": True, "seconds": seconds}))
 

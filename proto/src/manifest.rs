@@ -50,7 +50,7 @@ pub struct Manifest {
 /// Dumped processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessImage {
-    /// The directory of CRIU image files.
+    /// The directory of CRIU image files, or that of a machine if the specification is of a microVM.
     pub tree: TreeId,
     /// Logical bytes of the dump.
     pub bytes: u64,
@@ -60,7 +60,7 @@ pub struct ProcessImage {
 }
 
 /// Requirements on a host that restores the processes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Compat {
     /// As `uname -m`.
     pub arch: String,

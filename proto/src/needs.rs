@@ -16,6 +16,10 @@ pub const BUILT_IN: &[&str] = &[
 pub const EGRESS: &str = "tidepool.egress";
 /// The host applies the quotas and grants of a sandbox's team.
 pub const TEAMS: &str = "tidepool.teams";
+/// The host runs microVMs under KVM.
+pub const VM_KVM: &str = "tidepool.vm-kvm";
+/// The host emulates microVMs. A sandbox never changes between the two.
+pub const VM_TCG: &str = "tidepool.vm-tcg";
 
 const MAX_NAMES: usize = 128;
 const MAX_NAME_BYTES: usize = 63;
@@ -39,7 +43,11 @@ pub fn check_names(names: &[String]) -> Result<(), String> {
 
 /// Returns whether only a later release implements a feature.
 pub fn is_of_later_release(name: &str) -> bool {
-    name.starts_with(BUILT_IN_PREFIX) && !BUILT_IN.contains(&name)
+    name.starts_with(BUILT_IN_PREFIX) && !BUILT_IN.contains(&name) && !is_of_vms(name)
+}
+
+pub fn is_of_vms(name: &str) -> bool {
+    [VM_KVM, VM_TCG].contains(&name)
 }
 
 /// Explains why the host with this name and these features cannot run a sandbox, if it cannot.
@@ -47,7 +55,9 @@ pub fn check_needs(needs: &[String], host: &str, features: &[String]) -> Result<
     let Some(need) = needs.iter().find(|need| !features.contains(need)) else {
         return Ok(());
     };
-    let remedy = if features.is_empty() || need.starts_with(BUILT_IN_PREFIX) {
+    let remedy = if is_of_vms(need) {
+        "see `tidepool status` there for its microVMs".to_owned()
+    } else if features.is_empty() || need.starts_with(BUILT_IN_PREFIX) {
         "upgrade it".to_owned()
     } else {
         format!("start it with `--feature {need}`")

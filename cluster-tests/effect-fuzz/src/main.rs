@@ -122,6 +122,9 @@ struct RecoverArguments {
     /// Damage each restored sandbox in this way, so that the fuzzer must find a difference.
     #[arg(long, value_enum)]
     damage: Option<recover::Damage>,
+    /// Use emulated microVMs, whose programs ops/packaging/bundle-vm has fetched.
+    #[arg(long, conflicts_with = "damage")]
+    microvms: bool,
 }
 
 fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
@@ -145,6 +148,12 @@ fn main() -> ExitCode {
     }
     if std::env::args().nth(1).is_some_and(|a| a == inside::FLAG) {
         return inside::run(std::env::args().skip(2));
+    }
+    if std::env::args()
+        .nth(1)
+        .is_some_and(|a| a == inside::SNAPSHOT_FLAG)
+    {
+        return inside::print_snapshot();
     }
     let arguments = Arguments::parse();
     let found = match &arguments.mode {
@@ -172,6 +181,7 @@ fn run_recover(arguments: &RecoverArguments) -> Result<u64> {
         jobs: arguments.jobs,
         keep_going: arguments.keep_going,
         damage: arguments.damage,
+        microvms: arguments.microvms,
     };
     stop_on_signals(&recover::STOP)?;
     let start = Instant::now();

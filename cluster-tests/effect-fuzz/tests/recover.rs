@@ -31,6 +31,15 @@ fn sound_daemon_gives_no_finding() -> Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "takes minutes: ops/test --long"]
+fn microvms_give_no_finding() -> Result<()> {
+    let run = run_recover(&["--microvms", "--seeds", "0..10", "--turns", "100"])?;
+    ensure!(run.found_nothing, "{}", run.text);
+    ensure!(run.counts["turns"] == 1000, "{}", run.counts);
+    Ok(())
+}
+
 fn damage_is_found(damage: &str, phrase: &str) -> Result<()> {
     let arguments = ["--seeds", "0..4", "--turns", "40", "--damage", damage];
     let run = run_recover(&arguments)?;

@@ -8,6 +8,7 @@ mod bpf_syscall;
 pub(crate) mod disk_writes;
 pub(crate) mod host_writes;
 mod kernel_types;
+pub(crate) mod kernel_watch;
 pub(crate) mod loader;
 pub(crate) mod log_reader;
 mod mapped_array;

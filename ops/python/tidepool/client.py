@@ -90,6 +90,7 @@ class AsyncClient:
         needs: Sequence[str] = (),
         egress: EgressPolicy | None = None,
         sleep_after: int | None = None,
+        isolation: Literal["container", "vm"] | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -101,6 +102,7 @@ class AsyncClient:
         It runs only on hosts that have the features in `needs`.
         `egress` gives it a network with rules, secrets or a ledger of writes.
         After `sleep_after` idle seconds it sleeps until its next call; 0 for never.
+        With `isolation="vm"`, it is a microVM with its own kernel.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -131,8 +133,10 @@ class AsyncClient:
             request["egress"] = dict(egress)
         if sleep_after is not None:
             request["sleep_after_s"] = sleep_after
+        if isolation is not None:
+            request["isolation"] = isolation
         # At the plain route, a host before 0.4 would create the sandbox without its needs.
-        is_strict = request.keys() & {"needs", "egress", "sleep_after_s"}
+        is_strict = request.keys() & {"needs", "egress", "sleep_after_s", "isolation"}
         route = "strict/sandboxes" if is_strict else "sandboxes"
         sandbox = AsyncSandbox(self._api, await self._api.call("POST", route, json=request))
         if cwd:

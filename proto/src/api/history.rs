@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use super::Isolation;
 use super::SandboxInfo;
 use super::egress::{EgressPolicy, WriteInfo, WriteMode};
 use crate::ids::{CheckpointId, Epoch, SandboxId, TreeId, TurnNo};
@@ -189,6 +190,9 @@ pub struct ForkRequest {
     /// The fork's limit of CPU time in thousandths of a CPU. Default: that of its parent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_millis: Option<u32>,
+    /// Default: that of its parent. Another one needs `files_only`, and the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     /// The fork's rules. Default: those of its parent. Send them to the strict route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<EgressPolicy>,

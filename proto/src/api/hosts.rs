@@ -24,6 +24,9 @@ pub struct HostStatus {
     pub shortcuts: Vec<ShortcutStatus>,
     pub runc: Option<String>,
     pub criu: Option<String>,
+    /// How this host runs microVMs, or why it cannot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub microvms: Option<String>,
     pub kernel: String,
     /// Features that do not work on this host, and dangers to its cluster, one sentence each.
     pub warnings: Vec<String>,

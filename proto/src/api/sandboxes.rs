@@ -66,6 +66,9 @@ pub struct CreateSandbox {
     /// Lets programs such as bubblewrap make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
+    /// Default: the demand of its team, or else the choice of its host. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     /// Features that each of its hosts must have. Send them to `/v1/strict/sandboxes`: at
     /// `/v1/sandboxes`, a host before 0.4 ignores them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -79,6 +82,41 @@ pub struct CreateSandbox {
     /// If set, repeating the request makes no second sandbox: it answers with the first.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
+}
+
+/// The boundary between a sandbox and its host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Isolation {
+    /// It shares the kernel of its host.
+    #[default]
+    Container,
+    /// It is a microVM with its own kernel.
+    Vm,
+}
+
+impl Isolation {
+    pub fn is_container(&self) -> bool {
+        *self == Self::Container
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Container => "container",
+            Self::Vm => "vm",
+        }
+    }
+}
+
+impl std::str::FromStr for Isolation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [Self::Container, Self::Vm]
+            .into_iter()
+            .find(|one| one.name() == text);
+        found.ok_or_else(|| "choose container or vm".into())
+    }
 }
 
 /// How much of a command's turn is safe when its result returns.
@@ -213,6 +251,8 @@ pub struct SandboxInfo {
     pub memory_limit_raised: bool,
     #[serde(default)]
     pub limits: SandboxLimits,
+    #[serde(default)]
+    pub isolation: Isolation,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]
     pub activity: Activity,
 }

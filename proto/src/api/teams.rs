@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Isolation;
+
 /// The quotas and grants of a team. An absent quota is no limit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
@@ -25,6 +27,8 @@ pub struct TeamSettings {
     pub accounts: bool,
     /// Its sandboxes, builds, pulls and model URLs may reach private addresses.
     pub private_networks: bool,
+    /// The isolation that its new sandboxes and forks must have. With `vm`, it cannot run builds.
+    pub isolation: Option<Isolation>,
 }
 
 /// Creates a team, or replaces its settings.

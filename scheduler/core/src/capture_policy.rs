@@ -5,10 +5,13 @@
 //!
 //! The rules and why they hold: `docs/design/52-capture-policy.md`.
 
+use serde::{Deserialize, Serialize};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::Verdict;
 
 /// The effects of a turn: changes that the inspector and the host saw since the last checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+/// The agents in stored microVMs send it as JSON, so its names stay.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TurnEffects {
     pub files: FileChanges,
     pub processes: ProcessChanges,
@@ -27,7 +30,7 @@ pub struct TurnEffects {
 }
 
 /// Files that a turn dirtied.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FileChanges {
     None,
     /// The number of dirty inodes.
@@ -43,7 +46,7 @@ impl Default for FileChanges {
 }
 
 /// Changes of the processes, the sandbox's init left out. `None` means unknown.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProcessChanges {
     /// Processes alive now. The host counts a lone init as 1 if memory files or IPC need a dump.
     pub alive: Option<u64>,
@@ -58,7 +61,7 @@ pub struct ProcessChanges {
 }
 
 /// The answer to a yes-or-no question that may be unknown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Tristate {
     No,
     Yes,
@@ -67,7 +70,7 @@ pub enum Tristate {
 }
 
 /// Contents of the last committed checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum PreviousCheckpoint {
     /// There is no checkpoint yet.
     #[default]
@@ -76,6 +79,17 @@ pub enum PreviousCheckpoint {
     FilesOnly,
     /// Files and this many processes.
     WithProcesses(u32),
+}
+
+impl PreviousCheckpoint {
+    pub fn of(manifest: Option<&Manifest>) -> Self {
+        match manifest.map(|manifest| &manifest.processes) {
+            None => Self::None,
+            Some(None) => Self::FilesOnly,
+            // An image of init alone has a count of 0, which the policy takes for no image.
+            Some(Some(image)) => Self::WithProcesses(image.count.max(1)),
+        }
+    }
 }
 
 /// The treatment of processes in the next checkpoint.

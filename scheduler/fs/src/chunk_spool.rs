@@ -37,7 +37,11 @@ impl<S: ChunkSource> ChunkSpool<S> {
         }
     }
 
-    fn keep(&mut self, name: ChunkName, plain: &[u8]) -> io::Result<()> {
+    pub(crate) fn has(&self, name: &ChunkName) -> bool {
+        self.places.contains_key(name)
+    }
+
+    pub(crate) fn keep(&mut self, name: ChunkName, plain: &[u8]) -> io::Result<()> {
         self.file.write_all_at(plain, self.len)?;
         let (at, len) = (self.len, plain.len());
         self.places.insert(name, Place { at, len });

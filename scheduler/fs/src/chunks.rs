@@ -106,6 +106,7 @@ impl ChunkSink for NullSink {
 }
 
 /// Chunks that were fetched with one request, as a source for code that reads them one by one.
+#[derive(Default)]
 pub(crate) struct LoadedChunks(HashMap<ChunkName, Vec<u8>>);
 
 impl LoadedChunks {
@@ -123,6 +124,10 @@ impl LoadedChunks {
             return Err(wrong_count(*first));
         }
         Ok(Self(names.into_iter().zip(chunks).collect()))
+    }
+
+    pub(crate) fn insert(&mut self, name: ChunkName, plain: &[u8]) {
+        self.0.insert(name, plain.to_vec());
     }
 
     pub(crate) fn find(&self, name: &ChunkName) -> Option<&[u8]> {

@@ -204,6 +204,12 @@ impl<S: ChunkSource> DumpTree<S> {
         Ok(())
     }
 
+    pub fn keep_only(mut self, names: &[&str]) -> Self {
+        self.entries
+            .retain(|entry| names.iter().any(|name| name.as_bytes() == entry.name));
+        self
+    }
+
     /// Writes the files to `dest`, which must be empty or absent.
     pub fn restore(mut self, key: &DomainKey, dest: &Path) -> Result<(), RestoreError> {
         let node = TreeNode {

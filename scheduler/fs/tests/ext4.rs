@@ -29,7 +29,7 @@ fn run(command: &mut Command) -> String {
 }
 
 /// A mounted disk, which e2fsck checks before and after.
-struct Disk(Scratch);
+pub(crate) struct Disk(Scratch);
 
 impl Disk {
     fn mount(size: u64, layout: &Layout, contents: &[u8]) -> Self {
@@ -48,7 +48,7 @@ impl Disk {
         this
     }
 
-    fn empty(size: u64) -> Self {
+    pub(crate) fn empty(size: u64) -> Self {
         let this = Self::mount(
             size,
             &Layout::empty(Geometry::new(size).unwrap()).unwrap(),
@@ -77,11 +77,15 @@ impl Disk {
         assert!(!report.contains("Fix?"), "{report}");
     }
 
-    fn upper(&self) -> PathBuf {
+    pub(crate) fn upper(&self) -> PathBuf {
         self.0.join("root/upper")
     }
 
-    fn capture(&self, previous: Option<&TreeIndex>, chunks: &mut Chunks) -> CapturedTree {
+    pub(crate) fn capture(
+        &self,
+        previous: Option<&TreeIndex>,
+        chunks: &mut Chunks,
+    ) -> CapturedTree {
         capture_tree(
             &self.upper(),
             &key(),
@@ -122,10 +126,10 @@ impl Drop for Disk {
     }
 }
 
-struct Random(u64);
+pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
-    fn below(&mut self, bound: usize) -> usize {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -147,7 +151,11 @@ impl Random {
 }
 
 /// Makes one random change. Many do not suit their entry, and fail.
-fn change(random: &mut Random, root: &Path, paths: &mut Vec<PathBuf>) -> std::io::Result<()> {
+pub(crate) fn change(
+    random: &mut Random,
+    root: &Path,
+    paths: &mut Vec<PathBuf>,
+) -> std::io::Result<()> {
     let old = root.join(&paths[random.below(paths.len())]);
     let dir = old.ancestors().find(|dir| dir.is_dir()).unwrap();
     let new = dir.join(random.name(&[8, 70, 255]));

@@ -124,6 +124,7 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     let route: &[&str] = if request.needs.is_empty()
         && request.egress.is_none()
         && request.sleep_after_s.is_none()
+        && request.isolation.is_none()
     {
         &["sandboxes"]
     } else {
@@ -472,7 +473,8 @@ pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
 }
 
 pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
-    let is_confined = request.writes.is_some() || request.egress.is_some();
+    let is_confined =
+        request.writes.is_some() || request.egress.is_some() || request.isolation.is_some();
     post_fork(sandbox, "fork", is_confined).json(request).work()
 }
 

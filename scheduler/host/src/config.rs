@@ -9,6 +9,7 @@ use clap::{ArgGroup, Args, Parser, ValueEnum};
 use tidepool_image_registry::{Mirror, RegistrySettings};
 use tidepool_inspector::ProbeSet;
 use tidepool_outbound::Outbound;
+use tidepool_proto::api::Isolation;
 use tidepool_proto::needs;
 use tidepool_proto::size::parse_size;
 use tidepool_proto::teams::is_team_name;
@@ -18,6 +19,12 @@ use tidepool_startup::lifetime::parse_lifetime;
 use tidepool_startup::seconds::parse_seconds;
 use tidepool_store_backup::{CredentialSource, Location};
 use tidepool_store_node::UpkeepOptions;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum VmAccelerator {
+    Kvm,
+    Tcg,
+}
 
 /// The choice of a probe set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -47,7 +54,8 @@ impl Probes {
 /// How sandboxes share the host. Without an option, each limit is a part of what the machine has.
 #[derive(Debug, Clone, Default, Args)]
 pub struct LimitOptions {
-    /// Memory limit of sandboxes that are created without one [default: a quarter of the memory]
+    /// Memory limit of sandboxes that are created without one [default: a quarter of the memory;
+    /// 1GiB for a microVM]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub sandbox_memory: Option<u64>,
 
@@ -330,6 +338,25 @@ pub struct Config {
     /// Without it, processes cannot be checkpointed.
     #[arg(long, env = "TIDEPOOL_CRIU")]
     pub criu: Option<PathBuf>,
+
+    /// The isolation of new sandboxes that ask for none: container, or vm for a microVM.
+    #[arg(
+        long,
+        env = "TIDEPOOL_ISOLATION",
+        value_name = "KIND",
+        default_value = "container"
+    )]
+    pub isolation: Isolation,
+
+    /// How microVMs run. tcg emulates them, which is slow and no security boundary.
+    #[arg(
+        long,
+        env = "TIDEPOOL_VM_ACCELERATOR",
+        value_enum,
+        value_name = "NAME",
+        default_value = "kvm"
+    )]
+    pub vm_accelerator: VmAccelerator,
 
     /// Name of this host in `tidepool status` [default: the machine's].
     #[arg(long, env = "TIDEPOOL_HOST_NAME")]

@@ -8,6 +8,7 @@
 //! | [`api`] | HTTP requests and answers |
 //! | [`daemon`] | start, status, conditions and shutdown |
 //! | [`container`] | the back end of containers: runc, CRIU, the inspector, process memory |
+//! | `vm` | the back end of microVMs: QEMU, the guest's agent, saved machines |
 //! | `kubernetes` | cordons and drains of this host's node |
 //! | `backup` | backups on request and on a schedule; the start of restored sandboxes |
 //! | `builds` | image builds and their cache |
@@ -33,7 +34,7 @@
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
-//! - Only the daemon's start names [`container`]. All others go through `backend`.
+//! - Only the daemon's start names [`container`] and `vm`. All others go through `backend`.
 //! - The turns of a sandbox are taken one at a time.
 //! - Whatever is unknown makes the next capture larger, never smaller.
 //!
@@ -71,3 +72,4 @@ pub mod state;
 pub mod store;
 mod teams;
 pub mod turn;
+mod vm;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
+use tidepool_proto::api::Isolation;
 
 const MAX_ENV_BYTES: usize = 32 * 1024;
 const MAX_ENV_VARS: usize = 1024;
@@ -190,6 +191,8 @@ pub struct SandboxSpec {
     /// Whether its programs may make namespaces and mounts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nested_namespaces: bool,
+    #[serde(skip_serializing_if = "Isolation::is_container")]
+    pub isolation: Isolation,
     /// The time limit of CRIU in seconds; 120 if absent.
     pub criu_timeout_s: Option<u64>,
     /// The digest of its init program ([`crate::Runtime::init_digest`]); if absent, this host's
@@ -300,6 +303,25 @@ impl SandboxSpec {
             .is_some_and(|d| d.len() != 64 || !d.bytes().all(|b| b.is_ascii_hexdigit()))
         {
             return invalid("the init program's digest is not 64 hexadecimal digits");
+        }
+        match self.isolation {
+            Isolation::Container => Ok(()),
+            Isolation::Vm => self.validate_vm(),
+        }
+    }
+
+    fn validate_vm(&self) -> Result<()> {
+        if !self.mounts.is_empty() {
+            return invalid("a microVM cannot have --mount; copy the files with `tidepool cp`");
+        }
+        if self
+            .memory_bytes
+            .is_some_and(|m| !(256 << 20..=256 << 30).contains(&m))
+        {
+            return invalid("a microVM can have 256 MiB to 256 GiB of memory");
+        }
+        if self.cpu_millis.is_some_and(|millis| millis > 64_000) {
+            return invalid("a microVM can have at most 64 CPUs");
         }
         Ok(())
     }

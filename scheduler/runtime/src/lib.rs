@@ -6,6 +6,7 @@
 //!
 //! Layers, each of which imports only lower ones:
 //! - `runtime`: [`Runtime`], the life cycle of a sandbox; `sandbox_freezer`
+//! - [`vm`]: a QEMU in place of a container
 //! - `checkpoint`: process images; `init_client`: jobs
 //! - `network`, `container`, `page_server`: the parts of a sandbox
 //! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
@@ -75,7 +76,9 @@ mod record;
 mod runtime;
 mod sandbox_freezer;
 mod shortcuts;
+pub mod signs_of_life;
 mod userfault;
+pub mod vm;
 
 pub use checkpoint::use_wait_reader;
 pub use checkpoint::{DumpSerial, DumpedPages, PagePart, PageSource, Reuse};
@@ -94,10 +97,11 @@ pub use inits::Inits;
 pub use link_range::LinkRange;
 pub use network::firewall::{NetworkProblem, check_firewall};
 pub use network::router::{NameAnswer, Router};
+pub use network::unread_bytes::count_unread_bytes;
 pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};
-pub use processes::{HeldFile, Hold, Process, open_files, read_age};
+pub use processes::{HeldFile, Hold, Process, open_files, read_age, read_process};
 pub use runtime::builds::{MemoryMount, MemorySource};
 pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;

@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 /// The sandbox's address, and its router's address on the link between them.
-pub(crate) const INNER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
-pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+pub const INNER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The start of the names of the host's links to routers.
 pub(crate) const LINK_PREFIX: &str = "tpo";
 /// Pairs are numbered from here in every range, so all daemons and releases agree on their claims.

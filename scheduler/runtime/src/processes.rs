@@ -76,7 +76,7 @@ pub(crate) fn read_lossy(path: impl AsRef<Path>) -> Option<String> {
 }
 
 /// Reads a process, unless it has ended.
-pub(crate) fn read_process(pid: i32) -> Option<Process> {
+pub fn read_process(pid: i32) -> Option<Process> {
     let status = read_lossy(format!("/proc/{pid}/status"))?;
     let inside_pids = find_field(&status, "NSpid:")?;
     let inside_pid = inside_pids.split_whitespace().last()?.parse().ok()?;

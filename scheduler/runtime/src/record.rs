@@ -36,6 +36,9 @@ pub(crate) struct Record {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) filtered: bool,
     pub(crate) criu_timeout: Duration,
+    /// A microVM has no layers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_vm: bool,
 }
 
 /// Names a stage that never exists, for a sandbox of a release without stages.
@@ -60,6 +63,7 @@ impl Record {
             ids,
             network: spec.network,
             filtered: spec.filtered,
+            is_vm: !spec.isolation.is_container(),
             criu_timeout: spec.criu_timeout(),
             ..Self::of_name(config, name)
         }
@@ -84,6 +88,7 @@ impl Record {
             cgroup: format!("{}/{name}-{}", config.cgroup_parent, &host_hash[..8]),
             network: Network::None,
             filtered: false,
+            is_vm: false,
             criu_timeout: Duration::ZERO,
         }
     }

@@ -184,6 +184,17 @@ pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
         let ledger = ["--writes=once", "--private-networks", "--secret=TOKEN"];
         setup.sandbox_options[0].extend(ledger.map(String::from));
     }
+    if seed % 4 == 3 {
+        add_microvms(setup, random.below(SANDBOXES as u64) as usize);
+    }
+}
+
+/// The other places get microVMs by forks.
+fn add_microvms(setup: &mut Setup, place: usize) {
+    setup.host_options.push("--vm-accelerator=tcg".into());
+    let options = &mut setup.sandbox_options[place];
+    options.retain(|option| !option.starts_with("--memory"));
+    options.extend(["--isolation=vm", "--memory=256M"].map(String::from));
 }
 
 /// Inserts those operations, and more often right after the start of a fault.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Signal;
+use tidepool_cluster_tests::host::{is_init, is_qemu};
 use tidepool_cluster_tests::network::TestNetwork;
 use tidepool_cluster_tests::random::Random;
 use tidepool_cluster_tests::run_command;
@@ -84,11 +85,8 @@ impl Injection {
             }
             Fault::KillInit => {
                 let pids = self.on_target(|machine| machine.list_sandbox_processes());
-                send_signal(
-                    pids.into_iter()
-                        .find(tidepool_cluster_tests::host::is_init)?,
-                    Signal::KILL,
-                );
+                let is_first = |pid: &u32| is_init(pid) || is_qemu(pid);
+                send_signal(pids.into_iter().find(is_first)?, Signal::KILL);
             }
             Fault::FreezeDisk => self.freeze_disk(&self.on_target(|machine| machine.host.state())),
             Fault::FillDisk => self.fill_disk(),

@@ -105,7 +105,7 @@ impl Machines {
     /// Starts a host that has nothing but the store and the domain key. Returns its socket.
     pub(crate) fn start_auditor(&mut self) -> PathBuf {
         let mut options = self.setup.host_options.clone();
-        options.retain(|option| option.starts_with("--feature="));
+        options.retain(|option| option.starts_with("--feature=") || option.starts_with("--vm-"));
         options.push("--chunk-cache=0".into());
         let machine = self.start_machine(AUDITOR, options, true);
         self.auditor.insert(machine).host.socket()

@@ -27,7 +27,10 @@ pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
         set_secret(world)?;
     }
     let (out, options) = (world.ticks.dir.display(), sandbox.options.join(" "));
-    let line = format!("sandbox create {name} {IMAGE} --key={name} --mount={out}:/out {options}");
+    let mut line = format!("sandbox create {name} {IMAGE} --key={name} {options}");
+    if !sandbox.has_option("--isolation=vm") {
+        line += &format!(" --mount={out}:/out");
+    }
     world.client.run_cli(&line)?;
     world.sandboxes.insert(place, sandbox);
     Ok(())

@@ -2,18 +2,19 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tempfile::TempDir;
-use tidepool_cluster_tests::TestHost;
 use tidepool_cluster_tests::api::{Api, ExecAnswer, ProbedStage, calls};
+use tidepool_cluster_tests::host::is_qemu;
+use tidepool_cluster_tests::{TestHost, run_command};
 use tidepool_inspector::pid_ns_inode;
 use tidepool_proto::api::{
-    CreateSandbox, ExecRequest, ForkRequest, MountSpec, RestoreRequest, SandboxInfo,
+    CreateSandbox, ExecRequest, ForkRequest, Isolation, MountSpec, RestoreRequest, SandboxInfo,
 };
 
 use crate::recover::snapshot::Snapshot;
@@ -31,6 +32,7 @@ pub(crate) struct Host {
     daemon: TestHost,
     pub(crate) api: Api,
     program: TempDir,
+    pub(crate) has_microvms: bool,
 }
 
 /// A sandbox that runs.
@@ -40,17 +42,21 @@ pub(crate) struct Running {
     id: String,
     lower: PathBuf,
     upper: PathBuf,
-    /// Host id of its first process.
+    /// Host id of its first process, or of its QEMU.
     init: u32,
 }
 
 impl Host {
-    pub(crate) fn start() -> Result<Self> {
+    pub(crate) fn start(has_microvms: bool) -> Result<Self> {
         let program = tempfile::Builder::new()
             .prefix("tp-fuzz-program-")
             .tempdir_in("/var/tmp")?;
         fs::copy(std::env::current_exe()?, program.path().join("fuzz"))?;
-        let daemon = TestHost::new();
+        let daemon = if has_microvms {
+            start_with_microvms(program.path())?
+        } else {
+            TestHost::new()
+        };
         // Show the probe set: if the daemon fell back to `walk`, this run tests no probe.
         eprintln!("probe set {}", daemon.cli(["status"]).json()["probe_set"]);
         let api = Api::new(daemon.socket())?;
@@ -58,11 +64,12 @@ impl Host {
             daemon,
             api,
             program,
+            has_microvms,
         })
     }
 
     pub(crate) fn create(&self, name: &str) -> Result<Running> {
-        let request = CreateSandbox {
+        let mut request = CreateSandbox {
             name: name.into(),
             image: "small".into(),
             mounts: vec![MountSpec {
@@ -73,6 +80,9 @@ impl Host {
             require_processes: true,
             ..CreateSandbox::default()
         };
+        if self.has_microvms {
+            request.mounts.clear();
+        }
         let created = self.api.ask(calls::create_sandbox(&request))?;
         self.locate_sandbox(&created)
     }
@@ -90,8 +100,27 @@ impl Host {
 
     /// Runs lines as one turn.
     pub(crate) fn exec(&self, sandbox: &str, key: &str, lines: &[String]) -> Result<ExecAnswer> {
-        let program = format!("{PROGRAM_DIR}/fuzz");
-        let mut argv = vec![program, inside::FLAG.to_owned()];
+        self.run_program(sandbox, key, inside::FLAG, lines)
+    }
+
+    /// In a microVM this is a turn, whose checkpoint could make up for a missed change.
+    pub(crate) fn snapshot(&self, sandbox: &Running) -> Result<Snapshot> {
+        if !self.has_microvms {
+            return Snapshot::read(&sandbox.lower, &sandbox.upper, sandbox.init);
+        }
+        let answer = self.run_program(&sandbox.name, "", inside::SNAPSHOT_FLAG, &[])?;
+        serde_json::from_slice(&answer.stdout)
+            .with_context(|| String::from_utf8_lossy(&answer.stderr).into_owned())
+    }
+
+    fn run_program(
+        &self,
+        sandbox: &str,
+        key: &str,
+        flag: &str,
+        lines: &[String],
+    ) -> Result<ExecAnswer> {
+        let mut argv = vec![format!("{PROGRAM_DIR}/fuzz"), flag.to_owned()];
         argv.extend_from_slice(lines);
         let request = ExecRequest {
             argv,
@@ -122,9 +151,13 @@ impl Host {
         Ok(())
     }
 
-    /// Restores the newest state of a sandbox that was killed.
-    pub(crate) fn restore(&self, sandbox: &str) -> Result<Running> {
-        let call = calls::restore_sandbox(sandbox, &RestoreRequest::default());
+    /// Restores a sandbox that was killed. Only snapshots have followed `turn`.
+    pub(crate) fn restore(&self, sandbox: &str, turn: u64) -> Result<Running> {
+        let request = RestoreRequest {
+            checkpoint: self.has_microvms.then(|| format!("@{turn}")),
+            ..RestoreRequest::default()
+        };
+        let call = calls::restore_sandbox(sandbox, &request);
         let done = self.api.ask(call)?;
         self.locate_sandbox(&done.sandbox)
     }
@@ -148,9 +181,17 @@ impl Host {
         Ok((self.locate_sandbox(&done.sandbox)?, stages))
     }
 
-    /// Restores the end of a turn into a new sandbox.
-    pub(crate) fn fork(&self, sandbox: &str, name: &str, turn: u64) -> Result<Running> {
+    /// Restores the end of a turn into a new sandbox. Only its files can go `into` another back end.
+    pub(crate) fn fork(
+        &self,
+        sandbox: &str,
+        name: &str,
+        turn: u64,
+        into: Option<Isolation>,
+    ) -> Result<Running> {
         let request = ForkRequest {
+            files_only: into.is_some(),
+            isolation: into,
             name: name.into(),
             checkpoint: Some(format!("@{turn}")),
             ..ForkRequest::default()
@@ -166,10 +207,6 @@ impl Host {
 }
 
 impl Running {
-    pub(crate) fn snapshot(&self) -> Result<Snapshot> {
-        Snapshot::read(&self.lower, &self.upper, self.init)
-    }
-
     /// Damages the sandbox from outside, where there is something to damage.
     pub(crate) fn damage(&self, damage: Damage) -> Result<()> {
         match damage {
@@ -197,6 +234,26 @@ impl Running {
             }
         }
     }
+}
+
+/// A microVM has no mounts, so this program becomes a part of its image.
+fn start_with_microvms(program: &Path) -> Result<TestHost> {
+    let (mut daemon, root) = (TestHost::prepare(), program.join("root"));
+    run_command(
+        "cp",
+        &[Path::new("-a"), tidepool_cluster_tests::rootfs(), &root],
+    );
+    fs::rename(
+        program.join("fuzz"),
+        root.join(&PROGRAM_DIR[1..]).join("fuzz"),
+    )?;
+    daemon.add_option("--isolation", "vm");
+    daemon.add_option("--vm-accelerator", "tcg");
+    daemon.start();
+    daemon
+        .cli(["image", "import", "small", &root.display().to_string()])
+        .json();
+    Ok(daemon)
 }
 
 fn pid(number: u32) -> Result<Pid> {
@@ -234,7 +291,7 @@ fn find_init(id: &str) -> Option<u32> {
 fn is_init(pid: u32, id: &str) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     // The cgroup of a sandbox is named after it.
-    command.starts_with(b"/.tidepool/init\0")
+    (command.starts_with(b"/.tidepool/init\0") || is_qemu(&pid))
         && fs::read_to_string(format!("/proc/{pid}/cgroup"))
             .is_ok_and(|cgroups| cgroups.contains(&format!("/{id}-")))
 }

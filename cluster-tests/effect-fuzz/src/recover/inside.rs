@@ -21,9 +21,12 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::child::reap;
 use crate::ops::{Held, noise};
 use crate::recover::script::SLOTS;
+use crate::recover::snapshot::Snapshot;
 
 /// First argument of the binary when it is to be a turn's program.
 pub const FLAG: &str = "--tp-turn";
+/// First argument when it is to print the state of its sandbox.
+pub const SNAPSHOT_FLAG: &str = "--tp-snapshot";
 /// The prefix of outcomes that show a fault of the sandbox, not a failed operation.
 pub(crate) const BROKEN: &str = "BROKEN: ";
 /// Names of processes that start programs without end begin with this.
@@ -54,6 +57,15 @@ pub fn run(lines: impl Iterator<Item = String>) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+pub fn print_snapshot() -> ExitCode {
+    let snapshot = Snapshot::read_inside().expect("a readable sandbox");
+    println!(
+        "{}",
+        serde_json::to_string(&snapshot).expect("text as keys")
+    );
+    ExitCode::SUCCESS
 }
 
 fn dispatch(held: &mut Held, line: &str) -> Result<()> {

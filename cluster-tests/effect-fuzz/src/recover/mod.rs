@@ -21,7 +21,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use anyhow::{Result, anyhow, bail};
-use tidepool_proto::api::{ApiError, TurnInfo};
+use tidepool_proto::api::{ApiError, Isolation, TurnInfo};
 use tidepool_proto::error::ErrorKind;
 use tidepool_proto::turn::{ExitStatus, Verdict};
 
@@ -44,6 +44,7 @@ pub struct Plan {
     pub jobs: usize,
     pub keep_going: bool,
     pub damage: Option<Damage>,
+    pub microvms: bool,
 }
 
 /// Damage done to each restored sandbox, to show that the comparison sees it.
@@ -96,7 +97,7 @@ pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64
     let total = Mutex::new((Counts::default(), 0));
     let work = || -> Result<()> {
         let stop_others = StopOthers;
-        let mut host = Host::start()?;
+        let mut host = Host::start(plan.microvms)?;
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= plan.seeds.end || STOP.load(Ordering::Relaxed) {
@@ -118,7 +119,7 @@ pub fn run(plan: &Plan, report: impl Fn(&Finding) + Sync) -> Result<(Counts, u64
             }
             drop((total, host));
             // The daemon may be in any state.
-            host = Host::start()?;
+            host = Host::start(plan.microvms)?;
         }
     };
     std::thread::scope(|scope| -> Result<()> {
@@ -159,6 +160,7 @@ fn run_seed(host: &mut Host, seed: u64, plan: &Plan) -> (Counts, Option<Finding>
         seed,
         damage: plan.damage,
         turns: Vec::new(),
+        state_of: 1,
         remembered: HashMap::new(),
         lines: Vec::new(),
         counts: Counts::default(),
@@ -186,6 +188,8 @@ struct SeedRun<'a> {
     seed: u64,
     damage: Option<Damage>,
     turns: Vec<DoneTurn>,
+    /// The turn whose end is the present state.
+    state_of: u64,
     /// The states at the end of the turns that forks and rollbacks may use.
     remembered: HashMap<usize, Snapshot>,
     lines: Vec<String>,
@@ -210,11 +214,16 @@ impl SeedRun<'_> {
             Step::Turn(lines) => self.run_turn(lines),
             Step::Crash { daemon } => self.crash(daemon),
             Step::Remember => {
-                let snapshot = self.sandbox.snapshot()?;
+                let snapshot = self.host.snapshot(&self.sandbox)?;
                 self.remembered.insert(self.turns.len() - 1, snapshot);
                 Ok(())
             }
-            Step::Fork(turn) => self.fork(turn),
+            // A saved machine has its own disk, and would hide a wrong tree.
+            Step::Fork(turn) if self.host.has_microvms => {
+                self.fork(turn, None)?;
+                self.fork(turn, Some(Isolation::Container))
+            }
+            Step::Fork(turn) => self.fork(turn, None),
             Step::RollBack(turn) => self.roll_back(turn),
             Step::Repeat(turn) => self.repeat(turn),
             Step::ReuseKey(turn) => self.reuse_key(turn),
@@ -234,6 +243,7 @@ impl SeedRun<'_> {
                 .context("a turn failed"));
         };
         self.counts.turns += 1;
+        self.state_of = answer.turn.turn.0;
         match answer.turn.verdict {
             Verdict::Clean => self.counts.clean += 1,
             Verdict::Files => self.counts.files += 1,
@@ -277,14 +287,14 @@ impl SeedRun<'_> {
     }
 
     fn crash(&mut self, daemon: bool) -> Result<()> {
-        let before = self.sandbox.snapshot()?;
+        let before = self.host.snapshot(&self.sandbox)?;
         self.host.kill(&self.sandbox, daemon)?;
-        self.sandbox = self.host.restore(&self.sandbox.name)?;
+        self.sandbox = self.host.restore(&self.sandbox.name, self.state_of)?;
         self.counts.restores += 1;
         if let Some(damage) = self.damage {
             self.sandbox.damage(damage)?;
         }
-        let after = self.sandbox.snapshot()?;
+        let after = self.host.snapshot(&self.sandbox)?;
         self.compare("restored", &before, &after)?;
         self.lines.clear();
         Ok(())
@@ -304,14 +314,17 @@ impl SeedRun<'_> {
         )
     }
 
-    fn fork(&mut self, turn: usize) -> Result<()> {
+    fn fork(&mut self, turn: usize, into: Option<Isolation>) -> Result<()> {
         let name = format!("fork-{}-{}", self.seed, self.turns.len());
         let number = self.turns[turn].info.turn.0;
-        let fork = self.host.fork(&self.sandbox.name, &name, number)?;
+        let fork = self.host.fork(&self.sandbox.name, &name, number, into)?;
         self.counts.forks += 1;
-        let mut after = fork.snapshot()?;
+        let mut after = self.host.snapshot(&fork)?;
         self.host.remove(&name)?;
         let mut before = self.remembered[&turn].clone();
+        if into.is_some() {
+            (before, after) = (before.keep_only_files(), after.keep_only_files());
+        }
         before.forget_identity();
         after.forget_identity();
         self.compare("forked", &before, &after)
@@ -322,6 +335,7 @@ impl SeedRun<'_> {
         let (sandbox, stages) = self.host.roll_back(&self.sandbox, number)?;
         self.sandbox = sandbox;
         self.counts.rollbacks += 1;
+        self.state_of = number;
         // The probe tells whether the old first process lives. It must, during the fetch.
         let early = stages
             .iter()
@@ -329,7 +343,10 @@ impl SeedRun<'_> {
         if early.is_some() {
             bail!("a rollback ended the running sandbox before it had the older state");
         }
-        let (before, after) = (self.remembered[&turn].clone(), self.sandbox.snapshot()?);
+        let (before, after) = (
+            self.remembered[&turn].clone(),
+            self.host.snapshot(&self.sandbox)?,
+        );
         self.compare("rolled back", &before, &after)?;
         self.lines.clear();
         Ok(())

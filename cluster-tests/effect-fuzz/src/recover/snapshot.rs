@@ -1,7 +1,7 @@
 //! The state of a sandbox in terms that outlive a restore: paths, contents, and process ids as the
 //! processes see them. `recover/mod.rs` compares two of them after each restore, fork and rollback.
 //!
-//! Everything is read from outside: the upper by a walk, processes from `/proc`, their descriptors
+//! A container is read from outside: the upper by a walk, processes from `/proc`, their descriptors
 //! by duplicating them for a moment. Values that a restore may change are left out: inode numbers,
 //! host process ids, times of directories, names of deleted files.
 
@@ -19,13 +19,25 @@ use tidepool_inspector::pid_ns_inode;
 use crate::recover::inside::LAUNCHER;
 use crate::truth::{Digest, Times, differing, entry_digest, hash_files, parse_range, used_pages};
 
+/// All operations of a script work below these.
+const CHANGING_DIRS: [&str; 8] = [
+    "etc",
+    "home",
+    "new",
+    "root",
+    "srv",
+    "tmp",
+    "usr/local",
+    "var",
+];
+
 /// Facts of one process by name, such as `descriptor 4`.
 type Facts = BTreeMap<String, String>;
 /// The device and inode number of a file.
 type Inode = (u64, u64);
 
 /// The state of a sandbox at one moment.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Snapshot {
     files: BTreeMap<PathBuf, Digest>,
     memory_files: BTreeMap<PathBuf, Digest>,
@@ -52,7 +64,43 @@ impl Snapshot {
             let below = below.and_then(|meta| entry_digest(&at, &meta, Times::Compared, 0));
             below.ok() != Some(*digest)
         });
-        let root = PathBuf::from(format!("/proc/{init}/root"));
+        Self::add_processes(files_now, init)
+    }
+
+    /// Reads the state of the sandbox in which it runs, since nobody can look into a microVM.
+    pub(crate) fn read_inside() -> Result<Self> {
+        let mut files = BTreeMap::new();
+        for dir in CHANGING_DIRS.map(Path::new) {
+            let top = Path::new("/").join(dir);
+            if top.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
+                let found = hash_files(&top, Times::Compared, 0)?.into_iter();
+                // JSON takes only text.
+                let spell = |path| {
+                    dir.join(path)
+                        .as_os_str()
+                        .as_encoded_bytes()
+                        .escape_ascii()
+                        .to_string()
+                };
+                files.extend(found.map(|(path, digest)| (spell(path).into(), digest)));
+            }
+        }
+        Self::add_processes(files, 1)
+    }
+
+    pub(crate) fn keep_only_files(self) -> Self {
+        Self {
+            files: self.files,
+            ..Self::default()
+        }
+    }
+
+    fn add_processes(files_now: BTreeMap<PathBuf, Digest>, init: u32) -> Result<Self> {
+        let root = PathBuf::from(if init == 1 {
+            "/".into()
+        } else {
+            format!("/proc/{init}/root")
+        });
         let mut names: HashMap<Inode, Vec<String>> = HashMap::new();
         for path in files_now.keys() {
             // A checkpoint keeps hard links only for regular files.
@@ -142,13 +190,15 @@ impl Reader {
     }
 
     fn read(mut self, init: u32) -> io::Result<BTreeMap<u32, Facts>> {
-        let namespace = pid_ns_inode(init)?;
+        // Inside, the first process is closed to others.
+        let own = std::process::id();
+        let namespace = pid_ns_inode(if init == 1 { own } else { init })?;
         let mut statuses = BTreeMap::new();
         for entry in fs::read_dir("/proc")? {
             let Some(pid) = entry?.file_name().to_str().and_then(|n| n.parse().ok()) else {
                 continue;
             };
-            if pid != init && pid_ns_inode(pid).is_ok_and(|ns| ns == namespace) {
+            if pid != init && pid != own && pid_ns_inode(pid).is_ok_and(|ns| ns == namespace) {
                 match Status::read(pid) {
                     Ok(status) => drop(statuses.insert(status.inside, status)),
                     // A program of a launcher that has ended.

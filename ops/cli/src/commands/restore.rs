@@ -7,8 +7,8 @@ use clap::Args;
 use serde::Serialize;
 use tidepool_host_client::calls;
 use tidepool_proto::api::{
-    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, RestoreInfo, RestoreRequest, Salvaged,
-    SandboxInfo, SandboxState,
+    CheckpointDiff, CheckpointInfo, ForkMany, ForkRequest, Isolation, RestoreInfo, RestoreRequest,
+    Salvaged, SandboxInfo, SandboxState,
 };
 use tidepool_proto::error::ErrorKind;
 
@@ -71,6 +71,9 @@ pub(crate) struct ForkArgs {
     /// Make N forks, called NEWNAME-1 and so on, on all hosts of the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
+    /// container or vm; another than the parent's needs --files-only
+    #[arg(long, value_name = "KIND", conflicts_with = "count")]
+    isolation: Option<Isolation>,
     /// The treatment of the fork's writes to the outside [default: that of its parent]
     #[arg(long, value_enum, value_name = "MODE")]
     writes: Option<WritesOption>,
@@ -142,6 +145,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
     }
     let request = ForkRequest {
         name: args.new_name,
+        isolation: args.isolation,
         writes: args.writes.map(Into::into),
         checkpoint: args.checkpoint,
         files_only: args.parts.files_only,

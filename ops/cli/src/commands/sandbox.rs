@@ -5,8 +5,8 @@ use serde::Serialize;
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{
-    Arrival, CreateSandbox, DeathReason, Fallback, MountSpec, MoveSandbox, ResultDurability,
-    SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
+    Arrival, CreateSandbox, DeathReason, Fallback, Isolation, MountSpec, MoveSandbox,
+    ResultDurability, SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
 use tidepool_startup::seconds::parse_seconds;
 
@@ -151,6 +151,9 @@ pub(crate) struct SandboxOptions {
     /// Let programs such as bubblewrap make namespaces and mounts; they reach more of the kernel
     #[arg(long)]
     nested_namespaces: bool,
+    /// container, or vm for a microVM with its own kernel [default: the team's or the host's]
+    #[arg(long, value_name = "KIND")]
+    isolation: Option<Isolation>,
     /// Run only on hosts with this feature, as in `tidepool host list`; repeatable
     #[arg(long, value_name = "FEATURE")]
     need: Vec<String>,
@@ -212,6 +215,7 @@ impl SandboxOptions {
                 DurabilityOption::Journaled => ResultDurability::Journaled,
             },
             nested_namespaces: self.nested_namespaces,
+            isolation: self.isolation,
             needs: self.need,
             sleep_after_s: self.sleep_after,
             ..CreateSandbox::default()
@@ -401,6 +405,9 @@ fn describe(s: &SandboxInfo) -> String {
         ("created", human::time(s.created_ms)),
         ("limits", describe_limits(s.limits)),
     ];
+    if !s.isolation.is_container() {
+        rows.push(("isolation", s.isolation.name().into()));
+    }
     if let Some(why) = &s.capture_error {
         rows.push(("capture failed", human::escape(why)));
     }

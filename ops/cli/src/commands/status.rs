@@ -133,6 +133,10 @@ fn describe(s: &HostStatus) -> String {
         ("runc", tool(&s.runc)),
         ("criu", tool(&s.criu)),
         (
+            "microVMs",
+            human::escape(s.microvms.as_deref().unwrap_or("none")),
+        ),
+        (
             "store",
             format!(
                 "{}, {}; {}, {}{}",

@@ -82,6 +82,9 @@ pub(crate) struct Changes {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     private_networks: Option<bool>,
+    /// The isolation that its new sandboxes must have
+    #[arg(long, value_name = "KIND", value_parser = ["container", "vm", NONE])]
+    isolation: Option<String>,
 }
 
 fn or_none(
@@ -120,6 +123,10 @@ impl Changes {
             mounts: list(&self.mount, old.mounts),
             accounts: self.accounts.unwrap_or(old.accounts),
             private_networks: self.private_networks.unwrap_or(old.private_networks),
+            isolation: self
+                .isolation
+                .as_ref()
+                .map_or(old.isolation, |kind| kind.parse().ok()),
         }
     }
 }
@@ -196,6 +203,10 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
             ("mounts", list(&set.mounts)),
             ("accounts", grant(set.accounts)),
             ("private networks", grant(set.private_networks)),
+            (
+                "isolation",
+                set.isolation.map_or("any", |kind| kind.name()).into(),
+            ),
         ])
     })
 }

@@ -57,6 +57,7 @@ pub(super) async fn create_snapshot(
         stopped: true,
         files_only: memory == Some(false),
         cpu_millis: None,
+        isolation: None,
         egress: None,
         writes: None,
         annotation: record.encode(),

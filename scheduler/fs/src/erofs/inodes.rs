@@ -109,6 +109,13 @@ pub(super) enum Body {
 }
 
 impl ImageTree {
+    pub fn count_content_bytes(&self) -> u64 {
+        self.contents()
+            .iter()
+            .map(|file| file.content.len())
+            .fold(0, u64::saturating_add)
+    }
+
     /// Loads all nodes of a tree, and no contents.
     pub fn load(id: TreeId, source: &mut dyn ChunkSource) -> Result<Self, RestoreError> {
         let mut loader = Loader {

@@ -4,7 +4,8 @@
 //! contents of larger files out: an overlay finds them by their [`ContentName`] in a directory that
 //! [`write_contents`] fills. [`write_whole`] puts them inside.
 //!
-//! Invariant: the inode numbers depend on the tree alone, in both forms and in all releases. See
+//! Invariant: the inode numbers depend on the tree alone, in both forms and in all releases. So do
+//! all bytes of the whole form, which stored microVMs have mapped. See
 //! `docs/design/75-images.md`.
 
 mod contents;

@@ -1,7 +1,7 @@
 //! The seam between the host and a way to run sandboxes: see `docs/design/59-back-ends.md`.
 //!
 //! A [`Backend`] starts or adopts an [`Instance`], which comes with a [`Capturer`] for its turns.
-//! `container/` implements them, and `ops/lint seam` keeps its names out of all other code.
+//! `container/` and `vm/` implement them, and `ops/lint seam` keeps their names out of other code.
 
 pub(crate) mod capturer;
 pub(crate) mod instance;
@@ -22,10 +22,10 @@ use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::progress::Reporter;
 
-/// Begins the names of the instances in which builds run.
+/// Begins the names of the instances in which builds run, and of others without a sandbox.
 pub(crate) const BUILD_PREFIX: &str = "build-";
 
-/// A way to run sandboxes. Its instances outlive the daemon, so it also finds them by name.
+/// A way to run sandboxes.
 #[async_trait]
 pub(crate) trait Backend: Send + Sync {
     /// Starts an instance of an image, with init as its only process.
@@ -42,6 +42,17 @@ pub(crate) trait Backend: Send + Sync {
     /// Takes over an instance of an earlier daemon, and leaves it frozen only if it is `paused`.
     async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption>;
 
+    /// Returns the feature that its sandboxes need of every host, if some hosts lack it.
+    fn feature(&self) -> Option<&'static str>;
+
+    /// Fills in its programs, probes and shortcuts.
+    fn complete_status(&self, status: &mut HostStatus);
+}
+
+/// The records, cgroups and networks that the instances of all back ends have, and the builds.
+/// Instances outlive the daemon, so it finds them by name.
+#[async_trait]
+pub(crate) trait HostRuntime: Send + Sync {
     /// Prepares for the commands of one build. They end when `client` closes.
     fn open_executor(
         &self,
@@ -74,9 +85,6 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns the digest of the init that new instances get.
     fn init_digest(&self) -> &str;
-
-    /// Fills in its programs, probes and shortcuts.
-    fn complete_status(&self, status: &mut HostStatus);
 
     /// Lists the causes that keep instances from their network.
     fn list_network_problems(&self) -> Vec<NetworkProblem>;
@@ -167,4 +175,11 @@ pub(crate) fn offer_files_only(e: HostError) -> HostError {
         concerns_processes: e.concerns_processes || is_lasting,
         ..e
     }
+}
+
+pub(crate) fn offer_salvage(mut e: HostError) -> HostError {
+    if e.kind == ErrorKind::Corruption {
+        e.message += "; `tidepool restore --salvage` brings back the files that remain";
+    }
+    e
 }

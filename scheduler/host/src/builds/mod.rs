@@ -104,6 +104,18 @@ async fn build_within_quotas(
     };
     // A build without commands starts no container.
     let may_run = !request.dockerfile.is_empty() || !request.steps.is_empty();
+    if may_run
+        && team
+            .settings
+            .isolation
+            .is_some_and(|demand| !demand.is_container())
+    {
+        let text = format!(
+            "team {} needs microVMs, and builds run in containers; import or pull the image",
+            team.name
+        );
+        return Err(HostError::new(tidepool_proto::ErrorKind::Denied, text).into());
+    }
     let team = Some(team.name.clone());
     let mut build = pin!(run_builder(
         host.clone(),
@@ -142,7 +154,7 @@ async fn run_builder(
             let _ = progress.try_send(BuildEvent::Progress(now));
         });
         let store = HostBuildStore::new(&host, team.as_deref(), report);
-        let mut executor = host.backend.open_executor(spec, events.clone());
+        let mut executor = host.runtime.open_executor(spec, events.clone());
         let built = tidepool_builder::build_image(&request, &store, &mut *executor, &events);
         drop(executor);
         let _ = done.send(built);
@@ -169,9 +181,9 @@ fn build_spec(request: &BuildImage) -> SandboxSpec {
 
 /// Ends the commands of all builds when the daemon stops, since no later one adopts them.
 pub(crate) async fn end_commands(host: &Host) {
-    for name in host.backend.list_instances().unwrap_or_default() {
+    for name in host.runtime.list_instances().unwrap_or_default() {
         if name.as_str().starts_with(BUILD_PREFIX)
-            && let Err(error) = host.backend.destroy(&name).await
+            && let Err(error) = host.runtime.destroy(&name).await
         {
             tracing::warn!(%name, %error, "cannot end the command of a build");
         }

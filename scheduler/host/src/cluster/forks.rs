@@ -83,6 +83,7 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         files_only: many.files_only,
         annotation: many.annotation.clone(),
         cpu_millis: None,
+        isolation: None,
         egress: None,
         writes: many.writes,
         key: match many.key.as_str() {

@@ -172,5 +172,6 @@ fn summarize_capture(capture: &ContainerCapture, observed_at: Instant) -> Captur
         reasons: [&capture.reasons[..], observation.memory.unsure.as_slice()].concat(),
         happened: [&observation.happened[..], differs].concat(),
         not_covered: closed.chain(lost).collect(),
+        beside_tree: Vec::new(),
     }
 }

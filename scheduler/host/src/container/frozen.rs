@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_inspector::observation::Observation;
+use tidepool_inspector::summary::merge_file_effects;
 use tidepool_inspector::{TaskTable, ThawOutcome, ThawWatch};
 use tidepool_proto::manifest::ProcessImage;
 use tidepool_proto::{ChunkName, ErrorKind};
+use tidepool_runtime::signs_of_life::is_killed;
 use tidepool_runtime::{Dump, Reuse, SandboxError};
 
 use crate::backend::capturer::ProcessDemand;
 use crate::container::files::{CaptureContext, CapturedFiles};
-use crate::container::init_process::is_killed;
 use crate::container::memory::dumps::DumpDir;
 use crate::container::memory::packs::PackClaim;
-use crate::container::observe::{merge_file_effects, observe_turn, take_file_effects};
+use crate::container::observe::{observe_turn, take_file_effects};
 use crate::engine::{Slot, Stage};
 use crate::error::{Context, HostError, Obstacle, Result, chain};
 

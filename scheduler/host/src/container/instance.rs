@@ -10,12 +10,13 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Process, Router, Runtime, SandboxName, read_age};
+use tidepool_runtime::{
+    Process, Router, Runtime, SandboxName, count_unread_bytes, read_age, signs_of_life,
+};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::backend::instance::{Instance, ProcessInfo};
-use crate::container::{init_process, sockets};
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::store::history::restore_error;
@@ -36,15 +37,15 @@ impl Instance for Container {
     }
 
     fn is_alive(&self) -> bool {
-        init_process::is_alive(self.init_pid)
+        signs_of_life::is_alive(self.init_pid)
     }
 
     fn is_killed(&self) -> bool {
-        init_process::is_killed(self.init_pid)
+        signs_of_life::is_killed(self.init_pid)
     }
 
     async fn wait_for_end(&self) {
-        init_process::wait_for_end(self.init_pid).await;
+        signs_of_life::wait_for_end(self.init_pid).await;
     }
 
     async fn pause(&self) -> Result<()> {
@@ -69,7 +70,7 @@ impl Instance for Container {
 
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {
         let pid = self.init_pid;
-        let count = move || sockets::count_unread_bytes(pid, listener_port, client_port);
+        let count = move || count_unread_bytes(pid, listener_port, client_port);
         tokio::task::spawn_blocking(count).await.unwrap_or(0)
     }
 

@@ -1,11 +1,11 @@
 //! The back end of containers. In this crate, only it knows runc, CRIU, the inspector, a sandbox's
-//! `/proc` and its upper directory. `daemon/startup.rs` makes it the host's [`Backend`].
+//! `/proc` and its upper directory. `daemon/startup.rs` makes it a [`Backend`] and the runtime.
 //!
 //! | files | responsibility |
 //! |---|---|
 //! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
 //! | [`early_changes`], [`served_disks`] | its computed disk |
-//! | [`instance`], [`init_process`], [`sockets`] | requests to a running container |
+//! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
 //! | [`large_files`] | the written ranges of its disk |
 //! | [`builds`] | the short-lived containers of builds |
@@ -22,7 +22,6 @@ mod files;
 mod frozen;
 pub(crate) mod host;
 mod ignored_changes;
-mod init_process;
 mod instance;
 mod large_files;
 mod layers;
@@ -33,7 +32,6 @@ mod observed;
 mod remember;
 mod served_disks;
 pub(crate) mod setup;
-mod sockets;
 mod staging;
 mod start;
 
@@ -52,7 +50,7 @@ use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
 use self::start::Starter;
-use crate::backend::{Adoption, Backend, Launch, Staged, Started};
+use crate::backend::{Adoption, Backend, HostRuntime, Launch, Staged, Started};
 use crate::error::Result;
 use crate::progress::Reporter;
 
@@ -79,6 +77,28 @@ impl Backend for Containers {
         Starter::new(&self.0, launch).adopt(paused).await
     }
 
+    fn feature(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn complete_status(&self, status: &mut HostStatus) {
+        let (runtime, inspector) = (&self.0.runtime, &self.0.inspector);
+        let shortcuts = runtime.shortcuts().list().into_iter();
+        let shortcuts = shortcuts.map(|(shortcut, trial)| ShortcutStatus {
+            name: shortcut.to_string(),
+            on: trial.is_ok(),
+            reason: trial.err(),
+        });
+        status.shortcuts.extend(shortcuts);
+        status.probe_set = inspector.probe_set().to_owned();
+        status.probe_fallbacks = inspector.fallbacks();
+        status.runc = Some(runtime.capabilities().runc.clone());
+        status.criu = runtime.capabilities().criu.clone().ok();
+    }
+}
+
+#[async_trait]
+impl HostRuntime for Containers {
     fn open_executor(
         &self,
         spec: SandboxSpec,
@@ -114,7 +134,10 @@ impl Backend for Containers {
     }
 
     fn find_disk_failure(&self, name: &SandboxName) -> Option<String> {
-        self.0.served_disks.find_failure(name)
+        self.0
+            .served_disks
+            .find_failure(name)
+            .or_else(|| self.0.runtime.find_vm_disk_failure(name))
     }
 
     fn can_save_processes(&self) -> bool {
@@ -123,21 +146,6 @@ impl Backend for Containers {
 
     fn init_digest(&self) -> &str {
         self.0.runtime.init_digest()
-    }
-
-    fn complete_status(&self, status: &mut HostStatus) {
-        let (runtime, inspector) = (&self.0.runtime, &self.0.inspector);
-        let shortcuts = runtime.shortcuts().list().into_iter();
-        let shortcuts = shortcuts.map(|(shortcut, trial)| ShortcutStatus {
-            name: shortcut.to_string(),
-            on: trial.is_ok(),
-            reason: trial.err(),
-        });
-        status.shortcuts.extend(shortcuts);
-        status.probe_set = inspector.probe_set().to_owned();
-        status.probe_fallbacks = inspector.fallbacks();
-        status.runc = Some(runtime.capabilities().runc.clone());
-        status.criu = runtime.capabilities().criu.clone().ok();
     }
 
     fn list_network_problems(&self) -> Vec<NetworkProblem> {

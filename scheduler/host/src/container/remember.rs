@@ -6,13 +6,14 @@ use std::sync::Arc;
 use tidepool_fs::TreeIndex;
 use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::{Baseline, Observation};
+use tidepool_inspector::summary::merge_file_effects;
 use tidepool_proto::ChunkName;
 use tidepool_scheduler_core::capture_policy::ProcessPlan;
 
 use crate::backend::capturer::CaptureRequest;
 use crate::container::capture::ContainerCapture;
 use crate::container::ignored_changes::IgnoredChanges;
-use crate::container::observe::{merge_file_effects, summarize_effects};
+use crate::container::observe::summarize_effects;
 use crate::container::observed::ObservedContainer;
 use crate::error::Result;
 

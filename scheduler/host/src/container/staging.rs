@@ -6,9 +6,9 @@ use std::sync::Arc;
 use tidepool_fs::TreeIndex;
 use tidepool_fs::ext4::InodeStamps;
 use tidepool_proto::manifest::{Compat, Manifest};
-use tidepool_proto::{ErrorKind, SandboxId, TreeId};
+use tidepool_proto::{SandboxId, TreeId};
 
-use crate::backend::offer_files_only;
+use crate::backend::{offer_files_only, offer_salvage};
 use crate::container::host::ContainerHost;
 use crate::container::memory::shared_images::StagedImages;
 use crate::disks::computed::DiskOrder;
@@ -46,13 +46,6 @@ impl StagedFiles {
         std::fs::rename(self.dir.path(), &dir.0)
             .context(format!("moving the restored files to {}", dir.0.display()))
     }
-}
-
-fn offer_salvage(mut e: HostError) -> HostError {
-    if e.kind == ErrorKind::Corruption {
-        e.message += "; `tidepool restore --salvage` brings back the files that remain";
-    }
-    e
 }
 
 impl ContainerHost {

@@ -9,6 +9,7 @@ use tidepool_inspector::Target;
 use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::Compat;
+use tidepool_proto::teams::strip_team;
 use tidepool_runtime::{Created, State, update_git_config};
 
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
@@ -65,7 +66,7 @@ impl<'a> Starter<'a> {
         running.index = Some(staged.files.index.clone());
         let fork = launch.sandbox;
         if launch.is_new_fork
-            && let Err(e) = runtime.renew_identity(&launch.name, fork).await
+            && let Err(e) = runtime.renew_identity(&launch.name, strip_team(fork)).await
         {
             tracing::warn!(%fork, error = %e, "a fork keeps its parent's identity");
         }

@@ -85,7 +85,7 @@ impl Daemon {
         if let Some(node) = node {
             node.shutdown().await;
         }
-        self.host.backend.close();
+        self.host.runtime.close();
     }
 
     /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.
@@ -128,7 +128,11 @@ impl Daemon {
             sandboxes_total: all.len() as u64,
             ..HostStatus::default()
         };
-        host.backend.complete_status(&mut status);
+        host.containers.complete_status(&mut status);
+        match &host.vms {
+            Ok(vms) => vms.complete_status(&mut status),
+            Err(why) => status.microvms = Some(format!("none: {why}")),
+        }
         Ok(status)
     }
 

@@ -21,6 +21,7 @@ use super::own_conditions::OwnConditions;
 use super::store_connection::StoreConnection;
 use super::succession::Succession;
 use super::upgrade::upgrade_state;
+use crate::backend::Backend;
 use crate::backup::Backups;
 use crate::backup::schedule::keep_making_backups;
 use crate::cluster::founding::claim_lone_sandboxes;
@@ -63,6 +64,8 @@ use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
 use crate::teams::Teams;
+use crate::vm::MicroVms;
+use crate::vm::host::{VmHost, VmSetup};
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
 /// returns the listener for other hosts and users.
@@ -208,7 +211,14 @@ async fn build_context(
     let compat = read_compat(runtime.capabilities())?;
     let inspector = load_inspector(&config, warnings)?;
     prove_changed_ranges(&runtime, &inspector);
-    let containers = ContainerHost {
+    let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(&config) {
+        Ok(setup) => Ok(Box::new(MicroVms(
+            VmHost::open(setup, (&config, &state), &runtime, &store, &disks)?.into(),
+        ))),
+        Err(why) if config.isolation.is_container() => Err(why),
+        Err(why) => return Err(HostError::invalid(format!("--isolation vm: {why}"))),
+    };
+    let containers = Arc::new(ContainerHost {
         inspector,
         runtime,
         memory,
@@ -222,9 +232,11 @@ async fn build_context(
         lazy_memory_from: config.lazy_memory_from,
         lazy_files_from,
         served_disks: Default::default(),
-    };
+    });
     Ok(HostContext {
-        backend: Box::new(Containers(Arc::new(containers))),
+        runtime: Box::new(Containers(containers.clone())),
+        containers: Box::new(Containers(containers)),
+        vms,
         events: EventLog::start(store.clone(), config.choose_host_name()),
         compat,
         xsave_bytes: read_xsave_bytes(),
@@ -256,7 +268,7 @@ fn open_membership(
         name: context.config.choose_host_name(),
         addr,
         compat: &context.compat,
-        features: context.config.list_features(),
+        features: context.list_features(),
         memory_bytes: context.limits.total.memory_bytes,
         // A lost store node needs an operator, and the record of its host names it.
         forget_after_s: if context.config.store.is_empty() {

@@ -23,7 +23,7 @@ use crate::disks::sandbox_disk::{Disk, choose_geometry};
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::{BASE, mount_file};
 use crate::disks::supplier::{Base, Supplier};
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::store::history::restore_error;
 use crate::store::transfer::{Fetcher, Store};
 
@@ -133,6 +133,26 @@ impl ComputedDisks {
             lost_numbers: describe_renumbered(&plan.tree),
             fetched_bytes: source.fetched().load(Relaxed),
         })
+    }
+
+    /// Writes a whole disk into a file of zeros, for a microVM. Returns its files, and the bytes
+    /// that came from the store. Blocks.
+    pub(crate) fn write_unmounted(
+        &self,
+        order: &DiskOrder,
+        image: &File,
+    ) -> Result<(TreeIndex, u64)> {
+        let mut source = self.store.fetcher();
+        let Plan {
+            tree,
+            form: Form::Plain(layout, first),
+            ..
+        } = self.make_plan(order, &mut source)?
+        else {
+            return Err(HostError::failed("only a mounted disk can have a server"));
+        };
+        write_plain(image, (&layout, &first), &tree.index, &mut source)?;
+        Ok((tree.index, source.fetched().load(Relaxed)))
     }
 
     /// If the plan has a base, that lies in the disk's directory afterwards.

@@ -112,6 +112,11 @@ impl DiskSpace {
         Ok(self.read_free_bytes()?.saturating_sub(self.kept) < self.kept / 2)
     }
 
+    /// Returns whether half of the kept space is gone.
+    pub(crate) fn is_exhausted(&self) -> Result<bool> {
+        Ok(self.read_free_bytes()? < self.kept / 2)
+    }
+
     fn is_small(&self, bytes: u64) -> bool {
         bytes <= self.kept / SMALL_PROMISE
     }

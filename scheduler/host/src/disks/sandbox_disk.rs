@@ -20,7 +20,7 @@ use crate::disks::loop_device::LoopDevice;
 use crate::error::{Context, HostError, Result};
 
 /// The block size of disks.
-pub(super) const BLOCK: u64 = 4096;
+pub(crate) const BLOCK: u64 = 4096;
 /// The sparse file. For a served disk it holds only the sectors that were written.
 pub(super) const IMAGE: &str = "disk.img";
 /// Even a full disk begins with this room, for the directories of the overlay.
@@ -72,7 +72,7 @@ impl UnplacedDisk {
     }
 }
 
-fn choose_size(limit: u64) -> u64 {
+pub(crate) fn choose_size(limit: u64) -> u64 {
     limit.saturating_add(limit / 16 + SPARE_BYTES)
 }
 
@@ -81,7 +81,7 @@ pub(super) fn choose_geometry(limit: u64) -> Result<Geometry> {
     geometry.ok_or_else(|| HostError::invalid(format!("a disk of {limit} bytes is too large")))
 }
 
-fn write_empty_disk(image: &File, limit: u64) -> Result<()> {
+pub(crate) fn write_empty_disk(image: &File, limit: u64) -> Result<()> {
     let layout = Layout::empty(choose_geometry(limit)?).map_err(HostError::caused_by)?;
     layout
         .write_metadata(image)

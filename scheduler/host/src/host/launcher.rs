@@ -67,7 +67,11 @@ impl Launcher {
         self.require_open()?;
         let local = self.build_fresh_record(sandbox, epoch);
         let launch = self.describe_launch(sandbox, &local)?;
-        let started = self.context.backend.start(&launch, report).await?;
+        let started = self
+            .context
+            .choose_backend(launch.spec)?
+            .start(&launch, report)
+            .await?;
         let running = self
             .start_services(sandbox, started, local, Past::default())
             .await?;
@@ -151,7 +155,12 @@ impl Launcher {
         newest: Option<&Manifest>,
     ) -> Result<Adoption<RunningSandbox>> {
         let launch = self.describe_launch(sandbox, local)?;
-        let started = match self.context.backend.adopt(&launch, local.paused).await? {
+        let started = match self
+            .context
+            .choose_backend(launch.spec)?
+            .adopt(&launch, local.paused)
+            .await?
+        {
             Adoption::Alive(started) => started,
             Adoption::Dead => return Ok(Adoption::Dead),
             Adoption::Absent => return Ok(Adoption::Absent),
@@ -187,7 +196,7 @@ impl Launcher {
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
         let mounts = sandbox.dir.hold_mounts();
-        self.context.backend.destroy(&name).await?;
+        self.context.runtime.destroy(&name).await?;
         sandbox
             .dir
             .discard_held(&self.context.disks.trash, mounts)?;
@@ -206,7 +215,7 @@ impl Launcher {
     fn build_fresh_record(&self, sandbox: &Sandbox, epoch: Epoch) -> LocalRecord {
         // No restored process needs an older init, so use that of this build.
         let spec = SandboxSpec {
-            init: Some(self.context.backend.init_digest().to_owned()),
+            init: Some(self.context.runtime.init_digest().to_owned()),
             ..sandbox.record.spec.clone()
         };
         self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)

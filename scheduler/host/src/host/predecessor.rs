@@ -69,7 +69,7 @@ impl<'a> Predecessor<'a> {
         drop(self.running);
         let ended = async {
             let mounts = self.dir.hold_mounts();
-            host.backend.destroy(&name).await?;
+            host.runtime.destroy(&name).await?;
             self.dir.discard_held(&host.disks.trash, mounts)
         };
         if let Err(e) = ended.await {

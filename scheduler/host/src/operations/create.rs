@@ -23,6 +23,7 @@ use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
 use crate::models::list_variables;
 use crate::operations::egress::apply_policy;
+use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::quotas::{Demand, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
@@ -55,6 +56,7 @@ pub(crate) async fn create_sandbox(
     let policy = request.egress.clone();
     let mut record = build_record(host, request, image, origin, team.as_ref())?;
     join_team(&mut record, team.as_ref());
+    add_need(host, &mut record)?;
     if let Some(policy) = policy {
         apply_policy(host, &mut record, policy).await?;
     }
@@ -116,7 +118,9 @@ fn build_record(
     team: Option<&TeamSettings>,
 ) -> Result<SandboxRecord> {
     let services = host.models.list_services(&request.model_urls, team)?;
-    let spec = build_spec(&request, &image, &services)?;
+    let mut spec = build_spec(&request, &image, &services)?;
+    spec.isolation = choose_isolation(host, request.isolation, team)?;
+    spec.memory_bytes = spec.memory_bytes.or(choose_memory(host, spec.isolation));
     let spec = host.limits.complete(spec, 0);
     spec.validate().map_err(HostError::from)?;
     let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;

@@ -110,8 +110,8 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
     let name = name_instance(local.id, local.has_second_name).ok();
     let failed_disk = name
         .as_ref()
-        .and_then(|name| host.backend.find_disk_failure(name));
-    let lost_memory = name.and_then(|name| host.backend.find_memory_loss(&name));
+        .and_then(|name| host.runtime.find_disk_failure(name));
+    let lost_memory = name.and_then(|name| host.runtime.find_memory_loss(&name));
     tracing::warn!(
         sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk,
         "sandbox died"

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::teams::strip_team;
-use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo};
+use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo, needs};
 use tidepool_runtime::SandboxSpec;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_store_client::Commit;
@@ -20,6 +21,7 @@ use crate::operations::create::{
     admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
 };
 use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
+use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lineage::extend_lineage;
 use crate::operations::repeated::{describe_complete, describe_repeated, find_made};
@@ -55,22 +57,12 @@ pub(crate) async fn fork_sandbox(
         Some(which) => host.store.resolve_checkpoint(parent.id, which).await?,
         None => take_newest_checkpoint(host, &parent, &report).await?,
     };
-    let RestorePlan {
-        mut manifest,
-        notes,
-    } = host.plan_restore(&parent.record, manifest, request.files_only)?;
-    if notes.lacks_processes.is_some() {
-        // The notes tell of processes and commands that the fork never had.
-        let spec = host.store.open_spec(&manifest)?;
-        let kept = CheckpointNotes {
-            ledger: notes.ledger.clone(),
-            ..CheckpointNotes::default()
-        };
-        manifest.spec = host.store.seal_spec(&spec, &kept);
-    }
+    let RestorePlan { manifest, notes } =
+        plan_fork(host, &parent, manifest, &request, team.as_ref())?;
     let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     record.forked_from = Some(checkpoint);
     join_team(&mut record, team.as_ref());
+    add_need(host, &mut record)?;
     inherit_policy(host, &parent, &request, &mut record).await?;
     let registered = if request.stopped {
         register_name(host, SandboxId(rand::random()), record).await
@@ -132,6 +124,46 @@ pub(crate) async fn fork_sandbox(
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
+}
+
+/// Makes a checkpoint of the parent fit the fork.
+fn plan_fork(
+    host: &Host,
+    parent: &Sandbox,
+    manifest: Manifest,
+    request: &ForkRequest,
+    team: Option<&TeamSettings>,
+) -> Result<RestorePlan> {
+    let isolation = request.isolation.unwrap_or(parent.record.spec.isolation);
+    let crosses = choose_isolation(host, Some(isolation), team)? != parent.record.spec.isolation;
+    if crosses && !request.files_only {
+        return Err(HostError::invalid(
+            "a fork with another isolation takes only files; add --files-only",
+        ));
+    }
+    // Files need no accelerator.
+    let mut source = parent.record.clone();
+    if request.files_only && request.isolation.is_some() {
+        source.needs.retain(|need| !needs::is_of_vms(need));
+    }
+    let mut plan = host.plan_restore(&source, manifest, request.files_only)?;
+    if crosses || plan.notes.lacks_processes.is_some() {
+        let mut spec = SandboxSpec {
+            isolation,
+            ..host.store.open_spec(&plan.manifest)?
+        };
+        if crosses {
+            spec = host.limits.complete(spec, plan.manifest.upper_bytes);
+            spec.validate()?;
+        }
+        // The notes tell of processes and commands that the fork never had.
+        let kept = CheckpointNotes {
+            ledger: plan.notes.ledger.clone(),
+            ..CheckpointNotes::default()
+        };
+        plan.manifest.spec = host.store.seal_spec(&spec, &kept);
+    }
+    Ok(plan)
 }
 
 /// Builds the record of a fork from that of its parent, and from the checkpoint that it begins at.

@@ -15,6 +15,7 @@ pub(crate) mod files;
 pub(crate) mod fork;
 pub(crate) mod healing;
 pub(crate) mod history;
+mod isolation;
 pub(crate) mod lifecycle;
 mod lineage;
 pub(crate) mod merge;

@@ -58,7 +58,7 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
     if let Ok(ended) = ended.await {
         return ended;
     }
-    host.backend.kill(&sandbox.instance_name()?).await?;
+    host.runtime.kill(&sandbox.instance_name()?).await?;
     Err(HostError::failed("its last checkpoint took too long"))
 }
 

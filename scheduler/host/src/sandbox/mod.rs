@@ -289,6 +289,7 @@ impl Sandbox {
             activity: self.metrics.activity(),
             oom_kills: p.oom_kills,
             memory_limit_raised: p.instance.is_some_and(|i| i.is_memory_limit_raised()),
+            isolation: self.record.spec.isolation,
             limits: SandboxLimits {
                 memory_bytes: self.record.spec.memory_bytes,
                 pids: self.record.spec.pids,

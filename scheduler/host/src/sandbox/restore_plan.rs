@@ -27,7 +27,7 @@ pub(crate) struct RestorePlan {
 impl HostContext {
     /// Refuses a sandbox that needs a feature which this host lacks.
     pub(crate) fn check_needs(&self, names: &[String]) -> Result<()> {
-        let (host, features) = (self.config.choose_host_name(), self.config.list_features());
+        let (host, features) = (self.config.choose_host_name(), self.list_features());
         needs::check_names(names).map_err(HostError::invalid)?;
         needs::check_needs(names, &host, &features).map_err(HostError::invalid)
     }
@@ -48,6 +48,16 @@ impl HostContext {
         if (is_old || files_only) && manifest.processes.take().is_some() {
             let asked = "only the files were restored";
             notes.lacks_processes = Some(if is_old { NO_USER_NAMESPACE } else { asked }.into());
+        }
+        if let Some(why) = notes
+            .lacks_processes
+            .as_mut()
+            .filter(|_| !notes.beside_tree.is_empty())
+        {
+            *why += &format!(
+                "; the files in {} are lost too",
+                notes.beside_tree.join(" and ")
+            );
         }
         if is_old {
             // A store node could have written that specification, but not the record's.

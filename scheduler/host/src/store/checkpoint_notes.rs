@@ -23,6 +23,9 @@ pub(crate) struct CheckpointNotes {
     /// Why the checkpoint has no image of the processes that lived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lacks_processes: Option<String>,
+    /// Directories of a microVM whose files are only in its machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) beside_tree: Vec<String>,
     /// The keys of commands that had begun and had no turn yet. The files hold part of their work.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) open_jobs: Vec<String>,

@@ -191,7 +191,12 @@ impl NewTurn<'_> {
     fn build_notes(&self, host: &HostContext) -> CheckpointNotes {
         let capture = self.capture;
         CheckpointNotes {
-            xsave_bytes: capture.processes.as_ref().and(host.xsave_bytes),
+            xsave_bytes: capture
+                .processes
+                .as_ref()
+                .and(host.xsave_bytes)
+                .filter(|_| self.running.local.spec.isolation.is_container()),
+            beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),
             paused: self.running.local.paused,

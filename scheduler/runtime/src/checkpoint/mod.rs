@@ -5,7 +5,7 @@
 
 mod criu;
 mod dump;
-mod frozen;
+pub(crate) mod frozen;
 mod images;
 mod memory;
 mod repairs;
@@ -17,6 +17,7 @@ pub(crate) use criu::target::CriuTarget;
 pub(crate) use criu::waiting_workers::WaitingWorkers;
 pub(crate) use dump::{dump_processes, undo_interrupted_dump};
 pub(crate) use images::size::estimate_images;
+pub(crate) use memory::kernel::{AddressSpace, TRACKER_FLAGS, Tracker};
 pub use memory::lazy::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub(crate) use memory::lazy::{
     read_state as read_page_server_state, try_kernel as try_lazy_memory,

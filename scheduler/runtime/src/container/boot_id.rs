@@ -18,7 +18,7 @@ const FILE: &str = "/.tidepool/boot_id";
 const MOUNT_POINT: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Writes a new id into the files at `root`, unless they have one.
-pub(crate) fn create_file(root: &Path) -> Result<()> {
+pub fn create_file(root: &Path) -> Result<()> {
     let create = || -> io::Result<()> {
         let id = std::fs::read("/proc/sys/kernel/random/uuid")?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -36,7 +36,7 @@ pub(crate) fn create_file(root: &Path) -> Result<()> {
 
 /// Mounts the file in the container of `init_pid`. Call it on a thread that ends soon: the thread
 /// stays in that container's mount namespace.
-pub(crate) fn mount_file(init_pid: i32) -> Result<()> {
+pub fn mount_file(init_pid: i32) -> Result<()> {
     let enter = || -> io::Result<()> {
         let namespace = File::open(format!("/proc/{init_pid}/ns/mnt"))?;
         // SAFETY: no pointers. The thread gets a root and a working directory of its own.

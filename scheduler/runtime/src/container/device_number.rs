@@ -36,7 +36,7 @@ const I386_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/narrow-ino
 const I386_LIBRARY: &[u8] = &[];
 
 /// Writes the device number of the mounted `root` to `file`.
-pub(crate) fn write_real_number(root: &Path, file: &Path) -> io::Result<()> {
+pub fn write_real_number(root: &Path, file: &Path) -> io::Result<()> {
     fs::write(file, fs::metadata(root)?.dev().to_ne_bytes())?;
     fs::set_permissions(file, fs::Permissions::from_mode(0o444))
 }

@@ -11,7 +11,6 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::config::Network;
 use crate::container::overlay::write_network_files;
 use crate::error::{Context, Result};
 
@@ -20,7 +19,7 @@ const RESEED: u32 = 0x5207;
 
 /// Reseeds the kernel's random generator, so that processes drop the generator state in their
 /// memory. Without this, two copies of a process could draw the same numbers.
-pub(crate) fn renew_random_numbers() -> io::Result<()> {
+pub fn renew_random_numbers() -> io::Result<()> {
     let device = File::open("/dev/urandom")?;
     // SAFETY: this request has no argument.
     match unsafe { libc::ioctl(device.as_raw_fd(), RESEED as _) } {
@@ -31,7 +30,7 @@ pub(crate) fn renew_random_numbers() -> io::Result<()> {
 
 /// Gives a fork, whose files are mounted at `root`, its own host name and machine id.
 /// Call it on a thread that ends soon: the thread stays in the sandbox's UTS namespace.
-pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
+pub fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
     let machine_id = format!("{:032x}", rand::random::<u128>());
     for (path, text) in [
         ("etc/machine-id", machine_id.as_str()),
@@ -40,8 +39,8 @@ pub(crate) fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
         replace_content(root, path, text)
             .context(|| format!("cannot write /{path} in the sandbox"))?;
     }
-    // This adds the new name to `/etc/hosts`. `Network::None` leaves `resolv.conf` as it is.
-    write_network_files(root, hostname, Network::None)?;
+    // This adds the new name to `/etc/hosts`.
+    write_network_files(root, hostname, "")?;
     let rename = || -> io::Result<()> {
         let namespace = File::open(format!("/proc/{init_pid}/ns/uts"))?;
         let kind = LinkNameSpaceType::HostNameAndNISDomainName;

@@ -8,6 +8,7 @@ pub(crate) mod cgroup_view;
 pub(crate) mod descriptor_limit;
 pub(crate) mod device_number;
 pub(crate) mod device_rules;
+pub(crate) mod first_files;
 pub(crate) mod identity;
 pub(crate) mod new_files;
 pub(crate) mod oci_config;

@@ -7,11 +7,10 @@
 
 use super::stage::{MountCopy, Stage, make_private};
 use super::user_namespace::run_as_root_inside;
-use crate::config::{Layers, Network};
+use crate::config::Layers;
 use crate::error::{Context, Result, SandboxError};
 use crate::id_range::IdRange;
 use crate::mount_table::{create_scratch, remove_scratch};
-use crate::network::resolv_conf;
 use rustix::fs::StatVfsMountFlags;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
@@ -26,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 /// Keeps the upper layer a plain directory that can be captured and restored without a mount.
 /// `xino` gives a file one inode number for ever, though the layers are on several file systems.
-const OPTIONS: &str = "redirect_dir=off,metacopy=off,index=off,xino=on";
+pub const OPTIONS: &str = "redirect_dir=off,metacopy=off,index=off,xino=on";
 /// The kernel copies mount options into one page.
 const MAX_OPTION_BYTES: usize = 4096;
 /// A longer `/etc/hosts` of an image is left alone.
@@ -193,7 +192,7 @@ fn build_options(layers: &Layers, more_options: &str) -> Result<CString> {
 /// image's `/etc/hosts` gets a line for the host name if it has none.
 ///
 /// They are plain files instead of mounts, so that checkpoints contain them.
-pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network) -> Result<()> {
+pub(crate) fn write_network_files(root: &Path, hostname: &str, resolv: &str) -> Result<()> {
     let root = rustix::fs::open(
         root,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -217,16 +216,12 @@ pub(crate) fn write_network_files(root: &Path, hostname: &str, network: Network)
             Err(e) => return Err(e).context(|| "cannot create /etc in the sandbox".into()),
         }
     }
-    let resolv = match network {
-        Network::None => String::new(),
-        Network::Nat | Network::PrivateNat => resolv_conf::build_for_sandbox(),
-    };
     let hosts =
         format!("127.0.0.1\tlocalhost {hostname}\n::1\tlocalhost ip6-localhost ip6-loopback\n");
     for (path, text) in [
         ("etc/hostname", format!("{hostname}\n")),
         ("etc/hosts", hosts),
-        ("etc/resolv.conf", resolv),
+        ("etc/resolv.conf", resolv.to_owned()),
     ] {
         if text.is_empty() {
             continue;
@@ -297,7 +292,12 @@ mod tests {
         fs::create_dir(dir.path().join("etc")).expect("made");
         let path = dir.path().join("etc/resolv.conf");
         let start = || {
-            write_network_files(dir.path(), "box", Network::Nat).expect("written");
+            write_network_files(
+                dir.path(),
+                "box",
+                &crate::network::resolv_conf::build_for_sandbox(),
+            )
+            .expect("written");
             fs::read_to_string(&path).expect("read")
         };
         std::os::unix::fs::symlink("../run/absent/stub", &path).expect("linked");
@@ -314,12 +314,12 @@ mod tests {
         fs::create_dir_all(root.join("real")).expect("made");
         fs::create_dir_all(&outside).expect("made");
         std::os::unix::fs::symlink(&outside, root.join("etc")).expect("linked");
-        write_network_files(&root, "box", Network::None).ok();
+        write_network_files(&root, "box", "").ok();
         assert_eq!(fs::read_dir(&outside).expect("read").count(), 0);
         fs::remove_file(root.join("etc")).expect("removed");
         std::os::unix::fs::symlink("/real", root.join("etc")).expect("linked");
         fs::write(root.join("real/hosts"), "::1 box").expect("written");
-        write_network_files(&root, "box", Network::None).expect("written");
+        write_network_files(&root, "box", "").expect("written");
         assert_eq!(
             fs::read_to_string(root.join("real/hosts")).expect("read"),
             "::1 box"
@@ -340,7 +340,7 @@ mod tests {
         for own in ["box localhost # box\n", "127.0.0.1 localhost box2"] {
             fs::write(&hosts, own).expect("written");
             for _ in 0..2 {
-                write_network_files(dir.path(), "box", Network::None).expect("written");
+                write_network_files(dir.path(), "box", "").expect("written");
                 assert_eq!(
                     fs::read_to_string(&hosts).expect("read"),
                     format!("{}\n127.0.0.1\tbox\n", own.trim_end())

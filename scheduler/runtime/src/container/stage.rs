@@ -205,7 +205,7 @@ impl MountCopy {
     }
 
     /// Sets the attributes that containers have, whatever those of the copied mount are.
-    fn reset_attributes(&self, read_only: bool) -> Result<()> {
+    pub(crate) fn reset_attributes(&self, read_only: bool) -> Result<()> {
         let mut set = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
         let mut clear = libc::MOUNT_ATTR_NOEXEC;
         *(if read_only { &mut set } else { &mut clear }) |= libc::MOUNT_ATTR_RDONLY;

@@ -6,6 +6,7 @@
 mod connection;
 mod job;
 pub(crate) mod refusals;
+pub(crate) mod setup;
 
 pub use job::{Finished, Job, JobControl, JobEvent};
 

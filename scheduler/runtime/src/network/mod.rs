@@ -4,6 +4,7 @@
 //! - `upkeep` holds the routes of all sandboxes, and repairs them when the host changes;
 //! - `nat` makes one route, with the packet filters of `rules`; `resolver` serves its DNS;
 //! - `router` hands the traffic of a filtered sandbox to the host;
+//! - `tap` makes the links of a microVM;
 //! - `firewall`, `forwarding`, `host_routes`, `changes` and `resolv_conf` deal with the host;
 //! - `netns` and `tools` are their means.
 
@@ -17,5 +18,7 @@ pub(crate) mod resolv_conf;
 mod resolver;
 pub(crate) mod router;
 mod rules;
+pub(crate) mod tap;
 mod tools;
+pub(crate) mod unread_bytes;
 pub(crate) mod upkeep;

@@ -19,7 +19,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Fixed hardware addresses keep the neighbour table of a restored sandbox valid.
-const INNER_MAC: &str = "02:54:50:00:00:02";
+pub(super) const INNER_MAC: &str = "02:54:50:00:00:02";
 const GATEWAY_MAC: &str = "02:54:50:00:00:01";
 /// Holds a file for each used address pair; all host daemons of a machine share it.
 pub(super) const CLAIMS_DIR: &str = "/run/tidepool-nat";
@@ -38,6 +38,8 @@ pub(super) struct Route {
     pub(super) link: String,
     /// The host's table of packet filter rules.
     pub(super) table: String,
+    /// The router's inner link is a tap device.
+    is_of_vm: bool,
 }
 
 impl Route {
@@ -62,6 +64,7 @@ impl Route {
             link: format!("{LINK_PREFIX}{id}"),
             network,
             owner: record.netns.clone(),
+            is_of_vm: record.is_vm,
             table: format!("tidepool_{id}"),
             sandbox,
         }
@@ -117,8 +120,15 @@ impl Route {
             &on_host,
         )
         .await?;
+        let add_inner = if self.is_of_vm {
+            format!("tuntap add inner mode tap\nlink set inner address {GATEWAY_MAC}")
+        } else {
+            format!(
+                "link add inner address {GATEWAY_MAC} type veth peer name eth0 address {INNER_MAC} netns {sandbox}"
+            )
+        };
         let in_router = format!(
-            "link add inner address {GATEWAY_MAC} type veth peer name eth0 address {INNER_MAC} netns {sandbox}\n\
+            "{add_inner}\n\
              addr add {GATEWAY}/30 dev inner\n\
              link set inner up\n\
              addr add {router_address}/31 dev outer\n\
@@ -127,6 +137,9 @@ impl Route {
         );
         let ip = ["-n", router, "-batch", "-"];
         run_with_input("linking a router to its sandbox", "ip", &ip, &in_router).await?;
+        if self.is_of_vm {
+            return Ok(());
+        }
         let in_sandbox = format!(
             "addr add {INNER}/30 dev eth0\nlink set eth0 up\nroute add default via {GATEWAY}\n"
         );

@@ -1,10 +1,10 @@
 //! The methods of [`Runtime`] for the container of a build's command, which is never dumped.
 
 use super::Runtime;
-use crate::config::{Layers, Network, SandboxName, SandboxSpec};
+use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::call_watch::CallWatch;
+use crate::container::first_files::FirstFiles;
 use crate::container::oci_config::UserNamespace;
-use crate::container::overlay;
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, blocking};
 use crate::files::{read_json, write_unsynced};
@@ -82,10 +82,7 @@ fn prepare_bundle(
 ) -> Result<CallWatch> {
     let (root, hostname) = (&record.layers.merged, spec.hostname_or(&record.name));
     run_as_root_inside(record.ids, || {
-        if spec.network != Network::None {
-            overlay::remove_resolv_conf(root)?;
-        }
-        overlay::write_network_files(root, hostname, spec.network)
+        FirstFiles::new(hostname, spec.network).write_network_files(root, true)
     })?;
     let mut config: Value = read_json(&bundle.join("config.json"), MAX_CONFIG_BYTES)?;
     if let Some(all) = config["mounts"].as_array_mut() {

@@ -111,8 +111,10 @@ impl Runtime {
         // An interrupted runc may have created the cgroup again.
         self.cgroups.kill_and_remove(&record.cgroup)?;
         Stage(&record.stage).remove()?;
-        unmount_all(&record.layers.merged)?;
-        let _ = fs::remove_dir(&record.layers.merged);
+        if !record.is_vm {
+            unmount_all(&record.layers.merged)?;
+            let _ = fs::remove_dir(&record.layers.merged);
+        }
         netns::remove(&record.netns)?;
         // Remove the parent cgroup with the last sandbox, unless another one is being created.
         if let (Ok(_alone), Some((parent, _))) = (

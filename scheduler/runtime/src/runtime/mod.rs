@@ -9,13 +9,14 @@ mod interrupted;
 pub(crate) mod processors;
 mod restore_limits;
 mod restores;
+mod vms;
 
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits};
 use crate::container::cgroup::{Cgroups, Usage};
 use crate::container::cgroup_move::ExpectedMove;
-use crate::container::device_number::install_library;
 use crate::container::device_rules::DeviceRules;
+use crate::container::first_files::FirstFiles;
 use crate::container::oci_config::{self, UserNamespace};
 use crate::container::runc::Runc;
 use crate::container::stage::Stage;
@@ -25,6 +26,7 @@ use crate::error::{Context, Result, SandboxError, blocking};
 use crate::files::write_unsynced;
 use crate::id_range::IdRange;
 use crate::init_client::InitClient;
+use crate::init_client::setup::pipe_setup;
 use crate::inits::Inits;
 use crate::network::firewall::NetworkProblem;
 use crate::network::netns;
@@ -33,8 +35,8 @@ use crate::processes::{self, Process};
 use crate::programs;
 use crate::record::{Record, Records};
 use crate::shortcuts::Shortcuts;
+use crate::vm::Note;
 use std::fs;
-use std::io::{PipeReader, Write};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -42,8 +44,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
-use tidepool_init::message::Setup;
-use tidepool_init::wire::Message;
 use tokio::sync::RwLock;
 
 /// Time that init has to listen after a start.
@@ -192,20 +192,8 @@ impl Runtime {
                 .create_resources(name, spec, layers, UserNamespace::Host)
                 .await?;
             let (root, ids) = (layers.merged.clone(), record.ids);
-            let (hostname, network) = (spec.hostname_or(name).to_owned(), spec.network);
-            blocking(move || {
-                run_as_root_inside(ids, || {
-                    if is_new && network != Network::None {
-                        overlay::remove_resolv_conf(&root)?;
-                    }
-                    overlay::write_network_files(&root, &hostname, network)?;
-                    if is_new {
-                        install_library(&root).context(|| "cannot write /etc/tidepool".into())?;
-                    }
-                    Ok(())
-                })
-            })
-            .await?;
+            let files = FirstFiles::new(spec.hostname_or(name), spec.network);
+            blocking(move || run_as_root_inside(ids, || files.write(&root, is_new))).await?;
             self.create_container(&record, spec, key).await
         };
         let created = create.await;
@@ -412,8 +400,11 @@ impl Runtime {
 
     /// Counts the processes of a sandbox that the kernel killed for lack of memory.
     pub fn count_oom_kills(&self, name: &SandboxName) -> Result<u64> {
-        let cgroup = self.records.get(name)?.cgroup;
-        Ok(self.cgroups.count_oom_kills(&cgroup))
+        let record = self.records.get(name)?;
+        let inside = record
+            .is_vm
+            .then(|| Note::OomKills.read(&record)?.parse::<u32>().ok());
+        Ok(self.cgroups.count_oom_kills(&record.cgroup) + u64::from(inside.flatten().unwrap_or(0)))
     }
 
     /// Removes the parent cgroup of all sandboxes if none of them is left.
@@ -450,7 +441,9 @@ impl Runtime {
             // of this name, so it must be ours.
             let bundle = this.records.claim_name(&name)?;
             spec.validate()?;
-            layers.validate()?;
+            if spec.isolation.is_container() {
+                layers.validate()?;
+            }
             let ids = IdRange::claim(&bundle)?;
             let record = Record::new(&this.config, &name, &layers, &spec, ids);
             this.records.save(&record)?;
@@ -602,29 +595,6 @@ fn mount_stage(
         UserNamespace::Host => stage.add_user_namespace(&namespace),
         UserNamespace::Criu => Ok(()),
     }
-}
-
-/// Fills a pipe with the set-up that init reads from its standard input.
-fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
-    let setup = Setup {
-        key: *key,
-        user: (!spec.user.is_empty()).then(|| spec.user.clone()),
-        cwd: (!spec.cwd.is_empty()).then(|| spec.cwd.clone().into_bytes()),
-        env: spec.env.iter().map(|v| v.clone().into_bytes()).collect(),
-    };
-    let bytes = setup.encode();
-    if bytes.len() > Setup::MAX {
-        return Err(SandboxError::Invalid(format!(
-            "the set-up of init has {} bytes; at most {} are possible: shorten the environment",
-            bytes.len(),
-            Setup::MAX
-        )));
-    }
-    let no_pipe = || "cannot create a pipe to init".into();
-    let (reader, mut writer) = std::io::pipe().context(no_pipe)?;
-    // The bytes fit into the pipe's buffer, so this does not wait for a reader.
-    writer.write_all(&bytes).context(no_pipe)?;
-    Ok(reader)
 }
 
 fn find_created(init_pid: i32) -> Result<Created> {

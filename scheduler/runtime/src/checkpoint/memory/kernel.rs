@@ -17,55 +17,55 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 /// The flags of `userfaultfd`. With `UFFD_USER_MODE_ONLY`, every process may call it.
-pub(super) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | UFFD_USER_MODE_ONLY as i32;
+pub(crate) const TRACKER_FLAGS: i32 = libc::O_CLOEXEC | UFFD_USER_MODE_ONLY as i32;
 
 /// A userfaultfd of one process. Its areas are tracked for as long as it is open.
 #[derive(Debug)]
-pub(super) struct Tracker(Userfault);
+pub(crate) struct Tracker(Userfault);
 
 impl Tracker {
-    pub(super) fn new(userfaultfd: OwnedFd) -> io::Result<Self> {
+    pub(crate) fn new(userfaultfd: OwnedFd) -> io::Result<Self> {
         let userfault = Userfault(userfaultfd);
         userfault.enable(0)?;
         Ok(Self(userfault))
     }
 
-    pub(super) fn register(&self, area: &Range<u64>) -> io::Result<()> {
+    pub(crate) fn register(&self, area: &Range<u64>) -> io::Result<()> {
         self.0.register_area(area, 0)
     }
 
     /// Returns whether the process has replaced its memory by `exec`, or has ended.
-    pub(super) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         // Any page will do: at worst it counts as written afterwards.
         let result = self.unprotect(&(1 << 20..(1 << 20) + PAGE));
         result.is_err_and(|e| e.raw_os_error() == Some(libc::ESRCH))
     }
 
     /// Makes pages count as written, and removes the marks that discarded pages have left.
-    pub(super) fn unprotect(&self, range: &Range<u64>) -> io::Result<()> {
+    pub(crate) fn unprotect(&self, range: &Range<u64>) -> io::Result<()> {
         self.0.mark_written(range.start, range.end - range.start)
     }
 }
 
 /// Adjacent pages that only their process has: no pages of files, and not the kernel's zero page.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct OwnPages {
-    pub(super) range: Range<u64>,
+pub(crate) struct OwnPages {
+    pub(crate) range: Range<u64>,
     /// They were not written since they were protected.
-    pub(super) is_clean: bool,
+    pub(crate) is_clean: bool,
     /// Otherwise they are swapped, or look so.
-    pub(super) is_present: bool,
+    pub(crate) is_present: bool,
 }
 
 /// The page tables and the memory of a process.
-pub(super) struct AddressSpace {
+pub(crate) struct AddressSpace {
     pid: i32,
     pagemap: File,
     memory: File,
 }
 
 impl AddressSpace {
-    pub(super) fn open(pid: i32) -> io::Result<Self> {
+    pub(crate) fn open(pid: i32) -> io::Result<Self> {
         Ok(Self {
             pid,
             pagemap: File::open(format!("/proc/{pid}/pagemap"))?,
@@ -74,12 +74,12 @@ impl AddressSpace {
     }
 
     /// Lists the own pages of an area.
-    pub(super) fn list_pages(&self, area: &Range<u64>) -> io::Result<Vec<OwnPages>> {
+    pub(crate) fn list_pages(&self, area: &Range<u64>) -> io::Result<Vec<OwnPages>> {
         self.scan(area, 0)
     }
 
     /// Lists the own pages of an area and protects them. Returns nothing if it is not tracked.
-    pub(super) fn protect_pages(&self, area: &Range<u64>) -> io::Result<Option<Vec<OwnPages>>> {
+    pub(crate) fn protect_pages(&self, area: &Range<u64>) -> io::Result<Option<Vec<OwnPages>>> {
         match self.scan(area, PM_SCAN_WP_MATCHING | PM_SCAN_CHECK_WPASYNC) {
             Err(e) if e.raw_os_error() == Some(libc::EPERM) => Ok(None),
             other => other.map(Some),
@@ -120,7 +120,7 @@ impl AddressSpace {
     ///
     /// `process_vm_readv` would give a process its own copy of each page that it shares with a
     /// fork. It is only the second choice, for pages that a page server has yet to supply.
-    pub(super) fn read(&self, mut address: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+    pub(crate) fn read(&self, mut address: u64, mut buffer: &mut [u8]) -> io::Result<()> {
         while !buffer.is_empty() {
             let len = match self.memory.read_at(buffer, address) {
                 Ok(len) if len > 0 => len,

@@ -4,7 +4,7 @@
 //! Layers: `sandbox` (all processes), `page_images` and `trackers` (one process), `layout` (pure),
 //! `kernel` (system calls). `lazy` is the side of a restore.
 
-mod kernel;
+pub(crate) mod kernel;
 mod layout;
 pub(crate) mod lazy;
 mod page_images;

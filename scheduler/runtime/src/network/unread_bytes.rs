@@ -1,7 +1,7 @@
-//! Reads the queues of a TCP connection in a container, for `instance.rs`.
+//! Reads the queues of a TCP connection in a sandbox, for the back ends.
 
 /// Counts the bytes from `server` to the client at `port`, in the network namespace of `pid`.
-pub(super) fn count_unread_bytes(pid: u32, server: u16, port: u16) -> u64 {
+pub fn count_unread_bytes(pid: u32, server: u16, port: u16) -> u64 {
     let mut queues = Vec::new();
     // A client may reach the server's IPv4 address from an IPv6 socket.
     for table in ["tcp", "tcp6"] {

@@ -1,11 +1,11 @@
-//! The signs of life of a container's init, as the host's kernel shows them.
+//! The signs of life of a container's init or a microVM's QEMU, as the host's kernel shows them.
 
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Whether a process exists and is not a zombie.
-pub(super) fn is_alive(pid: u32) -> bool {
+pub fn is_alive(pid: u32) -> bool {
     let Ok(stat) = std::fs::read(format!("/proc/{pid}/stat")) else {
         return false;
     };
@@ -18,7 +18,7 @@ pub(super) fn is_alive(pid: u32) -> bool {
 
 /// Returns whether a process has ended or has SIGKILL pending. A killed init looks alive until all
 /// other processes of its sandbox have ended.
-pub(super) fn is_killed(pid: u32) -> bool {
+pub fn is_killed(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
     let pending = pending.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
@@ -26,7 +26,7 @@ pub(super) fn is_killed(pid: u32) -> bool {
 }
 
 /// Waits for the end of a process. One that cannot be opened counts as ended.
-pub(super) async fn wait_for_end(pid: u32) {
+pub async fn wait_for_end(pid: u32) {
     if let Ok(process) = open_process(pid) {
         let _ = process.readable().await;
     }

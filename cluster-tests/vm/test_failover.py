@@ -1,0 +1,33 @@
+from conftest import BINARIES, ROOTS, long, run
+from hosts import run_hosts
+
+START = """cd /root; mkdir -p image/bin real fused; cp /bin/busybox image/bin
+dockerd >dockerd.log 2>&1 &
+until docker info >/dev/null 2>&1; do kill -0 $! || { cat dockerd.log; exit 1; }; sleep 1; done
+tar -cC image . | docker import - tiny
+docker run -d --name counter -p 127.0.0.1:80:80 tiny busybox sh -c \\
+    'n=0; while n=$((n + 1)); do echo $n | busybox nc -l -p 80; done'
+
+bindfs real fused; mkfifo lines commands
+cat <>lines >fused/log 2>&1 &
+gdb -q --args /bin/echo finished <>commands >gdb.log 2>&1 &
+printf 'catch syscall write\\nrun\\n' >commands
+until grep -q 'call to syscall' gdb.log; do sleep 1; done"""
+COUNT = "until bash -c 'head -n 1 </dev/tcp/127.0.0.1/80' 2>/dev/null | grep .; do sleep 1; done"
+GO_ON = """cd /root; echo written >lines; printf 'delete\\ncontinue\\n' >commands
+until grep -q 'exited' gdb.log && [ -s real/log ]; do sleep 1; done
+cat fused/log; grep -o '^finished' gdb.log; docker exec counter busybox echo inside"""
+
+
+@long
+def test_docker_fuse_and_gdb_go_on_at_another_host(outside):
+    with run_hosts(BINARIES, outside, 3, ROOTS["docker"]) as [first, second, _]:
+        first.cli("sandbox create a root")
+        box = "a --timeout 10m"
+        run(first, box, START)
+        assert run(first, box, COUNT) == "1"
+        first.kill_machine()
+        assert run(second, box, COUNT) == "2"
+        assert run(second, box, GO_ON).split() == ["written", "finished", "inside"]
+        assert second.cli("sandbox show a")["host"] != first.name
+        assert "/var/lib/docker" in str(second.cli("fork a b --files-only --isolation container"))

@@ -1,0 +1,125 @@
+import os
+import re
+import signal
+import time
+from pathlib import Path
+
+import pytest
+from conftest import COUNT, COUNTER, long, recover, refused, run
+from hosts import wait_until
+
+RANDOM = "od -An -N16 -tx1 /dev/urandom"
+
+
+def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its_host(host):
+    assert host.cli("sandbox create a root")["isolation"] == "vm"
+    assert run(host, "a", "uname -r") != os.uname().release
+    [qemu] = host.list_pids()
+    status = Path(f"/proc/{qemu}/status").read_text()
+    assert re.search(r"(?s)Uid:\t[1-9].*CapPrm:\t0+\n.*NoNewPrivs:\t1\nSeccomp:\t2", status)
+
+    assert host.exec("a", "echo one >/root/note")["turn"]["verdict"] == "files"
+    clean = host.exec("a", "cat /root/note")["turn"]
+    assert (clean["verdict"], clean["stats"]["sent_bytes"]) == ("clean", 0)
+    run(host, "a", COUNTER)
+    assert run(host, "a", COUNT) == "1"
+    run(host, "a", "echo two >>/root/note")
+    run(host, "a", "echo 17 >/proc/sys/vm/swappiness")
+
+    assert recover(host, "a")["verified"]
+    host.cli("fork a b")
+    for name in "ab":
+        found = run(host, name, f"hostname; cat /root/note /proc/sys/vm/swappiness; {COUNT}")
+        assert found.split() == [name, "one", "two", "17", "2"]
+    host.cli("fork a c --files-only --isolation container")
+    assert run(host, "c", "uname -r; cat /root/note").split() == [os.uname().release, "one", "two"]
+    with refused("--mount"):
+        host.cli("sandbox create d root --mount /tmp:/mnt")
+
+
+@long
+@pytest.mark.parametrize(
+    ("change", "look"),
+    [
+        ("mount -t tmpfs none /mnt", "cat /proc/mounts"),
+        ("mount -t tmpfs none /mnt\necho x >/mnt/f\necho y >>/mnt/f", "grep -r . /mnt /proc/mounts"),
+        ("hostname other", "hostname"),
+        ("mkdir /sys/fs/cgroup/new", "ls /sys/fs/cgroup"),
+        ("echo 1400 >/sys/class/net/lo/mtu", "cat /sys/class/net/lo/mtu"),
+        ("echo x >/var/lib/docker/f\nrm /var/lib/docker/f", "ls /var/lib/docker"),
+        ("echo x >/dev/shm/f\necho y >/dev/f", "ls /dev /dev/shm"),
+        ("ipcmk -Q", "ipcs -q"),
+    ],
+)
+def test_state_of_the_kernel_alone_is_a_change(host, change, look):
+    host.cli("sandbox create a root")
+    seen = run(host, "a", look)
+    for line in change.splitlines():
+        earlier, seen = seen, run(host, "a", f"{line} 2>&1; echo @; {look}").split("@")[1].strip()
+        host.cli("restore --force a")
+        assert earlier != seen == run(host, "a", look)
+
+
+@long
+def test_restores_set_the_clock_and_draw_other_random_numbers(host):
+    host.cli("sandbox create a root")
+    run(host, "a", f"{RANDOM}; date -s 2001-01-01")
+    drawn = set()
+    for name in "bc":
+        before = int(time.time())
+        host.cli("fork a", name)
+        drawn.add(run(host, name, RANDOM))
+        assert before <= int(run(host, name, "date +%s"))
+    assert len(drawn) == 2
+
+
+@long
+def test_files_cross_between_the_back_ends_with_their_identity(host):
+    look = "cd /root; stat -c '%n %i %h %a %u %s %y %z' d d/*; cksum d/f; ls /etc/issue*"
+    host.cli("sandbox create a root --isolation container")
+    run(host, "a", "cd; mkdir d; head -c 3M /dev/urandom >d/f; ln d/f d/g; rm /etc/issue")
+    with refused("--files-only"):
+        host.cli("fork a b --isolation vm")
+    for old, new, isolation in [("a", "b", "vm"), ("b", "c", "container")]:
+        seen = run(host, old, f"cd; echo more >>d/f; ln -s f d/{new}; chown 7 d/g; {look}")
+        host.cli(f"fork {old} {new} --files-only --isolation {isolation}")
+        assert run(host, new, look) == seen
+
+
+@long
+def test_restart_pause_sleep_rollback_merge_and_backup_keep_the_memory(host, tmp_path):
+    host.cli("sandbox create a root --cpus 2 --memory 256M")
+    first = host.exec("a", COUNTER)["turn"]["turn"]
+    host.kill_daemon()
+    host.revive()
+    assert run(host, "a", f"nproc; {COUNT}") == "2\n1"
+    host.cli("sandbox pause a")
+    host.kill_daemon()
+    host.revive()
+    host.cli("sandbox resume a")
+    host.cli("sandbox sleep a")
+    assert run(host, "a", COUNT) == "2"
+    host.cli(f"rollback a @{first}")
+    host.cli("fork a b")
+    turn = host.exec("b", "echo merged >/etc/new")["turn"]["turn"]
+    assert "/etc/new" in str(host.cli(f"diff b @{turn - 1} @{turn}"))
+    host.cli("merge b a")
+    host.cli("backup create --location", tmp_path)
+    host.remove_sandboxes()
+    host.cli("gc")
+    host.cli("backup restore a --location", tmp_path)
+    wait_until("it is restored", lambda: host.cli("restore --force a"))
+    assert run(host, "a", f"cat /etc/new; {COUNT}") == "merged\n1"
+
+
+@long
+def test_guest_that_fills_its_limits_or_crashes_loses_nothing(host):
+    host.cli("sandbox create a root --memory 256M --disk 64M")
+    run(host, "a", COUNTER)
+    assert "No space" in host.exec("a", "head -c 99M /dev/zero >/full")["text"]
+    assert host.exec("a", "rm /full; exec tail /dev/zero")["status"] == {"signal": signal.SIGKILL}
+    assert run(host, "a", COUNT) == "1"
+    with refused("ended|died|dead"):
+        host.exec("a", "echo c >/proc/sysrq-trigger")
+    wait_until("it is restored", lambda: host.cli("restore --force a"))
+    assert run(host, "a", COUNT) == "2"

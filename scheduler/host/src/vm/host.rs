@@ -1,0 +1,164 @@
+//! The parts of the host that all microVMs share. `daemon/startup.rs` puts them together.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidepool_runtime::Runtime;
+use tidepool_runtime::vm::{Accelerator, Origin, Shape, VmOrder, find_programs};
+use tokio::sync::OnceCell;
+
+use crate::config::{Config, VmAccelerator};
+use crate::disks::Disks;
+use crate::error::{Context, Result};
+use crate::state::boot::read_boot_id;
+use crate::state::state_dir::StateDir;
+use crate::store::transfer::Store;
+use crate::vm::cache::FileCache;
+
+// The files of a microVM, in a stored machine and in its directory.
+pub(super) const MEMORY: &str = "memory";
+pub(super) const DISK: &str = "disk";
+pub(super) const DEVICES: &str = "devices";
+pub(super) const IMAGE: &str = "image";
+
+const AGENT: &str = "tidepool-guest";
+
+/// The programs and the accelerator that this host has for microVMs.
+pub(crate) struct VmSetup {
+    pub(super) accelerator: Accelerator,
+    pub(super) programs: PathBuf,
+    pub(super) agent: PathBuf,
+    /// Under KVM, a guest's kernel adapts to the maker of the CPU. Empty for emulation.
+    pub(super) cpu_vendor: String,
+    /// Changes with these programs, and with each boot of the host: cached files are never synced.
+    edition: String,
+}
+
+/// Which of the written ranges that this host reports have passed the trial.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Proof {
+    pub(super) memory: bool,
+    pub(super) disk: bool,
+}
+
+pub(crate) struct VmHost {
+    pub(super) setup: VmSetup,
+    pub(super) runtime: Runtime,
+    pub(super) store: Store,
+    pub(super) disks: Arc<Disks>,
+    pub(super) cache: Arc<FileCache>,
+    pub(super) proof: OnceCell<Proof>,
+    /// The directory of all sandboxes, in which staged files become theirs by a rename.
+    pub(super) staging_dir: PathBuf,
+}
+
+impl VmSetup {
+    /// Returns the reason if this host cannot run microVMs.
+    pub(crate) fn find(config: &Config) -> Result<Self, String> {
+        let programs =
+            find_programs().ok_or("install the package tidepool-vm, and restart the daemon")?;
+        let beside_daemon = std::env::current_exe()
+            .unwrap_or_default()
+            .with_file_name(AGENT);
+        let agent = Some(beside_daemon)
+            .filter(|path| path.exists())
+            .unwrap_or_else(|| programs.join(AGENT));
+        let mut edition = format!(
+            "{:?} {:?} {:?}",
+            read_boot_id(),
+            config.vm_accelerator,
+            config.without_shortcut
+        );
+        for file in [&agent, &programs.join("initrd")] {
+            let status = fs::metadata(file).map_err(|e| format!("{}: {e}", file.display()))?;
+            edition += &format!(" {} {}", status.ino(), status.ctime());
+        }
+        let open = |device| File::options().read(true).write(true).open(device);
+        open("/dev/net/tun").map_err(|e| format!("/dev/net/tun: {e}"))?;
+        let (accelerator, cpu_vendor) = match config.vm_accelerator {
+            VmAccelerator::Tcg => (Accelerator::Tcg, String::new()),
+            VmAccelerator::Kvm => {
+                let remedy = "`--vm-accelerator tcg` emulates, which is no security boundary";
+                open("/dev/kvm").map_err(|e| format!("/dev/kvm: {e}; {remedy}"))?;
+                (Accelerator::Kvm, read_cpu_vendor())
+            }
+        };
+        Ok(Self {
+            accelerator,
+            programs,
+            agent,
+            cpu_vendor,
+            edition,
+        })
+    }
+}
+
+fn read_cpu_vendor() -> String {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let vendor = info.lines().find_map(|line| line.strip_prefix("vendor_id"));
+    vendor
+        .unwrap_or_default()
+        .trim_start_matches(['\t', ' ', ':'])
+        .to_owned()
+}
+
+impl VmHost {
+    pub(crate) fn open(
+        setup: VmSetup,
+        (config, state): (&Config, &StateDir),
+        runtime: &Runtime,
+        store: &Store,
+        disks: &Arc<Disks>,
+    ) -> Result<Self> {
+        let edition =
+            blake3::hash([&setup.edition, runtime.init_digest()].concat().as_bytes()).to_hex();
+        let cache = FileCache::start(
+            &state.root().join("vm"),
+            &edition[..16],
+            *config.keep_images,
+            disks,
+        )?;
+        Ok(Self {
+            proof: OnceCell::new_with(cache.read_note()),
+            setup,
+            runtime: runtime.clone(),
+            store: store.clone(),
+            disks: disks.clone(),
+            cache,
+            staging_dir: state.sandboxes(),
+        })
+    }
+
+    /// Describes the microVM whose files lie in `dir`.
+    pub(super) fn build_order(&self, shape: Shape, dir: &Path) -> VmOrder {
+        VmOrder {
+            shape,
+            programs: self.setup.programs.clone(),
+            memory: dir.join(MEMORY),
+            image: dir.join(IMAGE),
+            disk: dir.join(DISK),
+            origin: Origin::Devices(dir.join(DEVICES)),
+        }
+    }
+
+    /// Makes a file without a name that reads as zeros.
+    pub(super) fn create_spool(&self, len: u64) -> Result<File> {
+        let spool = tempfile::tempfile_in(&self.staging_dir);
+        spool
+            .and_then(|file| file.set_len(len).map(|()| file))
+            .context("making a temporary file")
+    }
+}
+
+/// Makes a file of zeros that QEMU's user can read.
+pub(super) fn create_file(path: &Path, len: u64) -> Result<File> {
+    let create = || {
+        let file = File::create_new(path)?;
+        rustix::fs::fchmod(&file, 0o644.into())?;
+        file.set_len(len).map(|()| file)
+    };
+    create().context(format!("making {}", path.display()))
+}

@@ -1,0 +1,117 @@
+//! The back end of microVMs. In this crate, only it knows QEMU and the guest's agent. See
+//! `docs/design/85-microvms.md`.
+//!
+//! | files | responsibility |
+//! |---|---|
+//! | [`start`], [`staging`] | from an image or a checkpoint to a running guest |
+//! | [`templates`], [`trial`] | booted guests to start from; the proof of tracking |
+//! | [`instance`], [`upkeep`] | requests to a running microVM, and its supervision |
+//! | [`capturer`], [`files`], [`machine`] | its turns |
+//! | [`guest`], [`link`] | stopping and waking a guest; the connection to its agent |
+//! | [`host`], [`cache`] | the parts that all share |
+
+mod cache;
+mod capturer;
+mod files;
+mod guest;
+pub(crate) mod host;
+mod instance;
+mod link;
+mod machine;
+mod staging;
+mod start;
+mod templates;
+mod trial;
+mod upkeep;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use tidepool_proto::api::HostStatus;
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{SandboxId, needs};
+use tidepool_runtime::vm::Accelerator;
+
+use self::host::VmHost;
+use self::staging::StagedVm;
+use crate::backend::{Adoption, Backend, Launch, Staged, Started};
+use crate::error::Result;
+use crate::progress::Reporter;
+
+pub(crate) struct MicroVms(pub(crate) Arc<VmHost>);
+
+#[async_trait]
+impl Backend for MicroVms {
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
+        let staged = StagedVm::of_image(&self.0, launch, report).await?;
+        start::start_staged(&staged, launch, report).await
+    }
+
+    async fn stage(
+        &self,
+        id: SandboxId,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>> {
+        Ok(Box::new(
+            StagedVm::of_checkpoint(&self.0, id, manifest, report).await?,
+        ))
+    }
+
+    async fn adopt(&self, launch: &Launch<'_>, paused: bool) -> Result<Adoption> {
+        start::adopt(&self.0, launch, paused).await
+    }
+
+    fn feature(&self) -> Option<&'static str> {
+        Some(match self.0.setup.accelerator {
+            Accelerator::Kvm => needs::VM_KVM,
+            Accelerator::Tcg => needs::VM_TCG,
+        })
+    }
+
+    fn complete_status(&self, status: &mut HostStatus) {
+        let accelerator = match self.0.setup.accelerator {
+            Accelerator::Kvm => "KVM",
+            Accelerator::Tcg => "emulated, which is no security boundary",
+        };
+        let tracking = match self.0.proof.get().map(|proof| (proof.memory, proof.disk)) {
+            None => "tracking is not tried yet",
+            Some((true, true)) => "tracking is proven",
+            Some((false, true)) => "each checkpoint reads all used memory",
+            Some((_, false)) => "each checkpoint reads the whole disk",
+        };
+        status.microvms = Some(format!("{accelerator}; {tracking}"));
+    }
+}
+
+#[async_trait]
+impl Staged for StagedVm {
+    fn fetched_bytes(&self) -> u64 {
+        self.fetched_bytes
+    }
+
+    fn has_processes(&self) -> bool {
+        self.trees.is_some_and(|(_, machine)| machine.is_some())
+    }
+
+    /// A machine lies in files, and its disk is of no use without it.
+    fn drop_processes(&mut self) {}
+
+    async fn restage(
+        mut self: Box<Self>,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Box<dyn Staged>> {
+        if self.trees == Some(staging::list_trees(manifest)) {
+            self.fetched_bytes = 0;
+            return Ok(self);
+        }
+        let backend = MicroVms(self.host.clone());
+        drop(self);
+        backend.stage(manifest.sandbox, manifest, report).await
+    }
+
+    async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
+        start::start_staged(self, launch, report).await
+    }
+}

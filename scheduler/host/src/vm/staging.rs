@@ -1,0 +1,303 @@
+//! Puts the files of a microVM into a directory that becomes that of its sandbox: the image, and
+//! either a stored machine, or a template with a disk that is computed from the tree.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tidepool_fs::TreeIndex;
+use tidepool_fs::dump_tree::DumpTree;
+use tidepool_fs::erofs::{ImageTree, write_whole};
+use tidepool_proto::manifest::{Manifest, ProcessImage};
+use tidepool_proto::recipe::Recipe;
+use tidepool_proto::{ErrorKind, SandboxId, TreeId};
+use tidepool_runtime::SandboxSpec;
+use tidepool_runtime::vm::Shape;
+use tokio::task::spawn_blocking;
+
+use crate::backend::{Launch, offer_files_only, offer_salvage};
+use crate::disks::computed::DiskOrder;
+use crate::disks::sandbox_disk::{BLOCK, choose_size, write_empty_disk};
+use crate::error::{Context, HostError, Result};
+use crate::progress::Reporter;
+use crate::state::state_dir::StagingDir;
+use crate::store::history::restore_error;
+use crate::vm::cache::SHORT_LIVED;
+use crate::vm::host::{DEVICES, DISK, IMAGE, MEMORY, VmHost, create_file};
+use crate::vm::machine::{DESCRIPTION, Description, VERSION};
+use crate::vm::templates::{create_scratch, link_template};
+use crate::vm::trial::prove_tracking;
+
+/// The place of the files in a sandbox's directory.
+pub(super) const FILES: &str = "vm";
+/// The guest maps its memory and its image in such units.
+const UNIT: u64 = 2 << 20;
+
+pub(super) enum Contents {
+    /// A template, with an empty disk or with these files.
+    Files(Option<Arc<TreeIndex>>),
+    Machine {
+        description: Description,
+        memory: Recipe,
+        disk: Recipe,
+    },
+}
+
+pub(super) struct StagedVm {
+    pub(super) host: Arc<VmHost>,
+    pub(super) dir: StagingDir,
+    pub(super) shape: Shape,
+    pub(super) contents: Contents,
+    pub(super) trees: Option<(TreeId, Option<TreeId>)>,
+    pub(super) fetched_bytes: u64,
+}
+
+pub(super) fn list_trees(manifest: &Manifest) -> (TreeId, Option<TreeId>) {
+    (
+        manifest.upper,
+        manifest.processes.as_ref().map(|image| image.tree),
+    )
+}
+
+impl StagedVm {
+    fn begin(host: &Arc<VmHost>, id: SandboxId, spec: &SandboxSpec) -> Result<Self> {
+        let dir = StagingDir::create(&host.staging_dir, &format!("{id}."))?;
+        fs::create_dir(dir.path().join(FILES)).context("making the directory of a microVM")?;
+        let shape = Shape {
+            accelerator: host.setup.accelerator,
+            cpus: spec.cpu_millis.map_or(1, |millis| millis.div_ceil(1000)),
+            memory_bytes: spec.memory_bytes.unwrap_or_default() / UNIT * UNIT,
+            disk_bytes: choose_size(spec.disk_bytes.unwrap_or_default()) / BLOCK * BLOCK,
+            image_bytes: 0,
+        };
+        Ok(Self {
+            host: host.clone(),
+            dir,
+            shape,
+            contents: Contents::Files(None),
+            trees: None,
+            fetched_bytes: 0,
+        })
+    }
+
+    fn files(&self) -> PathBuf {
+        self.dir.path().join(FILES)
+    }
+
+    pub(super) async fn of_image(
+        host: &Arc<VmHost>,
+        launch: &Launch<'_>,
+        report: &Reporter,
+    ) -> Result<Self> {
+        let mut this = Self::begin(host, launch.id, launch.spec)?;
+        let (disk, limit) = (
+            create_file(&this.files().join(DISK), this.shape.disk_bytes)?,
+            launch.spec.disk_bytes,
+        );
+        spawn_blocking(move || write_empty_disk(&disk, limit.unwrap_or_default())).await??;
+        this.add_template(launch.image, report).await?;
+        Ok(this)
+    }
+
+    #[tracing::instrument(level = "debug", skip_all)]
+    pub(super) async fn of_checkpoint(
+        host: &Arc<VmHost>,
+        id: SandboxId,
+        manifest: &Manifest,
+        report: &Reporter,
+    ) -> Result<Self> {
+        let spec = host.store.open_spec(manifest)?;
+        let mut this = Self {
+            trees: Some(list_trees(manifest)),
+            ..Self::begin(host, id, &spec)?
+        };
+        if let Some(machine) = &manifest.processes {
+            this.add_machine(manifest, machine, report)
+                .await
+                .map_err(offer_files_only)?;
+            return Ok(this);
+        }
+        let limit = spec.disk_bytes.unwrap_or_default();
+        let _space = host
+            .disks
+            .space
+            .promise(manifest.upper_bytes.min(limit), "the checkpoint")?;
+        report.progress("fetching files", 0, Some(manifest.upper_bytes));
+        let order = DiskOrder {
+            sandbox: id,
+            dir: this.files(),
+            tree: manifest.upper,
+            limit,
+            lazy_from: None,
+        };
+        let (disk, disks) = (
+            create_file(&order.dir.join(DISK), this.shape.disk_bytes)?,
+            host.disks.clone(),
+        );
+        let computed =
+            spawn_blocking(move || disks.computed.write_unmounted(&order, &disk)).await?;
+        let (index, fetched_bytes) = computed.map_err(offer_salvage).context("restoring files")?;
+        (this.contents, this.fetched_bytes) = (Contents::Files(Some(index.into())), fetched_bytes);
+        this.add_template(manifest.image, report).await?;
+        Ok(this)
+    }
+
+    async fn add_image(&mut self, image: TreeId, report: &Reporter) -> Result<()> {
+        let host = self.host.clone();
+        let write = |new: PathBuf| async move {
+            report.progress("fetching the image", 0, None);
+            spawn_blocking(move || write_image(&host, image, &new))
+                .await?
+                .context("fetching the image")
+        };
+        self.host
+            .cache
+            .link(&format!("image-{image}"), &self.files(), write)
+            .await?;
+        self.shape.image_bytes = fs::metadata(self.files().join(IMAGE))
+            .context("reading an image")?
+            .len();
+        Ok(())
+    }
+
+    async fn add_template(&mut self, image: TreeId, report: &Reporter) -> Result<()> {
+        self.add_image(image, report).await?;
+        report.progress("booting", 0, None);
+        link_template(&self.host, image, self.shape, &self.files()).await?;
+        if let Some(trial) = self.prepare_trial(image)? {
+            trial.await;
+        }
+        Ok(())
+    }
+
+    fn prepare_trial(&self, image: TreeId) -> Result<Option<impl Future<Output = ()> + use<>>> {
+        if self.host.proof.initialized() {
+            return Ok(None);
+        }
+        let scratch = create_scratch(&self.host, self.shape, &self.files())?;
+        Ok(Some(prove_tracking(
+            self.host.clone(),
+            image,
+            self.shape,
+            scratch,
+        )))
+    }
+
+    async fn add_machine(
+        &mut self,
+        manifest: &Manifest,
+        machine: &ProcessImage,
+        report: &Reporter,
+    ) -> Result<()> {
+        let (host, tree, upper) = (self.host.clone(), machine.tree, manifest.upper);
+        let (description, memory, disk) =
+            spawn_blocking(move || open_machine(&host, tree, upper)).await??;
+        let _space = self
+            .host
+            .disks
+            .space
+            .promise(machine.bytes, "the checkpoint")?;
+        report.progress("fetching the machine", 0, Some(machine.bytes));
+        let of_disk = fetch_files(&self.host, tree, &[DISK], self.files()).await?;
+        let mut of_memory = 0;
+        let (name, cache) = (format!("{SHORT_LIVED}{tree}"), &self.host.cache);
+        cache
+            .link(&name, &self.files(), |new| async {
+                of_memory = fetch_files(&self.host, tree, &[MEMORY, DEVICES], new).await?;
+                Ok(())
+            })
+            .await?;
+        (self.shape, self.fetched_bytes) = (description.shape, of_disk + of_memory);
+        self.add_image(manifest.image, report).await?;
+        if self.shape != description.shape {
+            return Err(HostError::failed(
+                "this release lays the image out otherwise than the saved machine knows it",
+            ));
+        }
+        self.contents = Contents::Machine {
+            description,
+            memory,
+            disk,
+        };
+        // The trial may need a boot, for which a failover does not wait.
+        drop(self.prepare_trial(manifest.image)?.map(tokio::spawn));
+        Ok(())
+    }
+}
+
+fn write_image(host: &VmHost, image: TreeId, dir: &Path) -> Result<()> {
+    let (file, mut source) = (create_file(&dir.join(IMAGE), 0)?, host.store.fetcher());
+    let tree = ImageTree::load(image, &mut source).map_err(|e| restore_error(&e))?;
+    let _space = host
+        .disks
+        .space
+        .promise(tree.count_content_bytes(), "the image")?;
+    write_whole(&tree, &file, &mut source).map_err(|e| restore_error(&e))?;
+    let padded = file
+        .metadata()
+        .and_then(|status| file.set_len(status.len().next_multiple_of(UNIT)));
+    padded.context("sizing an image")
+}
+
+/// Checks that this host can run a machine, and returns the recipes of its memory and its disk too.
+fn open_machine(
+    host: &VmHost,
+    tree: TreeId,
+    upper: TreeId,
+) -> Result<(Description, Recipe, Recipe)> {
+    let read = || {
+        let mut dump = DumpTree::load(tree, host.store.fetcher())?;
+        Ok((
+            dump.read_files(|name| name == DESCRIPTION)?,
+            dump.read_recipes(|_| true)?,
+        ))
+    };
+    let (files, mut recipes) = read().map_err(|e| restore_error(&e))?;
+    let unfit = |why: &str| {
+        HostError::new(
+            ErrorKind::Unavailable,
+            format!("this host cannot run the saved machine: {why}"),
+        )
+        .about_processes()
+    };
+    let description = files
+        .get(DESCRIPTION)
+        .and_then(|json| serde_json::from_slice::<Description>(json).ok());
+    let description = description
+        .filter(|d| d.version == VERSION)
+        .ok_or_else(|| unfit("it is of a later release"))?;
+    if (description.shape.accelerator, &description.cpu_vendor)
+        != (host.setup.accelerator, &host.setup.cpu_vendor)
+    {
+        return Err(unfit(
+            "it ran with another accelerator, or on a CPU of another maker",
+        ));
+    }
+    match (recipes.remove(MEMORY), recipes.remove(DISK)) {
+        (Some(memory), Some(disk)) if description.upper == upper => Ok((description, memory, disk)),
+        _ => Err(HostError::failed(
+            "the saved machine does not belong to the checkpoint's files",
+        )),
+    }
+}
+
+/// Writes some files of a machine to an empty directory. Returns the bytes that came from the store.
+async fn fetch_files(
+    host: &VmHost,
+    tree: TreeId,
+    names: &'static [&str],
+    dir: PathBuf,
+) -> Result<u64> {
+    let (source, key) = (host.store.fetcher(), host.store.key.clone());
+    let fetched = source.fetched();
+    let restore = move || {
+        DumpTree::load(tree, source)?
+            .keep_only(names)
+            .restore(&key, &dir)
+    };
+    spawn_blocking(restore)
+        .await?
+        .map_err(|e| restore_error(&e))?;
+    Ok(fetched.load(Relaxed))
+}

@@ -1,0 +1,45 @@
+//! The files that the host writes into a sandbox before a fresh init starts. `Runtime` writes them
+//! for a container, and the agent of a microVM inside.
+
+use super::device_number::install_library;
+use super::overlay::{remove_resolv_conf, write_network_files};
+use crate::config::Network;
+use crate::error::{Context, Result};
+use crate::network::resolv_conf;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FirstFiles {
+    pub hostname: String,
+    /// Empty without a network.
+    resolv_conf: String,
+}
+
+impl FirstFiles {
+    pub fn new(hostname: &str, network: Network) -> Self {
+        Self {
+            hostname: hostname.to_owned(),
+            resolv_conf: match network {
+                Network::None => String::new(),
+                Network::Nat | Network::PrivateNat => resolv_conf::build_for_sandbox(),
+            },
+        }
+    }
+
+    /// `is_new`: the sandbox has only the files of its image so far.
+    pub fn write(&self, root: &Path, is_new: bool) -> Result<()> {
+        self.write_network_files(root, is_new)?;
+        if is_new {
+            install_library(root).context(|| "cannot write /etc/tidepool".into())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write_network_files(&self, root: &Path, is_new: bool) -> Result<()> {
+        if is_new && !self.resolv_conf.is_empty() {
+            remove_resolv_conf(root)?;
+        }
+        write_network_files(root, &self.hostname, &self.resolv_conf)
+    }
+}

@@ -1,0 +1,31 @@
+//! The settings with which init starts, in a container or in a microVM.
+
+use crate::config::SandboxSpec;
+use crate::error::{Context, Result, SandboxError};
+use std::io::{PipeReader, Write};
+use tidepool_init::auth::Key;
+use tidepool_init::message::Setup;
+use tidepool_init::wire::Message;
+
+/// Fills a pipe with the set-up that init reads from its standard input.
+pub fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
+    let setup = Setup {
+        key: *key,
+        user: (!spec.user.is_empty()).then(|| spec.user.clone()),
+        cwd: (!spec.cwd.is_empty()).then(|| spec.cwd.clone().into_bytes()),
+        env: spec.env.iter().map(|v| v.clone().into_bytes()).collect(),
+    };
+    let bytes = setup.encode();
+    if bytes.len() > Setup::MAX {
+        return Err(SandboxError::Invalid(format!(
+            "the set-up of init has {} bytes; at most {} are possible: shorten the environment",
+            bytes.len(),
+            Setup::MAX
+        )));
+    }
+    let no_pipe = || "cannot create a pipe to init".into();
+    let (reader, mut writer) = std::io::pipe().context(no_pipe)?;
+    // The bytes fit into the pipe's buffer, so this does not wait for a reader.
+    writer.write_all(&bytes).context(no_pipe)?;
+    Ok(reader)
+}

@@ -1,0 +1,199 @@
+//! A microVM as its host sees it: a confined QEMU, its memory and its disk. The daemon's back end of
+//! microVMs gets a [`Vm`] from `Runtime`. See `docs/design/85-microvms.md`.
+//!
+//! `hardware` has QEMU's options, `jail` starts it, and `monitor` controls it. `memory` and `blocks`
+//! find the written ranges. All functions block.
+
+mod blocks;
+mod hardware;
+mod jail;
+mod memory;
+mod monitor;
+
+pub use hardware::{Accelerator, Origin, Shape, VmOrder, find_programs};
+pub use memory::GuestMemory;
+pub use monitor::Monitor;
+
+/// The parts of a container's start that the guest's agent does inside.
+pub mod inside {
+    pub use crate::container::boot_id::{
+        create_file as create_boot_id, mount_file as mount_boot_id,
+    };
+    pub use crate::container::device_number::write_real_number;
+    pub use crate::container::first_files::FirstFiles;
+    pub use crate::container::identity::{renew as renew_identity, renew_random_numbers};
+    pub use crate::container::overlay::OPTIONS as OVERLAY_OPTIONS;
+    pub use crate::init_client::setup::pipe_setup;
+    pub use crate::link_range::{GATEWAY, INNER};
+    pub use crate::network::tap::{AGENT_ADDRESS, HOST_ADDRESS};
+}
+
+use self::jail::Jail;
+use crate::container::cgroup::Cgroups;
+use crate::error::{Context, Result};
+use crate::network::netns;
+use crate::network::tap::{HOST_ADDRESS, Tap, end_connections, read_namespace_cookie};
+use crate::record::Record;
+use crate::signs_of_life::wait_for_end;
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use std::fs::{self, File};
+use std::io;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::path::PathBuf;
+
+/// A fact about a running microVM that outlives the daemon.
+#[derive(Debug, Clone, Copy)]
+pub enum Note {
+    /// The daemon's description of it.
+    Instance,
+    /// The stored machine since which its guest has not run.
+    SavedAs,
+    OomKills,
+    DiskFailure,
+}
+
+impl Note {
+    fn locate(self, record: &Record) -> PathBuf {
+        record.stage.join(match self {
+            Self::Instance => "instance",
+            Self::SavedAs => "saved-as",
+            Self::OomKills => "oom-kills",
+            Self::DiskFailure => "disk-failure",
+        })
+    }
+
+    pub(crate) fn read(self, record: &Record) -> Option<String> {
+        fs::read_to_string(self.locate(record)).ok()
+    }
+}
+
+/// A handle on a QEMU. Dropping it leaves the process alone.
+pub struct Vm {
+    record: Record,
+    cgroups: Cgroups,
+    pid: u32,
+    log: File,
+}
+
+impl Vm {
+    pub(crate) fn start(
+        record: Record,
+        cgroups: Cgroups,
+        order: &VmOrder,
+        links: [Tap; 2],
+        tracks_memory: bool,
+    ) -> Result<Self> {
+        let jail = Jail(&record);
+        jail.build(order)?;
+        let log = jail::create_log().context(|| "cannot make a log for QEMU".into())?;
+        let pid = jail
+            .spawn(&cgroups, order, links, &log)
+            .context(|| "cannot run QEMU".into())?;
+        let vm = Self {
+            record,
+            cgroups,
+            pid,
+            log,
+        };
+        let prepared = vm.prepare(order, tracks_memory);
+        prepared.context(|| format!("cannot start QEMU{}", vm.quote_log()))?;
+        vm.end_connections_at_death()
+    }
+
+    fn prepare(&self, order: &VmOrder, tracks_memory: bool) -> io::Result<()> {
+        let mut monitor = self.open_monitor()?;
+        monitor.serve_blocks()?;
+        // From here on, QEMU reads bytes that a guest has made.
+        Jail(&self.record).seal()?;
+        if tracks_memory {
+            self.open_memory()?.begin_tracking()?;
+        }
+        if let Origin::Devices(_) = order.origin {
+            monitor.load_devices()?;
+        }
+        monitor.begin_tracking_blocks()
+    }
+
+    pub(crate) fn open(record: Record, cgroups: Cgroups, pid: u32) -> Result<Self> {
+        let log =
+            File::open(format!("/proc/{pid}/fd/2")).context(|| "cannot open QEMU's log".into())?;
+        Self {
+            record,
+            cgroups,
+            pid,
+            log,
+        }
+        .end_connections_at_death()
+    }
+
+    fn end_connections_at_death(self) -> Result<Self> {
+        let (pid, cookie) = (
+            self.pid,
+            read_namespace_cookie(self.create_socket()?.as_raw_fd()),
+        );
+        tokio::spawn(async move {
+            wait_for_end(pid).await;
+            tokio::task::spawn_blocking(move || cookie.map(end_connections));
+        });
+        Ok(self)
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.pid
+    }
+
+    /// Returns the end of the messages of QEMU and the guest's console, to append to an error.
+    pub fn quote_log(&self) -> String {
+        jail::quote_log(&self.log)
+    }
+
+    /// QEMU serves one monitor at a time.
+    pub fn open_monitor(&self) -> io::Result<Monitor> {
+        Monitor::connect(Jail(&self.record))
+    }
+
+    pub fn open_memory(&self) -> io::Result<GuestMemory> {
+        GuestMemory::open(self.pid, &Jail(&self.record).root().join(jail::MEMORY))
+    }
+
+    pub fn open_disk(&self) -> io::Result<File> {
+        File::open(Jail(&self.record).root().join(jail::DISK))
+    }
+
+    /// Makes an unconnected socket on the link to the guest's agent.
+    pub fn create_socket(&self) -> Result<TcpStream> {
+        netns::run_inside(&self.record.netns, || {
+            let flags = SocketFlags::CLOEXEC;
+            let socket =
+                rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None);
+            Ok(socket.context(|| "cannot make a socket".into())?.into())
+        })
+    }
+
+    /// Listens on that link.
+    pub fn listen(&self, port: u16) -> Result<TcpListener> {
+        let bind = || TcpListener::bind((HOST_ADDRESS, port));
+        netns::run_inside(&self.record.netns, || {
+            bind().context(|| format!("cannot listen on port {port}"))
+        })
+    }
+
+    /// Returns whether the lease guard has frozen QEMU itself.
+    pub fn is_frozen(&self) -> bool {
+        self.cgroups.is_frozen(&self.record.cgroup).unwrap_or(false)
+    }
+
+    pub fn thaw(&self) -> Result<()> {
+        self.cgroups.set_frozen(&self.record.cgroup, false)
+    }
+
+    pub fn read_note(&self, note: Note) -> Option<String> {
+        note.read(&self.record)
+    }
+
+    pub fn write_note(&self, note: Note, text: &str) -> Result<()> {
+        fs::write(note.locate(&self.record), text)
+            .context(|| "cannot note the state of a microVM".into())
+    }
+}

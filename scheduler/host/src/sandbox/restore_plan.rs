@@ -63,7 +63,10 @@ impl HostContext {
             // A store node could have written that specification, but not the record's.
             manifest.spec = self.store.seal_spec(&record.spec, &notes);
         }
-        if let Some(processes) = &manifest.processes {
+        // A microVM brings its kernel and the model of its CPU.
+        if let Some(processes) = &manifest.processes
+            && record.spec.isolation.is_container()
+        {
             self.check_fit(&processes.compat, &notes)?;
         }
         Ok(RestorePlan { manifest, notes })

@@ -11,8 +11,8 @@ docker run -d --name counter -p 127.0.0.1:80:80 tiny busybox sh -c \\
 bindfs real fused; mkfifo lines commands
 cat <>lines >fused/log 2>&1 &
 gdb -q --args /bin/echo finished <>commands >gdb.log 2>&1 &
-printf 'catch syscall write\\nrun\\n' >commands
-until grep -q 'call to syscall' gdb.log; do sleep 1; done"""
+printf 'set breakpoint pending on\\nbreak write\\nrun\\n' >commands
+until grep -q 'Breakpoint 1,' gdb.log; do sleep 1; done"""
 COUNT = "until bash -c 'head -n 1 </dev/tcp/127.0.0.1/80' 2>/dev/null | grep .; do sleep 1; done"
 GO_ON = """cd /root; echo written >lines; printf 'delete\\ncontinue\\n' >commands
 until grep -q 'exited' gdb.log && [ -s real/log ]; do sleep 1; done

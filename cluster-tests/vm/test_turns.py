@@ -106,7 +106,7 @@ def test_restart_pause_sleep_rollback_merge_and_backup_keep_the_memory(host, tmp
     host.cli("merge b a")
     host.cli("backup create --location", tmp_path)
     host.remove_sandboxes()
-    host.cli("gc")
+    host.cli("gc run")
     host.cli("backup restore a --location", tmp_path)
     wait_until("it is restored", lambda: host.cli("restore --force a"))
     assert run(host, "a", f"cat /etc/new; {COUNT}") == "merged\n1"

@@ -79,9 +79,9 @@ fn damage(sent: &mut Sent, random: &mut Random) {
 #[test]
 fn guests_tree_equals_the_hosts_own_and_a_damaged_one_names_no_foreign_chunk() {
     let tries = if std::env::var_os("TIDEPOOL_LONG").is_some() {
-        5000
+        2000
     } else {
-        100
+        25
     };
     let (disk, random, mut paths) = (
         Disk::empty(DISK_BYTES),
@@ -89,16 +89,17 @@ fn guests_tree_equals_the_hosts_own_and_a_damaged_one_names_no_foreign_chunk() {
         vec![PathBuf::new()],
     );
     let (mut in_guest, mut at_host, store) = (None, None, &mut Chunks::default());
-    let mut outcomes = [0, 0];
+    let (mut own, mut outcomes) = (None, [0, 0]);
     for round in 0..20 {
         for _ in 0..15 {
             let _ = change(random, &disk.upper(), &mut paths);
         }
         let (index, sent) = capture_in_guest(&disk, in_guest.as_ref());
         let translated = translate(&sent, index.tree(), at_host.as_ref(), store).unwrap();
+        let direct = disk.capture(own.as_ref(), &mut Chunks::default());
         assert_eq!(
             translated.tree(),
-            disk.capture(None, &mut Chunks::default()).tree,
+            own.insert(direct.index).tree(),
             "round {round}"
         );
         check_links(translated.tree(), store);

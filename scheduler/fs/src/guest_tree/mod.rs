@@ -25,7 +25,12 @@ pub fn offer_changed_nodes(
     base: Option<&TreeIndex>,
     sink: &mut dyn ChunkSink,
 ) -> Result<bool, CaptureError> {
-    sink.chunk(ChunkName(index.tree.0), &index.root_node().encode(), &[])?;
+    let root = index.root_node().encode_linked();
+    sink.chunk(
+        ChunkName(index.tree.0),
+        &root.bytes,
+        &root.within(0..root.bytes.len()),
+    )?;
     let mut has_touched_dir = false;
     for (_, dir) in index.iter_changed_dirs(base) {
         let old = base.and_then(|base| base.dirs.get(base.dirs_by_ino.get(dir.ino)?));

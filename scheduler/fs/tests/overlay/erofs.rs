@@ -129,3 +129,30 @@ fn both_forms_show_the_tree_with_the_pinned_numbers() {
         assert_eq!(["", "dir", "large"].map(|n| stat(n).nlink()), [5, 3, 2]);
     }
 }
+
+/// The stored machine of a microVM runs only on the very bytes that it had.
+#[test]
+fn whole_form_has_the_pinned_bytes() {
+    let (scratch, mut chunks) = (Scratch::new("erofs"), Chunks::default());
+    let make = "mkdir -p d/e; seq 9999 >d/large; cp d/large copy; seq 2000 >other; echo x >small; ln small d/hard
+        ln -s small link; chmod -R 755 .; find . -exec touch -hd @1000000000 {} +";
+    let made = Command::new("sh")
+        .args(["-ec", make])
+        .current_dir(scratch.dir("sample"))
+        .status();
+    assert!(made.unwrap().success());
+    let options = CaptureOptions {
+        kind: TreeKind::Image,
+        ..CaptureOptions::default()
+    };
+    let captured = capture_tree(&scratch.join("sample"), &key(), options, None, &mut chunks);
+    let tree = ImageTree::load(captured.unwrap().tree, &mut chunks).unwrap();
+    write_whole(
+        &tree,
+        &File::create(scratch.join("whole")).unwrap(),
+        &mut chunks,
+    )
+    .unwrap();
+    let digest = blake3::hash(&fs::read(scratch.join("whole")).unwrap());
+    assert_eq!(&digest.to_hex()[..16], "d0f9308206106c5d");
+}

@@ -46,9 +46,7 @@ pub(crate) fn prepare_kernel() -> Result<()> {
             maximum: files,
         },
     )?;
-    run_busybox(
-        "modprobe -a virtio_pmem nd_pmem virtio_blk virtio_net erofs overlay tcp_diag crc32c_generic",
-    )?;
+    run_busybox("modprobe -a virtio_pmem nd_pmem virtio_blk virtio_net erofs overlay tcp_diag")?;
     // The host gives up on a guest that does not boot.
     while !fs::exists("/dev/pmem0")? {
         std::thread::sleep(Duration::from_millis(10));

@@ -135,6 +135,7 @@ impl VmCapturer {
             version: VERSION,
             shape,
             cpu_vendor: host.setup.cpu_vendor.clone(),
+            image_digest: self.guest.identity.image_digest.clone(),
             upper,
             serial,
         };
@@ -296,7 +297,7 @@ impl Capturer for VmCapturer {
         request.turn.end_capture();
         capture.captured_at = Instant::now();
         if let Some(saved) = saved {
-            (capture.dumped, capture.frozen_for) = (true, saved.0.pause);
+            (capture.dumped, capture.frozen_for) = (true, saved.0.held_at.elapsed());
             capture.processes = Some(self.upload_machine(saved, request).await?);
         }
         Ok(capture)

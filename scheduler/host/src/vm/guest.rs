@@ -26,6 +26,7 @@ const MAX_THREADS: usize = 8;
 pub(super) struct Identity {
     pub(super) instance: u64,
     pub(super) shape: Shape,
+    pub(super) image_digest: String,
     pub(super) fork_name: Option<String>,
 }
 

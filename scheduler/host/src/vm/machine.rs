@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use tidepool_fs::page_files::{Patch, copy_ranges, pack_patches, store_files};
@@ -35,6 +35,8 @@ pub(super) struct Description {
     pub(super) version: u32,
     pub(super) shape: Shape,
     pub(super) cpu_vendor: String,
+    /// The hash of the image's file. The guest's kernel has cached places in it.
+    pub(super) image_digest: String,
     /// The tree of its disk, and the guest's name for that and for its last observation.
     pub(super) upper: TreeId,
     pub(super) serial: Serial,
@@ -53,7 +55,8 @@ pub(super) struct StoredPages {
 pub(super) struct Snapshot {
     files: Arc<[Patch; 4]>,
     index: PageIndex,
-    pub(super) pause: Duration,
+    /// Programs stand still from then until the wake.
+    pub(super) held_at: Instant,
 }
 
 /// Pins the packs that were not offered, and returns those that the store lacks.
@@ -172,7 +175,7 @@ impl StoredPages {
         }
 
         guest.call::<()>(&Request::Hold, Chunks::None)?;
-        let since = Instant::now();
+        let held_at = Instant::now();
         monitor.stop().context(doing)?;
         let devices = monitor.save_devices().context(doing)?;
         pages.ranges = choose_pages(&memory, proof, self.is_first).context(doing)?;
@@ -193,10 +196,6 @@ impl StoredPages {
                 &mut blocks,
             )?;
         }
-        if !guest.is_paused() {
-            monitor.go_on().context(doing)?;
-        }
-        let pause = since.elapsed();
 
         let of_bytes = |bytes: &[u8]| {
             let file = host.create_spool(0)?;
@@ -209,7 +208,7 @@ impl StoredPages {
         Ok(Snapshot {
             files,
             index: self.index,
-            pause,
+            held_at,
         })
     }
 }

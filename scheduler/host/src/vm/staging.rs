@@ -31,6 +31,7 @@ use crate::vm::trial::prove_tracking;
 
 /// The place of the files in a sandbox's directory.
 pub(super) const FILES: &str = "vm";
+const IMAGE_DIGEST: &str = "image-digest";
 /// The guest maps its memory and its image in such units.
 const UNIT: u64 = 2 << 20;
 
@@ -48,6 +49,7 @@ pub(super) struct StagedVm {
     pub(super) host: Arc<VmHost>,
     pub(super) dir: StagingDir,
     pub(super) shape: Shape,
+    pub(super) image_digest: String,
     pub(super) contents: Contents,
     pub(super) trees: Option<(TreeId, Option<TreeId>)>,
     pub(super) fetched_bytes: u64,
@@ -75,6 +77,7 @@ impl StagedVm {
             host: host.clone(),
             dir,
             shape,
+            image_digest: String::new(),
             contents: Contents::Files(None),
             trees: None,
             fetched_bytes: 0,
@@ -158,6 +161,8 @@ impl StagedVm {
         self.shape.image_bytes = fs::metadata(self.files().join(IMAGE))
             .context("reading an image")?
             .len();
+        self.image_digest =
+            fs::read_to_string(self.files().join(IMAGE_DIGEST)).context("reading an image")?;
         Ok(())
     }
 
@@ -210,7 +215,7 @@ impl StagedVm {
             .await?;
         (self.shape, self.fetched_bytes) = (description.shape, of_disk + of_memory);
         self.add_image(manifest.image, report).await?;
-        if self.shape != description.shape {
+        if self.image_digest != description.image_digest {
             return Err(HostError::failed(
                 "this release lays the image out otherwise than the saved machine knows it",
             ));
@@ -237,7 +242,14 @@ fn write_image(host: &VmHost, image: TreeId, dir: &Path) -> Result<()> {
     let padded = file
         .metadata()
         .and_then(|status| file.set_len(status.len().next_multiple_of(UNIT)));
-    padded.context("sizing an image")
+    padded.context("sizing an image")?;
+    let note_digest = || {
+        let digest = blake3::Hasher::new()
+            .update_reader(fs::File::open(dir.join(IMAGE))?)?
+            .finalize();
+        fs::write(dir.join(IMAGE_DIGEST), digest.to_string())
+    };
+    note_digest().context("hashing an image")
 }
 
 /// Checks that this host can run a machine, and returns the recipes of its memory and its disk too.

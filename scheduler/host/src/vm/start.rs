@@ -87,6 +87,7 @@ async fn start_qemu(staged: &StagedVm, launch: &Launch<'_>) -> Result<Arc<Guest>
     let identity = Identity {
         instance: rand::random(),
         shape: staged.shape,
+        image_digest: staged.image_digest.clone(),
         fork_name,
     };
     vm.write_note(

@@ -69,6 +69,7 @@ pub(super) async fn with_scratch_guest<T: Send + 'static>(
             instance,
             shape: order.shape,
             fork_name: None,
+            image_digest: String::new(),
         };
         let result = Guest::new(runtime.start_vm(&name, &spec, order).await?, identity)
             .work(work)

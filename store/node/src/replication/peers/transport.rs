@@ -71,16 +71,9 @@ impl PeerTransport {
 
     /// Fetches and stores bodies. Returns the names that the source has garbage-collected.
     async fn fetch_and_store(&self, fetch: &BodyFetch) -> Result<Vec<ChunkName>, String> {
-        // The leader may be pushing these bodies. `Ok(false)` means that no push was arriving.
-        let arriving = timeout(PUSH_WAIT, self.pushes.wait_for(&fetch.names)).await;
-        let missing;
-        let names = match arriving {
-            Ok(false) => &fetch.names,
-            Ok(true) | Err(_) => {
-                missing = self.find_missing(&fetch.names)?;
-                &missing
-            }
-        };
+        // The leader may be pushing these bodies, or may have done so since the driver looked.
+        let _ = timeout(PUSH_WAIT, self.pushes.wait_for(&fetch.names)).await;
+        let names = self.find_missing(&fetch.names)?;
         if names.is_empty() {
             return Ok(Vec::new());
         }

@@ -17,10 +17,11 @@ mod network;
 mod objects;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
 
+use self::descriptors::Connections;
 use self::entries::{MAX_ENTRIES, process_key, show_difference};
 use self::mounts::parse_mounts;
 use self::network::{find_outside_connections, read_network};
@@ -156,27 +157,40 @@ impl Environment {
         self.namespaces.extend(named);
         self.mounts = parse_mounts(mount_table)?;
         self.network = read_network(init)?;
-        let mut reader = ObjectReader::default();
-        for pid in pids.iter().filter(|pid| **pid != init) {
-            let known = resting.is_some_and(|r| r.shares_namespaces(*pid, &first));
+        let others = Vec::from_iter(pids.iter().copied().filter(|pid| *pid != init));
+        let mut connections = Connections::new();
+        for part in read_in_parts(&others, |pids| Self::read_processes(pids, &first, resting)) {
+            let (found, of_part) = part?;
+            self.mounts.extend(found.mounts);
+            self.namespaces.extend(found.namespaces);
+            self.objects.extend(found.objects);
+            connections.extend(of_part);
+        }
+        self.outside = find_outside_connections(&connections);
+        check_count(self.objects.len())
+    }
+
+    fn read_processes(
+        pids: &[u32],
+        first: &BTreeMap<String, String>,
+        resting: Option<RestingProcesses<'_>>,
+    ) -> io::Result<(Self, Connections)> {
+        let (mut found, mut reader) = (Self::default(), ObjectReader::default());
+        for pid in pids {
+            let known = resting.is_some_and(|r| r.shares_namespaces(*pid, first));
             let namespaces = match known {
                 true => Ok(()),
-                false => self.add_other_namespaces(*pid, &first),
+                false => found.add_other_namespaces(*pid, first),
             };
             match namespaces.and_then(|()| reader.add_process(*pid)) {
                 Ok(()) => {}
                 Err(e) if is_process_gone(&e) => check_ended(*pid)?,
                 Err(e) => return Err(e),
             }
-            if reader.objects.len() > MAX_ENTRIES {
-                return Err(io::Error::other(format!(
-                    "its processes hold more than {MAX_ENTRIES} objects"
-                )));
-            }
+            check_count(reader.objects.len())?;
         }
-        self.objects = reader.objects;
-        self.outside = find_outside_connections(&reader.connections);
-        Ok(())
+        found.objects = reader.objects;
+        Ok((found, reader.connections))
     }
 
     /// Adds the namespaces of a process that differ from those of the first one.
@@ -198,6 +212,37 @@ impl Environment {
         }
         Ok(())
     }
+}
+
+/// Shares many processes out to threads. Equal lists give equal parts.
+fn read_in_parts<T: Send>(
+    pids: &[u32],
+    read: impl Fn(&[u32]) -> io::Result<T> + Sync,
+) -> Vec<io::Result<T>> {
+    const MAX_THREADS: usize = 4;
+    const LEAST_PART: usize = 32;
+    let mut parts = pids.chunks(pids.len().div_ceil(MAX_THREADS).max(LEAST_PART));
+    thread::scope(|scope| {
+        let own = parts.next();
+        let threads = Vec::from_iter(
+            parts.map(|part| thread::Builder::new().spawn_scoped(scope, || read(part))),
+        );
+        let joined = threads.into_iter().map(|thread| {
+            thread?
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        own.map(&read).into_iter().chain(joined).collect()
+    })
+}
+
+fn check_count(objects: usize) -> io::Result<()> {
+    if objects <= MAX_ENTRIES {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "its processes hold more than {MAX_ENTRIES} objects"
+    )))
 }
 
 /// Fails if a process only looks ended: `/proc` hides its state once its main thread has ended.
@@ -240,6 +285,18 @@ fn read_namespaces(pid: u32) -> io::Result<BTreeMap<String, String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_process_is_in_one_part() {
+        for count in [0, 1, 32, 33, 301] {
+            let pids = Vec::from_iter(0..count);
+            let parts = read_in_parts(&pids, |part| Ok(part.to_vec()));
+            assert_eq!(
+                Vec::from_iter(parts.into_iter().flat_map(Result::unwrap)),
+                pids
+            );
+        }
+    }
 
     fn read_own() -> Environment {
         let pid = std::process::id();

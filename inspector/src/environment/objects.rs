@@ -55,6 +55,8 @@ pub(super) struct ObjectReader {
 /// the file that was read, even if the descriptor now belongs to another one.
 #[derive(Debug)]
 struct KnownFile {
+    /// This process. Asking for its id is a system call.
+    holder: u32,
     file: OwnedFd,
     state: String,
 }
@@ -97,20 +99,21 @@ impl ObjectReader {
     ) -> io::Result<(String, String)> {
         let number = fd.to_string();
         let name = shorten(read_link_at(&process.descriptors, &number)?);
+        // Many processes open it for themselves, and reading it costs less than the comparisons.
+        if name == "/dev/null" {
+            let state = process.read_descriptor_state(&name, &number, fd, &mut self.connections)?;
+            return Ok((name, state));
+        }
         let same_name = self.known.entry(name.clone()).or_default();
-        let known = same_name
-            .iter()
-            .take(MAX_COMPARED)
-            .find(|known| known.is_at(process.pid, fd));
+        let known = same_name.iter().find(|known| known.is_at(process.pid, fd));
         if let Some(known) = known {
             return Ok((name, known.state.clone()));
         }
-        let file = match self.remembered {
-            MAX_REMEMBERED.. => None,
-            _ => process.duplicate(fd).ok(),
-        };
+        let has_room = self.remembered < MAX_REMEMBERED && same_name.len() < MAX_COMPARED;
+        let file = has_room.then(|| process.duplicate(fd).ok()).flatten();
         let state = process.read_descriptor_state(&name, &number, fd, &mut self.connections)?;
         let known = file.map(|file| KnownFile {
+            holder: std::process::id(),
             file,
             state: state.clone(),
         });
@@ -125,7 +128,7 @@ impl ObjectReader {
 
 impl KnownFile {
     fn is_at(&self, pid: u32, fd: i32) -> bool {
-        is_same_open_file((std::process::id(), self.file.as_raw_fd()), (pid, fd))
+        is_same_open_file((self.holder, self.file.as_raw_fd()), (pid, fd))
     }
 }
 

@@ -2,6 +2,9 @@ from conftest import BINARIES, ROOTS, long, run
 from hosts import run_hosts
 
 START = """cd /root; mkdir -p image/bin real fused; cp /bin/busybox image/bin
+# dockerd would give an emulated containerd too little time.
+containerd >containerd.log 2>&1 &
+until grep -qs booted containerd.log; do sleep 1; done
 dockerd >dockerd.log 2>&1 &
 until docker info >/dev/null 2>&1; do kill -0 $! || { cat dockerd.log; exit 1; }; sleep 1; done
 tar -cC image . | docker import - tiny

@@ -61,6 +61,20 @@ def test_state_of_the_kernel_alone_is_a_change(host, change, look):
 
 
 @long
+def test_write_into_the_memory_of_a_sleeping_process_is_a_change(host):
+    host.cli("sandbox create a root")
+    pid = run(host, "a", "sleep 1d >/dev/null 2>&1 & echo $!")
+    wait_until("it sleeps", lambda: host.exec("a", "true")["turn"]["verdict"] == "clean")
+    code = f"""from ctypes import *
+name, pair = create_string_buffer(b"sheep"), c_ulong * 2
+arguments = int(open("/proc/{pid}/stat").read().split()[47])
+CDLL(None).process_vm_writev({pid}, pair(addressof(name), 5), 1, pair(arguments, 5), 1, 0)"""
+    run(host, "a", f"python3 -Bc '{code}'")
+    host.cli("restore --force a")
+    assert run(host, "a", f"head -c 5 /proc/{pid}/cmdline") == "sheep"
+
+
+@long
 def test_restores_set_the_clock_and_draw_other_random_numbers(host):
     host.cli("sandbox create a root")
     run(host, "a", f"{RANDOM}; date -s 2001-01-01")
@@ -99,11 +113,11 @@ def test_restart_pause_sleep_rollback_merge_and_backup_keep_the_memory(host, tmp
     host.cli("sandbox resume a")
     host.cli("sandbox sleep a")
     assert run(host, "a", COUNT) == "2"
-    host.cli(f"rollback a @{first}")
+    host.cli(f"rollback a --to @{first}")
     host.cli("fork a b")
     turn = host.exec("b", "echo merged >/etc/new")["turn"]["turn"]
-    assert "/etc/new" in str(host.cli(f"diff b @{turn - 1} @{turn}"))
-    host.cli("merge b a")
+    assert "etc/new" in str(host.cli(f"checkpoint diff b @{turn - 1} @{turn}"))
+    host.cli("checkpoint merge b --into a")
     host.cli("backup create --location", tmp_path)
     host.remove_sandboxes()
     host.cli("gc run")

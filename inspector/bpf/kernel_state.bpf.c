@@ -40,10 +40,10 @@ struct vfsmount {
 // The kernel's number of the sandbox's disk.
 const volatile u32 DISK = 0;
 
-// By kind of act: a capability, a setting or file system, a device, a key.
+// By kind of act: a capability, a setting or file system, a device, a key, another's memory.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 4);
+	__uint(max_entries, 5);
 	__type(key, u32);
 	__type(value, u64);
 } ACTS SEC(".maps");
@@ -113,6 +113,13 @@ SEC("fentry/lookup_user_key")
 int lookup_user_key(u64 *ctx)
 {
 	return count_act(3);
+}
+
+// Its target need not run.
+SEC("fentry/__x64_sys_process_vm_writev")
+int __x64_sys_process_vm_writev(u64 *ctx)
+{
+	return count_act(4);
 }
 
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

@@ -15,11 +15,12 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 static OBJECT: &[u8] = include_bytes_aligned!(concat!(env!("OUT_DIR"), "/KERNEL_STATE.o"));
 /// The entries of `ACTS`, and then the hooks that the kernel has skipped.
-const KINDS: [&str; 5] = [
+const KINDS: [&str; 6] = [
     "a process used a privilege over the kernel",
     "a process wrote to a setting of the kernel, or to another file system",
     "a process opened a device",
     "a process used the kernel's keys",
+    "a process wrote into the memory of another",
     "the kernel skipped a probe",
 ];
 

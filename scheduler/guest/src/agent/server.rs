@@ -190,8 +190,11 @@ impl Agent {
         set_clock(wake.time, is_restored)?;
         if is_restored {
             reseed(&wake.seed)?;
-            self.network.abort_old_connections(stream)?;
-            self.old_oom_kills.store(count_oom_kills()?, Relaxed);
+            // A template has neither.
+            if self.sandbox.get().is_some() {
+                self.network.abort_old_connections(stream)?;
+                self.old_oom_kills.store(count_oom_kills()?, Relaxed);
+            }
             self.instance.store(wake.instance, Relaxed);
         }
         standstill.release_cpus();

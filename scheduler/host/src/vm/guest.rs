@@ -1,6 +1,7 @@
 //! A running QEMU together with its agent: requests, stops and wakes.
 
-use std::net::TcpStream;
+use std::io::Read;
+use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime};
@@ -98,6 +99,15 @@ impl Guest {
         let result = link.call(request, chunks)?;
         self.idle.lock().push(link.stream);
         Ok(result)
+    }
+
+    /// Closes the idle connections, and waits until the agent has done so too.
+    pub(super) fn hang_up(&self) -> std::io::Result<()> {
+        self.idle.lock().drain(..).try_for_each(|mut stream| {
+            stream.set_read_timeout(Some(SHORT_TIME))?;
+            stream.shutdown(Shutdown::Write)?;
+            stream.read(&mut [0]).map(drop)
+        })
     }
 
     /// Connects to a server on the sandbox's loopback.

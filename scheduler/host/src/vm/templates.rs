@@ -160,7 +160,10 @@ fn wait_for_agent(guest: &Guest) -> Result<()> {
         boot_ms = began.elapsed().as_millis(),
         "booted a template for microVMs"
     );
-    guest.wake(false)
+    guest.wake(false)?;
+    guest
+        .hang_up()
+        .context("closing the connections of a template")
 }
 
 fn save_guest(guest: &Guest, to: &fs::File, devices: &Path) -> io::Result<()> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{RestoreInfo, SandboxInfo};
+use tidepool_proto::api::{RestoreInfo, SandboxInfo, SandboxState};
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
@@ -25,7 +25,11 @@ pub(crate) async fn find_made(
     let Some(origin) = origin.filter(|_| refused.kind == ErrorKind::Conflict) else {
         return Err(refused);
     };
-    let sandbox = host.sandboxes.look_up(name).await?;
+    let sandbox = host
+        .sandboxes
+        .look_up(name)
+        .await
+        .map_err(|e| explain_absence(e, name))?;
     match &sandbox.record.origin {
         Some(made) if made == origin => {}
         Some(made) if made.key == origin.key => {
@@ -40,16 +44,34 @@ pub(crate) async fn find_made(
     // The creating task holds the lock until the sandbox is complete or deleted.
     drop(sandbox.lock_turn_state().await);
     let sandbox = host.sandboxes.get(sandbox.id);
-    sandbox.ok_or_else(|| {
-        let text = format!("making {name} failed; repeat the request");
-        HostError::new(ErrorKind::Unavailable, text)
-    })
+    sandbox.ok_or_else(|| report_failed_try(name))
 }
 
-/// Gets a sandbox's description from its holder. Fails if its first turn is not committed yet.
+fn report_failed_try(name: &str) -> HostError {
+    let text = format!("making {name} failed; repeat the request");
+    HostError::new(ErrorKind::Unavailable, text)
+}
+
+/// The next holder of an unfinished sandbox deletes it, at any moment.
+fn explain_absence(e: HostError, name: &str) -> HostError {
+    if e.kind == ErrorKind::NotFound {
+        report_failed_try(name)
+    } else {
+        e
+    }
+}
+
+/// Gets a sandbox's description from its holder. Fails until that knows its first checkpoint.
 pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
+    ask_holder(host, sandbox)
+        .await
+        .map_err(|e| explain_absence(e, &sandbox.record.name))
+}
+
+async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
     let id = sandbox.id.to_string();
     let location = host.locator().locate_sandbox(&id).await?;
+    let is_pending = matches!(location, Location::Pending(_));
     let info = match (&host.membership, location) {
         (Some(membership), Location::At(remote)) => {
             let call = calls::show_sandbox(&id);
@@ -57,7 +79,9 @@ pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<
         }
         _ => host.sandboxes.describe(sandbox),
     };
-    if info.turn > TurnNo(0) {
+    let is_arriving =
+        info.checkpoint.is_none() && (is_pending || info.state == SandboxState::Starting);
+    if info.turn > TurnNo(0) && !is_arriving {
         return Ok(info);
     }
     let text = format!("{} is still being made; repeat the request", info.name);

@@ -56,7 +56,7 @@ ask('http://api.good.test/echo'); ask('http://{HOST}/echo')"""
 def test_each_request_of_an_agent_inside_ends_a_turn(host, client, outside):
     host.cli("sandbox create a root --agent other --model-url openai=https://api.good.test")
     assert [line[:3] for line in run_python(client.get("a"), AGENT)] == ["201"] * 3
-    turns = [turn["turn"] for turn in host.cli("turn list a") if "chat/completions" in turn["command"]]
+    turns = [turn["turn"] for turn in host.cli("turn list a") if turn["key"].startswith("request")]
     assert len(turns) == 3
     host.cli(f"fork a b --files-only --checkpoint @{turns[1]}")
     assert run(host, "b", "cat /root/log") == "12"

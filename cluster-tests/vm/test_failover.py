@@ -29,8 +29,11 @@ def test_docker_fuse_and_gdb_go_on_at_another_host(outside):
         box = "a --timeout 10m"
         run(first, box, START)
         assert run(first, box, COUNT) == "1"
+        fork = "fork a b --files-only --isolation container --key k"
+        made = first.cli(fork)
+        assert "/var/lib/docker" in made["processes_lost"]
         first.kill_machine()
+        assert second.cli(fork)["sandbox"]["id"] == made["sandbox"]["id"]
         assert run(second, box, COUNT) == "2"
         assert run(second, box, GO_ON).split() == ["written", "finished", "inside"]
         assert second.cli("sandbox show a")["host"] != first.name
-        assert "/var/lib/docker" in str(second.cli("fork a b --files-only --isolation container"))

@@ -291,7 +291,7 @@ fn find_init(id: &str) -> Option<u32> {
 fn is_init(pid: u32, id: &str) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     // The cgroup of a sandbox is named after it.
-    (command.starts_with(b"/.tidepool/init\0") || is_qemu(&pid))
+    (command.starts_with(b"/.tidepool/init\0") || (!command.is_empty() && is_qemu(&pid)))
         && fs::read_to_string(format!("/proc/{pid}/cgroup"))
             .is_ok_and(|cgroups| cgroups.contains(&format!("/{id}-")))
 }

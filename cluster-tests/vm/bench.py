@@ -97,7 +97,10 @@ def measure(host: Host, rounds: int) -> dict[str, float]:
     writes, clean = take_turns("date +%N >/root/note"), take_turns("true")
     written = median(turn["sent_bytes"] for turn in writes)
     paused = median(turn["frozen_us"] for turn in writes) / 1000
-    created, (of_fork, of_qemu) = median(time_creation(host) for _ in range(rounds)), measure_fork(host)
+    created, (of_fork, of_qemu) = (
+        median(time_creation(host) for _ in range(rounds)),
+        measure_fork(host),
+    )
     booted = int(re.findall(r"boot_ms=(\d+)", (host.directory / "log").read_text())[0])
     full_pause, raw, packed = take_best_snapshot(qemu)
     return {

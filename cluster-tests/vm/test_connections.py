@@ -2,10 +2,11 @@ import os
 from pathlib import Path
 
 import httpx
-from conftest import long, recover, refused, run
 from e2b import Sandbox
 from hosts import E2B_KEY
 from outside import HOST
+
+from conftest import long, recover, refused, run
 
 pytestmark = long
 INSIDE = (Path(__file__).parents[1] / "egress/inside.py").read_text()

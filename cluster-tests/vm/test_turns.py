@@ -5,8 +5,9 @@ import time
 from pathlib import Path
 
 import pytest
-from conftest import COUNT, COUNTER, long, recover, refused, run
 from hosts import wait_until
+
+from conftest import COUNT, COUNTER, long, recover, refused, run
 
 RANDOM = "od -An -N16 -tx1 /dev/urandom"
 
@@ -42,7 +43,10 @@ def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its
     ("change", "look"),
     [
         ("mount -t tmpfs none /mnt", "cat /proc/mounts"),
-        ("mount -t tmpfs none /mnt\necho x >/mnt/f\necho y >>/mnt/f", "grep -r . /mnt /proc/mounts"),
+        (
+            "mount -t tmpfs none /mnt\necho x >/mnt/f\necho y >>/mnt/f",
+            "grep -r . /mnt /proc/mounts",
+        ),
         ("hostname other", "hostname"),
         ("mkdir /sys/fs/cgroup/new", "ls /sys/fs/cgroup"),
         ("echo 1400 >/sys/class/net/lo/mtu", "cat /sys/class/net/lo/mtu"),

@@ -119,7 +119,9 @@ def use_vm_package() -> None:
     run("""echo 'vm-accelerator = "tcg"' >>/etc/tidepool/host.toml""")
     with run_service("/usr"):
         run("tidepool sandbox create box --image small --isolation vm")
-        expect("a microVM has its own kernel", "cloud" in run("tidepool exec box -- uname -r"), True)
+        expect(
+            "a microVM has its own kernel", "cloud" in run("tidepool exec box -- uname -r"), True
+        )
         run("tidepool sandbox rm box")
 
 

@@ -12,6 +12,9 @@ from markdown import ROOT, ManualError
 
 RATIOS = runpy.run_path(str(ROOT / "cluster-tests/checkpoint-bench/figures.py"))["RATIOS"]
 
+# The label, the figure and its field.
+PLAIN_CELLS = 3
+
 
 def format_number(number: float) -> str:
     return f"{number:,.0f}" if abs(number) >= 100 else f"{number:.3g}"
@@ -30,12 +33,19 @@ def format_figure(field: str, result: dict[str, Any]) -> str:
 
 def fill_row(cells: list[str], result: dict[str, Any]) -> list[str]:
     label, field = cells[0], cells[-1].strip("`")
-    if field not in RATIOS:
+    if len(cells) == PLAIN_CELLS:
         return [label, format_figure(field, result), cells[-1]]
     ours, baseline = RATIOS[field]
     name = cells[2].partition(":")[0]
     figures = [format_figure(ours, result), f"{name}: {format_figure(baseline, result)}"]
     return [label, *figures, format_figure(field, result), cells[-1]]
+
+
+def is_measured(cells: list[str], result: dict[str, Any]) -> bool:
+    """Two benchmarks have a `create_ratio`. Only one of them has its baseline in `RATIOS`."""
+    field = cells[-1].strip("`")
+    has_baseline = field in RATIOS and RATIOS[field][1] in result
+    return result.get(field) is not None and has_baseline == (len(cells) > PLAIN_CELLS)
 
 
 def read_rows(page: Path) -> list[tuple[str, list[str]]]:
@@ -65,7 +75,7 @@ def fill_in_figures(output: str) -> None:
         raise ManualError("this run has --workspace-files, and the page needs the default")
     page = ROOT / "docs/benchmarks.md"
     rows = [cells for _, cells in read_rows(page) if cells]
-    measured = [cells for cells in rows if result.get(cells[-1].strip("`")) is not None]
+    measured = [cells for cells in rows if is_measured(cells, result)]
     if not measured:
         raise ManualError("docs/benchmarks.md has no row for any field of this result")
     for changed in (page, ROOT / "README.md"):

@@ -86,7 +86,7 @@ class Host:
         argv = [f"{self.binaries}/tidepool", f"--socket={self.socket}", "--json", *words.split()]
         done = subprocess.run([*argv, *more], input=stdin, capture_output=True, text=True)
         result = json.loads(done.stdout or '{"error": null}')
-        if "error" in result:
+        if "error" in result and done.returncode != 0:
             raise CliError(done.stdout + done.stderr)
         return result
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{RestoreInfo, SandboxInfo, SandboxState};
+use tidepool_proto::api::{RestoreInfo, SandboxInfo};
 use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 
 use crate::error::{HostError, Result};
@@ -61,7 +61,7 @@ fn explain_absence(e: HostError, name: &str) -> HostError {
     }
 }
 
-/// Gets a sandbox's description from its holder. Fails until that knows its first checkpoint.
+/// Gets a sandbox's description from its holder. Fails if its first turn is not committed yet.
 pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
     ask_holder(host, sandbox)
         .await
@@ -71,17 +71,22 @@ pub(crate) async fn describe_complete(host: &Host, sandbox: &Sandbox) -> Result<
 async fn ask_holder(host: &Host, sandbox: &Sandbox) -> Result<SandboxInfo> {
     let id = sandbox.id.to_string();
     let location = host.locator().locate_sandbox(&id).await?;
-    let is_pending = matches!(location, Location::Pending(_));
-    let info = match (&host.membership, location) {
+    let mut info = match (&host.membership, location) {
         (Some(membership), Location::At(remote)) => {
             let call = calls::show_sandbox(&id);
             membership.peers.ask(remote.addr, call).await?
         }
         _ => host.sandboxes.describe(sandbox),
     };
-    let is_arriving =
-        info.checkpoint.is_none() && (is_pending || info.state == SandboxState::Starting);
-    if info.turn > TurnNo(0) && !is_arriving {
+    if info.turn > TurnNo(0) {
+        // During a failover, no host has read it yet.
+        if info.checkpoint.is_none() {
+            info.checkpoint = host
+                .store
+                .newest_turn(sandbox.id)
+                .await?
+                .map(|turn| turn.checkpoint);
+        }
         return Ok(info);
     }
     let text = format!("{} is still being made; repeat the request", info.name);

@@ -90,7 +90,7 @@ pub(super) fn list_arguments(order: &VmOrder, monitor: RawFd, links: &[Tap]) -> 
         -nodefaults -no-user-config -display none -no-reboot -S
         -global migration.send-configuration=off -global migration.announce-rounds=0
         -chardev socket,id=monitor,fd={monitor},server=on,wait=off -mon monitor,mode=control
-        -chardev stdio,id=console,signal=off -serial chardev:console -device vmgenid
+        -chardev stdio,id=console,signal=off -serial chardev:console
         -m {memory_bytes}B,maxmem={all_bytes}B
         -object memory-backend-file,id=ram,size={memory_bytes},mem-path=/{MEMORY},share=off,readonly=on,rom=off
         -object memory-backend-file,id=image,size={image_bytes},mem-path=/{IMAGE},share=on,readonly=on

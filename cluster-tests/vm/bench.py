@@ -18,6 +18,7 @@ from hosts import Host, build_root, run_hosts
 from outside import Outside
 
 SNAPSHOTS = 3
+BOOTS = 3
 
 
 class Monitor:
@@ -78,12 +79,19 @@ def measure_fork(host: Host) -> tuple[int, int]:
     return of_guest, (sum(map(int, re.findall(own, maps))) << 10) - of_guest
 
 
-def time_creation(host: Host) -> float:
+def time_creation(host: Host, *options: str) -> float:
     began = time.monotonic()
-    host.cli("sandbox create new root --isolation vm")
+    host.cli("sandbox create new root --isolation vm", *options)
     elapsed = time.monotonic() - began
     host.cli("sandbox rm --forget new")
     return 1000 * elapsed
+
+
+def time_boots(host: Host, count: int) -> float:
+    """One has happened already. Each other size of the disk takes another."""
+    for number in range(1, count):
+        time_creation(host, f"--disk={number}G")
+    return median(map(int, re.findall(r"boot_ms=(\d+)", (host.directory / "log").read_text())))
 
 
 def measure(host: Host, rounds: int) -> dict[str, float]:
@@ -101,7 +109,7 @@ def measure(host: Host, rounds: int) -> dict[str, float]:
         median(time_creation(host) for _ in range(rounds)),
         measure_fork(host),
     )
-    booted = int(re.findall(r"boot_ms=(\d+)", (host.directory / "log").read_text())[0])
+    booted = time_boots(host, min(rounds, BOOTS))
     full_pause, raw, packed = take_best_snapshot(qemu)
     return {
         "snapshot_pause_ms": full_pause,

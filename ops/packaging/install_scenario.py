@@ -81,7 +81,7 @@ def run_service(prefix: str) -> Iterator[None]:
             yield
         except BaseException:
             print(LOG.read_text()[-4000:], file=sys.stderr)
-            run("for name in web box copy; do tidepool sandbox rm $name || true; done")
+            run("for name in web box copy own; do tidepool sandbox rm $name || true; done")
             raise
         finally:
             daemon.terminate()
@@ -118,11 +118,11 @@ def use_vm_package() -> None:
     run(f"{APT} install ./tidepool-vm.deb")
     run("""echo 'vm-accelerator = "tcg"' >>/etc/tidepool/host.toml""")
     with run_service("/usr"):
-        run("tidepool sandbox create box --image small --isolation vm")
+        run("tidepool sandbox create own --image small --isolation vm")
         expect(
-            "a microVM has its own kernel", "cloud" in run("tidepool exec box -- uname -r"), True
+            "a microVM has its own kernel", "cloud" in run("tidepool exec own -- uname -r"), True
         )
-        run("tidepool sandbox rm box")
+        run("tidepool sandbox rm own")
 
 
 def check_installed_files() -> None:

@@ -14,6 +14,7 @@ fn hash(digit: char) -> String {
 pub(crate) fn sandbox(name: &str, state: &str) -> Value {
     let value = json!({
         "id": ID, "name": name, "image": "debian", "domain": "default", "state": state, "epoch": 2, "turn": 7,
+        "isolation": "container",
         "checkpoint": hash('c'), "created_ms": 1_767_225_600_000u64, "capture_error": null, "not_covered": [],
         "limits": {"memory_bytes": 2_147_483_648u64, "pids": 512, "disk_bytes": null},
     });

@@ -1,4 +1,4 @@
-//! Nodes that take over each other's addresses, as pods do.
+//! Nodes that take over each other's addresses, as pods do. Like those, they have `--peers`.
 
 use super::*;
 
@@ -22,7 +22,14 @@ async fn clients_follow_nodes_that_swap_their_addresses() {
         nodes.remove(&n).unwrap().shutdown().await;
     }
     for (n, addr) in [(2, third), (3, second)] {
-        nodes.insert(n, Node::start(config(dir.path(), n, addr)).await.unwrap());
+        // The old socket may close late, or another test may have drawn its port.
+        while std::net::UdpSocket::bind(addr).is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let mut moved = config(dir.path(), n, addr);
+        let all = [nodes[&1].local_addr(), second, third];
+        moved.peers = all.map(|addr| addr.to_string().parse().unwrap()).into();
+        nodes.insert(n, Node::start(moved).await.unwrap());
     }
     wait_until_settled(&nodes, 3).await;
     worker.work(&writer, 10).await;

@@ -46,8 +46,9 @@ impl ClusterMap {
                 answered_at
             } else {
                 match node.addr.parse() {
-                    Ok(addr) => addr,
-                    Err(_) => continue,
+                    // Otherwise the replying node has taken over that address.
+                    Ok(addr) if addr != answered_at => addr,
+                    _ => continue,
                 }
             };
             let zone = node.zone.clone();
@@ -188,6 +189,8 @@ mod tests {
         map.set_leader(first, Some(two));
         newer.keep_leaders(&map);
         assert_eq!(newer.leader(first), Some(two));
+        let moved = ClusterMap::from_topology(&t, "10.0.0.1:1".parse().unwrap()).unwrap();
+        assert_eq!((moved.addr(one), moved.leader(first)), (None, None));
         assert!(ClusterMap::from_topology(&cluster::Topology::default(), asked).is_none());
     }
 }

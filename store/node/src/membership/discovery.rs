@@ -1,11 +1,12 @@
-//! Finds the other nodes by the names of `--peers`. A new address enters the list of nodes only
-//! through a majority, so that list is useless once most nodes have moved.
+//! Finds nodes that have moved, by the names of `--peers` and in the lists of connected nodes. A
+//! new address enters this node's own list only through a majority, and only from the leader.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::wire::{ALPN, SERVER_NAME};
+use tidepool_proto::NodeId;
+use tidepool_proto::wire::{ALPN, SERVER_NAME, request, response};
 use tidepool_startup::address::{Address, resolve_all};
 use tidepool_store_client::{ClientIdentity, tls_config, transport};
 use tokio::task::JoinSet;
@@ -46,15 +47,38 @@ async fn probe(addr: SocketAddr, own: ClientIdentity) -> Option<(SocketAddr, Cal
     Some((addr, Caller::of(&connection).ok()?))
 }
 
+/// Returns the other addresses that one of the connected nodes lists for the missing ones.
+async fn ask_neighbour(
+    context: &NodeContext,
+    missing: &[(NodeId, SocketAddr)],
+) -> Option<Vec<SocketAddr>> {
+    let connected = context.peers.connected();
+    let neighbour = connected[(rand::random::<u32>() as usize).checked_rem(connected.len())?];
+    let question = request::Op::Topology(request::TopologyRequest {});
+    let answer = tokio::time::timeout(PROBE_TIME, context.client.call_node(neighbour, question));
+    let response::Op::Topology(topology) = answer.await.ok()?.ok()? else {
+        return None;
+    };
+    let find_other = |(node, listed): &(NodeId, SocketAddr)| {
+        let known = topology.nodes.iter().find(|known| known.id == node.0)?;
+        known.addr.parse().ok().filter(|addr| addr != listed)
+    };
+    Some(missing.iter().filter_map(find_other).collect())
+}
+
 /// Searches the nodes that are not connected, until the task is aborted.
 pub(crate) async fn run(context: Arc<NodeContext>, peers: Vec<Address>) {
-    while !peers.is_empty() {
+    loop {
         tokio::time::sleep(INTERVAL).await;
-        let addrs = resolve_all(&peers).await;
+        let mut addrs = resolve_all(&peers).await;
         context.client.suggest_addresses(addrs.clone());
         let mut missing = list_others(&context).unwrap_or_default();
         missing.retain(|(node, _)| !context.peers.connected().contains(node));
-        if !missing.is_empty()
+        if missing.is_empty() {
+            continue;
+        }
+        addrs.extend(ask_neighbour(&context, &missing).await.unwrap_or_default());
+        if !addrs.is_empty()
             && let Ok(own) = context.pki.issue(Role::Operator, PROBING_LIFETIME)
         {
             for (addr, found) in probe_all(&addrs, &own).await {

@@ -1,4 +1,4 @@
-//! Nodes that take over each other's addresses, as pods do. Like those, they have `--peers`.
+//! Nodes that take over each other's addresses, as pods do.
 
 use super::*;
 
@@ -26,10 +26,7 @@ async fn clients_follow_nodes_that_swap_their_addresses() {
         while std::net::UdpSocket::bind(addr).is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let mut moved = config(dir.path(), n, addr);
-        let all = [nodes[&1].local_addr(), second, third];
-        moved.peers = all.map(|addr| addr.to_string().parse().unwrap()).into();
-        nodes.insert(n, Node::start(moved).await.unwrap());
+        nodes.insert(n, Node::start(config(dir.path(), n, addr)).await.unwrap());
     }
     wait_until_settled(&nodes, 3).await;
     worker.work(&writer, 10).await;

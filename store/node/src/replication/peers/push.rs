@@ -158,8 +158,8 @@ impl IncomingPushes {
         }))
     }
 
-    /// Waits for the latest push that is arriving now for each name. Returns whether there was any.
-    pub(crate) async fn wait_for(&self, names: &[ChunkName]) -> bool {
+    /// Waits for the latest push that is arriving now for each name.
+    pub(crate) async fn wait_for(&self, names: &[ChunkName]) {
         let arriving = self.with_arriving(|all| {
             let mut found: Vec<watch::Receiver<()>> = Vec::new();
             for one in names.iter().filter_map(|n| all.get(n)) {
@@ -169,12 +169,10 @@ impl IncomingPushes {
             }
             found
         });
-        let any = !arriving.is_empty();
         for mut one in arriving {
             // Returns when the push drops its sender. Nothing is ever sent.
             let _ = one.changed().await;
         }
-        any
     }
 }
 
@@ -204,7 +202,8 @@ impl Drop for IncomingPush {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
 
     use super::*;
 
@@ -222,26 +221,29 @@ mod tests {
         ChunkName([n; 32])
     }
 
-    #[tokio::test]
-    async fn fetch_waits_for_arriving_names_only() {
+    fn is_over(wait: impl Future) -> bool {
+        pin!(wait)
+            .poll(&mut Context::from_waker(Waker::noop()))
+            .is_ready()
+    }
+
+    #[test]
+    fn fetch_waits_for_arriving_names_only() {
         let pushes = Arc::new(IncomingPushes::default());
-        assert!(!pushes.wait_for(&[name(1)]).await);
+        assert!(is_over(pushes.wait_for(&[name(1)])));
         let first = pushes.accept(head(&[name(1), name(2)], &[5, 6])).unwrap();
         let first = first.unwrap();
         assert_eq!(first.bytes, 11);
         // A second push of the same name: later fetches wait for this one.
         let second = pushes.accept(head(&[name(2)], &[6])).unwrap().unwrap();
-        assert!(!pushes.wait_for(&[name(3)]).await);
-        let waiting = tokio::spawn({
-            let pushes = pushes.clone();
-            async move { pushes.wait_for(&[name(1), name(2)]).await }
-        });
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(is_over(pushes.wait_for(&[name(3)])));
+        let names = [name(1), name(2)];
+        let mut waiting = pin!(pushes.wait_for(&names));
+        assert!(!is_over(&mut waiting));
         drop(first);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        assert!(!waiting.is_finished(), "the second push is still arriving");
+        assert!(!is_over(&mut waiting), "the second push is still arriving");
         drop(second);
-        assert!(waiting.await.unwrap());
+        assert!(is_over(waiting));
         assert!(pushes.with_arriving(|all| all.is_empty()));
     }
 

@@ -40,6 +40,7 @@ impl SandboxDir {
     }
 
     /// Discards it, given the mounts that were held before its instance was destroyed.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) fn discard_held(&self, trash: &Trash, mounts: HeldMounts) -> Result<()> {
         // The overlay is still mounted if the runtime's record of the sandbox was lost.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;

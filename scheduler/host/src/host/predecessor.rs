@@ -64,6 +64,7 @@ impl<'a> Predecessor<'a> {
     }
 
     /// Ends the instance. Only logs a failure, since its successor runs all the same.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn end(self) {
         let (host, name) = (self.host, self.running.instance.name().clone());
         drop(self.running);

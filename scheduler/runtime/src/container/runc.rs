@@ -6,6 +6,7 @@ use super::descriptor_limit;
 use crate::command::{ERROR_TAIL_BYTES, Output, run, spawn, tail, wait};
 use crate::config::{RuntimeConfig, SandboxName};
 use crate::error::{Context, Result, SandboxError, blocking};
+use crate::mount_table::remove_tree;
 use crate::network::netns;
 use crate::processes::has_ended;
 use crate::record::Record;
@@ -124,15 +125,10 @@ impl Runc {
     }
 
     /// Makes the OCI runtime forget a container whose processes are gone.
-    pub(crate) async fn delete(&self, name: &SandboxName, bundle: &Path) -> Result<()> {
-        if !self.root.join(name.as_str()).exists() {
-            return Ok(());
-        }
-        let log = bundle.join("delete.log");
-        let mut command = self.command(bundle.exists().then_some(&log));
-        command.arg("delete").arg("--force").arg(name.as_str());
-        // Its exit status does not matter: the caller removes everything that this command would.
-        run("runc delete", &mut command, TIME_LIMIT).await.map(drop)
+    ///
+    /// `runc delete --force` would sleep for 100 ms, and the caller removes the cgroups itself.
+    pub(crate) fn forget(&self, name: &SandboxName) -> Result<()> {
+        remove_tree(&self.root.join(name.as_str()))
     }
 
     /// Returns a command with the limit of open files that its container inherits.

@@ -28,6 +28,7 @@ impl Runtime {
     }
 
     /// Kills a sandbox and removes everything of it except its layers. Succeeds if it is absent.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub async fn destroy(&self, name: &SandboxName) -> Result<()> {
         let record = match self.records.get(name) {
             Ok(record) => Some(record),
@@ -35,8 +36,10 @@ impl Runtime {
             Err(e) => {
                 tracing::warn!(
                     sandbox = %name, error = %e,
-                    "cannot read the sandbox's record, removing only its directories"
+                    "cannot read the sandbox's record, removing only its processes and directories"
                 );
+                let (this, named) = (self.clone(), Record::of_name(&self.config, name));
+                blocking(move || this.kill_processes(&named)).await?;
                 None
             }
         };
@@ -44,9 +47,7 @@ impl Runtime {
             let this = self.clone();
             blocking(move || this.kill_processes(&record)).await?;
         }
-        if let Err(e) = self.runc.delete(name, &self.records.dir(name)).await {
-            tracing::warn!(sandbox = %name, error = %e, "runc delete failed");
-        }
+        self.runc.forget(name)?;
         if let Some(record) = record.as_ref().filter(|r| r.network != Network::None) {
             self.networks.disconnect(record).await?;
         }
@@ -94,6 +95,7 @@ impl Runtime {
     }
 
     /// Kills every process in the cgroup, and removes the cgroup.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub(super) fn kill_processes(&self, record: &Record) -> Result<()> {
         let pids = self
             .cgroups

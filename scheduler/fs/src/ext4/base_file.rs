@@ -22,6 +22,8 @@ const MAGIC: &[u8; 8] = b"tpbase\0\x01";
 const TRAILER_BYTES: usize = 40;
 const SLICE_BYTES: usize = 56;
 const SLICES_PER_BATCH: usize = 4096;
+/// Reading so many slices costs about as much as reading one.
+const SLICES_PER_READ: u64 = 128;
 
 pub struct BaseFile {
     file: File,
@@ -181,21 +183,22 @@ impl BaseFile {
     }
 
     fn find_slices(&self, bytes: &Range<u64>) -> io::Result<Vec<Slice>> {
-        let first = self.count_slices_while(|slice| slice.end() <= bytes.start)?;
-        self.read_slices(first..self.count_slices_while(|slice| slice.at < bytes.end)?)
-    }
-
-    fn count_slices_while(&self, holds: impl Fn(&Slice) -> bool) -> io::Result<u64> {
         let (mut low, mut high) = (0, self.slices);
-        while low < high {
+        while high - low > SLICES_PER_READ {
             let middle = low.midpoint(high);
-            if holds(&self.read_slices(middle..middle + 1)?[0]) {
+            if self.read_slices(middle..middle + 1)?[0].end() <= bytes.start {
                 low = middle + 1;
             } else {
                 high = middle;
             }
         }
-        Ok(low)
+        let mut found: Vec<Slice> = Vec::new();
+        while low < self.slices && found.last().is_none_or(|last| last.end() < bytes.end) {
+            found.extend(self.read_slices(low..self.slices.min(low + SLICES_PER_READ))?);
+            low += SLICES_PER_READ;
+        }
+        found.retain(|slice| slice.end() > bytes.start && slice.at < bytes.end);
+        Ok(found)
     }
 
     fn locate_slice(&self, number: u64) -> u64 {

@@ -44,6 +44,9 @@ pub struct Layout {
 /// An inode of the tree that is no directory.
 struct PlacedLeaf<'a> {
     leaf: &'a Leaf,
+    /// Copies from the leaf, since each visit to one misses the CPU's caches.
+    ino: u64,
+    len: u64,
     links: usize,
     extents: Vec<Extent>,
 }
@@ -71,6 +74,7 @@ impl<'a> Placement<'a> {
     ) -> Result<Self, RestoreError> {
         let mut map = ContentMap::new(geometry.find_first_free_block());
         let mut leaves = list_leaves(index);
+        map.slices.reserve(leaves.len());
         for batch in leaves.chunks_mut(BATCH_FILES) {
             let names = batch.iter().flat_map(|placed| match placed.leaf.content() {
                 Some(Content::Stored { recipe, .. }) => recipe.chunks.as_slice(),
@@ -80,6 +84,7 @@ impl<'a> Placement<'a> {
             let path = "the large files".into();
             let recipes = recipes.map_err(|source| RestoreError::Source { path, source })?;
             for placed in batch {
+                placed.len = placed.leaf.len();
                 placed.extents = place_content(index, placed.leaf, &mut map, &recipes)?;
                 require_blocks(geometry, map.blocks.end)?;
             }
@@ -141,7 +146,7 @@ impl<'a> Placement<'a> {
             map,
         } = self;
         let mut members = Vec::with_capacity(leaves.len() + index.directories() as usize);
-        members.extend(leaves.iter().map(|p| (p.leaf.ino, Member::Leaf(p))));
+        members.extend(leaves.iter().map(|p| (p.ino, Member::Leaf(p))));
         members.extend(index.dirs.values().map(|dir| (dir.ino, Member::Dir(dir))));
         members.sort_by_key(|(number, _)| *number);
         let mut writer = InodeWriter::new(geometry, map.blocks.end, now);
@@ -236,18 +241,21 @@ fn list_leaves(index: &TreeIndex) -> Vec<PlacedLeaf<'_>> {
                 Child::Dir(id) => stack.push(*id),
                 Child::Leaf(leaf) => {
                     let mut at = leaves.len();
-                    // Whiteouts have no places.
-                    if index
-                        .places
-                        .get(leaf.ino)
-                        .is_none_or(|names| names.len() > 1)
-                    {
+                    if !matches!(
+                        leaf.kind,
+                        Kind::File {
+                            link_group: None,
+                            ..
+                        }
+                    ) {
                         at = *shared.entry(leaf.ino).or_insert(at);
                     }
                     match leaves.get_mut(at) {
                         Some(known) => known.links += 1,
                         None => leaves.push(PlacedLeaf {
                             leaf,
+                            ino: leaf.ino,
+                            len: 0,
                             links: 1,
                             extents: Vec::new(),
                         }),
@@ -257,8 +265,8 @@ fn list_leaves(index: &TreeIndex) -> Vec<PlacedLeaf<'_>> {
         }
         stack[below..].reverse();
     }
-    let large =
-        Vec::from_iter(leaves.extract_if(.., |placed| placed.leaf.len() > LARGE_FILE_BYTES));
+    let is_large = |placed: &mut PlacedLeaf<'_>| matches!(placed.leaf.content(), Some(Content::Stored { len, .. }) if *len > LARGE_FILE_BYTES);
+    let large = Vec::from_iter(leaves.extract_if(.., is_large));
     leaves.extend(large);
     leaves
 }
@@ -357,7 +365,7 @@ fn add_leaf(writer: &mut InodeWriter, placed: &PlacedLeaf<'_>) -> Result<(), Str
         links: placed.links,
         body: match leaf.kind {
             Kind::File { .. } => Body::File {
-                len: leaf.len(),
+                len: placed.len,
                 extents,
             },
             Kind::Symlink { ref target } => Body::Symlink(target),

@@ -35,8 +35,9 @@ impl RecentTrees {
 
     pub(crate) fn note(&self, sandbox: SandboxId, index: Arc<TreeIndex>) {
         let was_unused = false;
-        // Freed after the lock.
-        let _older = self.0.lock().insert(sandbox, Recent { index, was_unused });
+        let older = self.0.lock().insert(sandbox, Recent { index, was_unused });
+        // Freeing a large index takes a while.
+        tokio::task::spawn_blocking(move || drop(older));
     }
 
     /// Finds the index of this very tree, or else that of the sandbox.

@@ -19,6 +19,7 @@ use crate::error::{HostError, Result};
 const BUFFER_BYTES: usize = 16 << 20;
 /// Bits of the Bloom filters for each name. A lookup asks every file, and there may be thousands.
 const FILTER_BITS: f64 = 20.0;
+const BUFFER_FILTER_SHARE: f64 = 0.002;
 
 /// A cache of chunk bodies.
 pub struct ChunkCache(DB);
@@ -35,6 +36,8 @@ impl ChunkCache {
         // Bodies are compressed already.
         options.set_compression_type(DBCompressionType::None);
         options.set_write_buffer_size(BUFFER_BYTES);
+        options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_SHARE);
+        options.set_memtable_whole_key_filtering(true);
         options.set_keep_log_file_num(1);
         let mut tables = BlockBasedOptions::default();
         tables.set_bloom_filter(FILTER_BITS, false);

@@ -40,6 +40,8 @@ pub(crate) struct PackCache {
     claims: Mutex<HashMap<ChunkName, usize>>,
     /// The packs that are on their way.
     begun: Mutex<HashSet<ChunkName>>,
+    /// The packs that the store has lost. Servers find a file for each.
+    lost: Mutex<HashSet<[u8; 32]>>,
     background: Semaphore,
 }
 
@@ -81,6 +83,7 @@ impl PackCache {
             store,
             claims: Mutex::new(claims),
             begun: Mutex::default(),
+            lost: Mutex::default(),
             background: Semaphore::new(1),
         });
         tokio::spawn(this.clone().answer_servers(requests.context(&opening)?));
@@ -131,7 +134,8 @@ impl PackCache {
     }
 
     fn has_lost<'a>(&self, names: impl IntoIterator<Item = &'a [u8; 32]>) -> bool {
-        names.into_iter().any(|name| self.dir.loss(name).exists())
+        let lost = self.lost.lock();
+        names.into_iter().any(|name| lost.contains(name))
     }
 
     /// Deletes the packs that nothing claims. Blocks.
@@ -220,7 +224,11 @@ impl PackCache {
                 (Err(e), [name]) if e.kind == ErrorKind::Corruption => {
                     tracing::error!(error = %e, "the store has lost memory of a sandbox");
                     let reason = format!("the store has lost a part of it: {e}");
-                    std::fs::write(this.dir.loss(&name.0), reason).context("noting a lost pack")
+                    // Locked first: a restore may follow as soon as a server sees the file.
+                    let mut lost = this.lost.lock();
+                    std::fs::write(this.dir.loss(&name.0), reason).context("noting a lost pack")?;
+                    lost.insert(name.0);
+                    Ok(())
                 }
                 (Err(e), _) => Err(e),
             }

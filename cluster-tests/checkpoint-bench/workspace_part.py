@@ -9,7 +9,7 @@ from typing import Any
 
 from api import Api, Turn
 from daemons import SeparateStore
-from machine import BenchError, flush_disk, now_ms, sum_counters
+from machine import BenchError, flush_disk, now_ms, sum_counters, wait_until
 from part import Part
 
 FILES = 50_000
@@ -78,6 +78,9 @@ class Stopwatch:
 
     def time_start(self, figure: str, workspace: Workspace, action: str, **request: object) -> Any:
         """Times a restore or a fork until a command has read a file. Returns its result."""
+        # The deletion of an earlier instance would slow down whichever size comes next.
+        trash = self.api.socket_path.parent / "state/trash"
+        wait_until("the host has deleted removed files", lambda: not any(trash.iterdir()))
         flush_disk(self.part.directory)
         name, began_ms = f"workspace_{figure}_{workspace.size}", now_ms()
         result = self.api.work(f"sandboxes/{workspace.sandbox}/{action}", request)
@@ -154,7 +157,7 @@ def measure_workspaces(part: Part, root: Path, files: int) -> None:
             watch.time_row("row", workspace)
         for workspace in workspaces * part.rounds:
             watch.time_fork(workspace)
-        for workspace in workspaces * part.rounds:
+        for workspace in workspaces * part.quick_rounds:
             watch.time_restore(workspace)
             watch.time_rollback(workspace)
         part.figures.add("workspace_daemon_peak_bytes", read_daemon_memory(api, "VmHWM"))

@@ -17,6 +17,7 @@ RATIOS = {
     "forks_32_ratio": ("forks_32_ms", "runc_restore_500mb_ms"),
     "forks_32_memory_ratio": ("forks_32_memory_bytes", "parent_memory_bytes"),
     "create_ratio": ("create_ms", "runc_run_ms"),
+    "create_first_ratio": ("create_first_ms", "runc_run_ms"),
     "cold_image_ratio": ("cold_image_ms", "tar_x_ms"),
     **{
         f"workspace_{name}_ratio": (f"workspace_{name}_large_ms", f"workspace_{name}_small_ms")

@@ -4,6 +4,7 @@ import random
 import shutil
 import subprocess
 import tarfile
+import time
 from io import BytesIO
 from pathlib import Path
 
@@ -15,11 +16,12 @@ from part import Part
 from workload import BINARY, IMAGE
 
 FILES_OF_A_DIRECTORY = 50
+CREATE_PAUSE_S = 0.4
 
 
-def time_creation(part: Part, api: Api, figure: str, image: str, *argv: str) -> None:
+def time_creation(part: Part, api: Api, figure: str, image: str, *argv: str, **limits: int) -> None:
     began_ms = now_ms()
-    sandbox = api.create("new", image)
+    sandbox = api.create("new", image, **limits)
     turn = api.exec(sandbox, *argv)
     if turn.output != "ok\n":
         raise BenchError(f"a new sandbox responded {turn.output!r}")
@@ -31,8 +33,13 @@ def time_creation(part: Part, api: Api, figure: str, image: str, *argv: str) -> 
 def measure_create(part: Part) -> None:
     plain = Container(part.directory, part.workload_root, "true")
     with part.run_host() as api:
-        for _ in range(part.quick_rounds):
+        for number in range(part.quick_rounds):
+            # The host makes its spare container now, and not beside the baseline.
+            time.sleep(CREATE_PAUSE_S)
             part.figures.add("runc_run_ms", plain.time_run())
+            # With a limit of its own, it belongs to no series.
+            time_creation(part, api, "create_first", IMAGE, BINARY, "true", pids=1000 + number)
+            time.sleep(CREATE_PAUSE_S)
             time_creation(part, api, "create", IMAGE, BINARY, "true")
 
 

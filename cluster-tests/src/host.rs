@@ -478,6 +478,14 @@ impl TestHost {
         self.state().join("sandboxes").join(id)
     }
 
+    /// Lists the ids of the containers that wait for a sandbox. No sandbox may be starting.
+    pub fn list_spares(&self) -> Vec<String> {
+        let dirs = std::fs::read_dir(self.state().join("sandboxes")).expect("a state directory");
+        let ids = dirs.flatten().flat_map(|dir| dir.file_name().into_string());
+        ids.filter(|id| !id.contains('.') && !self.sandbox_dir(id).join("local.json").exists())
+            .collect()
+    }
+
     /// Returns the directory with the files that a sandbox has changed.
     pub fn upper_dir(&self, id: &str) -> PathBuf {
         self.sandbox_dir(id).join("disk/upper")

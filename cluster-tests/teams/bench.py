@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
-from hosts import Host, build_root, run_hosts
+from hosts import Host, build_root, run_hosts, wait_until
 from outside import Outside
 
 
@@ -72,6 +72,8 @@ def measure(host: Host, sleepers: int, rounds: int) -> dict[str, float]:
         time_request(host, "POST", "s0/stop")
         restores.append(time_request(host, "POST", "s0/restore") + time_request(host, "GET", read))
         host.cli("sandbox sleep s0")
+    sandboxes = host.state / "sandboxes"
+    wait_until("no spare container waits", lambda: not any(sandboxes.iterdir()))
     wake, restore = statistics.median(wakes), statistics.median(restores)
     return {
         "sleepers": sleepers,

@@ -29,5 +29,6 @@ mod programs;
 mod providers;
 mod recovery;
 mod separate_store;
+mod spares;
 mod startup;
 mod upgrade;

@@ -105,6 +105,7 @@ pub use processes::{HeldFile, Hold, Process, open_files, read_age, read_process}
 pub use runtime::builds::{MemoryMount, MemorySource};
 pub use runtime::dumps::Dump;
 pub use runtime::processors::ProcessorShares;
+pub use runtime::spares::SpareContainer;
 pub use runtime::{Capabilities, Created, Runtime, State};
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};

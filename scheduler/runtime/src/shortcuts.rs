@@ -32,6 +32,8 @@ pub enum Shortcut {
     LazyMemory,
     /// A capture reads only the changed ranges of a large file.
     ChangedRanges,
+    /// A container is made before the next sandbox of a series needs it.
+    SpareContainers,
 }
 
 const NAMES: &[(Shortcut, &str)] = &[
@@ -45,6 +47,7 @@ const NAMES: &[(Shortcut, &str)] = &[
     (Shortcut::DirectRestore, "direct-restore"),
     (Shortcut::LazyMemory, "lazy-memory"),
     (Shortcut::ChangedRanges, "changed-ranges"),
+    (Shortcut::SpareContainers, "spare-containers"),
 ];
 
 impl fmt::Display for Shortcut {

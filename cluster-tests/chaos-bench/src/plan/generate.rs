@@ -128,6 +128,7 @@ const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--restart-time=4s", "", 2),
     ("--forget-after=1s", "", 3),
     ("--total-memory=4GiB", "", 4),
+    ("--without-shortcut=spare-containers", "", 10),
 ];
 
 /// Operations on features that the newest release lacks, each with the steps among which one has it.
@@ -138,6 +139,7 @@ const UNRELEASED_OPERATIONS: &[(Operation, u64)] = &[
     (Operation::Turn(Action::Patch), 12),
     (Operation::Sleep, 30),
     (Operation::VisitAsTeam, 120),
+    (Operation::CreateSeries, 60),
 ];
 
 /// Operations that start a sandbox from its checkpoint.

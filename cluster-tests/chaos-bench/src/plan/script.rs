@@ -50,6 +50,8 @@ pub(crate) enum Operation {
     /// Puts a sandbox to sleep, and wakes it with a turn on another host.
     Sleep,
     VisitAsTeam,
+    /// Creates like sandboxes in a row, so that their host makes spare containers.
+    CreateSeries,
     Restore,
     Rollback,
     Fork,

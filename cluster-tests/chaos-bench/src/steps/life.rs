@@ -1,6 +1,7 @@
 //! The life cycle of a sandbox: creation, pause, stop, restore and removal.
 
 use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::output::stdout_of;
 use tidepool_proto::api::{RestoreRequest, SandboxState};
 
 use super::egress::set_secret;
@@ -9,7 +10,7 @@ use crate::plan::model::{Sandbox, State};
 use crate::plan::script::Action;
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
-use crate::violation::Checked;
+use crate::violation::{Checked, Kind};
 use crate::world::World;
 
 pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
@@ -33,6 +34,26 @@ pub(super) fn create_sandbox(world: &mut World, place: usize) -> Checked {
     }
     world.client.run_cli(&line)?;
     world.sandboxes.insert(place, sandbox);
+    Ok(())
+}
+
+pub(super) fn create_series(world: &mut World) -> Checked {
+    for _ in 0..5 {
+        let name = world.make_name("series-");
+        let sandbox = Sandbox::new(name.clone(), Vec::new(), State::default());
+        let client = &world.client;
+        client.run_cli(&format!("sandbox create {name} {IMAGE} --key={name}"))?;
+        let line = format!(
+            "exec {name} --key=name -- /.tidepool/init files read /proc/sys/kernel/hostname"
+        );
+        let result = client.retry(|entrance| {
+            let tried = client.try_cli(entrance, &line);
+            tried.inspect_err(|_| world.revive_if_killed(entrance, &sandbox))
+        })?;
+        let seen = stdout_of(&result);
+        Kind::WrongState.unless(seen.trim() == name, || format!("{name} is called {seen}"))?;
+        forget_sandbox(world, &name)?;
+    }
     Ok(())
 }
 

@@ -109,6 +109,7 @@ fn dispatch(
         Operation::Restore => lend(world, place, life::restore_sandbox),
         Operation::Sleep => lend(world, place, life::sleep_and_wake),
         Operation::VisitAsTeam => teams::visit_as_team(world),
+        Operation::CreateSeries => life::create_series(world),
         Operation::Forget => life::clear_place(world, place),
         Operation::Rollback => lend(world, place, history::roll_back),
         Operation::Fork => {

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
+use tidepool_cluster_tests::wait_until;
 
 use crate::context::Context;
 use files::FilesBefore;
@@ -99,6 +100,9 @@ impl HostWatch {
         if removed.code != 0 {
             context.report(format!("cannot remove the neighbour: {}", removed.stderr));
         }
+        wait_until("no spare container waits", || {
+            context.host.list_spares().is_empty()
+        });
         for left in self.objects.find_remaining() {
             context.report(format!("a removed sandbox left {left}"));
         }

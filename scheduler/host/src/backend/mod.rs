@@ -28,6 +28,11 @@ pub(crate) const BUILD_PREFIX: &str = "build-";
 /// A way to run sandboxes.
 #[async_trait]
 pub(crate) trait Backend: Send + Sync {
+    /// Returns the id that a new sandbox needs to get an instance that was made ahead.
+    fn reserve_spare(&self, _image: TreeId, _spec: &SandboxSpec) -> Option<SandboxId> {
+        None
+    }
+
     /// Starts an instance of an image, with init as its only process.
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
 
@@ -96,7 +101,7 @@ pub(crate) trait HostRuntime: Send + Sync {
     fn start_maintenance(&self);
 
     /// Cleans up at the daemon's end. Instances run on.
-    fn close(&self);
+    async fn close(&self);
 }
 
 /// A checkpoint that is ready to start. Dropping it frees its space.

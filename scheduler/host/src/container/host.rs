@@ -10,6 +10,7 @@ use tidepool_runtime::Runtime;
 
 use crate::container::memory::ProcessMemory;
 use crate::container::served_disks::ServedDisks;
+use crate::container::spares::SpareContainers;
 use crate::disks::Disks;
 use crate::images::Images;
 use crate::state::limits::Limits;
@@ -33,4 +34,5 @@ pub(crate) struct ContainerHost {
     /// The same for files. None without the shortcut.
     pub(crate) lazy_files_from: Option<u64>,
     pub(crate) served_disks: ServedDisks,
+    pub(crate) spares: SpareContainers,
 }

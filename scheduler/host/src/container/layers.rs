@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use tidepool_runtime::Layers;
+use tidepool_proto::TreeId;
+use tidepool_runtime::{Layers, SandboxSpec};
 
-use crate::backend::Launch;
 use crate::container::host::ContainerHost;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
@@ -21,19 +21,21 @@ impl SandboxDir {
 /// until the overlay is mounted.
 pub(super) async fn prepare_layers(
     host: &ContainerHost,
-    launch: &Launch<'_>,
+    dir: &SandboxDir,
+    image: TreeId,
+    spec: &SandboxSpec,
     report: &Reporter,
 ) -> Result<(Layers, ImageInUse)> {
-    let image = host.images.local.open(launch.image, report).await?;
+    let image = host.images.local.open(image, report).await?;
     // In a restore, the disk exists already.
-    let limit = launch.spec.disk_bytes.unwrap_or(host.limits.disk_bytes);
-    host.disks.create_disk(launch.dir, limit).await?;
+    let limit = spec.disk_bytes.unwrap_or(host.limits.disk_bytes);
+    host.disks.create_disk(dir, limit).await?;
     let layers = Layers {
         lower: vec![image.lower.clone()],
         contents: image.contents.clone(),
-        upper: launch.dir.upper(),
-        work: launch.dir.disk().root().join("work"),
-        merged: launch.dir.merged(),
+        upper: dir.upper(),
+        work: dir.disk().root().join("work"),
+        merged: dir.merged(),
     };
     for path in [&layers.upper, &layers.work, &layers.merged] {
         std::fs::create_dir_all(path).context(format!("making {}", path.display()))?;

@@ -3,7 +3,7 @@
 //!
 //! | files | responsibility |
 //! |---|---|
-//! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
+//! | [`start`], [`staging`], [`layers`], [`spares`] | from an image or a checkpoint to a container |
 //! | [`early_changes`], [`served_disks`] | its computed disk |
 //! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
@@ -32,6 +32,7 @@ mod observed;
 mod remember;
 mod served_disks;
 pub(crate) mod setup;
+mod spares;
 mod staging;
 mod start;
 
@@ -39,9 +40,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tidepool_builder::Executor;
-use tidepool_proto::SandboxId;
 use tidepool_proto::api::{BuildEvent, HostStatus, ShortcutStatus};
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::{SandboxId, TreeId};
 use tidepool_runtime::{NetworkProblem, SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
@@ -58,6 +59,10 @@ pub(crate) struct Containers(pub(crate) Arc<ContainerHost>);
 
 #[async_trait]
 impl Backend for Containers {
+    fn reserve_spare(&self, image: TreeId, spec: &SandboxSpec) -> Option<SandboxId> {
+        self.0.spares.reserve(image, spec)
+    }
+
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
         Starter::new(&self.0, launch).start_fresh(report).await
     }
@@ -160,7 +165,8 @@ impl HostRuntime for Containers {
         maintenance::start_maintenance(&self.0);
     }
 
-    fn close(&self) {
+    async fn close(&self) {
+        self.0.close_spares().await;
         self.0.runtime.close();
         self.0.memory.dumps.close();
     }

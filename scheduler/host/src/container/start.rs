@@ -40,6 +40,7 @@ impl<'a> Starter<'a> {
         let mut running = self.start_init(report).await?;
         running.large_files = watch_large_files(self.host, running.dir.upper(), None).await;
         self.reserve_inodes().await?;
+        self.host.expect_more(self.launch);
         self.hand_over(running)
     }
 
@@ -115,12 +116,20 @@ impl<'a> Starter<'a> {
     }
 
     /// Starts a container with init as its only process, on the files in its upper.
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn start_init(&self, report: &Reporter) -> Result<ObservedContainer> {
         report.progress("starting", 0, None);
         let (runtime, launch) = (&self.host.runtime, self.launch);
         let (name, key, sandbox) = (&launch.name, &launch.init_key, launch.sandbox);
-        let (layers, _image) = prepare_layers(self.host, launch, report).await?;
-        let created = runtime.create(name, launch.spec, &layers, key).await?;
+        let created = match self.host.take_spare(launch).await? {
+            Some(created) => created,
+            None => {
+                let (layers, _image) =
+                    prepare_layers(self.host, launch.dir, launch.image, launch.spec, report)
+                        .await?;
+                runtime.create(name, launch.spec, &layers, key).await?
+            }
+        };
         // The kernel mounts a new `/proc` in a nested namespace only if nothing covers the old one.
         if launch.wants_boot_id
             && !launch.spec.nested_namespaces
@@ -147,7 +156,7 @@ impl<'a> Starter<'a> {
         report.progress("restoring processes", 0, None);
         let (host, launch) = (self.host, self.launch);
         let (name, spec) = (&launch.name, launch.spec);
-        let (layers, _image) = prepare_layers(host, launch, report).await?;
+        let (layers, _image) = prepare_layers(host, launch.dir, launch.image, spec, report).await?;
         let lazy = images.lazy.as_ref();
         let lazy = lazy.map(|lazy| host.describe_lazy_restore(lazy, spec, launch.is_new_fork));
         let created = host

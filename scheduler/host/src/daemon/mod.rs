@@ -85,7 +85,7 @@ impl Daemon {
         if let Some(node) = node {
             node.shutdown().await;
         }
-        self.host.runtime.close();
+        self.host.runtime.close().await;
     }
 
     /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.

@@ -232,6 +232,7 @@ async fn build_context(
         lazy_memory_from: config.lazy_memory_from,
         lazy_files_from,
         served_disks: Default::default(),
+        spares: Default::default(),
     });
     Ok(HostContext {
         runtime: Box::new(Containers(containers.clone())),

@@ -61,7 +61,10 @@ pub(crate) async fn create_sandbox(
         apply_policy(host, &mut record, policy).await?;
     }
     let (name, origin) = (record.name.clone(), record.origin.clone());
-    let sandbox = match register_sandbox(host, record).await {
+    let backend = host.choose_backend(&record.spec).ok();
+    let spare = backend.and_then(|backend| backend.reserve_spare(record.image, &record.spec));
+    let id = spare.unwrap_or_else(|| SandboxId(rand::random()));
+    let sandbox = match register_sandbox(host, id, record).await {
         Ok(sandbox) => sandbox,
         Err(e) => {
             // The name may be taken by an earlier try of this request. Otherwise this fails.
@@ -186,13 +189,13 @@ async fn is_name_taken(host: &Host, name: &str) -> Result<bool> {
     Ok(host.store.client.sandbox_by_name(name).await?.is_some())
 }
 
-/// Gives a new sandbox its id, and reserves its name and its part of its team's quotas.
-pub(crate) async fn register_sandbox(host: &Host, record: SandboxRecord) -> Result<Arc<Sandbox>> {
-    let (id, name, spec) = (
-        SandboxId(rand::random()),
-        &record.name.clone(),
-        &record.spec.clone(),
-    );
+/// Reserves the name of a new sandbox, and its part of its team's quotas.
+pub(crate) async fn register_sandbox(
+    host: &Host,
+    id: SandboxId,
+    record: SandboxRecord,
+) -> Result<Arc<Sandbox>> {
+    let (name, spec) = (&record.name.clone(), &record.spec.clone());
     let demand = Demand {
         host,
         name,

@@ -64,10 +64,11 @@ pub(crate) async fn fork_sandbox(
     join_team(&mut record, team.as_ref());
     add_need(host, &mut record)?;
     inherit_policy(host, &parent, &request, &mut record).await?;
+    let id = SandboxId(rand::random());
     let registered = if request.stopped {
-        register_name(host, SandboxId(rand::random()), record).await
+        register_name(host, id, record).await
     } else {
-        register_sandbox(host, record).await
+        register_sandbox(host, id, record).await
     };
     let fork = match registered {
         Ok(fork) => fork,

@@ -41,6 +41,11 @@ pub fn renew(root: &Path, init_pid: i32, hostname: &str) -> Result<()> {
     }
     // This adds the new name to `/etc/hosts`.
     write_network_files(root, hostname, "")?;
+    set_hostname(init_pid, hostname)
+}
+
+/// Call it on a thread that ends soon, as [`renew`].
+pub(crate) fn set_hostname(init_pid: i32, hostname: &str) -> Result<()> {
     let rename = || -> io::Result<()> {
         let namespace = File::open(format!("/proc/{init_pid}/ns/uts"))?;
         let kind = LinkNameSpaceType::HostNameAndNISDomainName;

@@ -2,13 +2,22 @@
 
 use crate::config::SandboxSpec;
 use crate::error::{Context, Result, SandboxError};
-use std::io::{PipeReader, Write};
+use std::io::{PipeReader, PipeWriter, Write};
 use tidepool_init::auth::Key;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
 
 /// Fills a pipe with the set-up that init reads from its standard input.
 pub fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
+    let (reader, writer) = open_setup_pipe()?;
+    write_setup(writer, spec, key).map(|()| reader)
+}
+
+pub(crate) fn open_setup_pipe() -> Result<(PipeReader, PipeWriter)> {
+    std::io::pipe().context(|| "cannot create a pipe to init".into())
+}
+
+pub(crate) fn write_setup(mut pipe: PipeWriter, spec: &SandboxSpec, key: &Key) -> Result<()> {
     let setup = Setup {
         key: *key,
         user: (!spec.user.is_empty()).then(|| spec.user.clone()),
@@ -23,9 +32,7 @@ pub fn pipe_setup(spec: &SandboxSpec, key: &Key) -> Result<PipeReader> {
             Setup::MAX
         )));
     }
-    let no_pipe = || "cannot create a pipe to init".into();
-    let (reader, mut writer) = std::io::pipe().context(no_pipe)?;
     // The bytes fit into the pipe's buffer, so this does not wait for a reader.
-    writer.write_all(&bytes).context(no_pipe)?;
-    Ok(reader)
+    pipe.write_all(&bytes)
+        .context(|| "cannot write to init".into())
 }

@@ -8,6 +8,7 @@ use crate::container::oci_config::UserNamespace;
 use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, blocking};
 use crate::files::{read_json, write_unsynced};
+use crate::init_client::setup::pipe_setup;
 use crate::network::netns;
 use crate::record::Record;
 use rustix::mount::MountFlags;
@@ -57,7 +58,8 @@ impl Runtime {
                 (record.clone(), spec.clone(), self.records.dir(name));
             let watch =
                 blocking(move || prepare_bundle(&own_record, &own_spec, &mounts, &bundle)).await?;
-            self.create_container(&record, spec, key).await?;
+            self.create_container(&record, spec, pipe_setup(spec, key)?)
+                .await?;
             Ok(watch)
         };
         let created = create.await;

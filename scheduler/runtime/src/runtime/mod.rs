@@ -9,6 +9,7 @@ mod interrupted;
 pub(crate) mod processors;
 mod restore_limits;
 mod restores;
+pub(crate) mod spares;
 mod vms;
 
 use crate::checkpoint::{self, Criu, CriuTarget, TrackedMemory, WaitingWorkers};
@@ -37,6 +38,7 @@ use crate::record::{Record, Records};
 use crate::shortcuts::Shortcuts;
 use crate::vm::Note;
 use std::fs;
+use std::io::PipeReader;
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -194,13 +196,15 @@ impl Runtime {
             let (root, ids) = (layers.merged.clone(), record.ids);
             let files = FirstFiles::new(spec.hostname_or(name), spec.network);
             blocking(move || run_as_root_inside(ids, || files.write(&root, is_new))).await?;
-            self.create_container(&record, spec, key).await
+            self.create_container(&record, spec, pipe_setup(spec, key)?)
+                .await
         };
         let created = create.await;
         self.clean_up_failure(name, created).await
     }
 
     /// Starts the init of a created sandbox. When this returns, init accepts connections.
+    #[tracing::instrument(level = "debug", skip_all)]
     pub async fn start(&self, name: &SandboxName) -> Result<()> {
         let record = self.records.get(name)?;
         self.runc.start(name, &self.records.dir(name)).await?;
@@ -427,6 +431,7 @@ impl Runtime {
     }
 
     /// Creates the record of a sandbox, and then its network namespace and its cgroups.
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn claim_resources(
         &self,
         name: &SandboxName,
@@ -455,6 +460,7 @@ impl Runtime {
     }
 
     /// Adds the mounts, the OCI configuration and the network.
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn complete_resources(
         &self,
         record: &Record,
@@ -482,13 +488,13 @@ impl Runtime {
         Ok(())
     }
 
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn create_container(
         &self,
         record: &Record,
         spec: &SandboxSpec,
-        key: &Key,
+        setup: PipeReader,
     ) -> Result<Created> {
-        let setup = pipe_setup(spec, key)?;
         let bundle = self.records.dir(&record.name);
         let _move = ExpectedMove::announce(&self.cgroups, &record.cgroup);
         let created = find_created(self.runc.create(record, &bundle, setup).await?);

@@ -1,0 +1,90 @@
+//! The methods of [`Runtime`] that create a container before its sandbox is known.
+
+use super::{Created, Runtime};
+use crate::config::{Layers, SandboxName, SandboxSpec};
+use crate::container::first_files::FirstFiles;
+use crate::container::identity;
+use crate::container::oci_config::UserNamespace;
+use crate::container::user_namespace::run_as_root_inside;
+use crate::error::{Result, SandboxError, blocking};
+use crate::init_client::setup::{open_setup_pipe, write_setup};
+use crate::record::Record;
+use std::io::PipeWriter;
+use tidepool_init::auth::Key;
+
+/// A created container that lacks its host name, its first files and the set-up of its init.
+pub struct SpareContainer {
+    record: Record,
+    created: Created,
+    setup: PipeWriter,
+}
+
+impl SandboxSpec {
+    /// Returns the settings that a spare container must have, if one can serve. It would show an
+    /// outdated source of a mount, and its router would lack rules.
+    pub fn for_spare(&self) -> Option<Self> {
+        (self.mounts.is_empty() && !self.filtered).then(|| Self {
+            hostname: String::new(),
+            env: Vec::new(),
+            cwd: String::new(),
+            user: String::new(),
+            init: None,
+            ..self.clone()
+        })
+    }
+}
+
+impl Runtime {
+    /// Does the slow part of [`Self::create`], on an empty upper and with this host's own init.
+    pub async fn create_spare(
+        &self,
+        name: &SandboxName,
+        spec: &SandboxSpec,
+        layers: &Layers,
+    ) -> Result<SpareContainer> {
+        let create = async {
+            let record = self
+                .create_resources(name, spec, layers, UserNamespace::Host)
+                .await?;
+            let (input, setup) = open_setup_pipe()?;
+            let created = self.create_container(&record, spec, input).await?;
+            Ok(SpareContainer {
+                record,
+                created,
+                setup,
+            })
+        };
+        let created = create.await;
+        self.clean_up_failure(name, created).await
+    }
+
+    /// Does the rest. After a failure, the caller destroys the container.
+    pub async fn complete_spare(
+        &self,
+        spare: SpareContainer,
+        spec: &SandboxSpec,
+        key: &Key,
+    ) -> Result<Created> {
+        let SpareContainer {
+            record,
+            created,
+            setup,
+        } = spare;
+        // While it waited, its process may have been killed, or frozen by a lease guard.
+        if self.cgroups.list_processes(&record.cgroup)? != [created.init_pid]
+            || self.cgroups.is_frozen(&record.cgroup)?
+        {
+            return Err(SandboxError::NotRunning(record.name.to_string()));
+        }
+        write_setup(setup, spec, key)?;
+        let files = FirstFiles::new(spec.hostname_or(&record.name), spec.network);
+        blocking(move || {
+            run_as_root_inside(record.ids, || {
+                files.write(&record.layers.merged, true)?;
+                identity::set_hostname(created.init_pid, &files.hostname)
+            })
+        })
+        .await?;
+        Ok(created)
+    }
+}

@@ -6,16 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidepool_proto::GroupId;
+use bytes::Bytes;
 use tidepool_proto::wire::{self, Request, request, response};
+use tidepool_proto::{GroupId, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::router::Router;
+use super::router::{Delivery, Router};
 use crate::error::ClientError;
 
 /// The other members are asked after each of these delays. Then the host sends a new renewal.
 const DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_millis(550)];
+/// Members can change without a failed request, and must be known before their leader stalls.
+const MAX_MAP_AGE: Duration = Duration::from_secs(10);
 
 impl Router {
     /// Like [`Router::call`]. If the leader of `group` is late, also asks the other members, one of
@@ -26,6 +29,7 @@ impl Router {
         op: request::Op,
     ) -> Result<response::Op, ClientError> {
         let frame = wire::frame(&Request::from(op.clone()))?;
+        self.refresh_map_older_than(MAX_MAP_AGE);
         let mut hedges = JoinSet::new();
         if let Some(map) = self.map() {
             let members = map.members(group).iter().copied();
@@ -34,7 +38,7 @@ impl Router {
                     let (router, frame) = (self.clone(), frame.clone());
                     hedges.spawn(async move {
                         sleep(delay).await;
-                        router.try_as_leader(group, node, frame).await
+                        router.ask_member(group, node, frame).await
                     });
                 }
             }
@@ -49,6 +53,25 @@ impl Router {
                     }
                 }
             }
+        }
+    }
+
+    /// Asks a member, and then the new leader that it names, which may have become a member lately.
+    async fn ask_member(
+        &self,
+        group: GroupId,
+        member: NodeId,
+        frame: Bytes,
+    ) -> Option<response::Op> {
+        let late = self.map()?.leader(group);
+        let named = match self.try_as_leader(group, member, frame.clone()).await? {
+            Delivery::Answered(reply) => return Some(reply),
+            Delivery::NotLeader(reply) => NodeId::read_optional(reply.leader),
+        };
+        let leader = named.filter(|node| Some(*node) != late)?;
+        match self.try_as_leader(group, leader, frame).await? {
+            Delivery::Answered(reply) => Some(reply),
+            Delivery::NotLeader(_) => None,
         }
     }
 }

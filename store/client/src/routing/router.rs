@@ -335,16 +335,25 @@ impl Router {
         group: GroupId,
         node: NodeId,
         frame: Bytes,
-    ) -> Option<response::Op> {
+    ) -> Option<Delivery> {
         let addr = self.map()?.addr(node)?;
         // Without a permit: requests that wait for a stalled leader may hold them all.
         let reply = self.pool.exchange(addr, frame, self.nodes.patience(addr));
-        match reply.await.ok()? {
-            response::Op::NotLeader(_) => None,
+        Some(match reply.await.ok()? {
+            response::Op::NotLeader(reply) => Delivery::NotLeader(reply),
             reply => {
                 self.nodes.update_map(|m| m.set_leader(group, Some(node)));
-                Some(reply)
+                Delivery::Answered(reply)
             }
+        })
+    }
+
+    /// Requests a new map in the background, if the last request is longer ago than `age`.
+    pub(super) fn refresh_map_older_than(self: &Arc<Self>, age: Duration) {
+        let requested_at = self.map_requested_at.try_lock().map(|at| *at);
+        if requested_at.is_ok_and(|at| at.is_none_or(|at| at.elapsed() > age)) {
+            let router = self.clone();
+            tokio::spawn(async move { router.refresh_map(router.deadline()).await });
         }
     }
 

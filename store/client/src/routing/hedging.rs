@@ -33,12 +33,13 @@ impl Router {
         let mut hedges = JoinSet::new();
         if let Some(map) = self.map() {
             let members = map.members(group).iter().copied();
-            for node in members.filter(|node| Some(*node) != map.leader(group)) {
+            let late = map.leader(group);
+            for node in members.filter(|node| Some(*node) != late) {
                 for delay in DELAYS {
                     let (router, frame) = (self.clone(), frame.clone());
                     hedges.spawn(async move {
                         sleep(delay).await;
-                        router.ask_member(group, node, frame).await
+                        router.ask_member(group, node, late, frame).await
                     });
                 }
             }
@@ -56,14 +57,14 @@ impl Router {
         }
     }
 
-    /// Asks a member, and then the new leader that it names, which may have become a member lately.
+    /// Asks a member, and then the leader that it names, unless that is the `late` one.
     async fn ask_member(
         &self,
         group: GroupId,
         member: NodeId,
+        late: Option<NodeId>,
         frame: Bytes,
     ) -> Option<response::Op> {
-        let late = self.map()?.leader(group);
         let named = match self.try_as_leader(group, member, frame.clone()).await? {
             Delivery::Answered(reply) => return Some(reply),
             Delivery::NotLeader(reply) => NodeId::read_optional(reply.leader),

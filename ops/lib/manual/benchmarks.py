@@ -42,21 +42,32 @@ def fill_row(cells: list[str], result: dict[str, Any]) -> list[str]:
 
 
 def is_measured(cells: list[str], result: dict[str, Any]) -> bool:
-    """Two benchmarks have a `create_ratio`. Only one of them has its baseline in `RATIOS`."""
     field = cells[-1].strip("`")
     has_baseline = field in RATIOS and RATIOS[field][1] in result
     return result.get(field) is not None and has_baseline == (len(cells) > PLAIN_CELLS)
 
 
-def read_rows(page: Path) -> list[tuple[str, list[str]]]:
+def find_measured_rows(page: str, result: dict[str, Any]) -> list[list[str]]:
+    """Benchmarks share names of fields, so this takes the one with the most rows in `result`."""
+    rows: dict[str, list[list[str]]] = {}
+    benchmark = ""
+    for line, cells in split_rows(page):
+        if line.startswith("ops/bench "):
+            benchmark = line.split()[1]
+        elif cells and is_measured(cells, result):
+            rows.setdefault(benchmark, []).append(cells)
+    return max(rows.values(), key=len, default=[])
+
+
+def split_rows(page: str) -> list[tuple[str, list[str]]]:
     """Returns each line with its cells. A line outside of tables has none."""
-    lines = page.read_text().splitlines()
+    lines = page.splitlines()
     return [(line, line[2:-2].split(" | ") if line.startswith("| ") else []) for line in lines]
 
 
 def replace_rows(page: Path, new: dict[str, list[str]]) -> None:
     lines = []
-    for line, cells in read_rows(page):
+    for line, cells in split_rows(page.read_text()):
         if cells and cells[0] in new:
             figures = new[cells[0]][:-1][: len(cells)]
             line = f"| {' | '.join(figures + cells[len(figures) :])} |"
@@ -74,8 +85,7 @@ def fill_in_figures(output: str) -> None:
     if result.get("workspace_files_large", 50_000) != 50_000:
         raise ManualError("this run has --workspace-files, and the page needs the default")
     page = ROOT / "docs/benchmarks.md"
-    rows = [cells for _, cells in read_rows(page) if cells]
-    measured = [cells for cells in rows if is_measured(cells, result)]
+    measured = find_measured_rows(page.read_text(), result)
     if not measured:
         raise ManualError("docs/benchmarks.md has no row for any field of this result")
     for changed in (page, ROOT / "README.md"):

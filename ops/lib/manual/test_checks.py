@@ -4,6 +4,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from benchmarks import find_measured_rows
 from help_text import parse_help
 from links import find_broken_links
 from markdown import Page
@@ -67,6 +68,16 @@ class Usage(unittest.TestCase):
         page = "`tidepool exex web`\n```sh\ntrue; tidepool exec web --other 'a\nb'\n```"
         expected = ["`tidepool exec` has no option --other", "`tidepool` has no command exex"]
         self.assertEqual(list_usage_faults(page), expected)
+
+
+class Figures(unittest.TestCase):
+    def test_result_fills_only_the_rows_of_its_own_benchmark(self):
+        page = (
+            "ops/bench egress\n| twice | 0 | `doubled` |\n| silent | 0 | `unreported` |\n"
+            "ops/bench failover\n| killed | 20 | `kills` |\n"
+        )
+        rows = find_measured_rows(page, {"kills": 200, "doubled": 0, "unreported": 0})
+        self.assertEqual([cells[0] for cells in rows], ["twice", "silent"])
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ mod growth;
 mod integrity;
 mod moves;
 mod refounding;
+mod space;
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};

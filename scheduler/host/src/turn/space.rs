@@ -23,7 +23,10 @@ const RETURN_CHECK: Duration = Duration::from_millis(20);
 
 /// Frees space for a turn that was refused. Returns whether the store has deleted anything.
 pub(super) async fn free_space_for_turn(host: &HostContext) -> bool {
+    let began = Instant::now();
+    // One collection may end early, as when its node loses the lead.
     reclaim_space(host, REFUSED_WAIT).await
+        || reclaim_space(host, REFUSED_WAIT.saturating_sub(began.elapsed())).await
 }
 
 /// Notes whether large turns fit on the disk, for the condition `disk_full`.

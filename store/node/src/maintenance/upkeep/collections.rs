@@ -22,6 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// A request waits this long for its collection. A node that relays it waits a little longer.
 const REQUEST_WAIT: Duration = Duration::from_secs(2);
+/// A longer pause is not waited for: a refused turn waits 30 s, and the collection needs time too.
+const MAX_AWAITED_PAUSE: Duration = Duration::from_secs(25);
 const MAX_COST_OF_FAILURE: Duration = Duration::from_millis(250);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -129,7 +131,7 @@ impl Collections {
         self.is_hasty.fetch_or(r.is_short, Relaxed);
         self.wake.notify_one();
         let time_left = self.last.lock().find_time_left(Demand::Space, self.every);
-        if time_left > REQUEST_WAIT || !self.context.space.may_delete() {
+        if time_left > MAX_AWAITED_PAUSE || !self.context.space.may_delete() {
             return Ok(response::Reclaimed::default());
         }
         let mut served = self.served.subscribe();

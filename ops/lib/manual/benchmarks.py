@@ -24,6 +24,8 @@ def format_figure(field: str, result: dict[str, Any]) -> str:
     value = result[field]
     if isinstance(value, bool):
         return "yes" if value else "no"
+    if field.endswith(("geomean_ratio", "max_ratio")):
+        return f"{value:.3f}"
     if "_ms" in field:
         return f"{format_number(value / 1000)} s" if value >= 1000 else f"{format_number(value)} ms"
     if field.endswith("_bytes"):
@@ -80,7 +82,8 @@ def fill_in_figures(output: str) -> None:
         result = json.loads(output.strip().rpartition("\n")[2])
     except ValueError as error:
         raise ManualError(f"the last line of stdin is no JSON: {error}") from error
-    if result.get("scale", 1) != 1:
+    # The inspector's `scale` is a list of results.
+    if isinstance(result.get("scale"), int | float) and result["scale"] != 1:
         raise ManualError(f"this run has the scale {result['scale']}, and the page needs 1")
     if result.get("workspace_files_large", 50_000) != 50_000:
         raise ManualError("this run has --workspace-files, and the page needs the default")

@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use rustc_hash::FxHashSet;
 use tidepool_proto::ChunkName;
 use tidepool_proto::tree::Content;
 
@@ -44,9 +45,9 @@ fn list_own_contents<'a>(index: &'a TreeIndex, other: &'a TreeIndex) -> HashMap<
 fn list_chunks(
     content: &Content,
     source: &mut dyn ChunkSource,
-) -> Result<HashSet<ChunkName>, SourceError> {
+) -> Result<FxHashSet<ChunkName>, SourceError> {
     Ok(match content {
-        Content::Inline(_) => HashSet::new(),
+        Content::Inline(_) => FxHashSet::default(),
         Content::Recipe(recipe) => recipe.chunks().collect(),
         Content::Stored { len, recipe } => load_recipe(source, recipe, *len)?.chunks().collect(),
     })

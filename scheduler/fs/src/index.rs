@@ -48,13 +48,15 @@ pub(crate) struct Dir {
     pub(crate) times: Option<InodeTimes>,
     /// Whether a program may have set that time, as `touch` does.
     pub(crate) is_mtime_set: bool,
-    pub(crate) children: BTreeMap<Name, Child>,
+    pub(crate) children: Arc<BTreeMap<Name, Child>>,
     /// The node of its children, or `None` if it is empty. Invalid while `stale`.
     pub(crate) node: Option<BlobRef>,
     /// The number of direct children that are not directories. Invalid while `stale`.
     pub(crate) files: u64,
     /// The bytes of those children, without hard-linked files. Invalid while `stale`.
     pub(crate) bytes: u64,
+    /// Whether all those children are [plain](Leaf::is_plain). Invalid while `stale`.
+    pub(crate) has_only_plain_files: bool,
     /// Whether it, or anything below it, has changed since its node was encoded.
     pub(crate) stale: bool,
 }
@@ -78,6 +80,13 @@ impl Leaf {
     /// Tells whether this is an overlay's mark of a removed name.
     pub(crate) fn is_whiteout(&self) -> bool {
         matches!(self.kind, Kind::CharDevice { major: 0, minor: 0 })
+    }
+
+    /// Tells whether this is a regular file with one name, whose entry has its number and times.
+    fn is_plain(&self) -> bool {
+        let identity = self.meta.identity.as_ref();
+        matches!(self.kind, Kind::File { link_group, .. } if link_group.is_none())
+            && identity.is_some_and(|id| id.inode == self.ino && id.times.is_some())
     }
 
     pub(crate) fn content(&self) -> Option<&Content> {
@@ -132,6 +141,14 @@ impl TreeIndex {
             tree: TreeId([0; 32]),
             bytes: 0,
             files: 0,
+        }
+    }
+
+    /// Returns an empty index whose new directories get none of the ids of this one.
+    pub(crate) fn begin_successor(&self) -> Self {
+        Self {
+            next_dir_id: self.next_dir_id,
+            ..Self::new(0)
         }
     }
 
@@ -249,10 +266,12 @@ impl TreeIndex {
         Some(depth)
     }
 
-    /// Adds a directory, and leaves its parent as it is.
-    pub(crate) fn insert_dir(&mut self, dir: Dir) -> DirId {
-        let id = DirId(self.next_dir_id);
-        self.next_dir_id += 1;
+    /// Adds a directory, with its id in a predecessor or a new one. Leaves its parent as it is.
+    pub(crate) fn insert_dir(&mut self, id: Option<DirId>, dir: Dir) -> DirId {
+        let id = id.unwrap_or_else(|| {
+            self.next_dir_id += 1;
+            DirId(self.next_dir_id - 1)
+        });
         self.dirs_by_ino.insert(dir.ino, id);
         self.dirs.insert(&id, Arc::new(dir));
         id
@@ -261,10 +280,10 @@ impl TreeIndex {
     /// Adds an empty directory at its place.
     pub(crate) fn add_dir(&mut self, dir: Dir) -> DirId {
         let (parent, name) = (dir.parent, dir.name.clone());
-        let id = self.insert_dir(dir);
+        let id = self.insert_dir(None, dir);
         match parent.and_then(|p| self.edit_dir(p)) {
             Some(parent) => {
-                parent.children.insert(name, Child::Dir(id));
+                parent.edit_children().insert(name, Child::Dir(id));
             }
             None => self.root = id,
         }
@@ -294,13 +313,16 @@ impl TreeIndex {
             self.places.push_item(leaf.ino, (dir, name.clone()));
         }
         if let Some(dir) = self.edit_dir(dir) {
-            dir.children.insert(name, Child::Leaf(leaf));
+            dir.edit_children().insert(name, Child::Leaf(leaf));
         }
     }
 
     /// Takes an entry out. A directory stays known until [`Self::drop_orphans`]: it may have moved.
     pub(crate) fn take_child(&mut self, dir: DirId, name: &[u8]) {
-        let Some(child) = self.edit_dir(dir).and_then(|d| d.children.remove(name)) else {
+        let Some(child) = self
+            .edit_dir(dir)
+            .and_then(|d| d.edit_children().remove(name))
+        else {
             return;
         };
         match child {
@@ -323,7 +345,7 @@ impl TreeIndex {
             dir.name = name.clone();
         }
         if let Some(parent) = self.edit_dir(parent) {
-            parent.children.insert(name, Child::Dir(id));
+            parent.edit_children().insert(name, Child::Dir(id));
         }
         // The moved directory may be stale. `edit_dir` has made its new ancestors stale too.
     }
@@ -350,7 +372,7 @@ impl TreeIndex {
             if self.dirs_by_ino.get(dir.ino) == Some(&id) {
                 self.dirs_by_ino.remove(dir.ino);
             }
-            for (name, child) in &dir.children {
+            for (name, child) in dir.children.iter() {
                 match child {
                     Child::Dir(sub) => gone.push(*sub),
                     Child::Leaf(leaf) => self.forget_place(leaf, id, name),
@@ -448,11 +470,16 @@ impl Dir {
         self.is_mtime_set && self.mtime != old.mtime
     }
 
+    pub(crate) fn edit_children(&mut self) -> &mut BTreeMap<Name, Child> {
+        Arc::make_mut(&mut self.children)
+    }
+
     pub(crate) fn update_totals(&mut self) {
-        (self.files, self.bytes) = (0, 0);
+        (self.files, self.bytes, self.has_only_plain_files) = (0, 0, true);
         for child in self.children.values() {
             if let Child::Leaf(leaf) = child {
                 self.files += 1;
+                self.has_only_plain_files &= leaf.is_plain();
                 if let Kind::File {
                     link_group: None, ..
                 } = leaf.kind

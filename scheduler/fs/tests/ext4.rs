@@ -240,7 +240,7 @@ pub(crate) fn change(
     Ok(())
 }
 
-/// Checks that the help of each known index gives the very disk that the store alone gives.
+/// Checks that the help of each known index gives the very disk and index of the store alone.
 fn check_known_indexes(tree: TreeId, known: &[&TreeIndex], size: u64, chunks: &mut Chunks) {
     let (dir, geometry) = (Scratch::new("known"), Geometry::new(size).unwrap());
     let mut compute = |known| {
@@ -256,7 +256,11 @@ fn check_known_indexes(tree: TreeId, known: &[&TreeIndex], size: u64, chunks: &m
         let all = capture_all(dir.path(), None, &mut Chunks::default()).index;
         let children = all.root_node().as_root().unwrap().1.cloned().unwrap();
         let mut node = IndexNodes::new([&all]).find(&children).unwrap();
-        node.entries.remove(0).kind
+        let numbers = 0..=geometry.count_inodes().min(100_000);
+        let mut paths = Vec::from_iter(numbers.map(|ino| index.paths_of(ino)));
+        paths.iter_mut().for_each(|paths| paths.sort());
+        let totals = (index.files(), index.bytes(), index.directories());
+        (node.entries.remove(0).kind, paths, totals)
     };
     let alone = compute(None);
     for index in known {
@@ -305,6 +309,23 @@ fn check_seed(seed: u64) {
         copy.capture(Some(&index), chunks).tree,
         "seed {seed}"
     );
+    for known in [&before.index, &after.index] {
+        let loaded = load_tree(
+            before.tree,
+            Geometry::new(size).unwrap(),
+            Some(known),
+            chunks,
+        );
+        let index = loaded.unwrap().index.for_device(index.dev());
+        let (upper, options) = (copy.upper(), CaptureOptions::SANDBOX);
+        let again = capture_dirty(&upper, &key(), options, &index, &find_changed(), chunks);
+        let again = again.unwrap();
+        assert_eq!(
+            (again.tree, again.files, again.bytes, again.full_walk),
+            (after.tree, after.files, after.bytes, None),
+            "seed {seed}"
+        );
+    }
     for tree in [before.tree, after.tree] {
         check_known_indexes(tree, &[&before.index, &index, &after.index], size, chunks);
     }
@@ -340,6 +361,61 @@ fn many_directories_load_alike_on_two_threads_and_from_a_known_index() {
     let (copy, ..) = Disk::compute(captured.tree, SIZES[1], chunks);
     assert_eq!(copy.capture(None, chunks).tree, captured.tree);
     check_known_indexes(captured.tree, &[&captured.index], SIZES[1], chunks);
+}
+
+#[test]
+fn unchanged_directories_load_alike_after_moves_links_and_reused_numbers() {
+    let (disk, chunks) = (Disk::empty(SIZES[2]), &mut Chunks::default());
+    let steps = [
+        "for d in a a/x b b/x c d e f g h; do mkdir $d; seq 9 | split -l1 - $d/; done",
+        "mv a b/x/moved; mv b/x/moved/x a; chmod 700 c; mknod whiteout c 0 0",
+        "ln d/aa e/link; rm f/aa; ln -s nothing f/link; mv f/link b/x",
+        "rm -r b d; mkdir b; seq 40 | split -l1 - b/",
+        "for d in $(seq 40); do mkdir ../$d; mv ../$d .; echo $d >$d/far; done",
+    ];
+    let indexes = steps.map(|step| {
+        run(Command::new("sh")
+            .args(["-ec", step])
+            .current_dir(disk.upper()));
+        disk.capture(None, chunks).index
+    });
+    for index in &indexes {
+        check_known_indexes(index.tree(), &indexes.each_ref(), SIZES[2], chunks);
+    }
+    let (last, smaller) = (&indexes[4], Geometry::new(SIZES[0]).unwrap());
+    assert!(
+        load_tree(last.tree(), smaller, None, chunks)
+            .unwrap()
+            .renumbered
+            > 0
+    );
+    check_known_indexes(last.tree(), &[last], SIZES[0], chunks);
+}
+
+#[test]
+fn directory_that_a_tree_names_twice_gets_new_numbers_despite_a_known_index() {
+    use tidepool_fs::ChunkSink;
+    use tidepool_proto::{recipe::BlobRef, tree::TreeNode};
+    let (disk, chunks) = (Disk::empty(SIZES[0]), &mut Chunks::default());
+    fs::create_dir(disk.upper().join("a")).unwrap();
+    fs::write(disk.upper().join("a/file"), "text").unwrap();
+    let known = disk.capture(None, chunks).index;
+    let root = known.root_node();
+    let (meta, top) = root.as_root().unwrap();
+    let mut top = IndexNodes::new([&known]).find(top.unwrap()).unwrap();
+    top.entries.push(top.entries[0].clone());
+    top.entries[1].name = b"b".into();
+    let mut store = |node: TreeNode| {
+        let bytes = node.encode();
+        let (name, len) = (key().name(&bytes), bytes.len() as u64);
+        chunks.chunk(name, &bytes, &[]).unwrap();
+        let chunks = vec![name];
+        BlobRef { len, chunks }
+    };
+    let root = TreeNode::root(meta.clone(), Some(store(top)));
+    let tree = TreeId(store(root).chunks[0].0);
+    assert_eq!(Disk::compute(tree, SIZES[0], chunks).1.renumbered, 2);
+    check_known_indexes(tree, &[&known], SIZES[0], chunks);
 }
 
 #[test]

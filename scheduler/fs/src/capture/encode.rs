@@ -76,7 +76,7 @@ fn set_link_group(index: &mut TreeIndex, dir: DirId, name: Name, group: Option<u
         *link_group = group;
     }
     if let Some(dir) = index.edit_dir(dir) {
-        dir.children.insert(name, Child::Leaf(Arc::new(new)));
+        dir.edit_children().insert(name, Child::Leaf(Arc::new(new)));
     }
 }
 
@@ -155,7 +155,7 @@ fn find_same_dir<'p>(previous: &'p TreeIndex, dir: &Dir) -> Option<&'p Dir> {
 fn same_entries(index: &TreeIndex, dir: &Dir, previous: &TreeIndex, old: &Dir) -> bool {
     let meta = |index: &TreeIndex, id| index.dirs.get(&id).map(|d| d.meta.clone());
     dir.children.len() == old.children.len()
-        && dir.children.iter().zip(&old.children).all(|(new, old)| {
+        && dir.children.iter().zip(&*old.children).all(|(new, old)| {
             new.0 == old.0
                 && match (new.1, old.1) {
                     (Child::Leaf(a), Child::Leaf(b)) => {

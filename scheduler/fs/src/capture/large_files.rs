@@ -75,7 +75,9 @@ impl LargeFiles {
         let Ok(root) = sys::open_root(root) else {
             return;
         };
-        let children = index.dirs.values().flat_map(|dir| dir.children.values());
+        let dirs = index.dirs.values();
+        let dirs = dirs.filter(|dir| !dir.has_only_plain_files || dir.bytes >= LARGE_FILE_BYTES);
+        let children = dirs.flat_map(|dir| dir.children.values());
         let large = children.filter_map(|child| match child {
             Child::Leaf(leaf) => Some((leaf.ino, find_large_content(leaf)?)),
             Child::Dir(_) => None,

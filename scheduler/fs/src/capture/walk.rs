@@ -102,6 +102,7 @@ fn read_dir(
         node: None,
         files: 0,
         bytes: 0,
+        has_only_plain_files: false,
         stale: true,
     });
     let mut subdirs = Vec::new();

@@ -77,6 +77,8 @@ pub(super) struct InodeWriter {
     /// Those blocks with their counts of references. They replace the ones among `blocks`.
     pub(super) attributes: Vec<Run>,
     now: (i64, u32),
+    /// Memory for the extents of one inode after the other.
+    records: Vec<[u8; RECORD]>,
 }
 
 impl InodeWriter {
@@ -90,6 +92,7 @@ impl InodeWriter {
             attribute_blocks: HashMap::new(),
             attributes: Vec::new(),
             now,
+            records: Vec::new(),
         }
     }
 
@@ -207,7 +210,8 @@ impl InodeWriter {
 
     /// Writes a tree of extents with its root in `field`. Counts its blocks and those of the data.
     fn write_extents(&mut self, extents: &[Extent], field: &mut [u8]) -> u64 {
-        let (mut records, before) = (Vec::new(), self.blocks.end());
+        let (mut records, before) = (std::mem::take(&mut self.records), self.blocks.end());
+        records.clear();
         for extent in extents {
             for done in (0..extent.blocks).step_by(MAX_EXTENT_BLOCKS as usize) {
                 let mut record = [0; RECORD];
@@ -234,6 +238,7 @@ impl InodeWriter {
             depth += 1;
         }
         write_node(field, depth, &records);
+        self.records = records;
         self.blocks.end() - before + extents.iter().map(|extent| extent.blocks).sum::<u64>()
     }
 

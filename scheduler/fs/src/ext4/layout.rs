@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
 use tidepool_proto::ChunkName;
+use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::tree::{Content, Kind, Meta};
 
 use super::attributes::find_origin;
@@ -47,6 +48,7 @@ struct PlacedLeaf<'a> {
     /// Copies from the leaf, since each visit to one misses the CPU's caches.
     ino: u64,
     len: u64,
+    stored_recipe: Option<&'a BlobRef>,
     links: usize,
     extents: Vec<Extent>,
 }
@@ -76,10 +78,8 @@ impl<'a> Placement<'a> {
         let mut leaves = list_leaves(index);
         map.slices.reserve(leaves.len());
         for batch in leaves.chunks_mut(BATCH_FILES) {
-            let names = batch.iter().flat_map(|placed| match placed.leaf.content() {
-                Some(Content::Stored { recipe, .. }) => recipe.chunks.as_slice(),
-                _ => &[],
-            });
+            let recipes = batch.iter().filter_map(|placed| placed.stored_recipe);
+            let names = recipes.flat_map(|recipe| &recipe.chunks);
             let recipes = LoadedChunks::load(source, names.copied().collect());
             let path = "the large files".into();
             let recipes = recipes.map_err(|source| RestoreError::Source { path, source })?;
@@ -256,6 +256,10 @@ fn list_leaves(index: &TreeIndex) -> Vec<PlacedLeaf<'_>> {
                             leaf,
                             ino: leaf.ino,
                             len: 0,
+                            stored_recipe: match leaf.content() {
+                                Some(Content::Stored { recipe, .. }) => Some(recipe),
+                                _ => None,
+                            },
                             links: 1,
                             extents: Vec::new(),
                         }),
@@ -265,7 +269,9 @@ fn list_leaves(index: &TreeIndex) -> Vec<PlacedLeaf<'_>> {
         }
         stack[below..].reverse();
     }
-    let is_large = |placed: &mut PlacedLeaf<'_>| matches!(placed.leaf.content(), Some(Content::Stored { len, .. }) if *len > LARGE_FILE_BYTES);
+    let is_large = |placed: &mut PlacedLeaf<'_>| {
+        placed.stored_recipe.is_some() && placed.leaf.len() > LARGE_FILE_BYTES
+    };
     let large = Vec::from_iter(leaves.extract_if(.., is_large));
     leaves.extend(large);
     leaves
@@ -310,7 +316,7 @@ fn add_top_dirs(writer: &mut InodeWriter, index: &TreeIndex) -> Result<(), Strin
 
 fn add_tree_dir(writer: &mut InodeWriter, index: &TreeIndex, dir: &Dir) -> Result<(), String> {
     let (mut entries, mut is_impure) = (Vec::with_capacity(dir.children.len()), false);
-    for (name, child) in &dir.children {
+    for (name, child) in dir.children.iter() {
         let (ino, meta, file_type) = match child {
             Child::Leaf(leaf) => (leaf.ino, &leaf.meta, find_file_type(&leaf.kind)),
             Child::Dir(id) => {

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use tidepool_proto::TreeId;
 use tidepool_proto::tree::{Identity, InodeTimes, Kind, Meta};
 
 use super::groups::{Geometry, LOST_AND_FOUND};
 use super::inodes::{GENERATION, MAX_LINKS};
-use super::nodes::{Entries, load_nodes};
+use super::kept_dirs::keep_places;
+use super::nodes::{Node, load_nodes};
 use crate::chunks::ChunkSource;
-use crate::index::{Child, Dir, DirId, Leaf, TreeIndex};
+use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
 use crate::restore::RestoreError;
 
 const FIRST_NUMBER: u64 = LOST_AND_FOUND as u64 + 1;
@@ -36,21 +37,31 @@ pub fn load_tree(
     let nodes = load_nodes(tree, geometry, known, source)?;
     let recorded = nodes
         .iter()
-        .flatten()
+        .flat_map(|node| &node.entries)
         .flat_map(|(_, entry)| &entry.meta.identity);
     let possible = FIRST_NUMBER..=geometry.count_inodes();
     let lacks_numbers = nodes[0]
+        .entries
         .iter()
         .all(|(_, root)| root.meta.identity.is_none());
     let mut reserved = FxHashMap::default();
-    reserved.reserve(nodes.iter().map(Vec::len).sum());
+    reserved.reserve(nodes.iter().map(|node| node.entries.len()).sum());
     reserved.extend(
         recorded
             .filter(|id| possible.contains(&id.inode))
             .map(|id| (id.inode, false)),
     );
+    let kept_ids = Vec::from_iter(nodes.iter().map(|node| Some(node.kept?.0)));
+    let kept = FxHashSet::from_iter(kept_ids.iter().flatten().copied());
+    let index = match known.map(|known| keep_places(known, &kept, &possible)) {
+        None => TreeIndex::new(0),
+        Some(Some(index)) if reserved.keys().all(|ino| index.places.get(*ino).is_none()) => index,
+        // A kept file may have to give up its number.
+        Some(_) => return load_tree(tree, geometry, None, source),
+    };
     let mut builder = IndexBuilder {
-        index: TreeIndex::new(0),
+        index,
+        kept_ids,
         reserved,
         next_spare: FIRST_NUMBER,
         renumbered: 0,
@@ -60,8 +71,8 @@ pub fn load_tree(
         specials: HashMap::new(),
         whiteouts: (0, 0),
     };
-    for (at, entries) in nodes.into_iter().enumerate() {
-        builder.add_entries(builder.owners[at], entries);
+    for (at, node) in nodes.into_iter().enumerate() {
+        builder.add_node(builder.owners[at], node);
     }
     if builder.next_spare > geometry.count_inodes() + 1 {
         return Err(refuse_size(format!("{} inodes", geometry.count_inodes())));
@@ -93,7 +104,9 @@ pub(super) fn refuse_size(limit: String) -> RestoreError {
 
 struct IndexBuilder {
     index: TreeIndex,
-    /// The numbers of the tree, and whether one has been given out.
+    /// For each loaded node, the id of its kept directory.
+    kept_ids: Vec<Option<DirId>>,
+    /// The numbers of the tree but for those of kept files, and whether one has been given out.
     reserved: FxHashMap<u64, bool>,
     /// Inodes without a number get the unreserved ones from here on.
     next_spare: u64,
@@ -110,7 +123,7 @@ struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    fn add_entries(&mut self, parent: Option<DirId>, entries: Entries) {
+    fn add_node(&mut self, parent: Option<DirId>, Node { entries, kept }: Node<'_>) {
         let mut children = Vec::with_capacity(entries.len());
         for (name, entry) in entries {
             let recorded = entry.meta.identity.as_ref().map(|id| id.inode);
@@ -120,7 +133,8 @@ impl IndexBuilder {
                     complete_identity(&mut meta, ino);
                     let mtime = (meta.mtime_s, meta.mtime_ns);
                     let has_node = node.is_some();
-                    let id = self.index.insert_dir(Dir {
+                    let kept_id = node.as_ref().and_then(|_| self.kept_ids[self.owners.len()]);
+                    let dir = Dir {
                         parent,
                         name: name.clone(),
                         ino,
@@ -129,12 +143,17 @@ impl IndexBuilder {
                         times: meta.times(),
                         is_mtime_set: false,
                         meta,
-                        children: BTreeMap::new(),
+                        children: Arc::default(),
                         node: node.clone(),
                         files: 0,
                         bytes: 0,
+                        has_only_plain_files: true,
                         stale: false,
-                    });
+                    };
+                    let id = self.index.insert_dir(kept_id, dir);
+                    if parent.is_none() {
+                        self.index.root = id;
+                    }
                     self.owners.extend(has_node.then_some(Some(id)));
                     (Child::Dir(id), Some(ino))
                 }
@@ -153,9 +172,7 @@ impl IndexBuilder {
             children.push((name, child));
         }
         if let Some(dir) = parent.and_then(|id| self.index.dirs.get_mut(&id)) {
-            let dir = Arc::make_mut(dir);
-            dir.children = BTreeMap::from_iter(children);
-            dir.update_totals();
+            fill_dir(Arc::make_mut(dir), children, kept.map(|(_, kept)| kept));
         }
     }
 
@@ -206,11 +223,28 @@ impl IndexBuilder {
     }
 
     fn take_spare_number(&mut self) -> u64 {
-        while self.reserved.contains_key(&self.next_spare) {
+        while self.reserved.contains_key(&self.next_spare)
+            || self.index.places.get(self.next_spare).is_some()
+        {
             self.next_spare += 1;
         }
         self.next_spare += 1;
         self.next_spare - 1
+    }
+}
+
+/// Gives a directory these children, and the files of the `kept` one.
+fn fill_dir(dir: &mut Dir, children: Vec<(Name, Child)>, kept: Option<&Dir>) {
+    let Some(kept) = kept else {
+        dir.children = Arc::new(BTreeMap::from_iter(children));
+        return dir.update_totals();
+    };
+    (dir.children, dir.files, dir.bytes) = (kept.children.clone(), kept.files, kept.bytes);
+    for (name, child) in children {
+        match (kept.children.get(&name), &child) {
+            (Some(Child::Dir(old)), Child::Dir(new)) if old == new => {}
+            _ => drop(dir.edit_children().insert(name, child)),
+        }
     }
 }
 

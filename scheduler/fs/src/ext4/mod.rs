@@ -12,6 +12,7 @@ mod contents;
 mod directories;
 mod groups;
 mod inodes;
+mod kept_dirs;
 mod layout;
 mod loader;
 mod nodes;

@@ -10,7 +10,7 @@ use tidepool_proto::tree::{Entry, Kind, TreeNode};
 use super::groups::Geometry;
 use super::loader::refuse_size;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_node, load_root};
-use crate::index::{Child, Dir, Leaf, Name, TreeIndex};
+use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
 use crate::restore::RestoreError;
 
 /// Nodes are fetched in batches of about this size.
@@ -24,22 +24,30 @@ const MAX_NAMES_PER_BLOCK: u64 = 341;
 /// The entries of a directory. Here a subdirectory is a leaf too.
 pub(super) type Entries = Vec<(Name, Arc<Leaf>)>;
 
-/// Returns the entries of the root node, and then of each directory that has some, breadth first.
+pub(super) struct Node<'a> {
+    pub(super) entries: Entries,
+    /// The known directory whose files stay as they are. `entries` then has only subdirectories.
+    pub(super) kept: Option<(DirId, &'a Dir)>,
+}
+
+/// Returns the root node, and then that of each directory that has entries, breadth first.
 /// Directories that `known` has unchanged are not fetched, and share their leaves with it.
-pub(super) fn load_nodes(
+pub(super) fn load_nodes<'a>(
     tree: TreeId,
     geometry: Geometry,
-    known: Option<&TreeIndex>,
+    known: Option<&'a TreeIndex>,
     source: &mut dyn ChunkSource,
-) -> Result<Vec<Entries>, RestoreError> {
+) -> Result<Vec<Node<'a>>, RestoreError> {
     let fail = |source: SourceError| RestoreError::Source {
         path: "the directories".into(),
         source,
     };
-    let dirs = known.iter().flat_map(|index| index.dirs.values());
-    let dirs = dirs.filter(|dir| !dir.stale);
-    let dirs: HashMap<_, _> = dirs.filter_map(|d| Some((d.node.as_ref()?, d))).collect();
-    let share = |blob: &BlobRef| share_entries(known?, dirs.get(blob)?);
+    let dirs = known.iter().flat_map(|index| index.iter_changed_dirs(None));
+    let dirs = dirs.filter(|(_, dir)| !dir.stale);
+    let dirs = dirs.filter_map(|(id, dir)| Some((dir.node.as_ref()?, (id, dir))));
+    let mut dirs: HashMap<_, _> = dirs.collect();
+    // An id serves only once, also if a tree names its node twice.
+    let mut share = |blob: &BlobRef| share_node(known?, dirs.remove(blob)?);
     let mut nodes = vec![convert_node(load_root(source, tree).map_err(fail)?)];
     let mut unread = VecDeque::from_iter(list_subdirs(&nodes[0]));
     let (mut names, max_names) = (0, MAX_NAMES.min(geometry.blocks * MAX_NAMES_PER_BLOCK));
@@ -54,35 +62,37 @@ pub(super) fn load_nodes(
             batch.push(shared);
         }
         let mut fetched = fetch_nodes(&unknown, source).map_err(fail)?.into_iter();
-        for entries in batch
+        for node in batch
             .into_iter()
             .filter_map(|e| e.or_else(|| fetched.next()))
         {
-            names += entries.len() as u64;
+            names += node.entries.len() as u64 + node.kept.map_or(0, |(_, dir)| dir.files);
             if names > max_names {
                 return Err(refuse_size(format!("{max_names} names")));
             }
-            unread.extend(list_subdirs(&entries));
-            nodes.push(entries);
+            unread.extend(list_subdirs(&node));
+            nodes.push(node);
         }
     }
     Ok(nodes)
 }
 
-fn list_subdirs(entries: &Entries) -> impl Iterator<Item = BlobRef> {
-    entries.iter().filter_map(|(_, leaf)| match &leaf.kind {
-        Kind::Dir { children } => children.clone(),
-        _ => None,
-    })
+fn list_subdirs(node: &Node<'_>) -> impl Iterator<Item = BlobRef> {
+    node.entries
+        .iter()
+        .filter_map(|(_, leaf)| match &leaf.kind {
+            Kind::Dir { children } => children.clone(),
+            _ => None,
+        })
 }
 
 fn fetch_nodes(
     blobs: &[BlobRef],
     source: &mut dyn ChunkSource,
-) -> Result<Vec<Entries>, SourceError> {
+) -> Result<Vec<Node<'static>>, SourceError> {
     let chunks = blobs.iter().flat_map(|blob| &blob.chunks).copied();
     let loaded = LoadedChunks::load(source, chunks.collect())?;
-    let decode = |part: &[BlobRef]| -> Result<Vec<Entries>, SourceError> {
+    let decode = |part: &[BlobRef]| -> Result<Vec<Node<'static>>, SourceError> {
         let nodes = part.iter().map(|blob| load_node(&mut &loaded, blob));
         nodes.map(|node| node.map(convert_node)).collect()
     };
@@ -99,19 +109,21 @@ fn fetch_nodes(
     })
 }
 
-fn convert_node(node: TreeNode) -> Entries {
+fn convert_node(node: TreeNode) -> Node<'static> {
     let mut entries = Vec::with_capacity(node.entries.len());
     for Entry { name, meta, kind } in node.entries {
         let ino = meta.identity.as_ref().map_or(0, |identity| identity.inode);
         entries.push((name.into(), Arc::new(Leaf { ino, meta, kind })));
     }
-    entries
+    let kept = None;
+    Node { entries, kept }
 }
 
-fn share_entries(index: &TreeIndex, dir: &Dir) -> Option<Entries> {
-    let mut entries = Vec::with_capacity(dir.children.len());
-    for (name, child) in &dir.children {
+fn share_node<'a>(index: &TreeIndex, (id, dir): (DirId, &'a Dir)) -> Option<Node<'a>> {
+    let (mut entries, kept) = (Vec::new(), dir.has_only_plain_files.then_some((id, dir)));
+    for (name, child) in dir.children.iter() {
         let leaf = match child {
+            Child::Leaf(_) if kept.is_some() => continue,
             Child::Leaf(leaf) => leaf.clone(),
             Child::Dir(id) => {
                 let sub = index.dirs.get(id)?;
@@ -122,5 +134,5 @@ fn share_entries(index: &TreeIndex, dir: &Dir) -> Option<Entries> {
         };
         entries.push((name.clone(), leaf));
     }
-    Some(entries)
+    Some(Node { entries, kept })
 }

@@ -1,8 +1,7 @@
 //! A self-checking load on a store: writers commit turns, readers read acknowledged turns back.
 //! `tests/cluster.rs` runs it during faults.
 //!
-//! Failed requests are repeated, as a host does. Only acknowledged turns count. The manifests do
-//! not name the chunks, so no collection may run during this load.
+//! Failed requests are repeated, as a host does. Only acknowledged turns count.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,19 +26,23 @@ fn domain_key() -> DomainKey {
     DomainKey::new([9; 32])
 }
 
-/// Makes the incompressible chunks of a turn, the same on each call.
+/// Makes the incompressible chunks of a turn, the same on each call. The manifest names the first,
+/// which links to the others, so that a collection keeps them all.
 fn make_chunks(sandbox: u64, turn: u64) -> Vec<(ChunkName, Bytes)> {
-    let one = |(i, len): (usize, &usize)| {
-        let mut plain = vec![0; *len];
+    let one = |i: usize, links: &[ChunkName]| {
+        let mut plain = vec![0; CHUNK_SIZES[i]];
         let mut hasher = blake3::Hasher::new();
         for n in [sandbox, turn, i as u64] {
             hasher.update(&n.to_le_bytes());
         }
         hasher.finalize_xof().fill(&mut plain);
-        let name = domain_key().name(&plain);
-        (name, domain_key().encode(&name, &plain, &[], None).into())
+        let name = domain_key().name_linked(&plain, links);
+        (name, domain_key().encode(&name, &plain, links, None).into())
     };
-    CHUNK_SIZES.iter().enumerate().map(one).collect()
+    let mut chunks: Vec<_> = (1..CHUNK_SIZES.len()).map(|i| one(i, &[])).collect();
+    let links: Vec<_> = chunks.iter().map(|(name, _)| *name).collect();
+    chunks.insert(0, one(0, &links));
+    chunks
 }
 
 fn sandbox_id(n: u64) -> SandboxId {

@@ -8,8 +8,10 @@ use tidepool_cluster_tests::cluster::{TestCluster, wait_until_settled};
 use tidepool_cluster_tests::load::{AcknowledgedTurns, Load, put_and_read_back};
 use tidepool_cluster_tests::random::Random;
 use tidepool_proto::NodeId;
+use tidepool_proto::api::store::RunGc;
 use tidepool_proto::cluster::NodeState;
 use tidepool_store_client::Client;
+use tidepool_store_client::operator::gc::run_gc;
 use tokio::runtime::Runtime;
 
 const SHARDS: u32 = 4;
@@ -75,6 +77,24 @@ impl Cluster {
 
     fn finish(&self, load: Load) -> Arc<AcknowledgedTurns> {
         Arc::new(self.run(load.finish()))
+    }
+
+    /// Runs a whole collection. A change of leaders can end one early, so it tries again.
+    fn collect_garbage(&self) {
+        let config = self.nodes.client_config("operator");
+        let request = RunGc {
+            grace_ms: Some(0),
+            dry_run: false,
+        };
+        self.run(async move {
+            let (client, began) = (Client::connect(config).await.unwrap(), Instant::now());
+            loop {
+                match run_gc(&client, &request).await {
+                    Ok(report) if report.error.is_none() => return,
+                    failure => assert!(began.elapsed() < PROGRESS_TIMEOUT, "{failure:?}"),
+                }
+            }
+        });
     }
 
     /// Removes a node that is lost for good.
@@ -280,6 +300,8 @@ fn node_with_a_full_disk_blocks_no_writer_and_catches_up() {
     std::fs::remove_file(&ballast).unwrap();
     let turns = cluster.finish(load);
     cluster.settle(&[1, 2, 3]);
+    // The full disk starts a collection in some runs only.
+    cluster.collect_garbage();
     // Node 3 has all turns, so another node is not needed.
     cluster.nodes.kill(1);
     cluster.check(&turns);

@@ -11,7 +11,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, statvfs};
+use rustix::fs::{AtFlags, CWD, fstatvfs};
 use rustix::mount::UnmountFlags;
 use tidepool_fs::ext4::{Geometry, Layout};
 
@@ -163,10 +163,21 @@ impl Disk {
         inside.is_some() && inside != self.root.parent().and_then(device)
     }
 
+    /// Opens the mounted disk. Whatever changes a file system goes through this file: the disk can
+    /// be unmounted at any time, and then its path leads to the file system of the host.
+    fn open_root(&self) -> io::Result<File> {
+        let root = File::open(&self.root)?;
+        let outside = fs::metadata(self.root.parent().unwrap_or(&self.root))?;
+        if root.metadata()?.dev() == outside.dev() {
+            return Err(io::Error::other("it is not mounted"));
+        }
+        Ok(root)
+    }
+
     /// Unmounts the disk, if it is mounted. Its files are lost.
     pub fn discard(&self) {
         while self.is_mounted() {
-            if let Ok(root) = File::open(&self.root) {
+            if let Ok(root) = self.open_root() {
                 let mode = NO_FLUSH;
                 // SAFETY: the kernel reads a number, which outlives the call.
                 unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN as _, &raw const mode) };
@@ -194,7 +205,10 @@ impl Disk {
         if !self.is_mounted() {
             return Ok(None);
         }
-        let stat = statvfs(&self.root)?;
+        let stat = match self.open_root() {
+            Err(_) if !self.is_mounted() => return Ok(None),
+            root => fstatvfs(root?)?,
+        };
         let image = fs::metadata(&self.image)?;
         Ok(Some(DiskUsage {
             // The inverse of the size that `choose_size` returns.
@@ -207,10 +221,12 @@ impl Disk {
 
     /// Lets programs fill `room` more bytes. Beyond that they see a full disk.
     pub fn set_room(&self, room: u64) -> io::Result<()> {
-        let stat = statvfs(&self.root)?;
+        // While it is open, no other disk gets its loop device.
+        let root = self.open_root()?;
+        let stat = fstatvfs(&root)?;
         // Programs cannot use ext4's reserved clusters, so reserve all free blocks beyond `room`.
         let reserved = stat.f_bfree.saturating_sub(room / BLOCK);
-        let setting = Path::new("/sys/fs/ext4").join(self.find_device_name()?);
+        let setting = Path::new("/sys/fs/ext4").join(Self::find_device_name(&root)?);
         fs::write(setting.join("reserved_clusters"), reserved.to_string())
     }
 
@@ -226,14 +242,11 @@ impl Disk {
 
     /// Finds its loop device.
     pub(crate) fn find_device(&self) -> io::Result<PathBuf> {
-        if !self.is_mounted() {
-            return Err(io::Error::other("it is not mounted"));
-        }
-        Ok(Path::new("/dev").join(self.find_device_name()?))
+        Ok(Path::new("/dev").join(Self::find_device_name(&self.open_root()?)?))
     }
 
-    fn find_device_name(&self) -> io::Result<PathBuf> {
-        let device = fs::metadata(&self.root)?.dev();
+    fn find_device_name(root: &File) -> io::Result<PathBuf> {
+        let device = root.metadata()?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));
         let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}"))?;
         Ok(device.file_name().unwrap_or_default().into())
@@ -241,7 +254,7 @@ impl Disk {
 
     /// Gives the space of deleted files back to the host.
     pub fn trim(&self) -> io::Result<()> {
-        let root = File::open(&self.root)?;
+        let root = self.open_root()?;
         // `struct fstrim_range`: start, length, and the least length of a range worth it.
         let mut range: [u64; 3] = [0, u64::MAX, 1 << 16];
         // SAFETY: the kernel reads and writes a structure of this size, which outlives the call.
@@ -249,5 +262,22 @@ impl Disk {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unmounted_disk_does_not_reach_the_file_system_below() {
+        // On a tmpfs, a failure of this test harms nothing.
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let disk = Disk::new(dir.path());
+        fs::create_dir(disk.root()).unwrap();
+        for result in [disk.set_room(0), disk.trim(), disk.find_device().map(drop)] {
+            assert_eq!(result.unwrap_err().to_string(), "it is not mounted");
+        }
+        assert_eq!(disk.read_usage().unwrap(), None);
     }
 }

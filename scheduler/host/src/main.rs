@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tidepool_host::api;
@@ -25,6 +26,10 @@ const PRINT_OPENAPI: &str = "--print-openapi";
 
 /// The futures of a restore need more than the default stack in a build without optimisation.
 const STACK_BYTES: usize = 8 << 20;
+
+/// How long the end waits for blocking work. A capture may wait for files that only a task of this
+/// daemon could fetch, so it would never end. The next daemon repeats such work, as after a crash.
+const BLOCKING_WAIT: Duration = Duration::from_secs(5);
 
 // The version stands here, so that a new commit leaves the library as it is.
 #[derive(clap::Parser)]
@@ -73,7 +78,9 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    match runtime.block_on(run(config)) {
+    let ended = runtime.block_on(run(config));
+    runtime.shutdown_timeout(BLOCKING_WAIT);
+    match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             eprintln!("tidepool-host: error: {e}");

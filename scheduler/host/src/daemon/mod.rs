@@ -36,7 +36,7 @@ use crate::host::listing::list_everywhere;
 use crate::kubernetes::KubernetesNode;
 use crate::operations::reboot;
 
-/// How long the shutdown waits for the turn of each sandbox.
+/// How long the shutdown waits for the turns of all sandboxes together.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(30);
 
 /// A running [`Host`], with the store node that lives in the same process.
@@ -75,9 +75,10 @@ impl Daemon {
         } else {
             succession::announce_restart(&self.host).await;
         }
+        let deadline = tokio::time::Instant::now() + SHUTDOWN_WAIT;
         for sandbox in self.host.sandboxes.list() {
             // A command that still runs does not end with the daemon.
-            let _ = tokio::time::timeout(SHUTDOWN_WAIT, sandbox.boundary_done()).await;
+            let _ = tokio::time::timeout_at(deadline, sandbox.boundary_done()).await;
         }
         end_commands(&self.host).await;
         self.host.events.flush().await;

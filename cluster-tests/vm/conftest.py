@@ -1,6 +1,7 @@
 """One host whose sandboxes are microVMs."""
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,19 @@ def host(shared_host, outside):
     yield shared_host
     shared_host.revive()
     shared_host.remove_sandboxes()
+
+
+@pytest.fixture
+def host_with_small_disk(outside):
+    with run_hosts(BINARIES, outside, 1, ROOTS["lean"]) as [host]:
+        host.daemon.terminate()
+        host.daemon.wait()
+        disk = host.directory / "disk.img"
+        subprocess.run(["mkfs.ext4", "-q", "-m0", disk, "2G"], check=True)
+        subprocess.run(["mount", "-o", "loop", disk, host.state], check=True)
+        host.revive()
+        host.cli("image import root", ROOTS["lean"])
+        yield host
 
 
 @pytest.fixture

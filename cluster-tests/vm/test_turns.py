@@ -1,7 +1,10 @@
+import contextlib
+import itertools
 import os
 import re
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -130,6 +133,29 @@ def test_restart_pause_sleep_rollback_merge_and_backup_keep_the_memory(host, tmp
     host.cli("backup restore a --location", tmp_path)
     wait_until("it is restored", lambda: host.cli("restore --force a"))
     assert run(host, "a", f"cat /etc/new; {COUNT}") == "merged\n1"
+
+
+@long
+def test_guest_waits_for_space_on_its_host_and_goes_on(host_with_small_disk):
+    host = host_with_small_disk
+    host.cli("sandbox create a root --memory 256M")
+    run(host, "a", COUNTER)
+    fillers = [host.state / f"filler-{step}" for step in [32 << 20, 4096]]
+    for filler in fillers:
+        step = int(filler.name.removeprefix("filler-"))
+        with filler.open("wb") as file, contextlib.suppress(OSError):
+            for at in itertools.count(0, step):
+                os.posix_fallocate(file.fileno(), at, step)
+    with ThreadPoolExecutor() as pool:
+        written = pool.submit(run, host, "a", "seq 500000 >/root/notes; sync; wc -l </root/notes")
+        log = host.directory / "log"
+        wait_until("it waits", lambda: "has waited for space" in log.read_text())
+        for filler in fillers:
+            filler.unlink()
+        assert written.result() == "500000"
+    assert run(host, "a", COUNT) == "1"
+    recover(host, "a")
+    assert run(host, "a", "seq 500000 | cmp - /root/notes && " + COUNT) == "2"
 
 
 @long

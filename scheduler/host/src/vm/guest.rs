@@ -38,6 +38,8 @@ pub(super) struct Guest {
     pub(super) is_still: tokio::sync::Mutex<bool>,
     /// It has to stay stopped. Changes under that lock.
     is_paused: AtomicBool,
+    /// The host has stopped it. QEMU does not tell that from a wait for space that came before.
+    is_stopped: AtomicBool,
     /// Ports of the host that the agent has yet to learn of.
     new_ports: Mutex<Vec<u16>>,
     idle: Mutex<Vec<TcpStream>>,
@@ -52,6 +54,7 @@ impl Guest {
             identity,
             is_still: true.into(),
             is_paused: true.into(),
+            is_stopped: true.into(),
             new_ports: Mutex::default(),
             idle: Mutex::default(),
             threads: Semaphore::new(MAX_THREADS).into(),
@@ -170,7 +173,22 @@ impl Guest {
         if is_awake && let Err(error) = self.call::<()>(&Request::Hold, Chunks::None) {
             tracing::debug!(%error, "cannot announce a stop to a guest");
         }
+        self.is_stopped.store(true, SeqCst);
         self.open_monitor()?.stop().context("stopping the microVM")
+    }
+
+    /// Lets a guest go on that waits for space on the host's disk. Returns whether it has waited.
+    pub(super) fn repeat_failed_writes(&self) -> Result<bool> {
+        let doing = "repeating the writes of a microVM";
+        if self.is_stopped.load(SeqCst) || self.vm.is_frozen() {
+            return Ok(false);
+        }
+        // QEMU serves one connection at a time, so a later stop comes after all of this.
+        let mut monitor = self.open_monitor()?;
+        if !monitor.is_waiting_for_space().context(doing)? || self.is_stopped.load(SeqCst) {
+            return Ok(false);
+        }
+        monitor.go_on().context(doing).map(|()| true)
     }
 
     /// Lets the guest go on from any state.
@@ -180,6 +198,7 @@ impl Guest {
         self.open_monitor()?
             .go_on()
             .context("resuming the microVM")?;
+        self.is_stopped.store(false, SeqCst);
         let wake = Wake {
             instance: self.identity.instance,
             fork_name: self.identity.fork_name.clone(),

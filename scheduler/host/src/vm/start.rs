@@ -150,7 +150,16 @@ pub(super) async fn adopt(
     let identity = serde_json::from_str(&vm.read_note(Note::Instance).unwrap_or_default());
     let guest = Guest::new(vm, identity.map_err(HostError::caused_by)?);
     // The last daemon may have died during a capture.
-    guest.set_paused(paused).await?;
+    let is_stuck = !paused && host.disks.space.is_exhausted()? && give_up_if_stuck(&guest).await;
+    if is_stuck {
+        return Ok(Adoption::Dead);
+    }
+    if let Err(e) = guest.set_paused(paused).await {
+        return give_up_if_stuck(&guest)
+            .await
+            .then_some(Adoption::Dead)
+            .ok_or(e);
+    }
     Ok(Adoption::Alive(hand_over(
         host,
         guest,
@@ -158,6 +167,21 @@ pub(super) async fn adopt(
         Known::default(),
         None,
     )))
+}
+
+/// A guest that waits for space cannot answer a wake. Its disk counts as failed, so it is restored.
+async fn give_up_if_stuck(guest: &Arc<Guest>) -> bool {
+    let is_stuck = guest.work(|guest| {
+        let mut monitor = guest.open_monitor()?;
+        let is_stuck = monitor.is_waiting_for_space().context("asking QEMU")?;
+        if is_stuck {
+            // On a full disk the note stays empty, which counts too.
+            let cause = "it waited for space on the disk of its host when the daemon started";
+            let _ = guest.vm.write_note(Note::DiskFailure, cause);
+        }
+        Ok(is_stuck)
+    });
+    is_stuck.await.unwrap_or(false)
 }
 
 fn hand_over(

@@ -96,6 +96,12 @@ impl Monitor {
         self.run("cont", json!({})).map(drop)
     }
 
+    /// Returns whether QEMU has stopped the guest because the host's disk had no space for a write.
+    /// [`Self::go_on`] repeats that write.
+    pub fn is_waiting_for_space(&mut self) -> io::Result<bool> {
+        Ok(self.run("query-status", json!({}))?["status"] == "io-error")
+    }
+
     /// Returns the state of a stopped guest without its memory and disk. The command needs no Xen.
     pub fn save_devices(&mut self) -> io::Result<Vec<u8>> {
         self.run(

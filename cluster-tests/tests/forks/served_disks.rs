@@ -185,6 +185,58 @@ fn contents_come_before_a_checkpoint_drops_them_and_a_read_waits_for_the_next_da
 }
 
 #[test]
+fn chunk_that_failed_once_keeps_no_later_fork_from_having_a_server() {
+    let (host, id) = start_served();
+    let base = Base::open(&host, &id);
+    base.forget_contents();
+    // Let a slice in the first file begin beyond the end of its chunk.
+    let slices_at = base.marks_at + base.read_marks().len() as u64;
+    let offset = (1u64 << 30).to_le_bytes();
+    let damaged = base.file.write_all_at(&offset, slices_at + 20 * 56 + 8);
+    damaged.unwrap();
+    host.cli(["exec", "a", "--", "sh", "-c", CHECK_FILES]);
+    wait_until("the sandbox is restored", || {
+        host.log().contains("restored a sandbox")
+    });
+    let has_server = |id: &str| host.sandbox_dir(id).join("disk.base").exists();
+    assert!(!has_server(&id));
+    host.cli(["fork", "a", "b"]).json();
+    assert!(has_server(&id_of(
+        &host.cli(["sandbox", "show", "b"]).json()
+    )));
+}
+
+#[test]
+#[ignore = "waits for the time limit of a shutdown: ops/test --long"]
+fn daemon_ends_although_a_capture_waits_for_contents() {
+    let (mut host, id) = start_served();
+    // Every command reads some small files, which are in the cache afterwards.
+    run_inside(&host, "chmod g+w /root/sums");
+    Base::open(&host, &id).forget_contents();
+    // The server cannot ask for contents until the next daemon listens.
+    fs::remove_file(host.sandbox_dir(&id).join("disk.sock")).unwrap();
+    let change = ["exec", "a", "--key=k", "--", "chmod", "g+w", "/root/c"];
+    let mut first = host.command(change).spawn().unwrap();
+    let threads = format!("/proc/{}/task", host.daemon_pid());
+    wait_until("the capture waits", || {
+        let mut threads = fs::read_dir(&threads).unwrap().flatten();
+        threads.any(|thread| {
+            fs::read_to_string(thread.path().join("wchan")).is_ok_and(|at| at.contains("folio"))
+        })
+    });
+    host.stop();
+    first.kill().unwrap();
+    first.wait().unwrap();
+    host.start();
+    host.cli(change).json();
+    host.kill_and_restore("a");
+    run_inside(
+        &host,
+        &format!("{CHECK_FILES} && find c -perm -g+w | grep c"),
+    );
+}
+
+#[test]
 fn sandbox_ends_when_it_needs_lost_contents_and_its_restore_is_refused() {
     let (mut host, id) = start_served();
     Base::open(&host, &id).forget_contents();

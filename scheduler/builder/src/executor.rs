@@ -80,6 +80,10 @@ pub trait Executor {
         output: &mut dyn FnMut(Stream, &[u8]) -> Result<()>,
     ) -> Result<Outcome>;
 
+    /// Fails if the directories that it has returned may have lost writes. Call it after reading
+    /// them.
+    fn check_files(&self) -> Result<()>;
+
     /// Tells that the last command has left exactly this tree, so the next one need not fetch it.
     fn keep_files(&mut self, files: TreeId);
 

@@ -115,9 +115,10 @@ impl Builder<'_> {
             kind,
             ..CaptureOptions::default()
         };
-        self.store.save_layer(&[], &|trees| {
+        let layer = self.store.save_layer(&[], &|trees| {
             Ok(capture_tree(dir, trees.key, options, None, trees.sink)?.tree)
-        })
+        });
+        self.executor.check_files().and(layer)
     }
 
     /// Lets `read` look into a layer.

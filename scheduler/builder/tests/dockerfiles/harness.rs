@@ -219,6 +219,10 @@ impl Executor for Recorder {
         })
     }
 
+    fn check_files(&self) -> Result<()> {
+        Ok(())
+    }
+
     fn keep_files(&mut self, _: TreeId) {}
 
     fn download(&mut self, _: TreeId, download: &Download<'_>) -> Result<PathBuf> {

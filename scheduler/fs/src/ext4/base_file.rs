@@ -87,6 +87,11 @@ impl BaseFile {
         self.used_bytes
     }
 
+    /// Returns the bytes that the disk's files and directories take in the base, once all are here.
+    pub fn count_file_bytes(&self) -> u64 {
+        self.used_bytes - self.contents.start
+    }
+
     pub fn count_pieces(&self) -> u64 {
         (self.contents.end - self.contents.start).div_ceil(PIECE_BYTES)
     }

@@ -35,9 +35,9 @@ impl ContainerCapturer {
         }
     }
 
-    /// Checks that a served disk works, and needs no chunk that the pending capture gives up.
+    /// Checks that the disk works, and needs no chunk that the pending capture gives up.
     async fn secure_disk(&self) -> Result<()> {
-        let Some(disk) = self.running.served_disk.clone() else {
+        let Some(disk) = self.running.disk.clone() else {
             return Ok(());
         };
         let files = self
@@ -48,18 +48,29 @@ impl ContainerCapturer {
         let before = self.running.committed_index.clone();
         let supplier = self.host.disks.computed.supplier.clone();
         let secure = move || {
-            disk.probe()?;
-            after.map_or(Ok(()), |after| {
-                supplier.fetch_dropped(&disk, before.as_deref(), &after)
-            })
+            disk.probe("the sandbox")?;
+            match (&disk.served, after) {
+                (Some(served), Some(after)) => {
+                    supplier.fetch_dropped(served, before.as_deref(), &after)
+                }
+                _ => Ok(()),
+            }
         };
         tokio::task::spawn_blocking(secure).await?
     }
-}
 
-#[async_trait]
-impl Capturer for ContainerCapturer {
-    async fn capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
+    /// Returns the failure of the disk in place of an error that it may have caused.
+    async fn blame_disk(&self, error: HostError) -> HostError {
+        let Some(disk) = self.running.disk.clone() else {
+            return error;
+        };
+        match tokio::task::spawn_blocking(move || disk.probe("the sandbox")).await {
+            Ok(Err(failure)) => failure.with_source(error),
+            _ => error,
+        }
+    }
+
+    async fn observe_and_capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
         let (host, running) = (&*self.host, &mut self.running);
         // Put back only after the commit: if anything fails before, the next turn reads all files.
         let index = running.index.take();
@@ -78,6 +89,16 @@ impl Capturer for ContainerCapturer {
         let summary = summarize_capture(&capture, observed_at);
         self.pending = Some((capture, index));
         Ok(summary)
+    }
+}
+
+#[async_trait]
+impl Capturer for ContainerCapturer {
+    async fn capture(&mut self, request: &CaptureRequest<'_>) -> Result<Capture> {
+        match self.observe_and_capture(request).await {
+            Err(e) => Err(self.blame_disk(e).await),
+            captured => captured,
+        }
     }
 
     async fn allow_commit(&self, capture: &Capture) -> Result<()> {
@@ -109,7 +130,7 @@ impl Capturer for ContainerCapturer {
     }
 
     fn knows_files(&self) -> bool {
-        let disk = self.running.served_disk.as_ref();
+        let disk = self.running.disk.as_ref();
         self.running.index.is_some() && disk.is_none_or(|disk| disk.find_failure().is_none())
     }
 

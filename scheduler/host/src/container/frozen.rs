@@ -208,7 +208,9 @@ impl CaptureContext<'_> {
                 own.images.add_init()?;
                 (pages.lock()).capture(&own.dir.path(), &own.images.pages, &key, &mut sink)
             });
-            let captured = captured.await??;
+            let captured = captured.await?;
+            dump.dir.probe()?;
+            let captured = captured?;
             let mut missing = self.pin_shared_packs(&captured.packs).await?;
             if let Some(served) = dump.served.clone().filter(|_| !missing.is_empty()) {
                 // A checkpoint without processes has left the owed packs to the collection.

@@ -9,8 +9,8 @@ use tidepool_proto::manifest::Compat;
 use tidepool_runtime::Runtime;
 
 use crate::container::memory::ProcessMemory;
-use crate::container::served_disks::ServedDisks;
 use crate::container::spares::SpareContainers;
+use crate::container::watched_disks::WatchedDisks;
 use crate::disks::Disks;
 use crate::images::Images;
 use crate::state::limits::Limits;
@@ -33,6 +33,6 @@ pub(crate) struct ContainerHost {
     pub(crate) lazy_memory_from: u64,
     /// The same for files. None without the shortcut.
     pub(crate) lazy_files_from: Option<u64>,
-    pub(crate) served_disks: ServedDisks,
+    pub(crate) watched_disks: WatchedDisks,
     pub(crate) spares: SpareContainers,
 }

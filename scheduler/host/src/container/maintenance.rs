@@ -8,11 +8,14 @@ use tidepool_runtime::ProcessorShares;
 
 use crate::container::host::ContainerHost;
 
-/// How often servers are checked, the CPUs are shared anew, and the inspector is drained.
+/// How often servers and disks are checked, the CPUs are shared, and the inspector is drained.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// How often disks are searched for lost tables. Each commit does that too.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
     tokio::spawn(keep_checking_servers(host.clone()));
+    tokio::spawn(keep_searching_disks(host.clone()));
     // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
     let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());
     std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
@@ -26,7 +29,15 @@ async fn keep_checking_servers(host: Arc<ContainerHost>) {
         let own = host.clone();
         let _ = tokio::task::spawn_blocking(move || own.memory.dumps.evict_unused()).await;
         host.memory.page_servers.check_all().await;
-        host.served_disks.kill_failed(&host.runtime).await;
+        host.watched_disks.kill_failed(&host.runtime).await;
+    }
+}
+
+async fn keep_searching_disks(host: Arc<ContainerHost>) {
+    loop {
+        tokio::time::sleep(SEARCH_INTERVAL).await;
+        let own = host.clone();
+        let _ = tokio::task::spawn_blocking(move || own.watched_disks.search_lost_tables()).await;
     }
 }
 

@@ -4,7 +4,7 @@
 //! | files | responsibility |
 //! |---|---|
 //! | [`start`], [`staging`], [`layers`], [`spares`] | from an image or a checkpoint to a container |
-//! | [`early_changes`], [`served_disks`] | its computed disk |
+//! | [`early_changes`], [`watched_disks`] | its disk |
 //! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
 //! | [`large_files`] | the written ranges of its disk |
@@ -30,11 +30,11 @@ pub(crate) mod memory;
 mod observe;
 mod observed;
 mod remember;
-mod served_disks;
 pub(crate) mod setup;
 mod spares;
 mod staging;
 mod start;
+mod watched_disks;
 
 use std::sync::Arc;
 
@@ -117,12 +117,12 @@ impl HostRuntime for Containers {
     }
 
     async fn kill(&self, name: &SandboxName) -> Result<()> {
-        self.0.served_disks.abandon(name).await;
+        self.0.watched_disks.abandon(name).await;
         Ok(self.0.runtime.kill(name).await?)
     }
 
     async fn destroy(&self, name: &SandboxName) -> Result<()> {
-        self.0.served_disks.abandon(name).await;
+        self.0.watched_disks.abandon(name).await;
         Ok(self.0.runtime.destroy(name).await?)
     }
 
@@ -140,7 +140,7 @@ impl HostRuntime for Containers {
 
     fn find_disk_failure(&self, name: &SandboxName) -> Option<String> {
         self.0
-            .served_disks
+            .watched_disks
             .find_failure(name)
             .or_else(|| self.0.runtime.find_vm_disk_failure(name))
     }

@@ -14,15 +14,15 @@ use tidepool_runtime::SandboxName;
 use crate::container::early_changes::EarlyChanges;
 use crate::container::ignored_changes::IgnoredChanges;
 use crate::container::memory::pages::SandboxPages;
+use crate::disks::failures::DiskMonitor;
 use crate::disks::sandbox_dir::SandboxDir;
-use crate::disks::served_disk::ServedDisk;
 
 pub(crate) struct ObservedContainer {
     pub(crate) id: SandboxId,
     pub(crate) name: SandboxName,
     pub(crate) init_pid: u32,
     pub(crate) dir: SandboxDir,
-    pub(crate) served_disk: Option<Arc<ServedDisk>>,
+    pub(crate) disk: Option<Arc<DiskMonitor>>,
     /// Set from a restore until the first capture.
     pub(crate) early_changes: Option<EarlyChanges>,
     pub(crate) image: TreeId,

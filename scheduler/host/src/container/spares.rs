@@ -13,6 +13,7 @@ use tidepool_runtime::{Created, SandboxName, SandboxSpec, Shortcut, SpareContain
 use crate::backend::Launch;
 use crate::container::host::ContainerHost;
 use crate::container::layers::prepare_layers;
+use crate::disks::failures::probe_disk;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::Result;
 use crate::images::local::ImageInUse;
@@ -119,6 +120,7 @@ impl ContainerHost {
         };
         if let Some((spare, _image)) = slot.lock().await.take()
             && Some(kind) == Kind::of(launch.image, launch.spec)
+            && probe_disk(&launch.dir.0, "a spare container").is_ok()
         {
             match self
                 .runtime

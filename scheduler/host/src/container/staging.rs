@@ -37,7 +37,7 @@ pub(crate) struct StagedFiles {
     /// Why some files have other inode numbers than at the checkpoint.
     pub(crate) lost_numbers: Option<String>,
     /// Kept until the files are in use.
-    _space: Promise,
+    _space: Option<Promise>,
 }
 
 impl StagedFiles {
@@ -102,8 +102,6 @@ impl ContainerHost {
             .limits
             .complete(self.store.open_spec(manifest)?, manifest.upper_bytes);
         let limit = spec.disk_bytes.unwrap_or(manifest.upper_bytes);
-        let bytes = manifest.upper_bytes.min(limit);
-        let space = self.disks.space.promise(bytes, "the checkpoint")?;
         let order = DiskOrder {
             sandbox: id,
             dir: dir.path().to_owned(),
@@ -123,7 +121,7 @@ impl ContainerHost {
             index: computed.index,
             stamps: computed.stamps,
             lost_numbers: computed.lost_numbers,
-            _space: space,
+            _space: computed.space,
         };
         Ok((files, computed.fetched_bytes))
     }

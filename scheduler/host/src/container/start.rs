@@ -85,7 +85,7 @@ impl<'a> Starter<'a> {
 
     pub(super) async fn adopt(&self, paused: bool) -> Result<Adoption> {
         let (runtime, name) = (&self.host.runtime, &self.launch.name);
-        let disk = self.host.served_disks.add(name, self.launch.dir)?;
+        let disk = self.host.watched_disks.add(name, self.launch.dir)?;
         if disk.is_some_and(|disk| disk.find_failure().is_some()) {
             return Ok(Adoption::Dead);
         }
@@ -162,8 +162,10 @@ impl<'a> Starter<'a> {
         let created = host
             .runtime
             .restore_frozen(name, spec, &layers, &images.dir.path(), lazy)
-            .await
-            .map_err(|e| explain_differences(e.into(), dumped_on, &host.compat))?;
+            .await;
+        images.dir.probe()?;
+        let created =
+            created.map_err(|e| explain_differences(e.into(), dumped_on, &host.compat))?;
         if let Some(lazy) = &images.lazy {
             host.memory
                 .page_servers
@@ -187,7 +189,7 @@ impl<'a> Starter<'a> {
             name: launch.name.clone(),
             init_pid: created.init_pid as u32,
             dir: launch.dir.clone(),
-            served_disk: self.host.served_disks.add(&launch.name, launch.dir)?,
+            disk: self.host.watched_disks.add(&launch.name, launch.dir)?,
             early_changes: None,
             image: launch.image,
             pristine: None,

@@ -7,6 +7,7 @@ use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
 use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
 use crate::host::Host;
+use crate::operations::deaths::keep_retrying_comebacks;
 use crate::state::freed_memory::return_freed_memory;
 
 /// How often the free disk space is shared anew.
@@ -18,6 +19,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_stopping_paused(host.clone()));
     tokio::spawn(keep_finding_idle(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
+    tokio::spawn(keep_retrying_comebacks(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(keep_removing_layers(host.clone()));
     tokio::spawn(return_freed_memory());

@@ -15,6 +15,7 @@ use tidepool_store_client::operator::health::format_time;
 
 use crate::backup::Backups;
 use crate::clock::now_ms;
+use crate::disks::FAILURE_MEMORY;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
 use crate::kubernetes::KubernetesNode;
@@ -87,6 +88,7 @@ impl OwnConditions {
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }
         conditions.extend(self.describe_disk(name));
+        conditions.extend(self.describe_failed_disks(name));
         conditions.extend(self.describe_certificate(name));
         if let Some(membership) = &host.membership {
             conditions.extend(membership.peers.links.list_conditions(name));
@@ -126,6 +128,17 @@ impl OwnConditions {
         Some(kind.raise(name, message, "move or remove sandboxes, or add space"))
     }
 
+    fn describe_failed_disks(&self, name: &str) -> Option<Condition> {
+        let count = self.host.disks.count_recent_failures();
+        let message = format!(
+            "host {name} has ended sandboxes whose disks failed, to restore them from their \
+             newest checkpoints: {count} in the last {} minutes",
+            FAILURE_MEMORY.as_secs() / 60
+        );
+        let remedy = "keep other software from filling its disk; its log names each cause";
+        (count > 0).then(|| ConditionKind::HostDegraded.raise(name, message, remedy))
+    }
+
     fn describe_certificate(&self, name: &str) -> Option<Condition> {
         let validity = self.certificate.get().validity;
         let end = format_time(validity.expires_ms);
@@ -153,7 +166,7 @@ impl OwnConditions {
         let describe = |SandboxInfo { name, .. }| {
             ConditionKind::SandboxStranded.raise(
                 &name,
-                format!("sandbox {name} did not come back after a reboot"),
+                format!("sandbox {name} did not come back after a reboot or a failed disk"),
                 format!("`tidepool restore {name}` tries again, and tells why it fails"),
             )
         };

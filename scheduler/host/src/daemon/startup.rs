@@ -231,7 +231,7 @@ async fn build_context(
         staging_dir: state.sandboxes(),
         lazy_memory_from: config.lazy_memory_from,
         lazy_files_from,
-        served_disks: Default::default(),
+        watched_disks: Default::default(),
         spares: Default::default(),
     });
     Ok(HostContext {

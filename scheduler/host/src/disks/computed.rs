@@ -19,9 +19,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::disks::recent_trees::RecentTrees;
-use crate::disks::sandbox_disk::{Disk, choose_geometry};
+use crate::disks::sandbox_disk::{BASE, Disk, choose_geometry};
 use crate::disks::served_disk::ServedDisk;
-use crate::disks::server::{BASE, mount_file};
+use crate::disks::server::mount_file;
 use crate::disks::supplier::{Base, Supplier};
 use crate::error::{Context, HostError, Result};
 use crate::store::history::restore_error;
@@ -56,6 +56,8 @@ pub(crate) struct ComputedFiles {
     /// Why some files have other inode numbers than at the checkpoint.
     pub(crate) lost_numbers: Option<String>,
     pub(crate) fetched_bytes: u64,
+    /// The space of a plain disk's contents. Keep it until the disk has its share of the space.
+    pub(crate) space: Option<Promise>,
 }
 
 /// The disk to make.
@@ -91,7 +93,7 @@ pub(crate) fn prove_lazy_files(shortcuts: &Shortcuts) -> bool {
 impl ComputedDisks {
     pub(super) fn open(store: &Store, space: Arc<DiskSpace>, sandboxes: &Path) -> Result<Self> {
         Ok(Self {
-            supplier: Supplier::start(store.clone(), sandboxes)?,
+            supplier: Supplier::start(store.clone(), &space, sandboxes)?,
             recent: RecentTrees::start(),
             store: store.clone(),
             space,
@@ -112,17 +114,18 @@ impl ComputedDisks {
         let (disk, mut source) = (Disk::new(&order.dir), self.store.fetcher());
         let plan = self.find_or_make_plan(order, &mut source)?;
         let mut image = disk.create_image(order.limit)?;
-        match &plan.form {
+        let space = match &plan.form {
             Form::Plain(layout, first) => {
-                write_plain(&image, (layout, first), &plan.tree.index, &mut source)?
+                Some(self.write_plain(&image, (layout, first), &plan.tree.index, &mut source)?)
             }
             Form::Served(base) => {
                 let served;
                 (served, image) =
                     ServedDisk::start(&order.dir).context("starting a disk server")?;
                 self.supplier.supply(served, base.clone(), plan.clone())?;
+                None
             }
-        }
+        };
         disk.mount_image(&image, order.limit)?;
         let root = std::fs::metadata(disk.root()).context("reading a new disk")?;
         let index = Arc::new(plan.tree.index.for_device(root.dev()));
@@ -132,6 +135,7 @@ impl ComputedDisks {
             stamps: plan.stamps.clone(),
             lost_numbers: describe_renumbered(&plan.tree),
             fetched_bytes: source.fetched().load(Relaxed),
+            space,
         })
     }
 
@@ -151,8 +155,33 @@ impl ComputedDisks {
         else {
             return Err(HostError::failed("only a mounted disk can have a server"));
         };
-        write_plain(image, (&layout, &first), &tree.index, &mut source)?;
+        self.write_plain(image, (&layout, &first), &tree.index, &mut source)?;
         Ok((tree.index, source.fetched().load(Relaxed)))
+    }
+
+    /// Reserves the space of the contents, in which holes take none, and writes the whole disk.
+    fn write_plain(
+        &self,
+        image: &File,
+        (layout, first): (&Layout, &[u8]),
+        index: &TreeIndex,
+        source: &mut Fetcher,
+    ) -> Result<Promise> {
+        let space = self
+            .space
+            .promise(count_contents(layout), "the checkpoint")?;
+        let writing = "writing a disk";
+        layout.write_metadata(image).context(writing)?;
+        image
+            .write_all_at(first, layout.contents().start)
+            .context(writing)?;
+        for at in layout.contents().step_by(BATCH_BYTES as usize).skip(1) {
+            image
+                .write_all_at(&fetch_part(layout, at, index, source)?, at)
+                .context(writing)?;
+        }
+        self.supplier.clear_suspects(layout.chunks());
+        Ok(space)
     }
 
     /// If the plan has a base, that lies in the disk's directory afterwards.
@@ -257,25 +286,6 @@ fn fetch_part(
     layout
         .fetch_contents(range, index, source)
         .map_err(|e| restore_error(&e))
-}
-
-fn write_plain(
-    image: &File,
-    (layout, first): (&Layout, &[u8]),
-    index: &TreeIndex,
-    source: &mut Fetcher,
-) -> Result<()> {
-    let writing = "writing a disk";
-    layout.write_metadata(image).context(writing)?;
-    image
-        .write_all_at(first, layout.contents().start)
-        .context(writing)?;
-    for at in layout.contents().step_by(BATCH_BYTES as usize).skip(1) {
-        image
-            .write_all_at(&fetch_part(layout, at, index, source)?, at)
-            .context(writing)?;
-    }
-    Ok(())
 }
 
 fn describe_renumbered(tree: &LoadedTree) -> Option<String> {

@@ -189,7 +189,7 @@ impl DiskSpace {
         let promised = self.promised.lock().total();
         let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
         let taken = self.kept + promised + unwritten.sum::<u64>();
-        let uses = shared.iter().map(|(_, usage)| (usage.used, usage.limit));
+        let uses = shared.iter().map(|(_, usage)| usage.count_charge());
         let uses: Vec<(u64, u64)> = uses.collect();
         let free = free.saturating_sub(taken);
         let rooms = divide_room(free, self.kept / SMALL_SHARE, &uses);
@@ -210,7 +210,17 @@ impl DiskSpace {
 impl DiskUsage {
     /// Bytes that programs have written and the host's disk does not have yet.
     fn count_unwritten(&self) -> u64 {
-        self.used.saturating_sub(self.allocated)
+        // The difference is too low once programs have deleted or overwritten files of the base.
+        let missing = self.used.saturating_sub(self.allocated + self.base);
+        missing.max(self.delayed)
+    }
+
+    /// Returns the used bytes and the limit, both without the part of the base that counts for
+    /// other disks.
+    fn count_charge(&self) -> (u64, u64) {
+        let own = self.allocated + self.count_unwritten() + self.base / self.sharers.max(1);
+        let relief = self.used.saturating_sub(own);
+        (self.used - relief, self.limit.saturating_sub(relief))
     }
 }
 
@@ -351,6 +361,33 @@ mod tests {
             [0, 7, 5, 10]
         );
         assert_eq!(divide_room(100, 40, &[(0, 256), (0, 256)]), [50, 50]);
+    }
+
+    #[test]
+    fn forks_are_charged_for_their_own_writes_and_a_part_of_their_base() {
+        let fork = |used, allocated, delayed| DiskUsage {
+            limit: 2000,
+            used,
+            allocated,
+            room: 0,
+            delayed,
+            base: 1000,
+            sharers: 20,
+        };
+        for (usage, unwritten, charge) in [
+            (fork(1000, 0, 0), 0, (50, 1050)),
+            (fork(1030, 10, 20), 20, (80, 1050)),
+            // It has allocated space without writing to it.
+            (fork(1100, 0, 0), 100, (150, 1050)),
+            // It has deleted all files of the base, and writes new ones.
+            (fork(300, 100, 200), 200, (300, 2000)),
+        ] {
+            assert_eq!(usage.count_unwritten(), unwritten, "{usage:?}");
+            assert_eq!(usage.count_charge(), charge, "{usage:?}");
+        }
+        let mut disks = vec![fork(1000, 0, 0).count_charge(); 20];
+        disks.push((0, 2000));
+        assert_eq!(divide_room(1100, 0, &disks)[19..], [50, 100]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 pub(crate) mod computed;
 pub(crate) mod detached_mount;
+pub(crate) mod failures;
 pub mod free_space;
 pub(crate) mod loop_device;
 mod read_ahead;
@@ -16,6 +17,7 @@ mod supplier;
 pub mod trash;
 
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -30,12 +32,17 @@ use crate::state::limits::Limits;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;
 
+/// A failed disk is a condition of its host for so long.
+pub(crate) const FAILURE_MEMORY: Duration = Duration::from_secs(600);
+
 pub(crate) struct Disks {
     pub(crate) space: Arc<DiskSpace>,
     pub(crate) computed: ComputedDisks,
     pub(crate) trash: Trash,
     spares: Arc<SpareDisks>,
     of_builds: Mutex<Vec<Weak<SandboxDir>>>,
+    /// The recent times at which a sandbox ended because of its disk.
+    failures: Mutex<Vec<Instant>>,
 }
 
 impl Disks {
@@ -45,6 +52,7 @@ impl Disks {
             computed: ComputedDisks::open(store, space.clone(), &state.sandboxes())?,
             space,
             of_builds: Mutex::default(),
+            failures: Mutex::default(),
             trash: Trash::open(state.trash())?,
             spares: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         })
@@ -64,12 +72,22 @@ impl Disks {
             .collect()
     }
 
+    pub(crate) fn note_failure(&self) {
+        self.failures.lock().push(Instant::now());
+    }
+
+    pub(crate) fn count_recent_failures(&self) -> usize {
+        let mut failures = self.failures.lock();
+        failures.retain(|at| at.elapsed() < FAILURE_MEMORY);
+        failures.len()
+    }
+
     /// Makes the disk of a sandbox, unless it has one.
     pub(crate) async fn create_disk(&self, dir: &SandboxDir, limit: u64) -> Result<()> {
         let (spares, dir) = (self.spares.clone(), dir.clone());
         tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir.0).context(format!("making {}", dir.0.display()))?;
-            spares.create(&dir.disk(), limit)
+            spares.create(&dir.0, limit)
         })
         .await?
     }

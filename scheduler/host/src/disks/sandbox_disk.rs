@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, fstatvfs};
 use rustix::mount::UnmountFlags;
-use tidepool_fs::ext4::{Geometry, Layout};
+use tidepool_fs::ext4::{BaseFile, Geometry, Layout};
 
 use crate::disks::detached_mount::DetachedMount;
 use crate::disks::loop_device::LoopDevice;
@@ -23,6 +23,8 @@ use crate::error::{Context, HostError, Result};
 pub(crate) const BLOCK: u64 = 4096;
 /// The sparse file. For a served disk it holds only the sectors that were written.
 pub(super) const IMAGE: &str = "disk.img";
+/// A hard link to the base of a served disk. The daemon removes it to end all waits for contents.
+pub(super) const BASE: &str = "disk.base";
 /// Even a full disk begins with this room, for the directories of the overlay.
 const LEAST_ROOM: u64 = 64 << 10;
 /// A disk exceeds its limit by this plus a sixteenth of the limit. The extra room holds ext4's own
@@ -54,6 +56,12 @@ pub struct DiskUsage {
     pub allocated: u64,
     /// The space that programs can still fill.
     pub room: u64,
+    /// The part of `used` that is only in the page cache. Known only for a served disk.
+    pub delayed: u64,
+    /// The space that a served disk began with. It lies in the base, and not in the image.
+    pub base: u64,
+    /// The number of disks that have that base.
+    pub sharers: u64,
 }
 
 /// An empty disk that is mounted, but in no directory yet.
@@ -86,6 +94,11 @@ pub(crate) fn write_empty_disk(image: &File, limit: u64) -> Result<()> {
     layout
         .write_metadata(image)
         .context("writing an empty disk")
+}
+
+/// Returns the directory with the settings and counters of the ext4 on a device.
+pub(super) fn locate_settings(device: &Path) -> PathBuf {
+    Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default())
 }
 
 #[tracing::instrument(level = "debug", skip_all)]
@@ -205,18 +218,30 @@ impl Disk {
         if !self.is_mounted() {
             return Ok(None);
         }
-        let stat = match self.open_root() {
+        let root = match self.open_root() {
             Err(_) if !self.is_mounted() => return Ok(None),
-            root => fstatvfs(root?)?,
+            root => root?,
         };
-        let image = fs::metadata(&self.image)?;
-        Ok(Some(DiskUsage {
+        let (stat, image) = (fstatvfs(&root)?, fs::metadata(&self.image)?);
+        let mut usage = DiskUsage {
             // The inverse of the size that `choose_size` returns.
             limit: image.len().saturating_sub(SPARE_BYTES) / 17 * 16,
             used: (stat.f_blocks - stat.f_bfree) * stat.f_frsize,
             allocated: image.blocks() * 512,
             room: stat.f_bavail * stat.f_frsize,
-        }))
+            delayed: 0,
+            base: 0,
+            sharers: 0,
+        };
+        let base = match File::open(self.image.with_file_name(BASE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Some(usage)),
+            base => BaseFile::open(base?)?,
+        };
+        let settings = locate_settings(&Self::find_device_name(&root)?);
+        let delayed = fs::read_to_string(settings.join("delayed_allocation_blocks"))?;
+        usage.delayed = delayed.trim().parse::<u64>().map_err(io::Error::other)? * BLOCK;
+        (usage.base, usage.sharers) = (base.count_file_bytes(), base.file().metadata()?.nlink());
+        Ok(Some(usage))
     }
 
     /// Lets programs fill `room` more bytes. Beyond that they see a full disk.
@@ -226,8 +251,8 @@ impl Disk {
         let stat = fstatvfs(&root)?;
         // Programs cannot use ext4's reserved clusters, so reserve all free blocks beyond `room`.
         let reserved = stat.f_bfree.saturating_sub(room / BLOCK);
-        let setting = Path::new("/sys/fs/ext4").join(Self::find_device_name(&root)?);
-        fs::write(setting.join("reserved_clusters"), reserved.to_string())
+        let settings = locate_settings(&Self::find_device_name(&root)?);
+        fs::write(settings.join("reserved_clusters"), reserved.to_string())
     }
 
     /// Takes spare inodes away from programs, by empty files beside the upper. Call it after the

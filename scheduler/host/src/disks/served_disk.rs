@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use tidepool_fs::ext4::BaseFile;
-use tidepool_proto::ErrorReason;
 use tokio::net::UnixListener;
 
 use crate::disks::detached_mount::name_descriptor;
-use crate::disks::sandbox_disk::Disk;
-use crate::disks::server::{BASE, LOG, SOCKET, build_command, mount_file};
-use crate::error::{Context, HostError, Result};
+use crate::disks::sandbox_disk::{BASE, Disk};
+use crate::disks::server::{LOG, SOCKET, build_command, mount_file};
+use crate::error::{Context, Result};
 
 pub(crate) struct ServedDisk {
     dir: File,
@@ -68,7 +67,7 @@ impl ServedDisk {
     }
 
     /// Returns why the disk has failed. Never waits for the server.
-    pub(crate) fn find_failure(&self) -> Option<String> {
+    pub(super) fn find_failure(&self) -> Option<String> {
         let mut text = [0; 512];
         let len = self.log.read_at(&mut text, 0).unwrap_or(0);
         if len > 0 {
@@ -78,29 +77,17 @@ impl ServedDisk {
         is_free.then(|| "its server has ended".into())
     }
 
-    /// Fails unless the disk works. A failure lasts, so a success means that there never was one.
-    pub(crate) fn probe(&self) -> Result<()> {
+    /// Reads a block through the server. The kernel may fail requests a moment before a dying
+    /// server has lost its lock.
+    pub(super) fn probe(&self) -> io::Result<()> {
         #[repr(align(4096))]
         struct Block([u8; 4096]);
-        // The kernel may fail requests a moment before a dying server has lost its lock.
-        let read = || {
-            let device = Disk::new(&self.path(".")).find_device()?;
-            let device = File::options()
-                .read(true)
-                .custom_flags(libc::O_DIRECT)
-                .open(device)?;
-            device.read_exact_at(&mut Block([0; 4096]).0, 0)
-        };
-        match self
-            .find_failure()
-            .or_else(|| Some(read().err()?.to_string()))
-        {
-            None => Ok(()),
-            Some(cause) => Err(HostError::unavailable(
-                ErrorReason::Interrupted,
-                format!("the sandbox's disk has failed: {cause}; try again once it is restored"),
-            )),
-        }
+        let device = Disk::new(&self.path(".")).find_device()?;
+        let device = File::options()
+            .read(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(device)?;
+        device.read_exact_at(&mut Block([0; 4096]).0, 0)
     }
 
     /// Makes the server give up instead of waiting, so that killed processes can end.

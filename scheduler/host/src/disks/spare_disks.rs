@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::disks::failures::probe_disk;
 use crate::disks::sandbox_disk::{Disk, UnplacedDisk};
 use crate::error::{Context, Result};
 
@@ -47,11 +48,16 @@ impl SpareDisks {
         }
     }
 
-    /// Makes and mounts an empty `disk`, unless it is there. It is a spare one if one fits.
-    pub(crate) fn create(&self, disk: &Disk, limit: u64) -> Result<()> {
+    /// Makes and mounts an empty disk in `dir`, unless it is there. It is a spare one if one fits.
+    pub(crate) fn create(&self, dir: &Path, limit: u64) -> Result<()> {
+        let disk = Disk::new(dir);
         let fits = limit == self.limit && !disk.is_mounted();
         let spare = fits.then(|| self.ready.lock().try_recv().ok()).flatten();
-        if let Some(Err(e)) = spare.map(|spare| disk.place(spare, limit)) {
+        let place = |spare| {
+            disk.place(spare, limit).context("placing it")?;
+            probe_disk(dir, "a new sandbox")
+        };
+        if let Some(Err(e)) = spare.map(place) {
             tracing::warn!(error = %e, "cannot use a spare disk, making a new one");
             disk.discard();
         }

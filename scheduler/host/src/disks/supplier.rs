@@ -1,15 +1,16 @@
 //! Fetches the contents that served disks lack: at once those that a server asks for, then their
 //! neighbours, and the rest in the background. `computed.rs` starts this for each disk.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tidepool_fs::ext4::BaseFile;
+use tidepool_fs::ext4::{BaseFile, PIECE_BYTES};
 use tidepool_fs::{TreeIndex, find_dropped_chunks};
 use tidepool_proto::{ChunkName, ErrorKind};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -17,7 +18,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use crate::disks::free_space::Promise;
+use crate::disks::free_space::{DiskSpace, Promise};
 use crate::disks::read_ahead::ReadAhead;
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::server::LOST;
@@ -54,6 +55,25 @@ impl Base {
             urgent: Semaphore::new(1),
         })
     }
+
+    /// Opens the base of a disk of an earlier daemon, unless it is `known` by its inode.
+    fn reopen(
+        disk: &ServedDisk,
+        space: &Arc<DiskSpace>,
+        known: &mut HashMap<u64, Arc<Self>>,
+    ) -> Result<Arc<Self>> {
+        let file = disk.open_base()?;
+        let inode = file.file().metadata().context("reading a base")?.ino();
+        if let Some(base) = known.get(&inode) {
+            return Ok(base.clone());
+        }
+        let missing = file.list_missing(0..u64::MAX).context("reading a base")?;
+        // Without that space, its fetches wait.
+        let space = space.promise(missing.len() as u64 * PIECE_BYTES, "the base of a disk");
+        let base = Self::new(file, space.ok());
+        known.insert(inode, base.clone());
+        Ok(base)
+    }
 }
 
 pub(crate) struct Supplier {
@@ -61,13 +81,17 @@ pub(crate) struct Supplier {
     background: Semaphore,
     /// A server has asked for pieces since the background last looked.
     is_wanted: AtomicBool,
-    /// The chunks of pieces that the store could not give.
+    /// The chunks of pieces that the store could not give, until a plain disk has got them.
     suspects: Mutex<HashSet<ChunkName>>,
 }
 
 impl Supplier {
     /// Supplies the disks that an earlier daemon has left in the directory of sandboxes.
-    pub(super) fn start(store: Store, sandboxes: &Path) -> Result<Arc<Self>> {
+    pub(super) fn start(
+        store: Store,
+        space: &Arc<DiskSpace>,
+        sandboxes: &Path,
+    ) -> Result<Arc<Self>> {
         let this = Arc::new(Self {
             store,
             background: Semaphore::new(1),
@@ -78,9 +102,10 @@ impl Supplier {
         let disks = entries
             .flatten()
             .filter_map(|entry| ServedDisk::open(&entry.path()).ok()?);
+        let mut bases = HashMap::new();
         for disk in disks.filter(ServedDisk::is_in_use) {
-            let base = disk.open_base();
-            if let Err(e) = base.and_then(|base| this.supply(disk, Base::new(base, None), ())) {
+            let base = Base::reopen(&disk, space, &mut bases);
+            if let Err(e) = base.and_then(|base| this.supply(disk, base, ())) {
                 tracing::error!(error = %e, "cannot supply a disk with its contents");
             }
         }
@@ -115,6 +140,14 @@ impl Supplier {
     pub(super) fn suspects_any<'a>(&self, mut chunks: impl Iterator<Item = &'a ChunkName>) -> bool {
         let suspects = self.suspects.lock();
         !suspects.is_empty() && chunks.any(|name| suspects.contains(name))
+    }
+
+    /// Notes that a plain disk has got these chunks, so that later disks can have a server again.
+    pub(super) fn clear_suspects<'a>(&self, chunks: impl Iterator<Item = &'a ChunkName>) {
+        let mut suspects = self.suspects.lock();
+        if !suspects.is_empty() {
+            chunks.for_each(|name| _ = suspects.remove(name));
+        }
     }
 
     /// Tells whether a base may still need a chunk that the store could not give. Blocks.

@@ -1,7 +1,8 @@
-//! Handling the death of a sandbox: finding its reason, and restoring it after lack of memory.
-//! `daemon/startup.rs` starts [`handle_deaths`]; execs and merges also check before they begin.
+//! Handling the death of a sandbox: finding its reason, and restoring it after lack of memory or a
+//! failed disk. `daemon/startup.rs` starts [`handle_deaths`]; execs and merges also check first.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
@@ -12,10 +13,14 @@ use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::fallback::revive_or_keep_files;
+use crate::operations::fallback::{plan_retry, revive_or_keep_files};
 use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
+use crate::state::comebacks::Comeback;
 use crate::turn::oom_kills::count_oom_kills;
+
+/// How often the host looks for comebacks to try again.
+const RETRY_POLL: Duration = Duration::from_millis(500);
 
 /// Handles the deaths that the death watches report, as long as the daemon lives.
 pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver<SandboxId>) {
@@ -56,6 +61,30 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
         }
         return;
     }
+    restore_dead(host, sandbox, state).await;
+}
+
+/// Repeats the comebacks that have failed for a passing cause, as long as the daemon lives. In a
+/// cluster, the reconciler does that.
+pub(crate) async fn keep_retrying_comebacks(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(RETRY_POLL).await;
+        if host.launcher.is_closed() || host.disks.space.is_exhausted().unwrap_or(false) {
+            continue;
+        }
+        for id in host.comebacks.take_due_retries(Instant::now()) {
+            if let Some(sandbox) = host.sandboxes.get(id)
+                && let Some(mut state) = sandbox.lock_dead().await
+                && let Ok(Some(comeback)) = host.comebacks.load(id)
+                && comeback.epoch == state.epoch
+            {
+                restore_dead(&host, &sandbox, &mut state).await;
+            }
+        }
+    }
+}
+
+async fn restore_dead(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnState) {
     let name = &sandbox.record.name;
     match restore_if_owned(host, sandbox, state).await {
         Ok(restored) => {
@@ -72,10 +101,37 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
                 sandbox = %name, error = %e,
                 "cannot restore a sandbox that ran out of memory, or lost memory or its disk"
             );
+            if let Err(e) = renew_comeback(host, sandbox, state, &e) {
+                tracing::warn!(sandbox = %name, error = %e, "cannot plan another restore");
+            }
             let (why, at_ms) = (e.message, now_ms());
             sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
         }
     }
+}
+
+/// Keeps the comeback of a sandbox alive, if it has one, after its restore has failed with `error`.
+fn renew_comeback(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &TurnState,
+    error: &HostError,
+) -> Result<()> {
+    let Some(comeback) = host.comebacks.load(sandbox.id)? else {
+        return Ok(());
+    };
+    if error.kind == ErrorKind::Conflict {
+        host.comebacks.remove(sandbox.id);
+        return Ok(());
+    }
+    // The failed restore may have taken an epoch.
+    let epoch = state.epoch;
+    if epoch != comeback.epoch {
+        host.comebacks
+            .save(sandbox.id, Comeback { epoch, ..comeback })?;
+    }
+    plan_retry(host, sandbox.id, error);
+    Ok(())
 }
 
 /// Gives up a dead sandbox, so that a user can restore it on any host. Removes its files here
@@ -126,16 +182,32 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
     let event = NewEvent::new("sandbox.died", format!("sandbox {name} died: {cause}"));
     host.events.note(event.about(name, sandbox.id));
     let at_ms = now_ms();
-    sandbox.note(match lost_memory.or(failed_disk) {
+    sandbox.note(match lost_memory.as_ref().or(failed_disk.as_ref()) {
         Some(_) => LifeEvent::LostMemory { at_ms },
         None => LifeEvent::Died { reason, at_ms },
     });
+    if failed_disk.is_some() {
+        note_failed_disk(host, sandbox);
+    }
     let dead = LocalRecord {
         has_died: true,
         ..local.clone()
     };
     if let Err(e) = sandbox.dir.save(&dead) {
         tracing::debug!(sandbox = %sandbox.record.name, error = %e, "cannot note a death");
+    }
+}
+
+/// The host's disk may still be full, so the restore may fail, and the daemon may end before the
+/// next try.
+fn note_failed_disk(host: &Host, sandbox: &Sandbox) {
+    host.disks.note_failure();
+    let death = sandbox.info().last_death;
+    if host.membership.is_none()
+        && death.is_some_and(|death| death.not_restored.is_none())
+        && let Err(e) = host.comebacks.link(sandbox.id, &sandbox.dir.local())
+    {
+        tracing::warn!(sandbox = %sandbox.record.name, error = %e, "cannot note a comeback");
     }
 }
 

@@ -2,14 +2,35 @@
 //! lack of memory. They keep a sandbox's files if its processes cannot be restored.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tidepool_proto::api::{RestoreInfo, RestoreRequest};
+use tidepool_proto::{ErrorKind, SandboxId};
 
 use crate::backend::FILES_ONLY_OFFER;
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::restore::Restore;
 use crate::sandbox::{Sandbox, TurnState};
+
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+
+/// Has a failed comeback tried again, if its cause may pass. After a full disk, that happens as
+/// soon as there is space.
+pub(crate) fn plan_retry(host: &Host, id: SandboxId, error: &HostError) {
+    let space = &host.disks.space;
+    let may_pass = match error.kind {
+        ErrorKind::Unavailable => !error.concerns_processes,
+        // Most steps of a start report a full disk like any other failure.
+        ErrorKind::Failed => space.is_short().unwrap_or(true),
+        _ => false,
+    };
+    if space.is_exhausted().unwrap_or(false) {
+        host.comebacks.plan_retry(id, Instant::now());
+    } else if may_pass {
+        host.comebacks.plan_retry(id, Instant::now() + RETRY_PAUSE);
+    }
+}
 
 /// Restores the newest checkpoint of a dead sandbox. If its processes fail twice, restores its
 /// files alone, provided that the sandbox accepts that.

@@ -17,7 +17,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::generate_key;
 use crate::operations::checkpoint::take_last_turn;
-use crate::operations::fallback::revive_or_keep_files;
+use crate::operations::fallback::{plan_retry, revive_or_keep_files};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
@@ -110,6 +110,7 @@ pub(crate) async fn bring_back_sandboxes(host: &Arc<Host>) {
             if let Err(e) = bring_back(&host, &sandbox, &starts, is_locked).await {
                 let name = &sandbox.record.name;
                 tracing::error!(sandbox = %name, error = %e, "cannot restore after a reboot");
+                plan_retry(&host, sandbox.id, &e);
                 let (why, at_ms) = (e.message, now_ms());
                 sandbox.note(LifeEvent::RestoreFailed { why, at_ms });
             }

@@ -122,10 +122,6 @@ impl StagedVm {
             return Ok(this);
         }
         let limit = spec.disk_bytes.unwrap_or_default();
-        let _space = host
-            .disks
-            .space
-            .promise(manifest.upper_bytes.min(limit), "the checkpoint")?;
         report.progress("fetching files", 0, Some(manifest.upper_bytes));
         let order = DiskOrder {
             sandbox: id,

@@ -268,8 +268,12 @@ impl Executor for ContainerExecutor {
             let mut workspace = self.take_workspace(files).await?;
             let outcome = self.run_container(&mut workspace, command, output).await;
             self.workspace = Some(workspace);
-            outcome
+            self.check_files().and(outcome)
         })
+    }
+
+    fn check_files(&self) -> BuildResult<()> {
+        Ok(self.workspace.as_ref().map_or(Ok(()), Workspace::probe)?)
     }
 
     fn keep_files(&mut self, files: TreeId) {

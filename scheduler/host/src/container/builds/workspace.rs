@@ -10,6 +10,7 @@ use tidepool_runtime::{Layers, SandboxName};
 
 use crate::backend::BUILD_PREFIX;
 use crate::container::host::ContainerHost;
+use crate::disks::failures::probe_disk;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::trash::remove_tree;
 use crate::error::{Context, Result};
@@ -89,6 +90,11 @@ impl Workspace {
         }
         self.uppers.insert(0, layers.upper.clone());
         Ok(layers)
+    }
+
+    /// Fails if its disk has lost writes.
+    pub(super) fn probe(&self) -> Result<()> {
+        probe_disk(&self.dir.0, "the build")
     }
 
     pub(super) fn count_used_bytes(&self) -> Result<u64> {

@@ -17,6 +17,7 @@ use rustix::mount::{MountFlags, UnmountFlags};
 use tidepool_proto::ErrorKind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::disks::failures::probe_disk;
 use crate::disks::free_space::{DiskSpace, Promise};
 use crate::disks::sandbox_disk::Disk;
 use crate::error::{Context, HostError, Result};
@@ -265,6 +266,14 @@ impl DumpDir {
         match &self.place {
             Place::Memory(path, _) => path.join("images"),
             Place::Disk(dir, _) => Disk::new(dir.path()).root().join("images"),
+        }
+    }
+
+    /// Fails if the images lie on a disk that has lost writes. Call it after reading them.
+    pub(crate) fn probe(&self) -> Result<()> {
+        match &self.place {
+            Place::Memory(..) => Ok(()),
+            Place::Disk(dir, _) => probe_disk(dir.path(), "a process image"),
         }
     }
 }

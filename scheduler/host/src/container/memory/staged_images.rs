@@ -51,6 +51,7 @@ impl ContainerHost {
         let mut slot = slot.lock().await;
         let is_whole = |images: &Arc<StagedImages>| {
             (images.lazy.as_ref()).is_none_or(|lazy| !lazy.packs.has_lost())
+                && images.dir.probe().is_ok()
         };
         let (images, fetched) = match slot.upgrade().filter(is_whole) {
             Some(images) => (images, 0),

@@ -29,7 +29,6 @@ use rustix::fs::{FlockOperation, flock};
 pub(super) use self::fuse::mount_file;
 use self::requests::Server;
 pub(super) use self::requests::{LOST, SOCKET};
-pub(super) use self::sectors::BASE;
 use self::sectors::Sectors;
 use self::shared_memory::SharedMemory;
 

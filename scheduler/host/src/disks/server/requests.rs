@@ -13,9 +13,9 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use super::fuse::{MAX_BYTES, OPCODE_BYTE, Request, decode_request, encode_written, respond};
-use super::sectors::{BASE, Sectors};
+use super::sectors::Sectors;
 use super::shared_memory::{SharedMemory, Slot};
-use crate::disks::sandbox_disk::Disk;
+use crate::disks::sandbox_disk::{BASE, Disk};
 
 /// The daemon's socket. The server sends the numbers of pieces as a line of JSON.
 pub(in crate::disks) const SOCKET: &str = "disk.sock";

@@ -10,10 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use rustix::fs::{FallocateFlags, fallocate};
 use tidepool_fs::ext4::BaseFile;
 
-use crate::disks::sandbox_disk::IMAGE;
+use crate::disks::sandbox_disk::{BASE, IMAGE};
 
-/// A hard link to the base. The daemon removes it to end all waits for contents.
-pub(in crate::disks) const BASE: &str = "disk.base";
 const SECTOR: u64 = 512;
 
 pub(super) struct Sectors {

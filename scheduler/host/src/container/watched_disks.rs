@@ -1,4 +1,4 @@
-//! The containers that depend on a disk server. `maintenance.rs` ends those whose disk has failed.
+//! The disks of all containers. `maintenance.rs` ends a container whose disk has failed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,27 +6,25 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tidepool_runtime::{Runtime, SandboxName};
 
+use crate::disks::failures::DiskMonitor;
 use crate::disks::sandbox_dir::SandboxDir;
-use crate::disks::served_disk::ServedDisk;
-use crate::error::{Context, Result};
+use crate::error::Result;
 
 #[derive(Default)]
-pub(crate) struct ServedDisks {
-    disks: Mutex<HashMap<SandboxName, Arc<ServedDisk>>>,
+pub(crate) struct WatchedDisks {
+    disks: Mutex<HashMap<SandboxName, Arc<DiskMonitor>>>,
     /// Held during a kill, so that it cannot hit a successor of the same name.
     killing: tokio::sync::Mutex<()>,
 }
 
-impl ServedDisks {
-    /// Watches the disk of a container, if it has a server.
+impl WatchedDisks {
+    /// Watches the disk of a container. Those of the earliest releases have none.
     pub(super) fn add(
         &self,
         name: &SandboxName,
         dir: &SandboxDir,
-    ) -> Result<Option<Arc<ServedDisk>>> {
-        let disk = ServedDisk::open(&dir.0)
-            .context("opening a served disk")?
-            .map(Arc::new);
+    ) -> Result<Option<Arc<DiskMonitor>>> {
+        let disk = DiskMonitor::open(&dir.0)?.map(Arc::new);
         self.disks
             .lock()
             .extend(disk.clone().map(|disk| (name.clone(), disk)));
@@ -37,13 +35,25 @@ impl ServedDisks {
     pub(super) async fn abandon(&self, name: &SandboxName) {
         let disk = self.disks.lock().remove(name);
         if let Some(disk) = disk {
-            disk.abandon();
+            if let Some(served) = &disk.served {
+                served.abandon();
+            }
             drop(self.killing.lock().await);
         }
     }
 
     pub(super) fn find_failure(&self, name: &SandboxName) -> Option<String> {
         self.disks.lock().get(name)?.find_failure()
+    }
+
+    /// Lets [`Self::kill_failed`] know also of disks that have lost only tables. Blocks.
+    pub(super) fn search_lost_tables(&self) {
+        let disks = Vec::from_iter(self.disks.lock().values().cloned());
+        for disk in disks {
+            if let Err(e) = disk.search_lost_tables() {
+                tracing::debug!(error = %e, "cannot search a disk for lost writes");
+            }
+        }
     }
 
     pub(super) async fn kill_failed(&self, runtime: &Runtime) {

@@ -1,0 +1,95 @@
+//! The host's disk: what sandboxes are charged for, and what happens when other software fills it.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+use rustix::fs::{FallocateFlags, fallocate, syncfs};
+use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::{TestHost, wait_until};
+
+use super::{create_with, run};
+
+/// Takes the last block of the host's disk, and returns the directory that holds the space.
+fn fill_disk(host: &TestHost) -> PathBuf {
+    let dir = host.state().join("fillers");
+    fs::create_dir(&dir).expect("a directory");
+    for step in [32 << 20, 1 << 20, 4096] {
+        let (file, mut len) = (File::create(dir.join(step.to_string())).unwrap(), 0);
+        while fallocate(&file, FallocateFlags::empty(), len, step).is_ok() {
+            len += step;
+        }
+    }
+    dir
+}
+
+/// Does at once what the kernel does within half a minute.
+fn write_back(host: &TestHost, id: &str) -> rustix::io::Result<()> {
+    syncfs(File::open(host.upper_dir(id)).expect("it is mounted"))
+}
+
+fn wait_until_running(host: &TestHost, name: &str) {
+    wait_until("the sandbox is restored", || {
+        let shown = host.cli(["sandbox", "show", name]).json();
+        shown["state"] == "running" && shown["epoch"] != 1
+    });
+}
+
+#[test]
+fn sandbox_whose_disk_has_lost_writes_is_restored_once_the_host_has_space() {
+    let mut host = TestHost::with_disk(700);
+    let files = id_of(&host.create("files"));
+    let sum = "md5sum < /root/notes";
+    let expected = run(&host, "files", &format!("seq 200000 >/root/notes; {sum}"));
+
+    let fillers = fill_disk(&host);
+    write_back(&host, &files).expect_err("the host is full");
+    wait_until("a restore has failed", || {
+        host.log().contains("cannot restore a sandbox")
+    });
+    fs::remove_dir_all(fillers).expect("removed");
+    wait_until_running(&host, "files");
+    assert_eq!(stdout_of(&run(&host, "files", sum)), stdout_of(&expected));
+    let condition = host.wait_for_condition("host_degraded");
+    assert!(condition.message.contains("disks failed"), "{condition:?}");
+
+    // No daemon sees this loss, and ext4 does not count it before its next change.
+    let tables = id_of(&host.create("tables"));
+    write_back(&host, &tables).expect("there is space");
+    run(&host, "tables", "cd /root; mkdir $(seq 500)");
+    host.stop();
+    let fillers = fill_disk(&host);
+    let _ = write_back(&host, &tables);
+    fs::remove_dir_all(fillers).expect("removed");
+    host.start();
+    wait_until_running(&host, "tables");
+    run(&host, "tables", "cd /root; rmdir $(seq 500)");
+}
+
+#[test]
+fn forks_are_charged_neither_for_shared_files_nor_for_holes() {
+    let mut host = TestHost::prepare();
+    host.use_own_disk(700);
+    host.add_option("--keep-disk", "128MiB");
+    host.start();
+    host.import_small();
+    create_with(&host, "a", &["--disk", "20GiB"]);
+    run(
+        &host,
+        "a",
+        "cd /root; truncate -s 100G holes; echo end >>holes",
+    );
+    host.kill_and_restore("a");
+    let repeat = "head -c 1M /dev/urandom >one; for i in $(seq 90); do cat one; done >data";
+    run(&host, "a", &format!("cd /root; {repeat}"));
+    let forks = ["b", "c", "d", "e", "f"];
+    for fork in forks {
+        host.cli(["fork", "a", fork]).json();
+    }
+    for name in forks {
+        run(
+            &host,
+            name,
+            "cd /root; head -c 10M data >new; tail -c4 holes | grep end",
+        );
+    }
+}

@@ -1,0 +1,124 @@
+//! Tells whether a mounted disk still holds all that was written to it. Containers, builds and large
+//! dumps ask here before anything that was read from a disk counts.
+//!
+//! A loop device fails a write if the host's disk is full. The kernel then drops the bytes, and
+//! later reads give errors, zeros or old contents. See `docs/design/46-sandbox-disks.md`.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+use tidepool_proto::ErrorReason;
+
+use crate::disks::sandbox_disk::{Disk, locate_settings};
+use crate::disks::served_disk::ServedDisk;
+use crate::error::{Context, HostError, Result};
+
+/// ext4 counts a failed write of a file as a warning, and one of its own tables as an error.
+const COUNTERS: [&str; 2] = ["warning_count", "errors_count"];
+const LOST_WRITES: &str = "it has lost writes, most likely because the host's disk was full";
+
+/// The signs of failure of one disk. The kernel keeps them, so a later daemon finds them too.
+pub(crate) struct DiskMonitor {
+    pub(crate) served: Option<ServedDisk>,
+    device: PathBuf,
+    /// They do not keep the disk mounted. Reading them fails once it is gone.
+    counters: Vec<File>,
+    /// The kernel reports a failed write of the device only to the first caller that asks.
+    asking: Mutex<()>,
+    failure: OnceLock<String>,
+}
+
+impl DiskMonitor {
+    /// Returns `None` if `dir` has no mounted disk.
+    pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
+        let disk = Disk::new(dir);
+        let open = || -> io::Result<Self> {
+            let device = disk.find_device()?;
+            let counters = COUNTERS.map(|name| File::open(locate_settings(&device).join(name)));
+            Ok(Self {
+                served: ServedDisk::open(dir)?,
+                counters: counters.into_iter().collect::<io::Result<_>>()?,
+                device,
+                asking: Mutex::default(),
+                failure: OnceLock::new(),
+            })
+        };
+        let opened = disk.is_mounted().then(open).transpose();
+        opened.context(format!("watching the disk {}", disk.root().display()))
+    }
+
+    /// Returns why the disk has failed, as far as that is known. Never waits.
+    pub(crate) fn find_failure(&self) -> Option<String> {
+        if let Some(cause) = self.served.as_ref().and_then(ServedDisk::find_failure) {
+            return Some(cause);
+        }
+        if self.has_counted_trouble().unwrap_or(false) {
+            self.failure.get_or_init(|| LOST_WRITES.into());
+        }
+        self.failure.get().cloned()
+    }
+
+    fn has_counted_trouble(&self) -> io::Result<bool> {
+        let mut text = [0; 16];
+        for counter in &self.counters {
+            let len = counter.read_at(&mut text, 0)?;
+            if text[..len].trim_ascii() != b"0" {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Looks for failed writes of tables, which ext4 itself notices only at its next change. Blocks.
+    pub(crate) fn search_lost_tables(&self) -> io::Result<()> {
+        let _asking = self.asking.lock();
+        // While it is open, no other disk gets it. The counters prove that none has got it so far.
+        let device = File::open(&self.device)?;
+        if self.has_counted_trouble()? {
+            return Ok(());
+        }
+        if take_write_error(&device).is_err() {
+            self.failure.get_or_init(|| LOST_WRITES.into());
+            // This raises the count of errors, for a later daemon.
+            let trigger = locate_settings(&self.device).join("trigger_fs_error");
+            fs::write(trigger, "a write to the loop device has failed")?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the disk works. A failure lasts, so a success means that there never was one.
+    /// `owner` is a noun for the error, such as "the sandbox". Blocks.
+    pub(crate) fn probe(&self, owner: &str) -> Result<()> {
+        let searched = self.search_lost_tables();
+        let served = || self.served.as_ref()?.probe().err();
+        let cause = self.find_failure();
+        match cause.or_else(|| Some(searched.err().or_else(served)?.to_string())) {
+            None => Ok(()),
+            Some(cause) => Err(HostError::unavailable(
+                ErrorReason::Interrupted,
+                format!("the disk of {owner} has failed: {cause}; try again"),
+            )),
+        }
+    }
+}
+
+/// Probes the disk in `dir` once, if there is a disk. Blocks.
+pub(crate) fn probe_disk(dir: &Path, owner: &str) -> Result<()> {
+    DiskMonitor::open(dir)?.map_or(Ok(()), |disk| disk.probe(owner))
+}
+
+/// Fails if a write of the device's cache has failed. Neither starts a write nor waits for one.
+fn take_write_error(device: &File) -> io::Result<()> {
+    // The error belongs to the whole device, so a range beyond its end will do.
+    let (start, flags) = (1 << 60, libc::SYNC_FILE_RANGE_WAIT_BEFORE);
+    // SAFETY: the call takes only numbers.
+    match unsafe { libc::sync_file_range(device.as_raw_fd(), start, 1, flags) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

@@ -8,6 +8,7 @@
 //! - [`host`]: a host daemon with its own state; [`cluster`]: store nodes on a network of their own
 //! - [`fleet`]: several hosts that form a cluster; [`network`]: the network of either
 //! - [`store`]: a single store process; [`release`]: the programs of a released version
+//! - [`registry`], [`s3`]: an image registry and a bucket, both with faults
 //! - [`counter`]: a server whose memory tests follow
 //! - [`plain_runc`]: a container without Tidepool, as the reference of comparisons
 //! - [`output`], [`random`]: results of commands, and random choices from a printed seed
@@ -33,7 +34,9 @@ pub mod output;
 pub mod plain_runc;
 pub mod random;
 pub mod records;
+pub mod registry;
 pub mod release;
+pub mod s3;
 pub mod signals;
 pub mod store;
 

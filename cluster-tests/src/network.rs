@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::{Child, Command};
@@ -148,4 +148,24 @@ pub fn run_in<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send
         });
         spawned.join().expect("the work does not panic")
     })
+}
+
+/// A thread that accepts connections. Dropping this ends it, and frees its network namespace.
+#[must_use]
+pub struct Acceptor(TcpListener);
+
+impl Acceptor {
+    /// Calls `serve` for one connection after the other.
+    pub fn start(listener: TcpListener, serve: impl Fn(TcpStream) + Send + 'static) -> Self {
+        let acceptor = Self(listener.try_clone().expect("a free descriptor"));
+        std::thread::spawn(move || listener.incoming().map_while(Result::ok).for_each(serve));
+        acceptor
+    }
+}
+
+impl Drop for Acceptor {
+    fn drop(&mut self) {
+        // Linux then fails the waiting `accept`.
+        let _ = rustix::net::shutdown(&self.0, rustix::net::Shutdown::Both);
+    }
 }

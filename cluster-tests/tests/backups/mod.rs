@@ -1,7 +1,6 @@
 //! Backups of real sandboxes, and their return after the loss of all machines.
 
 mod local_files;
-mod s3;
 mod vendors;
 
 use std::path::Path;
@@ -12,9 +11,8 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
 use tidepool_cluster_tests::network::TestNetwork;
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, stdout_of};
+use tidepool_cluster_tests::s3::S3Server;
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
-
-use self::s3::S3Server;
 
 const KEYED: &str = "exec web --key once -- sh -c 'echo ran >> /root/log; seq 2000; date +%N'";
 
@@ -119,8 +117,8 @@ fn imported_key_never_replaces_one_that_the_store_needs() {
 
 #[test]
 fn forgotten_sandbox_comes_back_from_s3_over_a_faulty_link() {
-    let (s3, network) = (S3Server::start(), TestNetwork::new([1]));
-    s3.serve_in(&network.open(1).unwrap());
+    let (s3, network) = (S3Server::start().with_long_listing(), TestNetwork::new([1]));
+    let _proxy = s3.serve_in(&network.open(1).unwrap());
     let mut host = TestHost::in_network(network.open(1).unwrap(), s3.list_options());
     host.start();
     host.import_small();
@@ -136,10 +134,13 @@ fn forgotten_sandbox_comes_back_from_s3_over_a_faulty_link() {
 #[test]
 #[ignore = "needs two clusters of three machines"]
 fn new_cluster_restores_all_sandboxes_from_s3_after_three_machines_are_destroyed() {
-    let (s3, dir) = (S3Server::start(), tempfile::tempdir().unwrap());
-    let serve = |fleet: &Fleet| (0..3).for_each(|i| s3.serve_in(&fleet.open_host_network(i)));
+    let (s3, dir) = (
+        S3Server::start().with_long_listing(),
+        tempfile::tempdir().unwrap(),
+    );
+    let serve = |fleet: &Fleet| [0, 1, 2].map(|i| s3.serve_in(&fleet.open_host_network(i)));
     let old = Fleet::with_options(3, |_| s3.list_options());
-    serve(&old);
+    let _proxies = serve(&old);
     let journaled = prepare_web(old.host(0));
     for (i, name) in [(1, "paused"), (2, "stopped"), (2, "worker")] {
         old.host(i).create(name);
@@ -161,7 +162,7 @@ fn new_cluster_restores_all_sandboxes_from_s3_after_three_machines_are_destroyed
 
     let import_key = |host: &TestHost| drop(move_key(host, "import-key", dir.path()));
     let new = Fleet::start_empty(3, None, |_| s3.list_options(), import_key);
-    serve(&new);
+    let _proxies = serve(&new);
     new.wait_for_replicas(3);
     assert_eq!(
         run(new.host(2), "backup verify").json()["damaged"],

@@ -3,7 +3,6 @@
 mod names;
 mod pulls;
 mod real_registry;
-mod registry;
 mod tokens;
 
 use std::ffi::OsString;

@@ -3,11 +3,11 @@
 use std::fs::File;
 
 use tidepool_cluster_tests::output::{EXIT_CONFLICT, EXIT_INVALID, EXIT_NOT_FOUND};
+use tidepool_cluster_tests::registry::{build_layer, run_script};
 use tidepool_cluster_tests::store::StoreProcess;
 use tidepool_cluster_tests::{CommandOutput, TestHost, program};
 
 use super::pulls::{expect_failure, run};
-use super::registry::{build_layer, run_script};
 
 #[test]
 fn each_domain_imports_moves_and_removes_its_own_names() {

@@ -5,11 +5,10 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use tidepool_cluster_tests::output::{EXIT_INVALID, EXIT_NOT_FOUND, stdout_of};
-use tidepool_cluster_tests::{CommandOutput, StoreProcess, TestHost, issue_certificate};
-
-use super::registry::{
+use tidepool_cluster_tests::registry::{
     Fault, LOGIN, Registry, build_base, build_layer, compute_digest, run_script,
 };
+use tidepool_cluster_tests::{CommandOutput, StoreProcess, TestHost, issue_certificate};
 
 const PRINT_VERSION: &str = "read -r version </version; echo $version";
 

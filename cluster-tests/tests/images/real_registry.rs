@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use serde_json::json;
 use tidepool_cluster_tests::output::stdout_of;
+use tidepool_cluster_tests::registry::{LOGIN, build_response, run_script, serve_http};
 use tidepool_cluster_tests::{run_command, wait_until};
 
 use super::pulls::{expect_failure, prepare_host, run, run_with_logins};
-use super::registry::{LOGIN, build_response, run_script, serve_http};
 
 /// The account `ann` with the password `secret`.
 const HTPASSWD: &str = "ann:$2b$04$weP8aJ5MCAOKuzfT0jidj.dLEmOeGmrC3uRw8WXGT880.MFpxG6T.";

@@ -3,9 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
+use tidepool_cluster_tests::registry::{
+    Fault, LOGIN, Registry, Request, build_layer, build_response, serve_http,
+};
 
 use super::pulls::{expect_failure, prepare_host, run_with_logins};
-use super::registry::{Fault, LOGIN, Registry, Request, build_layer, build_response, serve_http};
 
 /// Stands before a registry. Its `/v2/` is open.
 struct Gate {

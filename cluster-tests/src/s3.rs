@@ -12,8 +12,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use tidepool_cluster_tests::network::{TestNetwork, run_in, spawn_in};
-use tidepool_cluster_tests::{run_command, wait_until};
+use crate::network::{Acceptor, TestNetwork, run_in, spawn_in};
+use crate::{run_command, wait_until};
 
 const PROXY: &str = "127.0.0.1:9000";
 const S3: &str = "127.0.0.1:8333";
@@ -27,27 +27,27 @@ const FILLERS: usize = 1100;
 
 /// The counts of all proxies.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub struct Traffic {
     requests: AtomicU64,
     /// The bytes of all requests, with their headers.
-    pub(super) sent_bytes: AtomicU64,
-    pub(super) throttled: AtomicU64,
-    pub(super) broken_requests: AtomicU64,
-    pub(super) broken_responses: AtomicU64,
+    pub sent_bytes: AtomicU64,
+    pub throttled: AtomicU64,
+    pub broken_requests: AtomicU64,
+    pub broken_responses: AtomicU64,
     /// Requests for a later page of a listing.
-    pub(super) later_pages: AtomicU64,
+    pub later_pages: AtomicU64,
 }
 
-pub(super) struct S3Server {
+pub struct S3Server {
     process: Child,
     netns: Arc<File>,
-    pub(super) traffic: Arc<Traffic>,
+    pub traffic: Arc<Traffic>,
     dir: tempfile::TempDir,
     _network: TestNetwork,
 }
 
 impl S3Server {
-    pub(super) fn start() -> Self {
+    pub fn start() -> Self {
         let installer = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/lib/install-seaweedfs");
         let weed = run_command(installer, &[] as &[&str]);
         let (network, dir) = (
@@ -77,8 +77,13 @@ impl S3Server {
         wait_until("the S3 server takes data", || {
             connect(&server.netns, S3).is_ok() && server.put_filler(0).unwrap_or(false)
         });
-        (1..FILLERS).for_each(|n| assert!(server.put_filler(n).unwrap()));
         server
+    }
+
+    /// Makes the listing of `s3://backups/cluster` longer than a page.
+    pub fn with_long_listing(self) -> Self {
+        (1..FILLERS).for_each(|n| assert!(self.put_filler(n).unwrap()));
+        self
     }
 
     /// Writes an object that is listed before all packs. The first one creates the bucket.
@@ -90,27 +95,30 @@ impl S3Server {
         Ok(response.starts_with(b"HTTP/1.0 201"))
     }
 
-    /// Returns the options with which a daemon uses this server.
-    pub(super) fn list_options(&self) -> Vec<OsString> {
-        let credentials = self.dir.path().join("credentials");
-        let options = [
-            "--backup-to=s3://backups/cluster".to_owned(),
-            format!("--backup-endpoint=http://{PROXY}"),
-            format!("--backup-credentials=file:{}", credentials.display()),
-        ];
-        options.map(OsString::from).into()
+    /// Returns the options with which a daemon makes its backups on this server.
+    pub fn list_options(&self) -> Vec<OsString> {
+        let mut options = Vec::from(self.list_access_options().map(OsString::from));
+        options.push("--backup-to=s3://backups/cluster".into());
+        options
     }
 
-    /// Serves the proxy in a host's network namespace, until the test process ends.
-    pub(super) fn serve_in(&self, host: &File) {
+    /// Returns the options with which a daemon reaches the bucket `backups`.
+    pub fn list_access_options(&self) -> [String; 2] {
+        let credentials = self.dir.path().join("credentials");
+        [
+            format!("--backup-endpoint=http://{PROXY}"),
+            format!("--backup-credentials=file:{}", credentials.display()),
+        ]
+    }
+
+    /// Serves the proxy in a host's network namespace.
+    pub fn serve_in(&self, host: &File) -> Acceptor {
         let listener = run_in(host, || TcpListener::bind(PROXY)).unwrap();
         let (netns, traffic) = (self.netns.clone(), self.traffic.clone());
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let (netns, traffic) = (netns.clone(), traffic.clone());
-                std::thread::spawn(move || relay_request(&client, &netns, &traffic));
-            }
-        });
+        Acceptor::start(listener, move |client| {
+            let (netns, traffic) = (netns.clone(), traffic.clone());
+            std::thread::spawn(move || relay_request(&client, &netns, &traffic));
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! A registry on loopback that fails on request, and the images for it. It also serves as a proxy.
+//! An image registry that fails on request, and the images for it. It also serves as a proxy.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -6,40 +6,52 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tidepool_cluster_tests::{CommandOutput, rootfs};
 
+use crate::network::Acceptor;
+use crate::{CommandOutput, rootfs};
+
+const PATIENCE: Duration = Duration::from_secs(20);
 /// `ann:secret`.
-pub(super) const LOGIN: &str = "YW5uOnNlY3JldA==";
+pub const LOGIN: &str = "YW5uOnNlY3JldA==";
 
 /// An HTTP request.
 #[derive(Debug, Clone)]
-pub(super) struct Request {
-    pub(super) method: String,
-    pub(super) target: String,
+pub struct Request {
+    pub method: String,
+    pub target: String,
     /// By their names in lower case.
-    pub(super) headers: HashMap<String, String>,
-    pub(super) body: String,
+    pub headers: HashMap<String, String>,
+    pub body: String,
 }
 
 impl Request {
-    pub(super) fn has_login(&self) -> bool {
+    pub fn has_login(&self) -> bool {
         self.headers.get("authorization") == Some(&format!("Basic {LOGIN}"))
     }
 }
 
 /// Serves one request on each connection, until the process ends. Returns the address.
-pub(super) fn serve_http(respond: impl Fn(Request) -> Vec<u8> + Send + 'static) -> String {
+pub fn serve_http(respond: impl Fn(Request) -> Vec<u8> + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let response = read_request(&stream).map(&respond);
-            let _ = stream.write_all(&response.unwrap_or_else(|| build_response(400, "", b"")));
-        }
-    });
+    std::mem::forget(serve_listener(listener, respond));
     addr
+}
+
+fn serve_listener(
+    listener: TcpListener,
+    respond: impl Fn(Request) -> Vec<u8> + Send + 'static,
+) -> Acceptor {
+    Acceptor::start(listener, move |mut stream| {
+        // A machine that dies may leave its connection open.
+        let _ = stream.set_read_timeout(Some(PATIENCE));
+        let _ = stream.set_write_timeout(Some(PATIENCE));
+        let response = read_request(&stream).map(&respond);
+        let _ = stream.write_all(&response.unwrap_or_else(|| build_response(400, "", b"")));
+    })
 }
 
 fn read_request(stream: &TcpStream) -> Option<Request> {
@@ -69,14 +81,14 @@ fn read_request(stream: &TcpStream) -> Option<Request> {
     })
 }
 
-pub(super) fn build_response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
+pub fn build_response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
     let len = body.len();
     let head = format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {len}\r\n");
     [head.as_bytes(), headers.as_bytes(), b"\r\n", body].concat()
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Fault {
+pub enum Fault {
     Status(u16),
     /// The connection ends before the last so many bytes.
     Cut(usize),
@@ -85,17 +97,17 @@ pub(super) enum Fault {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub struct State {
     /// Blobs and manifests, by digest or by `REPOSITORY/manifests/TAG`.
     documents: HashMap<String, Vec<u8>>,
     /// Each hits the next request whose target ends with its text.
-    pub(super) faults: Vec<(String, Fault)>,
-    pub(super) needs_login: bool,
-    pub(super) requests: Vec<Request>,
+    pub faults: Vec<(String, Fault)>,
+    pub needs_login: bool,
+    pub requests: Vec<Request>,
 }
 
 impl State {
-    pub(super) fn respond(&mut self, request: Request) -> Vec<u8> {
+    pub fn respond(&mut self, request: Request) -> Vec<u8> {
         self.requests.push(request.clone());
         let Some((_, path)) = request.target.split_once("/v2/") else {
             return build_response(403, "", b"");
@@ -130,25 +142,35 @@ impl State {
     }
 }
 
-pub(super) struct Registry {
-    pub(super) addr: String,
+pub struct Registry {
+    pub addr: String,
     state: Arc<Mutex<State>>,
+    _acceptor: Acceptor,
 }
 
 impl Registry {
-    pub(super) fn start() -> Self {
-        let state = Arc::new(Mutex::new(State::default()));
-        let shared = state.clone();
-        let addr = serve_http(move |request| shared.lock().unwrap().respond(request));
-        Self { addr, state }
+    /// Starts one on the loopback address.
+    pub fn start() -> Self {
+        Self::start_on(TcpListener::bind("127.0.0.1:0").unwrap())
     }
 
-    pub(super) fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    pub fn start_on(listener: TcpListener) -> Self {
+        let state = Arc::new(Mutex::new(State::default()));
+        let shared = state.clone();
+        let respond = move |request| shared.lock().unwrap().respond(request);
+        Self {
+            addr: listener.local_addr().unwrap().to_string(),
+            state,
+            _acceptor: serve_listener(listener, respond),
+        }
+    }
+
+    pub fn state(&self) -> std::sync::MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
     /// Returns the requests so far whose target ends with `end`.
-    pub(super) fn list_requests(&self, end: &str) -> Vec<Request> {
+    pub fn list_requests(&self, end: &str) -> Vec<Request> {
         let mut requests = self.state().requests.clone();
         requests.retain(|request| request.target.ends_with(end));
         requests
@@ -162,14 +184,14 @@ impl Registry {
     }
 
     /// Stores a manifest or an index under `REPOSITORY:TAG`, and returns its descriptor.
-    pub(super) fn put_manifest(&self, name: &str, manifest: &Value) -> Value {
+    pub fn put_manifest(&self, name: &str, manifest: &Value) -> Value {
         let (path, bytes) = (name.replace(':', "/manifests/"), manifest.to_string());
         self.state().documents.insert(path, bytes.clone().into());
         self.put_blob(bytes.as_bytes())
     }
 
     /// Stores an image of plain tars. `config` is the part of its configuration with `Env`.
-    pub(super) fn put_image(&self, name: &str, layers: &[&[u8]], config: Value) -> Value {
+    pub fn put_image(&self, name: &str, layers: &[&[u8]], config: Value) -> Value {
         let ids = Vec::from_iter(layers.iter().map(|layer| compute_digest(layer)));
         let config = json!({"config": config, "rootfs": {"diff_ids": ids}}).to_string();
         let layers = Vec::from_iter(layers.iter().map(|layer| self.put_blob(layer)));
@@ -178,13 +200,13 @@ impl Registry {
     }
 }
 
-pub(super) fn compute_digest(bytes: &[u8]) -> String {
+pub fn compute_digest(bytes: &[u8]) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
     format!("sha256:{}", hex::encode(hash))
 }
 
 /// Runs a script that must succeed in `dir`. `$ROOTFS` is the small root file system.
-pub(super) fn run_script(dir: &Path, script: &str) -> String {
+pub fn run_script(dir: &Path, script: &str) -> String {
     let mut command = Command::new("bash");
     command.args(["-euo", "pipefail", "-c", script]);
     let output = command.current_dir(dir).env("ROOTFS", rootfs()).output();
@@ -194,15 +216,23 @@ pub(super) fn run_script(dir: &Path, script: &str) -> String {
 }
 
 /// Returns a tar of the files that a script makes.
-pub(super) fn build_layer(script: &str) -> Vec<u8> {
+pub fn build_layer(script: &str) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
-    let script = format!("mkdir -m 755 root; (cd root; {script}); tar -C root -cf layer.tar .");
-    run_script(dir.path(), &script);
-    std::fs::read(dir.path().join("layer.tar")).unwrap()
+    run_script(dir.path(), &format!("mkdir -m 755 root; cd root; {script}"));
+    pack_layer(&dir.path().join("root"))
+}
+
+/// Returns a tar of a directory.
+pub fn pack_layer(root: &Path) -> Vec<u8> {
+    let mut tar = Command::new("tar");
+    let packed = tar.args(["-cf", "-", "."]).current_dir(root).output();
+    let packed = packed.expect("tar runs");
+    assert!(packed.status.success(), "tar fails in {}", root.display());
+    packed.stdout
 }
 
 /// Returns a layer with `sh`, and with the user `app`.
-pub(super) fn build_base() -> Vec<u8> {
+pub fn build_base() -> Vec<u8> {
     build_layer(
         r#"mkdir bin etc lib lib64
         cp -L "$ROOTFS/bin/dash" bin/sh

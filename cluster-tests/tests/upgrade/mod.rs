@@ -5,9 +5,11 @@
 
 mod agent;
 mod healing;
+mod microvm;
 mod needs;
 mod operator;
 mod rolling;
+mod rows;
 mod state;
 
 use serde_json::Value;
@@ -23,13 +25,20 @@ use self::state::WrittenState;
 const FIRST: &str = "1415aa3";
 /// The release without events, whose checkpoints lack their init.
 const SECOND: &str = "b337477";
+/// The release without needs, rows, sleep and microVMs.
+const THIRD: &str = "38169c27";
 /// The newest release.
-const LAST: &str = "38169c27";
+const LAST: &str = "48473922";
 
 fn upgrade_daemon(host: &mut TestHost) {
     host.stop();
     host.daemon_release = None;
     host.start();
+}
+
+/// Runs `tidepool LINE`, split at spaces, which must succeed.
+fn run_line(host: &TestHost, line: &str) -> Value {
+    host.cli(line.split(' ')).json()
 }
 
 /// Runs the present command line.
@@ -84,6 +93,12 @@ fn state_of_the_last_release_opens_whole_and_its_clients_work() {
 }
 
 #[test]
+#[ignore = "repeats the test of the last release: ops/test --long"]
+fn state_of_the_third_release_opens_whole_and_its_clients_work() {
+    check_state_and_clients(THIRD, 0);
+}
+
+#[test]
 #[ignore = "builds another release: ops/test --long"]
 fn state_of_the_second_release_opens_whole_and_its_clients_work() {
     check_state_and_clients(SECOND, 1);
@@ -91,7 +106,7 @@ fn state_of_the_second_release_opens_whole_and_its_clients_work() {
 
 #[test]
 fn git_loses_the_setting_of_a_release_and_keeps_that_of_a_user() {
-    let mut host = TestHost::of_release(&Release::find("38169c27"));
+    let mut host = TestHost::of_release(&Release::find(THIRD));
     let names = ["running", "stopped"];
     for name in names {
         host.create(name);

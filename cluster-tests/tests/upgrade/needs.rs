@@ -12,13 +12,9 @@ use tidepool_proto::DomainKey;
 use tidepool_proto::sealed::SealedRecord;
 
 use super::operator::Operator;
-use super::{LAST, upgrade_daemon};
+use super::{THIRD, run_line, upgrade_daemon};
 
 const CREATE: &str = "sandbox create picky small --need datasets";
-
-fn run(host: &TestHost, line: &str) -> Value {
-    host.cli(line.split(' ')).json()
-}
 
 fn assert_refused(host: &TestHost, line: &str, reason: &str) {
     let output = host.cli(line.split(' '));
@@ -30,7 +26,7 @@ fn assert_refused(host: &TestHost, line: &str, reason: &str) {
 fn edit_record(host: &TestHost, name: &str, edit: impl FnOnce(&mut Value)) -> Value {
     let key = std::fs::read(host.state().join("domain.key")).unwrap();
     let key = DomainKey::new(key.try_into().unwrap());
-    Operator::connect(host, &Release::find(LAST)).use_store(async |client| {
+    Operator::connect(host, &Release::find(THIRD)).use_store(async |client| {
         let stored = client.sandbox_by_name(name).await.unwrap().unwrap();
         let sealed = SealedRecord::decode(&stored.meta).unwrap();
         let mut record = serde_json::from_slice(&sealed.open(&key).unwrap()).unwrap();
@@ -44,7 +40,7 @@ fn edit_record(host: &TestHost, name: &str, edit: impl FnOnce(&mut Value)) -> Va
 
 /// Starts a host that has the feature, and one that registered while the store was the release's.
 fn start_upgraded_fleet() -> Fleet {
-    let release = Release::find(LAST);
+    let release = Release::find(THIRD);
     let mut fleet = Fleet::of_release(1, &release);
     fleet.add_host_without_store();
     let early = "sandbox create early small --need tidepool.needs";
@@ -62,15 +58,18 @@ fn start_upgraded_fleet() -> Fleet {
 #[test]
 fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
     let mut fleet = start_upgraded_fleet();
-    assert_eq!(run(fleet.host(0), CREATE)["needs"], json!(["datasets"]));
+    assert_eq!(
+        run_line(fleet.host(0), CREATE)["needs"],
+        json!(["datasets"])
+    );
     fleet.host(1).exec("picky", "echo kept > /root/note");
     fleet.kill_machine(1);
-    fleet.host_mut(1).daemon_release = Some(Release::find(LAST));
+    fleet.host_mut(1).daemon_release = Some(Release::find(THIRD));
     fleet.host_mut(1).start();
     let (new, old) = (fleet.host(0), fleet.host(1));
     assert_refused(old, "sandbox create other small --need datasets", "0.4");
     assert_refused(new, "sandbox move picky host-1", "host-1 lacks");
-    let forks = run(new, "fork picky twin --count 2");
+    let forks = run_line(new, "fork picky twin --count 2");
     for fork in [0, 1].map(|i| &forks["made"][i]["sandbox"]) {
         assert_eq!(fork["host"], "host-0", "{forks}");
         assert_eq!(fork["needs"], json!(["datasets"]));
@@ -80,13 +79,13 @@ fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
         "--location {}",
         new.state().with_file_name("backups").display()
     );
-    run(new, &format!("backup create {location}"));
-    run(new, "sandbox rm --forget picky twin-1 twin-2");
-    run(new, &format!("backup restore {location}"));
+    run_line(new, &format!("backup create {location}"));
+    run_line(new, "sandbox rm --forget picky twin-1 twin-2");
+    run_line(new, &format!("backup restore {location}"));
     for name in ["picky", "twin-1", "twin-2"] {
         assert_eq!(stdout_of(&new.exec(name, "cat /root/note")), "kept\n");
         assert_refused(new, &format!("sandbox move {name} host-1"), "datasets");
-        run(new, &format!("sandbox rm {name}"));
+        run_line(new, &format!("sandbox rm {name}"));
     }
 
     for line in [
@@ -98,11 +97,11 @@ fn released_host_refuses_a_sandbox_with_needs_and_serves_the_others() {
     }
     assert!(old.api().ask(calls::read_annotation("picky")).is_err());
     old.create("plain");
-    assert_eq!(run(old, "sandbox list").as_array().unwrap().len(), 1);
+    assert_eq!(run_line(old, "sandbox list").as_array().unwrap().len(), 1);
 }
 
 fn check_unknown_fields_survive(host: &mut TestHost) {
-    run(host, "sandbox pause picky");
+    run_line(host, "sandbox pause picky");
     let mut expected = edit_record(host, "picky", |record| {
         record["later"] = json!({"a": [1, null]});
         record["spec"]["later"] = json!(u64::MAX);
@@ -114,12 +113,12 @@ fn check_unknown_fields_survive(host: &mut TestHost) {
     annotation.text = "new".into();
     let replace = calls::replace_annotation("picky", &annotation);
     host.api().ask(replace).unwrap();
-    run(host, "sandbox resume picky");
+    run_line(host, "sandbox resume picky");
     expected["annotation"] = json!("new");
     expected.as_object_mut().unwrap().remove("pause");
     assert_eq!(edit_record(host, "picky", |_| {}), expected);
 
-    run(host, "fork picky twin");
+    run_line(host, "fork picky twin");
     let fork = edit_record(host, "twin", |_| {});
     assert_eq!(fork["spec"]["later"], u64::MAX);
     assert_eq!(fork["spec"]["mounts"], expected["spec"]["mounts"]);
@@ -146,7 +145,7 @@ fn host_keeps_unknown_fields_and_refuses_needs_that_it_does_not_meet() {
     let data = tempfile::tempdir().unwrap();
     let mut host = TestHost::with_options(["--feature=datasets".into()]);
     let create = format!("{CREATE} --mount {}:/mnt", data.path().display());
-    let id = id_of(&run(&host, &create));
+    let id = id_of(&run_line(&host, &create));
     check_unknown_fields_survive(&mut host);
     check_unknown_setting_is_refused(&host);
 
@@ -160,7 +159,7 @@ fn host_keeps_unknown_fields_and_refuses_needs_that_it_does_not_meet() {
     host.clear_options();
     host.start();
     assert_eq!(host.processes(&id).len(), 0, "it was adopted");
-    assert_eq!(run(&host, "sandbox list")[0]["state"], "dead");
+    assert_eq!(run_line(&host, "sandbox list")[0]["state"], "dead");
     assert_refused(&host, "restore twin", "no sandbox");
     for line in [
         "sandbox create other small --need datasets",

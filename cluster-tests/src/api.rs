@@ -96,6 +96,20 @@ impl Api {
         })
     }
 
+    /// Starts a background command, or finds it by its key, and leaves it running.
+    pub fn start_command(&self, sandbox: &str, request: &ExecRequest) -> Result<()> {
+        self.run(async {
+            let mut events = self.host.ask(&calls::run_exec(sandbox, request)).await?;
+            if let ExecEvent::Error { error } = events.next_event().await? {
+                return Err(error.into());
+            }
+            // The connection closes only while the runtime runs.
+            drop(events);
+            tokio::time::sleep(IN_FLIGHT).await;
+            Ok(())
+        })
+    }
+
     /// Follows a long request to its result, and calls `probe` whenever progress arrives. Of stages
     /// that arrive together it returns only the last, and none that arrive with the result.
     pub fn follow_probing<T: DeserializeOwned>(

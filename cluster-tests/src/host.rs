@@ -312,6 +312,14 @@ impl TestHost {
         self.daemon.as_ref().expect("the daemon runs").id()
     }
 
+    /// Starts the daemon again if it has ended by itself, as its service would.
+    pub fn respawn_if_ended(&mut self) {
+        let daemon = self.daemon.as_mut().expect("the daemon was started");
+        if daemon.try_wait().expect("a child").is_some() {
+            self.spawn();
+        }
+    }
+
     /// Kills the daemon. Its sandboxes keep running; in a cluster, until their lease ends.
     pub fn kill(&mut self) {
         if let Some(mut daemon) = self.daemon.take() {

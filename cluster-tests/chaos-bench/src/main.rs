@@ -15,6 +15,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -26,15 +27,17 @@ use serde_json::{Value, json};
 use tidepool_cluster_tests::release::Release;
 use tidepool_cluster_tests::signals::stop_on_signals;
 
-use crate::plan::generate::{add_unreleased_options, add_unreleased_steps, draw_script};
-use crate::plan::script::{Script, Step, name_variant};
+use crate::plan::generate::draw_script;
+use crate::plan::script::{Script, Step, Version, name_variant};
 use crate::plan::shrink::shrink;
 use crate::rig::client::STOP;
+use crate::rig::image::Images;
 use crate::run::{Counts, Outcome, Runner};
 use crate::violation::Violation;
 
 /// Runs random operations and faults on real daemons, and checks that nothing acknowledged is
-/// lost. Needs root, runc, CRIU, loop devices and a C compiler.
+/// lost. Needs root, runc, CRIU, loop devices and a C compiler; each third seed also needs
+/// micromamba or SeaweedFS.
 #[derive(Debug, Parser)]
 #[command(name = "tidepool-chaos-bench")]
 struct Arguments {
@@ -92,21 +95,18 @@ fn parse_seeds(text: &str) -> Result<Range<u64>> {
 }
 
 impl Arguments {
-    fn draw(&self, seed: u64) -> Script {
-        let mut script = draw_script(seed, self.steps, self.fault_weight);
-        if self.release.is_none() {
-            add_unreleased_options(&mut script.setup, seed);
-            add_unreleased_steps(&mut script.steps, seed);
-        }
-        script
+    fn draw(&self, seed: u64, version: Version) -> Script {
+        draw_script(seed, self.steps, self.fault_weight, version)
     }
 }
 
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
+    let release = arguments.release.as_deref().map(Release::find);
+    let version = Version::from_minor(release.as_ref().map(Release::read_minor_version));
     if arguments.dry_run {
         for seed in arguments.seeds.clone() {
-            let script = arguments.draw(seed);
+            let script = arguments.draw(seed, version);
             writeln!(std::io::stdout(), "{script}")?;
         }
         return Ok(ExitCode::SUCCESS);
@@ -116,7 +116,13 @@ fn main() -> Result<ExitCode> {
         "the chaos test needs root"
     );
     stop_on_signals(&STOP)?;
-    let report = run_seeds(&arguments)?;
+    let runner = Runner {
+        release,
+        version,
+        images: Arc::new(Images::build()?),
+        is_verbose: arguments.verbose,
+    };
+    let report = run_seeds(&arguments, &runner)?;
     if arguments.json {
         println!("{}", json!(report));
     } else {
@@ -129,18 +135,11 @@ fn main() -> Result<ExitCode> {
     Ok(u8::from(report.violations > 0).into())
 }
 
-fn run_seeds(arguments: &Arguments) -> Result<Report> {
+fn run_seeds(arguments: &Arguments, runner: &Runner) -> Result<Report> {
     let read = |path: &PathBuf| {
         Script::parse(&fs::read_to_string(path).with_context(|| path.display().to_string())?)
     };
     let given = arguments.script.as_ref().map(read).transpose()?;
-    let image = tempfile::TempDir::with_prefix("tp-chaos-")?;
-    let runner = Runner {
-        release: arguments.release.as_deref().map(Release::find),
-        image_root: image.path().join("root"),
-        is_verbose: arguments.verbose,
-    };
-    rig::image::build_root(&runner.image_root)?;
     let seeds = Mutex::new(if given.is_some() {
         0..1
     } else {
@@ -155,8 +154,10 @@ fn run_seeds(arguments: &Arguments) -> Result<Report> {
     let report = Mutex::new(Report::default());
     let work = || {
         while let Some(seed) = take_seed() {
-            let script = given.clone().unwrap_or_else(|| arguments.draw(seed));
-            run_seed(&runner, seed, script, arguments.shrink, &report);
+            let script = given
+                .clone()
+                .unwrap_or_else(|| arguments.draw(seed, runner.version));
+            run_seed(runner, seed, script, arguments.shrink, &report);
         }
     };
     std::thread::scope(|scope| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -11,8 +11,9 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::release::Release;
 use tidepool_proto::api::health::HealthState;
 
-use crate::plan::script::{Operation, Script, name_variant};
+use crate::plan::script::{Operation, Script, Version, name_variant};
 use crate::rig::client::STOP;
+use crate::rig::image::Images;
 use crate::rig::mounts::with_own_mounts;
 use crate::steps::{audit, hosts, store, take_step};
 use crate::violation::{Checked, Kind, Violation};
@@ -20,7 +21,8 @@ use crate::world::World;
 
 pub(crate) struct Runner {
     pub(crate) release: Option<Release>,
-    pub(crate) image_root: PathBuf,
+    pub(crate) version: Version,
+    pub(crate) images: Arc<Images>,
     pub(crate) is_verbose: bool,
 }
 
@@ -76,7 +78,8 @@ impl Runner {
         let (mut outcome, mut world) = (Outcome::default(), None);
         // The harness panics if a daemon does not start.
         let ended = catch_unwind(AssertUnwindSafe(|| {
-            let new = World::start(&script.setup, self.release.as_ref(), &self.image_root);
+            let (release, images) = (self.release.as_ref(), self.images.clone());
+            let new = World::start(&script.setup, release, self.version, images);
             self.take_steps(world.insert(new), script, &mut outcome)
         }));
         let ended = ended.unwrap_or_else(|_| Err(Kind::Crash.with("see the panic above")));

@@ -1,34 +1,43 @@
 //! Everything that the steps of one run share, and the beginning and end of its faults.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::net::TcpListener;
 use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, sleep};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tidepool_cluster_tests::api::{Api, calls};
-use tidepool_cluster_tests::network::ip;
+use tidepool_cluster_tests::network::{ip, run_in};
 use tidepool_cluster_tests::random::Random;
+use tidepool_cluster_tests::registry::Registry;
 use tidepool_cluster_tests::release::{Release, find_program};
+use tidepool_proto::api::events::EventRange;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Fault, Setup};
+use crate::plan::script::{Fault, Setup, Version};
 use crate::rig::client::{Client, Entrance, Failure};
 use crate::rig::faults::Injection;
+use crate::rig::image::Images;
 use crate::rig::machine::Machine;
-use crate::rig::machines::{CLIENT, HOST_PORT, Machines};
+use crate::rig::machines::{CLIENT, HOST_PORT, Machines, REGISTRY_PORT};
 use crate::rig::payments::Payments;
 use crate::rig::ticks::Ticks;
 use crate::violation::{Checked, Kind};
 
+/// The time in which the event of a failover reaches the log.
+const EVENT_TIME: Duration = Duration::from_secs(5);
+
 pub(crate) struct World {
     pub(crate) setup: Setup,
+    pub(crate) version: Version,
     pub(crate) client: Client,
     pub(crate) machines: Arc<Mutex<Machines>>,
     pub(crate) ticks: Ticks,
     pub(crate) payments: Payments,
+    pub(crate) registry: Registry,
     /// The hosts of the acknowledged secret, which differ for each version.
     pub(crate) secret_hosts: Option<Vec<String>>,
     /// The choices of the step under way.
@@ -43,30 +52,43 @@ pub(crate) struct World {
     pub(crate) may_have_killed: bool,
     pub(crate) helpers_hit: Vec<String>,
     pub(crate) restores_checked: u64,
-    pub(crate) image_root: PathBuf,
+    pub(crate) images: Arc<Images>,
+    /// The fault that the cluster has not been seen to recover from.
+    pub(crate) open_fault: Option<Fault>,
     fault: Option<JoinHandle<Option<String>>>,
+    /// The last time at which the model allowed for a loss in all sandboxes.
+    pub(crate) forgiven_ms: u64,
     names_made: u64,
     pub(crate) dir: TempDir,
 }
 
 impl World {
     /// Starts the store and the first host.
-    pub(crate) fn start(setup: &Setup, release: Option<&Release>, image_root: &Path) -> Self {
+    pub(crate) fn start(
+        setup: &Setup,
+        release: Option<&Release>,
+        version: Version,
+        images: Arc<Images>,
+    ) -> Self {
         let dir = TempDir::with_prefix_in("tp-chaos-", "/var/tmp").expect("a directory");
-        let machines = Machines::start(setup, release);
+        let machines = Machines::start(setup, release, version);
+        let netns = machines.network().open(CLIENT).expect("a namespace");
+        let listener = run_in(&netns, || TcpListener::bind((ip(CLIENT), REGISTRY_PORT)));
         let issue = || machines.issue_certificate("operator", &dir.path().join("operator"));
         let mut world = Self {
             setup: setup.clone(),
+            version,
+            payments: Payments::start(&netns),
+            registry: Registry::start_on(listener.expect("a free port")),
             client: Client {
                 entrances: Vec::new(),
                 choice: 0.into(),
                 is_disturbed: false,
                 is_verbose: false,
                 cli: find_program(release, "tidepool"),
-                netns: machines.network().open(CLIENT).expect("a namespace"),
+                netns,
                 operator_identity: (setup.hosts > 1).then(issue),
             },
-            payments: Payments::start(&machines.network().open(CLIENT).expect("a namespace")),
             machines: Arc::new(Mutex::new(machines)),
             ticks: Ticks::new(dir.path().join("out")),
             secret_hosts: None,
@@ -80,7 +102,9 @@ impl World {
             may_have_killed: false,
             helpers_hit: Vec::new(),
             restores_checked: 0,
-            image_root: image_root.into(),
+            images,
+            open_fault: None,
+            forgiven_ms: 0,
             fault: None,
             names_made: 0,
             dir,
@@ -92,6 +116,7 @@ impl World {
     pub(crate) fn learn_hosts(&mut self) {
         let open = |machine: &Machine| Entrance {
             name: machine.name(),
+            number: machine.number,
             api: machine.host.api(),
             address: match self.setup.hosts {
                 1 => machine.host.socket().display().to_string(),
@@ -156,6 +181,45 @@ impl World {
             .unwrap_or(0))
     }
 
+    /// Returns whether any sandbox may go back to its last checkpoint at present. A machine's
+    /// shutdown is a planned stop, which release 0.3 did not promise to be without loss.
+    pub(crate) fn may_lose_work(&self) -> bool {
+        let is_unplanned = self.open_fault.is_some_and(|fault| fault != Fault::Reboot);
+        is_unplanned || self.may_have_killed || self.version < Version::V0_4
+    }
+
+    /// Notes that a sandbox may have gone back to its last checkpoint, without a planned stop.
+    pub(crate) fn forgive_loss(&mut self, sandbox: &mut Sandbox) {
+        sandbox.state = sandbox.predict_checkpoint();
+        self.ticks.forgive_repeats(&sandbox.name);
+    }
+
+    pub(crate) fn forgive_all_losses(&mut self) {
+        self.forgiven_ms = UNIX_EPOCH.elapsed().map_or(0, |t| t.as_millis() as u64);
+        for sandbox in self.sandboxes.values_mut() {
+            sandbox.state = sandbox.predict_checkpoint();
+            self.ticks.forgive_repeats(&sandbox.name);
+        }
+    }
+
+    /// Looks for a failover that no fault explains: a busy machine loses leases by itself.
+    pub(crate) fn has_failed_over(&self, name: &str) -> Checked<bool> {
+        let range = EventRange {
+            sandbox: Some(name.into()),
+            kind: Some("failover".into()),
+            ..Default::default()
+        };
+        let since = Instant::now();
+        while self.setup.hosts > 1 && since.elapsed() < EVENT_TIME {
+            let events = self.client.ask(|| calls::list_events(&range))?.events;
+            if events.iter().any(|e| e.time_ms >= self.forgiven_ms) {
+                return Ok(true);
+            }
+            sleep(EVENT_TIME / 20);
+        }
+        Ok(false)
+    }
+
     pub(crate) fn begin_fault(&mut self, fault: Fault, target: usize) {
         let (machines, random) = (self.machines.clone(), self.random.clone());
         let injection = Injection {
@@ -165,6 +229,7 @@ impl World {
         };
         self.client.is_disturbed = true;
         self.may_have_killed = matches!(fault, Fault::KillInit | Fault::KillHelper);
+        self.open_fault = Some(fault);
         self.fault = Some(std::thread::spawn(move || injection.run(fault)));
     }
 
@@ -209,7 +274,10 @@ impl World {
         for sandbox in self.sandboxes.values() {
             self.wait_for_phase(sandbox)?;
         }
-        self.client.is_disturbed = false;
+        if self.may_lose_work() {
+            self.forgive_all_losses();
+        }
+        (self.client.is_disturbed, self.open_fault) = (false, None);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Short runs of the chaos test, and a proof that it sees a loss.
+//! Short runs of the chaos test, and proofs that it sees the faults of releases.
 
 use std::process::{Command, Stdio};
 
@@ -25,10 +25,24 @@ fn random_operations_and_faults_lose_nothing() {
     }
 }
 
-/// After a change of the weights or lists, another seed may have to take this one's place.
+/// After a change of the weights or lists, another seed may have to take the place of `seed`.
+fn expect_finding(release: &str, seed: u64, text: &str) {
+    let end = seed + 1;
+    let report = run_chaos(&format!(
+        "--release={release} --seeds={seed}..{end} --shrink=0s"
+    ));
+    let message = report["findings"][0]["message"].to_string();
+    assert!(message.contains(text), "{report:#}");
+}
+
 #[test]
 fn loss_of_release_38169c27_is_found() {
-    let report = run_chaos("--release=38169c27 --seeds=20..21 --shrink=0s");
-    let message = report["findings"][0]["message"].to_string();
-    assert!(message.contains("chunk"), "{report:#}");
+    expect_finding("38169c27", 20, "chunk");
+}
+
+#[test]
+#[ignore = "runs a seed for each fault: ops/test --long"]
+fn faults_of_release_48473922_are_found() {
+    expect_finding("48473922", 33, "a planned stop has lost an ignored file");
+    expect_finding("48473922", 21, "Input/output error");
 }

@@ -3,7 +3,7 @@
 
 use tidepool_cluster_tests::random::Random;
 
-use super::script::{Action, Fault, Operation, SANDBOXES, Script, Setup, Step};
+use super::script::{Action, Fault, Operation, SANDBOXES, Script, Setup, Step, Version};
 
 /// Operations with their weights. Every seed has these.
 const BASICS: &[(Operation, u64)] = &[
@@ -118,8 +118,8 @@ const SANDBOX_OPTIONS: &[(&str, u64)] = &[
     ("--if-unrestorable=wait", 4),
 ];
 
-/// Options that the newest release lacks: those of the hosts, and of the sandboxes to go with them.
-const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
+/// Options that release 0.3 lacks: those of the hosts, and of the sandboxes to go with them.
+const OPTIONS_OF_0_4: &[(&str, &str, u64)] = &[
     ("--feature=chaos", "--need=chaos", 3),
     ("--network-range=198.18.0.0/20", "--network", 8),
     ("--without-shortcut=changed-ranges", "", 10),
@@ -131,8 +131,8 @@ const UNRELEASED_OPTIONS: &[(&str, &str, u64)] = &[
     ("--without-shortcut=spare-containers", "", 10),
 ];
 
-/// Operations on features that the newest release lacks, each with the steps among which one has it.
-const UNRELEASED_OPERATIONS: &[(Operation, u64)] = &[
+/// Operations on features that release 0.3 lacks, each with the steps among which one has it.
+const OPERATIONS_OF_0_4: &[(Operation, u64)] = &[
     (Operation::Transact, 25),
     (Operation::RevokeRules, 50),
     (Operation::ChangeSecret, 50),
@@ -142,6 +142,37 @@ const UNRELEASED_OPERATIONS: &[(Operation, u64)] = &[
     (Operation::CreateSeries, 60),
 ];
 
+/// Steps that belong together, each with the steps among which one begins them. A seed has a
+/// random half of these, from release 0.4 on.
+const SEQUENCES: &[(&[Operation], u64)] = &[
+    (&[Operation::Terminal], 80),
+    (&[Operation::VisitByE2b], 200),
+    (&[Operation::Pull], 200),
+    (&[Operation::Build], 200),
+    (&[Operation::RevokeAfterBackup], 300),
+    (
+        &[
+            Operation::Turn(Action::Write),
+            Operation::Fault(Fault::WriteBackToFullDisk),
+            Operation::Turn(Action::Read),
+            Operation::Settle,
+            Operation::Turn(Action::Check),
+        ],
+        200,
+    ),
+];
+
+/// The planned ways to end an instance, which must keep ignored files and repeat no work.
+const PLANNED_STOPS: &[&[Operation]] = &[
+    &[Operation::Sleep],
+    &[Operation::Stop],
+    &[Operation::Move],
+    &[Operation::Drain],
+    &[Operation::Fault(Fault::Reboot), Operation::Settle],
+];
+/// The steps among which one is followed by a planned stop.
+const PLANNED_STOP_RARITY: u64 = 70;
+
 /// Operations that start a sandbox from its checkpoint.
 const RECOVERIES: &[Operation] = &[
     Operation::Restore,
@@ -150,7 +181,18 @@ const RECOVERIES: &[Operation] = &[
     Operation::Drain,
 ];
 
-pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64) -> Script {
+/// Draws later additions apart, so that a seed keeps the steps that found the faults of a release.
+pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: Version) -> Script {
+    let mut script = draw_basic_script(seed, length, fault_weight);
+    if version >= Version::V0_4 {
+        add_options_of_0_4(&mut script.setup, seed);
+        add_steps_of_0_4(&mut script.steps, seed);
+        add_sequences(&mut script.steps, seed);
+    }
+    script
+}
+
+fn draw_basic_script(seed: u64, length: usize, fault_weight: u64) -> Script {
     let random = &mut Random::new(seed);
     let (setup, menu) = (draw_setup(random), draw_menu(fault_weight, random));
     let (mut steps, mut place) = (Vec::new(), 0);
@@ -170,10 +212,9 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64) -> Script
     Script { setup, steps }
 }
 
-/// Draws these options apart, so that a seed has the same steps for a release and for main.
-pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
+fn add_options_of_0_4(setup: &mut Setup, seed: u64) {
     let random = &mut Random::new(!seed);
-    for &(of_host, of_sandbox, rarity) in UNRELEASED_OPTIONS {
+    for &(of_host, of_sandbox, rarity) in OPTIONS_OF_0_4 {
         if random.one_in(rarity) {
             setup.host_options.push(of_host.into());
             let options = &mut setup.sandbox_options[random.below(SANDBOXES as u64) as usize];
@@ -186,6 +227,7 @@ pub(crate) fn add_unreleased_options(setup: &mut Setup, seed: u64) {
         let ledger = ["--writes=once", "--private-networks", "--secret=TOKEN"];
         setup.sandbox_options[0].extend(ledger.map(String::from));
     }
+    setup.has_bucket = seed % 3 == 2;
     if seed % 4 == 3 {
         add_microvms(setup, random.below(SANDBOXES as u64) as usize);
     }
@@ -200,12 +242,12 @@ fn add_microvms(setup: &mut Setup, place: usize) {
 }
 
 /// Inserts those operations, and more often right after the start of a fault.
-pub(crate) fn add_unreleased_steps(steps: &mut Vec<Step>, seed: u64) {
+fn add_steps_of_0_4(steps: &mut Vec<Step>, seed: u64) {
     let random = &mut Random::new(seed.rotate_left(32));
     for step in std::mem::take(steps) {
         steps.push(step);
         let is_fault = matches!(step.operation, Operation::Fault(_));
-        for &(operation, rarity) in UNRELEASED_OPERATIONS {
+        for &(operation, rarity) in OPERATIONS_OF_0_4 {
             if random.one_in(if is_fault { rarity / 6 } else { rarity }) {
                 steps.push(Step {
                     operation,
@@ -215,6 +257,42 @@ pub(crate) fn add_unreleased_steps(steps: &mut Vec<Step>, seed: u64) {
             }
         }
     }
+}
+
+/// Inserts sequences and planned stops. Those that a fault can meet follow its start more often.
+fn add_sequences(steps: &mut Vec<Step>, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(16) ^ 1);
+    let chosen = Vec::from_iter(SEQUENCES.iter().filter(|_| random.one_in(2)));
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        let mut added = Vec::new();
+        for &&(sequence, rarity) in &chosen {
+            if random.one_in(if is_fault { rarity / 25 } else { rarity }) {
+                added.extend(sequence);
+            }
+        }
+        if random.one_in(PLANNED_STOP_RARITY) {
+            added.extend(draw_planned_stop(random));
+        }
+        steps.extend(added.into_iter().map(|operation| Step {
+            operation,
+            seed: random.number() as u32,
+            ..step
+        }));
+    }
+}
+
+/// Leaves work that no checkpoint has yet, ends the instance, and looks at the next one.
+fn draw_planned_stop(random: &mut Random) -> Vec<Operation> {
+    use Action::{Check, Ignored, Tick};
+    use Operation::{Pause, Settle, Turn, Wake};
+    // A fault would excuse any loss.
+    let mut steps = vec![Settle, Wake, Turn(*random.pick(&[Ignored, Ignored, Tick]))];
+    steps.extend(random.one_in(5).then_some(Pause));
+    steps.extend(*random.pick(PLANNED_STOPS));
+    steps.extend([Wake, Turn(Check)]);
+    steps
 }
 
 fn draw_setup(random: &mut Random) -> Setup {
@@ -227,6 +305,7 @@ fn draw_setup(random: &mut Random) -> Setup {
     Setup {
         hosts,
         store_nodes,
+        has_bucket: false,
         host_options,
         sandbox_options,
     }
@@ -278,8 +357,14 @@ mod tests {
     #[test]
     fn printed_script_reads_back_as_that_of_its_seed() {
         for seed in 0..20 {
-            let printed = draw_script(seed, 500, 9).to_string();
-            assert_eq!(Script::parse(&printed).unwrap(), draw_script(seed, 500, 9));
+            let script = draw_script(seed, 500, 9, Version::V0_5);
+            assert_eq!(Script::parse(&script.to_string()).unwrap(), script);
         }
+    }
+
+    #[test]
+    fn script_without_later_fields_still_reads() {
+        let setup = r#"{"hosts":1,"store_nodes":0,"host_options":[],"sandbox_options":[[],[],[]]}"#;
+        assert!(!Script::parse(setup).unwrap().setup.has_bucket);
     }
 }

@@ -9,6 +9,8 @@ use super::script::Action;
 
 /// The number of files, and of regions of memory, as in `workload.c`.
 pub(crate) const SLOTS: u64 = 6;
+/// The key of the file that some sandboxes ignore.
+const IGNORED: &str = "ignored";
 
 /// The keys that `workload.c` prints, with their versions. An absent key has version 0.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -16,6 +18,9 @@ pub(crate) struct State {
     versions: BTreeMap<String, u64>,
     /// Tidepool has said that it could not save the processes.
     pub(crate) may_lack_memory: bool,
+    /// The ignored file may have another whole version: its sandbox may have gone back to a
+    /// checkpoint that no planned stop has taken.
+    pub(crate) may_lack_ignored: bool,
     /// The sandbox is at a limit or under a debugger, until its next command.
     pub(crate) has_ballast: bool,
 }
@@ -54,6 +59,7 @@ impl State {
                     self.set(name_file(slot + 1), moved);
                 }
             }
+            Action::Ignored => self.set(IGNORED, version),
             Action::Append => self.add("log", 1),
             Action::Slow | Action::Agent => self.add("log", 2),
             Action::Shm => self.set("memory-shm", version),
@@ -66,12 +72,7 @@ impl State {
             | Action::FillMemory
             | Action::FillPids
             | Action::Trace => self.has_ballast = true,
-            Action::Read
-            | Action::Rewrite
-            | Action::Touch
-            | Action::Ignored
-            | Action::Tick
-            | Action::Check => {}
+            Action::Read | Action::Rewrite | Action::Touch | Action::Tick | Action::Check => {}
         }
     }
 
@@ -83,17 +84,30 @@ impl State {
 
     /// Returns the allowed state that a report shows, or its differences from this one.
     pub(crate) fn match_report(&self, report: &str) -> Result<Self, String> {
-        let differences = self.list_differences(report);
-        let files = self.without_memory();
+        let all = self.with_reported_ignored(report);
+        let differences = all.list_differences(report);
+        let files = all.without_memory();
         if report.lines().count() < SLOTS as usize {
             Err(format!("the report is incomplete: {report:?}"))
         } else if differences.is_empty() {
-            Ok(self.clone())
+            Ok(all)
         } else if self.may_lack_memory && files.list_differences(report).is_empty() {
             Ok(files)
         } else {
             Err(differences.join(", "))
         }
+    }
+
+    fn with_reported_ignored(&self, report: &str) -> Self {
+        let mut state = self.clone();
+        let mut pairs = report.lines().filter_map(|line| line.split_once('='));
+        if std::mem::take(&mut state.may_lack_ignored)
+            && let Some((_, found)) = pairs.find(|(key, _)| *key == IGNORED)
+            && let Ok(version) = found.parse()
+        {
+            state.set(IGNORED, version);
+        }
+        state
     }
 
     fn list_differences(&self, report: &str) -> Vec<String> {
@@ -125,15 +139,26 @@ pub(crate) struct Sandbox {
 
 impl Sandbox {
     pub(crate) fn new(name: String, options: Vec<String>, state: State) -> Self {
-        Self {
+        let mut sandbox = Self {
             name,
             options,
             phase: SandboxState::Running,
-            history: [(TurnNo(1), state.clone())].into(),
+            history: BTreeMap::new(),
             state,
             checkpoints: BTreeSet::new(),
             kept: BTreeSet::new(),
             last_command: None,
+        };
+        sandbox.state = sandbox.predict_checkpoint();
+        sandbox.history.insert(TurnNo(1), sandbox.state.clone());
+        sandbox
+    }
+
+    /// Returns the present state as an ordinary checkpoint has it.
+    pub(crate) fn predict_checkpoint(&self) -> State {
+        State {
+            may_lack_ignored: self.has_option("--ignore"),
+            ..self.state.clone()
         }
     }
 
@@ -146,7 +171,7 @@ impl Sandbox {
         self.state.may_lack_memory |= turn.evidence.lacks_processes().is_some();
         self.checkpoints.insert(turn.checkpoint);
         let saved_by = TurnNo(turn.turn.0 + u64::from(turn.checkpoint_follows));
-        self.history.insert(saved_by, self.state.clone());
+        self.history.insert(saved_by, self.predict_checkpoint());
     }
 
     /// Lists the states that the checkpoint of a turn may lead to. A turn that Tidepool took by
@@ -183,5 +208,15 @@ mod tests {
             Ok(state.without_memory())
         );
         assert!(state.match_report(&report(0, 0)).is_err());
+    }
+
+    #[test]
+    fn ignored_file_may_go_back_once_and_never_be_damaged() {
+        let mut sandbox = Sandbox::new("a".into(), vec!["--ignore=/w".into()], State::default());
+        sandbox.state.set(IGNORED, 7);
+        let report = |version| format!("ignored={version}\n").repeat(6);
+        assert!(sandbox.state.match_report(&report(-1)).is_err());
+        let older = sandbox.state.match_report(&report(3)).unwrap();
+        assert!(older.match_report(&report(3)).is_ok() && older.match_report(&report(0)).is_err());
     }
 }

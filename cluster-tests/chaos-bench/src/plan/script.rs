@@ -10,6 +10,25 @@ use serde::{Deserialize, Serialize};
 /// The most sandboxes at one time.
 pub(crate) const SANDBOXES: usize = 3;
 
+/// The version of the programs under test. A script draws only the features that it has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Version {
+    V0_3,
+    V0_4,
+    V0_5,
+}
+
+impl Version {
+    /// Takes the second number of a release's version, or `None` for this checkout.
+    pub(crate) fn from_minor(minor: Option<u32>) -> Self {
+        match minor {
+            Some(..4) => Self::V0_3,
+            Some(4) => Self::V0_4,
+            _ => Self::V0_5,
+        }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Script {
     pub(crate) setup: Setup,
@@ -22,6 +41,9 @@ pub(crate) struct Setup {
     pub(crate) hosts: usize,
     /// The nodes of a separate store, or 0 for an embedded one.
     pub(crate) store_nodes: u64,
+    /// Backups go to an S3 server, in place of a directory.
+    #[serde(default)]
+    pub(crate) has_bucket: bool,
     pub(crate) host_options: Vec<String>,
     /// The options of `sandbox create` for each place.
     pub(crate) sandbox_options: [Vec<String>; SANDBOXES],
@@ -50,6 +72,12 @@ pub(crate) enum Operation {
     /// Puts a sandbox to sleep, and wakes it with a turn on another host.
     Sleep,
     VisitAsTeam,
+    /// Revokes a team's token after a backup, and restores that backup.
+    RevokeAfterBackup,
+    VisitByE2b,
+    Terminal,
+    Pull,
+    Build,
     /// Creates like sandboxes in a row, so that their host makes spare containers.
     CreateSeries,
     Restore,
@@ -123,6 +151,8 @@ pub(crate) enum Fault {
     KillInit,
     FreezeDisk,
     FillDisk,
+    /// Fills the disk to its last block, writes the sandboxes' files back, and drops their cache.
+    WriteBackToFullDisk,
     Isolate,
     BreakLink,
     ClosePort,

@@ -27,7 +27,7 @@ pub(crate) static STOP: AtomicBool = AtomicBool::new(false);
 const PATIENCE: Duration = Duration::from_secs(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The exit code of `timeout`.
-const EXIT_HANG: i32 = 124;
+pub(super) const EXIT_HANG: i32 = 124;
 
 /// A failed try, with the exit code that the command line has for it.
 #[derive(Debug)]
@@ -77,6 +77,8 @@ pub(crate) fn unless_gone<T>(tried: Result<T, impl Into<Failure>>) -> Tried<Opti
 /// A host as its users reach it.
 pub(crate) struct Entrance {
     pub(crate) name: String,
+    /// The number of its machine.
+    pub(crate) number: u64,
     pub(crate) api: Api,
     /// Its value of `TIDEPOOL_HOSTS`: an address in a cluster, otherwise its socket.
     pub(crate) address: String,

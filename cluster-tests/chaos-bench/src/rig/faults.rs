@@ -1,20 +1,19 @@
 //! Faults. Each begins, lasts for a drawn time and ends by itself, in a thread beside the steps.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::sleep;
+use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate};
 use rustix::process::Signal;
 use tidepool_cluster_tests::host::{is_init, is_qemu};
 use tidepool_cluster_tests::network::TestNetwork;
 use tidepool_cluster_tests::random::Random;
-use tidepool_cluster_tests::run_command;
+use tidepool_cluster_tests::{run_command, wait_until};
 
+use super::full_disk::{Filler, begin_writebacks};
 use super::machine::{Machine, describe_process, send_signal};
 use super::machines::{HOST_PORT, LAST_HOST, Machines};
 use crate::plan::script::{Fault, Setup};
@@ -30,6 +29,8 @@ const PASSING_HELPERS: &[&str] = &[
     "",
 ];
 const HELPER_WAIT: Duration = Duration::from_secs(3);
+/// The time after which a daemon that has ended by itself starts again.
+const RESTART_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) fn is_possible(fault: Fault, setup: &Setup) -> bool {
     match fault {
@@ -90,6 +91,7 @@ impl Injection {
             }
             Fault::FreezeDisk => self.freeze_disk(&self.on_target(|machine| machine.host.state())),
             Fault::FillDisk => self.fill_disk(),
+            Fault::WriteBackToFullDisk => self.write_back_to_full_disk(),
             Fault::Isolate => self.disturb_network(isolate),
             Fault::StarvePages => {
                 let (name, _) = self.find_helper("tidepool-pages")?;
@@ -189,15 +191,23 @@ impl Injection {
     }
 
     fn fill_disk(&mut self) {
-        let path = self.on_target(|machine| machine.host.state().join("filler"));
-        let file = File::create(&path).expect("room for an empty file");
-        let space = rustix::fs::fstatvfs(&file).expect("a mounted disk");
-        let left = *self.random.pick(&[0, 32 << 20]);
-        let bytes = (space.f_bavail * space.f_frsize).saturating_sub(left);
-        // After a failure, the disk is full too.
-        let _ = fallocate(&file, FallocateFlags::empty(), 0, bytes);
+        let state = self.on_target(|machine| machine.host.state());
+        let _filler = Filler::leave(&state, *self.random.pick(&[0, 32 << 20]));
         self.last();
-        fs::remove_file(path).expect("the filler exists");
+    }
+
+    fn write_back_to_full_disk(&mut self) {
+        let state = self.on_target(|machine| machine.host.state());
+        let filler = Filler::take_all(&state);
+        let writebacks = begin_writebacks(&state);
+        self.last();
+        drop(filler);
+        sleep(RESTART_TIME);
+        // A failed sync stops an embedded store, and the daemon with it.
+        self.on_target(|machine| machine.host.respawn_if_ended());
+        wait_until("the writebacks end", || {
+            writebacks.iter().all(JoinHandle::is_finished)
+        });
     }
 
     fn disturb_network(&mut self, disturb: impl FnOnce(&TestNetwork, u64)) {

@@ -128,7 +128,7 @@ pub(crate) fn describe_process(pid: u32) -> String {
     )
 }
 
-fn list_dir(dir: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+pub(super) fn list_dir(dir: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(dir)
         .into_iter()
         .flatten()

@@ -7,18 +7,22 @@ use std::time::Duration;
 use tidepool_cluster_tests::agents::ScriptedModel;
 use tidepool_cluster_tests::cluster::TestCluster;
 use tidepool_cluster_tests::issue_certificate;
-use tidepool_cluster_tests::network::{TestNetwork, ip};
+use tidepool_cluster_tests::network::{Acceptor, TestNetwork, ip};
 use tidepool_cluster_tests::release::Release;
+use tidepool_cluster_tests::s3::S3Server;
 use tidepool_model_server::server::Behavior;
 
+use super::e2b::{E2B_KEY, E2B_PORT};
 use super::machine::Machine;
-use crate::plan::script::Setup;
+use crate::plan::script::{Setup, Version};
 
 pub(crate) const HOST_PORT: u16 = 7440;
 const STORE_PORT: u16 = 7480;
+/// The image registry is on the client's machine.
+pub(crate) const REGISTRY_PORT: u16 = 5000;
 /// Numbers in the network. The nodes of a separate store come first, then the hosts.
 pub(crate) const LAST_HOST: u64 = 6;
-const AUDITOR: u64 = 7;
+pub(crate) const AUDITOR: u64 = 7;
 pub(crate) const CLIENT: u64 = 100;
 
 enum Store {
@@ -28,17 +32,22 @@ enum Store {
 
 pub(crate) struct Machines {
     pub(crate) hosts: Vec<Machine>,
-    /// A new host outside the cluster, while an audit runs.
+    /// A new host outside the cluster, while a step checks restores there.
     pub(crate) auditor: Option<Machine>,
     pub(crate) setup: Setup,
     pub(crate) model: ScriptedModel,
     release: Option<Release>,
+    version: Version,
     store: Store,
+    /// The server of the bucket, and its proxy on each machine.
+    bucket: Option<(S3Server, Vec<Acceptor>)>,
 }
 
 impl Machines {
     /// Starts the store and the first host.
-    pub(crate) fn start(setup: &Setup, release: Option<&Release>) -> Self {
+    pub(crate) fn start(setup: &Setup, release: Option<&Release>, version: Version) -> Self {
+        // First, so that the server's mount namespace holds no disk of a machine.
+        let bucket = setup.has_bucket.then(|| (S3Server::start(), Vec::new()));
         let store = if setup.store_nodes == 0 {
             Store::Embedded(TestNetwork::new((1..=AUDITOR).chain([CLIENT])))
         } else {
@@ -56,11 +65,16 @@ impl Machines {
             setup: setup.clone(),
             model: ScriptedModel::start(Behavior::new(Default::default(), latency)),
             release: release.cloned(),
+            version,
             store,
+            bucket,
         };
         for number in 1..=AUDITOR {
             let netns = machines.network().open(number).expect("a namespace");
             machines.model.listen_in(&netns, machines.model.port);
+            if let Some((server, proxies)) = &mut machines.bucket {
+                proxies.push(server.serve_in(&netns));
+            }
         }
         machines.add_host(setup.store_nodes + 1, None);
         machines
@@ -111,14 +125,50 @@ impl Machines {
         self.auditor.insert(machine).host.socket()
     }
 
-    fn start_machine(&self, number: u64, options: Vec<String>, lacks_store: bool) -> Machine {
+    /// Starts a host with an empty store of its own and the domain key. Returns its socket.
+    pub(crate) fn start_new_cluster(&mut self) -> PathBuf {
+        let mut machine = self.prepare_machine(AUDITOR, Vec::new());
+        self.copy_key(&machine);
+        machine.host.start();
+        self.auditor.insert(machine).host.socket()
+    }
+
+    fn prepare_machine(&self, number: u64, mut options: Vec<String>) -> Machine {
+        if self.version >= Version::V0_4 {
+            let registry = format!("{}:{REGISTRY_PORT}", ip(CLIENT));
+            options.extend([
+                format!("--e2b={}:{E2B_PORT}", ip(number)),
+                format!("--e2b-key={E2B_KEY}"),
+                format!("--registries={registry}"),
+                format!("--registry-insecure={registry}"),
+            ]);
+        }
+        if let Some((server, _)) = &self.bucket {
+            options.extend(server.list_access_options());
+        }
         let netns = self.network().open(number).expect("a namespace");
         let mut machine = Machine::new(number, netns, options);
         let (name, host) = (machine.name(), &mut machine.host);
         host.use_release(self.release.as_ref());
         host.add_option("--host-name", name);
         host.add_option("--lazy-memory-from", "1MiB");
+        // The namespace has no way to a proxy of the real machine.
+        host.env.push(("NO_PROXY".into(), "*".into()));
+        machine
+    }
+
+    fn copy_key(&self, to: &Machine) {
+        if let Some(first) = self.hosts.first() {
+            let [from, to] = [first, to].map(|machine| machine.host.state().join("domain.key"));
+            fs::copy(from, to).expect("the key can be copied");
+        }
+    }
+
+    fn start_machine(&self, number: u64, options: Vec<String>, lacks_store: bool) -> Machine {
+        let mut machine = self.prepare_machine(number, options);
         if lacks_store {
+            self.copy_key(&machine);
+            let host = &mut machine.host;
             let identity = self.issue_certificate("host", &host.state().join("identity"));
             host.add_option("--store-identity", identity);
             for number in 1..=self.setup.store_nodes {
@@ -127,12 +177,8 @@ impl Machines {
             for other in self.hosts.iter().filter(|_| self.setup.store_nodes == 0) {
                 host.add_option("--store", format!("{}:{HOST_PORT}", ip(other.number)));
             }
-            if let Some(first) = self.hosts.first() {
-                let [from, to] = [&first.host, host].map(|host| host.state().join("domain.key"));
-                fs::copy(from, to).expect("the key can be copied");
-            }
         }
-        host.start();
+        machine.host.start();
         machine
     }
 

@@ -13,8 +13,10 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/file.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
 #include <sys/ptrace.h>
+#include <sys/random.h>
 #include <sys/stat.h>
 #include <sys/un.h>
 #include <sys/wait.h>
@@ -122,8 +124,7 @@ static void report_files(void) {
     printf("log=%ld\n", stat("/w/log", &found) ? 0 : found.st_size);
     printf("upload=%ld\n", stat("/w/upload", &found) ? 0 : found.st_size);
     printf("memory-shm=%ld\n", read_version("/dev/shm/file"));
-    // A restore may bring any earlier version of an ignored file.
-    printf("ignored-damaged=%d\n", read_version("/w/ignored/file") == DAMAGED);
+    printf("ignored=%ld\n", read_version("/w/ignored/file"));
     fflush(stdout);
 }
 
@@ -139,13 +140,15 @@ static pid_t detach(int kept) {
     return 0;
 }
 
-// Tells the outside which instance runs. No checkpoint covers /out.
+// Tells the outside which instance runs, and how far. No checkpoint covers /out.
 static void tick(void) {
+    static unsigned long process, count;
+    if (!process) must(getrandom(&process, sizeof process, 0), "getrandom");
     char path[80] = "/out/";
     struct stat instance;
     gethostname(path + 5, sizeof path - 5);
     int fd = open(path, O_WRONLY | O_CREAT | O_APPEND, 0644);
-    if (!stat("/proc/self/ns/pid", &instance)) dprintf(fd, "%lu\n", instance.st_ino);
+    if (!stat("/proc/self/ns/pid", &instance)) dprintf(fd, "%lu %lx %lu\n", instance.st_ino, process, ++count);
     close(fd);
 }
 
@@ -263,6 +266,16 @@ static void pay(const char *payment) {
     close(fd);
 }
 
+// Adds the numbers that are typed before a 0. It takes no lock, since a fork never gets its input.
+static int add_typed_numbers(void) {
+    struct winsize size;
+    long sum = 0;
+    for (long number; scanf("%ld", &number) == 1 && number;) sum += number;
+    must(ioctl(0, TIOCGWINSZ, &size), "the size of the terminal");
+    printf("sum %ld on %d columns\n", sum, size.ws_col);
+    return 0;
+}
+
 static void act(const char *file) {
     int exists = !access(file, F_OK);
     if (is("write")) write_version(file, asked.version);
@@ -286,7 +299,8 @@ static void act(const char *file) {
 }
 
 int main(int argc, char **argv) {
-    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION");
+    if (argc == 2 && !strcmp(argv[1], "add")) return add_typed_numbers();
+    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION | chaos add");
     snprintf(asked.action, sizeof asked.action, "%s", argv[1]);
     asked.slot = atol(argv[2]) % SLOTS, asked.version = atol(argv[3]);
     signal(SIGPIPE, SIG_IGN);

@@ -8,7 +8,7 @@ use tidepool_proto::api::{CheckpointInfo, ForkRequest, SandboxState};
 use super::history::{confirm_removal, list_checkpoints, list_removable, remove_checkpoint};
 use super::store::collect_garbage;
 use super::turns::{build_request, draw_command, read_report, take_turn};
-use crate::plan::model::Sandbox;
+use crate::plan::model::{Sandbox, State};
 use crate::plan::script::Action;
 use crate::rig::client::{Failure, unless_gone};
 use crate::violation::{Checked, Kind};
@@ -64,28 +64,32 @@ fn check_restore(
     {
         return confirm_removal(world, sandbox, checkpoint.id);
     }
-    let check = draw_command(world, Action::Check);
-    let request = build_request(world, check);
-    let answer = world.client.retry(|_| Ok(auditor.exec(&name, &request)?))?;
-    let (report, states) = (
-        read_report(&name, &answer)?,
-        sandbox.list_states_at(checkpoint.turn),
-    );
-    let matches: Vec<_> = states
-        .iter()
-        .map(|state| state.match_report(&report))
-        .collect();
-    Kind::WrongState.unless(matches.iter().any(Result::is_ok), || {
-        format!(
-            "the checkpoint of {} at turn {}: {matches:?}",
-            sandbox.name, checkpoint.turn
-        )
-    })?;
-    world.restores_checked += 1;
+    let states = sandbox.list_states_at(checkpoint.turn);
+    let source = format!("turn {} of {}", checkpoint.turn, sandbox.name);
+    check_state(world, auditor, &name, &states, &source)?;
     world
         .client
         .retry(|_| unless_gone(auditor.ask(calls::remove_sandbox(&name, true))))
         .map(drop)
+}
+
+/// Checks that a sandbox on a host outside the cluster has one of these states.
+pub(super) fn check_state(
+    world: &mut World,
+    host: &Api,
+    name: &str,
+    states: &[State],
+    source: &str,
+) -> Checked {
+    let check = draw_command(world, Action::Check);
+    let request = build_request(world, check);
+    let answer = world.client.retry(|_| Ok(host.exec(name, &request)?))?;
+    let report = read_report(name, &answer)?;
+    let matches = Vec::from_iter(states.iter().map(|state| state.match_report(&report)));
+    world.restores_checked += 1;
+    Kind::WrongState.unless(matches.iter().any(Result::is_ok), || {
+        format!("{name}, restored from {source}: {matches:?}")
+    })
 }
 
 fn check_logs(world: &World) -> Checked {

@@ -7,7 +7,7 @@ use tidepool_proto::api::egress::TransactionWrites::{Allow, Defer, Reject};
 use tidepool_proto::api::egress::{BeginTransaction, EgressPolicy, SetSecret, WriteState};
 
 use super::history::roll_back;
-use super::life::note_restore;
+use super::life::note_rollback;
 use super::turns::{
     acknowledge_turn, confirm_writes, save_memory, take_checkpoint, take_turn, take_withheld_turn,
 };
@@ -47,7 +47,7 @@ pub(super) fn run_transaction(world: &mut World, sandbox: &mut Sandbox) -> Check
             key: format!("abort-to-turn-{}", begun.turn),
             ..Default::default()
         };
-        return note_restore(world, sandbox, &rollback, before);
+        return note_rollback(world, sandbox, &rollback, before);
     }
     commit_transaction(world, sandbox, deferred.as_deref())
 }

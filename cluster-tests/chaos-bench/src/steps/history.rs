@@ -4,7 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_proto::CheckpointId;
 use tidepool_proto::api::{CheckpointInfo, ForkRequest, MergeRequest, RestoreRequest};
 
-use super::life::{forget_sandbox, note_restore};
+use super::life::{forget_sandbox, note_rollback};
 use super::turns::{acknowledge_key, draw_command, run_command, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
 use crate::plan::script::Action;
@@ -71,7 +71,7 @@ pub(super) fn roll_back(world: &mut World, sandbox: &mut Sandbox) -> Checked {
         .client
         .retry(|entrance| unless_gone(entrance.api.ask(call())))?
     {
-        Some(_) => note_restore(world, sandbox, &request, state),
+        Some(_) => note_rollback(world, sandbox, &request, state),
         None => confirm_removal(world, sandbox, id),
     }
 }

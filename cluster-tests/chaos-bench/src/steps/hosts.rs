@@ -6,6 +6,7 @@ use tidepool_proto::api::health::HealthState;
 
 use super::turns::save_memory;
 use crate::plan::model::Sandbox;
+use crate::plan::script::Fault;
 use crate::rig::client::Failure;
 use crate::rig::machines::LAST_HOST;
 use crate::violation::{Checked, Kind};
@@ -88,7 +89,7 @@ pub(super) fn replace_holder(world: &mut World, place: usize) -> Checked {
     let (name, number) = (machine.name(), machine.number);
     drop(machine);
     world.learn_hosts();
-    world.client.is_disturbed = true;
+    (world.client.is_disturbed, world.open_fault) = (true, Some(Fault::KillMachine));
     let forgets = world
         .setup
         .host_options

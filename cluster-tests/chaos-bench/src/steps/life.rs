@@ -72,19 +72,24 @@ pub(super) fn stop_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked 
         world
             .client
             .ask(|| calls::remove_sandbox(&sandbox.name, false))?;
+        world.forgive_loss(sandbox);
     }
     sandbox.phase = SandboxState::Dead;
     world.ticks.check(&sandbox.name, true)
 }
 
-pub(super) fn sleep_and_wake(world: &mut World, sandbox: &mut Sandbox) -> Checked {
-    save_memory(world, sandbox)?;
+pub(super) fn put_to_sleep(world: &World, sandbox: &Sandbox) -> Checked {
     world.ask_about(sandbox, |api| {
         match api.ask(calls::put_to_sleep(&sandbox.name)) {
             Err(e) if e.to_string().contains("would lose its processes") => Ok(()),
             slept => slept.map(drop),
         }
-    })?;
+    })
+}
+
+pub(super) fn sleep_and_wake(world: &mut World, sandbox: &mut Sandbox) -> Checked {
+    save_memory(world, sandbox)?;
+    put_to_sleep(world, sandbox)?;
     world.client.choice.set(world.client.choice.get() + 1);
     take_turn(world, sandbox, Action::Check)
 }
@@ -110,10 +115,25 @@ pub(super) fn restore_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Check
     world
         .client
         .ask(|| calls::restore_sandbox(&sandbox.name, &request))?;
+    if sandbox.phase != SandboxState::Dead {
+        world.forgive_loss(sandbox);
+    }
     note_restore(world, sandbox, &request, sandbox.state.clone())
 }
 
-pub(super) fn note_restore(
+/// Notes the return to an earlier checkpoint, whose state this is.
+pub(super) fn note_rollback(
+    world: &mut World,
+    sandbox: &mut Sandbox,
+    request: &RestoreRequest,
+    state: State,
+) -> Checked {
+    note_restore(world, sandbox, request, state)?;
+    world.forgive_loss(sandbox);
+    Ok(())
+}
+
+fn note_restore(
     world: &World,
     sandbox: &mut Sandbox,
     request: &RestoreRequest,

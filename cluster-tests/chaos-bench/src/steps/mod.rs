@@ -1,12 +1,15 @@
 //! Takes one step: sends its requests, compares the responses with the model, and updates that.
 
 pub(crate) mod audit;
+mod e2b;
 mod egress;
 mod history;
 pub(crate) mod hosts;
+mod images;
 mod life;
 pub(crate) mod store;
 mod teams;
+mod terminal;
 mod turns;
 
 use tidepool_cluster_tests::random::Random;
@@ -15,7 +18,7 @@ use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 use crate::plan::model::Sandbox;
 use crate::plan::script::{Action, Fault, Operation, SANDBOXES, Step};
 use crate::rig::faults;
-use crate::violation::Checked;
+use crate::violation::{Checked, Kind};
 use crate::world::World;
 
 /// Returns false if the step does not apply.
@@ -41,7 +44,11 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
         step.operation,
         Operation::Pause | Operation::Backup | Operation::Drain
     );
-    if needs_calm || world.has_fault_ended() || (needs_life && world.may_have_killed) {
+    // Without any space on its host, a sandbox's write may fail halfway.
+    let needs_space = step.operation != Operation::Turn(Action::Read);
+    let is_full = world.open_fault == Some(Fault::WriteBackToFullDisk);
+    let must_wait = (needs_life && world.may_have_killed) || (needs_space && is_full);
+    if needs_calm || must_wait || world.has_fault_ended() {
         world.settle()?;
     }
     let done = dispatch(world, step);
@@ -51,7 +58,24 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
             .check(&sandbox.name, sandbox.phase == Running || done.is_err())?;
     }
     world.payments.check()?;
-    done.map(|()| true)
+    done?;
+    check_repeated_work(world).map(|()| true)
+}
+
+/// Only a fault, or a request that gives an instance up unsaved, may make a process repeat work.
+fn check_repeated_work(world: &mut World) -> Checked {
+    if world.may_lose_work() {
+        world.forgive_all_losses();
+        return Ok(());
+    }
+    for Sandbox { name, .. } in world.sandboxes.values() {
+        if let Some(count) = world.ticks.find_repeat(name) {
+            Kind::RunsTwice.unless(world.has_failed_over(name)?, || {
+                format!("after a planned stop, {name} repeats its work from tick {count} on")
+            })?;
+        }
+    }
+    Ok(())
 }
 
 fn applies(world: &World, step: Step) -> bool {
@@ -71,6 +95,7 @@ fn applies(world: &World, step: Step) -> bool {
         | Operation::Pause
         | Operation::Restore
         | Operation::Sleep
+        | Operation::Terminal
         | Operation::Merge => runs,
         Operation::Transact | Operation::RevokeRules => runs && sandbox.has_option("--writes"),
         Operation::Replay => runs && sandbox.last_command.is_some(),
@@ -109,6 +134,11 @@ fn dispatch(
         Operation::Restore => lend(world, place, life::restore_sandbox),
         Operation::Sleep => lend(world, place, life::sleep_and_wake),
         Operation::VisitAsTeam => teams::visit_as_team(world),
+        Operation::RevokeAfterBackup => teams::revoke_after_backup(world),
+        Operation::VisitByE2b => e2b::visit_by_e2b(world),
+        Operation::Terminal => lend(world, place, terminal::type_in_terminal),
+        Operation::Pull => images::pull_image(world),
+        Operation::Build => images::build_image(world),
         Operation::CreateSeries => life::create_series(world),
         Operation::Forget => life::clear_place(world, place),
         Operation::Rollback => lend(world, place, history::roll_back),
@@ -148,7 +178,12 @@ fn dispatch(
 /// Takes the model of a sandbox out of the world while `work` changes both.
 fn lend<T>(world: &mut World, place: usize, work: impl FnOnce(&mut World, &mut Sandbox) -> T) -> T {
     let mut sandbox = world.sandboxes.remove(&place).expect("the place is taken");
+    let forgiven_ms = world.forgiven_ms;
     let result = work(world, &mut sandbox);
+    // A fault has ended meanwhile.
+    if world.forgiven_ms != forgiven_ms {
+        world.forgive_loss(&mut sandbox);
+    }
     world.sandboxes.insert(place, sandbox);
     result
 }

@@ -7,17 +7,23 @@ use crate::violation::{Checked, Kind};
 use crate::world::World;
 
 pub(crate) fn import_image(world: &World) -> Checked {
-    let root = world.image_root.display();
+    let root = world.images.root.display();
     world
         .client
         .run_cli(&format!("image import {IMAGE} {root} --replace"))
         .map(drop)
 }
 
+pub(super) fn remove_image(world: &World, name: &str) -> Checked {
+    let (client, line) = (&world.client, format!("image rm {name}"));
+    client
+        .retry(|entrance| unless_gone(client.try_cli(entrance, &line)))
+        .map(drop)
+}
+
 /// Removes the image under its sandboxes, collects, and imports the same files again.
 pub(super) fn replace_image(world: &mut World) -> Checked {
-    let (client, line) = (&world.client, format!("image rm {IMAGE}"));
-    client.retry(|entrance| unless_gone(client.try_cli(entrance, &line)))?;
+    remove_image(world, IMAGE)?;
     collect_garbage(world)?;
     import_image(world)
 }
@@ -67,11 +73,19 @@ pub(super) fn scrub_store(world: &World) -> Checked {
     world.client.run_cli("scrub start --wait").map(drop)
 }
 
+pub(super) fn locate_backups(world: &World, name: &str) -> String {
+    if world.setup.has_bucket {
+        format!("s3://backups/{name}")
+    } else {
+        world.dir.path().join(name).display().to_string()
+    }
+}
+
 fn run_backup(world: &World, line: &str) -> Checked {
-    let location = world.dir.path().join("backups");
+    let location = locate_backups(world, "sandboxes");
     world
         .client
-        .run_cli(&format!("backup {line} --location={}", location.display()))
+        .run_cli(&format!("backup {line} --location={location}"))
         .map(drop)
 }
 
@@ -95,6 +109,7 @@ pub(super) fn restore_backup(world: &mut World, place: usize) -> Checked {
         ""
     };
     world.ticks.check(&sandbox.name, true)?;
+    world.forgive_loss(&mut sandbox);
     run_backup(world, &format!("restore {} {start}", sandbox.name))?;
     world.sandboxes.insert(place, sandbox);
     Ok(())

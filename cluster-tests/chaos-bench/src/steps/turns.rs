@@ -7,7 +7,7 @@ use tidepool_proto::api::egress::{Resolution, ResolveWrites};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{ExecRequest, SandboxState};
 
-use crate::plan::model::{Command, SLOTS, Sandbox};
+use crate::plan::model::{Command, SLOTS, Sandbox, State};
 use crate::plan::script::{Action, name_variant};
 use crate::rig::machines::CLIENT;
 use crate::violation::{Checked, Kind};
@@ -99,11 +99,14 @@ fn send_request(
     }
     let answer = world.ask_about(sandbox, |api| api.exec(&name, &request))?;
     let report = read_report(&name, &answer)?;
-    let found = sandbox.state.match_report(&report);
+    let found = match_report(world, sandbox, &report)?;
     let turn = answer.turn.turn;
     sandbox.state =
         found.map_err(|wrong| Kind::WrongState.with(format!("{name} at turn {turn}: {wrong}")))?;
     sandbox.state.apply(command);
+    if world.may_lose_work() {
+        sandbox.state = sandbox.predict_checkpoint();
+    }
     if let Some(why) = answer.turn.evidence.lacks_processes() {
         let has_cause = command.action == Action::Trace || world.client.is_disturbed;
         Kind::Refused.unless(has_cause, || {
@@ -113,6 +116,19 @@ fn send_request(
     sandbox.acknowledge(&answer.turn);
     sandbox.last_command = Some((request, report));
     Ok(answer)
+}
+
+/// Returns the allowed state that a report shows, or its differences from the model.
+fn match_report(world: &World, sandbox: &Sandbox, report: &str) -> Checked<Result<State, String>> {
+    let exact = sandbox.state.match_report(report);
+    let saved = sandbox.predict_checkpoint().match_report(report);
+    if exact.is_ok() || saved.is_err() {
+        return Ok(exact);
+    }
+    if world.may_lose_work() || world.has_failed_over(&sandbox.name)? {
+        return Ok(saved);
+    }
+    Ok(exact.map_err(|wrong| format!("a planned stop has lost an ignored file: {wrong}")))
 }
 
 /// A write arrives, or the result tells why not. Only a fault may cut it off without a word.

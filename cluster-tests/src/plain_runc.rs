@@ -79,7 +79,7 @@ impl Drop for PlainContainer {
 }
 
 /// Finds the runc that the daemons of tests use.
-fn find_runc() -> PathBuf {
+pub fn find_runc() -> PathBuf {
     let path_of = |variable| std::env::var_os(variable).map(PathBuf::from);
     let home = path_of("HOME").map(|home| home.join(".cache/tidepool"));
     let cache = path_of("TIDEPOOL_CACHE").or(home);

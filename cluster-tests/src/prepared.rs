@@ -17,7 +17,7 @@ use crate::{TestHost, program, rootfs, run_command};
 const MAX_AGE: Duration = Duration::from_secs(30 * 60);
 const EXT4_MAGIC: u64 = 0xef53;
 /// The beginnings of options that affect neither a daemon's first start nor an import.
-const NEUTRAL_OPTIONS: [&str; 11] = [
+const NEUTRAL_OPTIONS: [&str; 12] = [
     "--checkpoint-",
     "--criu",
     "--dump-memory",
@@ -27,6 +27,7 @@ const NEUTRAL_OPTIONS: [&str; 11] = [
     "--lazy-memory-",
     "--model-",
     "--probes",
+    "--runc",
     "--sandbox-",
     "--slow-checkpoint",
 ];

@@ -1,6 +1,7 @@
 """Sandboxes that sleep in the store."""
 
 import re
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -56,6 +57,57 @@ def test_only_an_idle_sandbox_falls_asleep(hosts, operator):
         hosts[0].exec("busy", "echo done >/root/go")
     assert waiting.result()["text"] == "done"
     wait_until("it sleeps too", lambda: is_asleep(hosts[0], "busy"))
+
+
+def test_background_command_sleeps_unless_a_client_waits_for_it(hosts, operator, found):
+    member = found()
+    sandbox, name = member.client.create("root", name="web", sleep_after=1), f"{member.team}~web"
+    waiter = sandbox.start("echo before; mkfifo /root/go; cat /root/go")
+    victim = sandbox.start("sleep 1d")
+    wait_until("it sleeps", lambda: is_asleep(hosts[1], name))
+    assert {job["key"] for job in member.cli("command list web")} == {waiter.key, victim.key}
+    assert is_asleep(hosts[1], name)
+    member.cli("command kill web", victim.key)
+    assert victim.wait().code == 143
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(waiter.wait)
+        wait_until("it waits", lambda: member.cli("command list web")[0]["state"] == "running")
+        operator("sandbox create idle root --sleep-after 2s")
+        wait_until("a neighbour sleeps", lambda: is_asleep(hosts[1], "idle"))
+        assert not is_asleep(hosts[1], name)
+        sandbox.exec("echo after >/root/go")
+    assert waiting.result().text == "before\nafter\n"
+
+
+def test_agent_that_asks_its_model_stays_awake(hosts, operator, outside):
+    thought = threading.Event()
+    outside.cues["received /v1/think"] = thought.wait
+    ask = "import os, time, urllib.request as r; url = os.getenv('OPENAI_BASE_URL')"
+    once = f"{ask}; r.urlopen(url + '/think', b'hm')"
+    again = f"{ask}\nwhile not time.sleep(0.5): r.urlopen('http://api.good.test/', bytes(4000))"
+    try:
+        for name, option, code in [("inside", "--agent other", once), ("own", "--network", again)]:
+            operator(f"sandbox create {name} root --sleep-after 3s {option}")
+            hosts[0].exec(name, f'python3 -c "{code}" >/dev/null 2>&1 &')
+        wait_until("the model thinks", lambda: outside.list_writes("/v1/think"))
+        operator("sandbox create idle root --sleep-after 7s")
+        wait_until("a neighbour sleeps", lambda: is_asleep(hosts[1], "idle"))
+        assert not is_asleep(hosts[1], "inside") and not is_asleep(hosts[1], "own")
+    finally:
+        thought.set()
+    wait_until("it sleeps after its last step", lambda: is_asleep(hosts[1], "inside"))
+
+
+def test_gateway_lets_a_background_command_sleep(found, gateway):
+    member = found()
+    sandbox = Sandbox.create("root", 3600, api_key=member.token)
+    started = sandbox.commands.run("cat", background=True, stdin=True, timeout=0)
+    started.disconnect()
+    wait_until("it sleeps", lambda: member.cli("sandbox sleep", sandbox.sandbox_id))
+    again = sandbox.commands.connect(started.pid)
+    sandbox.commands.send_stdin(started.pid, "awake")
+    sandbox.commands.close_stdin(started.pid)
+    assert again.wait().stdout == "awake"
 
 
 def test_gateway_wakes_a_sleeper(found, gateway):

@@ -98,6 +98,9 @@ fn drain_keeps_the_files_of_a_traced_sandbox_and_waits_if_it_requires_its_proces
     }
     host.exec("plain", "true");
     host.touch_inside(&ids[0], "/root/late");
+    host.cli(["sandbox", "create", "quiet", "small", "--ignore", "*.log"])
+        .json();
+    host.exec("quiet", "echo ignored >/root/a.log");
     let planned = fleet.host(1).cli(["host", "drain", "host-0", "--dry-run"]);
     let warnings = planned.json()["warnings"].to_string();
     assert!(warnings.contains("sandbox plain"), "{warnings}");
@@ -106,6 +109,9 @@ fn drain_keeps_the_files_of_a_traced_sandbox_and_waits_if_it_requires_its_proces
     wait_for_arrival(host, "plain", 0);
     let found = host.exec("plain", "ls /root/late");
     assert_eq!(stdout_of(&found), "/root/late\n");
+    wait_for_arrival(host, "quiet", 0);
+    let found = host.exec("quiet", "cat /root/a.log");
+    assert_eq!(stdout_of(&found), "ignored\n");
     for (name, kind) in [("plain", "sandbox.unsaved"), ("strict", "sandbox.blocked")] {
         wait_until(kind, || {
             host.cli(["events", "--sandbox", name])

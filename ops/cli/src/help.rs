@@ -117,7 +117,8 @@ Example:
 pub(crate) const SANDBOX_RM: &str = "\
 Stop sandboxes and delete their processes, mounts, namespaces and files on this host. Changes \
 since the last checkpoint are lost. Their checkpoints and turns are kept, so `tidepool restore \
-SANDBOX` brings a sandbox back. With --forget they are deleted too, and nothing can be restored.
+SANDBOX` brings a sandbox back. With --forget they are deleted too, and nothing can be restored. \
+To keep the newest changes too, use `tidepool sandbox stop`.
 
 If only some of several sandboxes can be removed, the exit code is 3.";
 
@@ -126,6 +127,17 @@ Examples:
   tidepool sandbox rm web                 keeps its checkpoints
   tidepool sandbox rm web api --forget    deletes everything
   tidepool sandbox rm web --dry-run       shows what would be lost";
+
+pub(crate) const SANDBOX_STOP: &str = "\
+Freeze a sandbox, take a checkpoint of all its files and processes, and end it. Nothing is lost, \
+and no work is repeated after `tidepool restore SANDBOX`.
+
+If the checkpoint fails, the sandbox runs on. If its processes cannot be saved, --files-only stops \
+it without them.";
+
+pub(crate) const SANDBOX_STOP_AFTER: &str = "\
+Example:
+  tidepool sandbox stop web && tidepool restore web";
 
 pub(crate) const SANDBOX_PAUSE_AFTER: &str = "\
 Example:

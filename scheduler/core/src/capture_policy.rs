@@ -39,6 +39,15 @@ pub enum FileChanges {
     Unknown(String),
 }
 
+impl FileChanges {
+    /// Counts the changes that earlier turns have ignored, so that the files are captured.
+    pub fn add_ignored(&mut self) {
+        if matches!(self, Self::None | Self::Inodes(0)) {
+            *self = Self::Inodes(1);
+        }
+    }
+}
+
 impl Default for FileChanges {
     fn default() -> Self {
         FileChanges::Unknown("nothing is known about the files".into())

@@ -515,8 +515,9 @@ pub struct Config {
     #[arg(long, value_name = "TIME")]
     pub stop_paused_after: Option<humantime::Duration>,
 
-    /// Puts a sandbox to sleep in the store that had no request, and used under 1 % of a CPU, for
-    /// this long; 0s for never. Its next request wakes it.
+    /// Puts a sandbox to sleep in the store that was idle for this long; 0s for never. An idle
+    /// sandbox has no request, asks no model, exchanges no data with the outside, and uses under
+    /// 1 % of a CPU. Its next request wakes it.
     #[arg(long, value_name = "TIME", default_value = "0s")]
     pub sleep_after: humantime::Duration,
 

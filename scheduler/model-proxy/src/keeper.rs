@@ -18,6 +18,11 @@ pub trait TurnKeeper: Send + Sync + 'static {
         peer: Option<SocketAddr>,
     ) -> impl Future<Output = Result<EndOfTurn<Self::Gate>, ProxyError>> + Send;
 
+    /// Notes any request to a model. The result is dropped when its response has ended.
+    fn begin_request(&self) -> Box<dyn Send> {
+        Box::new(())
+    }
+
     /// Notes a request that may ask for the next step in a way that the proxy does not know.
     fn count_unrecognized(&self, path: &str);
 }

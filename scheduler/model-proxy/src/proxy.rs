@@ -104,8 +104,14 @@ impl<K: TurnKeeper> ModelProxy<K> {
 
     /// Answers a request whose path begins with the name of a service.
     pub async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {
+        let open = self.turns.keeper.begin_request();
         let answered = self.try_answer(request).await;
-        answered.or_else(ProxyError::into_response)
+        let hold = move |error| {
+            let _held = &open;
+            error
+        };
+        let response = answered.or_else(ProxyError::into_response)?;
+        Ok(response.map(|body| body.map_err(hold).boxed_unsync()))
     }
 
     async fn try_answer(&self, request: Request<Body>) -> Result<Response<Body>, ProxyError> {

@@ -97,6 +97,7 @@ pub use inits::Inits;
 pub use link_range::LinkRange;
 pub use network::firewall::{NetworkProblem, check_firewall};
 pub use network::router::{NameAnswer, Router};
+pub use network::traffic::Traffic;
 pub use network::unread_bytes::count_unread_bytes;
 pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;

@@ -56,6 +56,15 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
+    /// Checkpoint a sandbox and end it until it is restored
+    #[command(long_about = help::SANDBOX_STOP, after_help = help::SANDBOX_STOP_AFTER)]
+    Stop {
+        #[command(flatten)]
+        sandbox: SandboxArg,
+        /// Save only the files, and give up the processes
+        #[arg(long)]
+        files_only: bool,
+    },
     /// Move a sandbox to another host of the cluster
     Move {
         #[command(flatten)]
@@ -305,6 +314,10 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
         SandboxCommand::Sleep { sandbox } => {
             change_state(calls::put_to_sleep(&sandbox.name), client, ui).await
         }
+        SandboxCommand::Stop {
+            sandbox,
+            files_only,
+        } => stop_sandbox(&sandbox.name, files_only, client, ui).await,
         SandboxCommand::Move { sandbox, host } => {
             move_sandbox(&sandbox.name, host, client, ui).await
         }
@@ -546,6 +559,25 @@ async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Resul
             human::escape(&info.name),
             name_state_or_sleep(&info)
         )
+    })
+}
+
+async fn stop_sandbox(
+    sandbox: &str,
+    files_only: bool,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
+    let call = if files_only {
+        calls::stop_sandbox_without_memory(sandbox)
+    } else {
+        calls::stop_sandbox(sandbox)
+    };
+    client.ask(&call).await?;
+    let info = client.ask(&calls::show_sandbox(sandbox)).await?;
+    ui.print_result(&info, || {
+        let name = human::escape(&info.name);
+        format!("stopped {name}; `tidepool restore {name}` brings it back")
     })
 }
 

@@ -19,6 +19,7 @@ use crate::agent::turn::AgentTurn;
 use crate::error::HostError;
 use crate::metrics::AnswerOutcome;
 use crate::sandbox::order::{ANSWER_TIME, PendingAnswer};
+use crate::sandbox::sleep::Work;
 use crate::store::journal::Claim;
 
 /// The gate of one answer. Commits run in their own tasks and survive a drop of the gate.
@@ -31,6 +32,8 @@ pub(crate) struct Gate {
     pub(super) peer: Option<SocketAddr>,
     /// When dropped, tells the commit of the answer that the agent waits no more.
     pub(super) gone: DropGuard,
+    /// A turn on a WebSocket has no HTTP request that would count as work.
+    pub(super) _work: Work,
 }
 
 /// The place of an answer in the journal.

@@ -60,6 +60,7 @@ impl TurnKeeper for Keeper {
         };
         let (claim, journaled) = found.map(|found| (found.claim, found.answer)).unzip();
         let gate = Gate {
+            _work: sandbox.sleep.begin_work(),
             pending,
             entry: JournalEntry::new(turn, claim),
             checkpoints: self.checkpoints.clone(),
@@ -68,6 +69,14 @@ impl TurnKeeper for Keeper {
             gone: CancellationToken::new().drop_guard(),
         };
         Ok(EndOfTurn { gate, journaled })
+    }
+
+    fn begin_request(&self) -> Box<dyn Send> {
+        Box::new(
+            self.sandbox
+                .upgrade()
+                .map(|sandbox| sandbox.sleep.begin_work()),
+        )
     }
 
     fn count_unrecognized(&self, path: &str) {

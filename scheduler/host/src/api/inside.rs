@@ -264,7 +264,9 @@ async fn read_usage(State(host): WithHost, Path(name): Path<String>) -> Result<J
     instance.read_usage().await.map(Json)
 }
 
-/// Ends a sandbox after a checkpoint.
+/// Ends a sandbox after a checkpoint of everything.
+///
+/// If the checkpoint fails, the sandbox runs on.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes",
     params(StopQuery), responses((status = 200, body = EmptyResult)),

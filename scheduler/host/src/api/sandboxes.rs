@@ -61,7 +61,6 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(remove_sandbox))
         .routes(routes!(list_execs))
         .routes(routes!(stream_stdin))
-        .routes(routes!(signal_exec))
         .routes(routes!(list_turns))
         .routes(routes!(list_checkpoints))
         .routes(routes!(show_checkpoint))
@@ -77,6 +76,7 @@ pub(super) fn list_waking_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(pause_sandbox))
         .routes(routes!(resume_sandbox))
         .routes(routes!(take_checkpoint))
+        .routes(routes!(signal_exec))
 }
 
 /// The result of a prefetch, which is `null`.

@@ -26,7 +26,8 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
 
 /// Checkpoints a sandbox, and ends it until a request needs it.
 ///
-/// It is a conflict if a command or a connection is open, or if its processes cannot be kept.
+/// It is a conflict if a client waits for a command, if a connection is open, or if its processes
+/// cannot be kept. Background commands go on after the wake.
 #[utoipa::path(
     post, path = "/v1/sandboxes/{sandbox}/sleep", tag = "sandboxes",
     responses((status = 200, body = SandboxInfo)),

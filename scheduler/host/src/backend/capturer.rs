@@ -81,7 +81,16 @@ pub(crate) struct CaptureRequest<'a> {
     pub(crate) previous: Option<&'a (CheckpointId, Manifest)>,
     /// `None` ignores nothing.
     pub(crate) rules: Option<&'a IgnoreRules>,
+    /// No change is ignorable, and the capture has those that earlier turns have ignored.
+    pub(crate) is_whole: bool,
     pub(crate) processes: ProcessDemand,
+}
+
+impl CaptureRequest<'_> {
+    /// Returns the rules by which changes are ignorable, or `None` if no change is.
+    pub(crate) fn choose_rules(&self) -> Option<IgnoreRules> {
+        (!self.is_whole).then(|| self.rules.cloned().unwrap_or_default())
+    }
 }
 
 /// How much a turn needs its processes in the checkpoint.

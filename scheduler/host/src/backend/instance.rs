@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use tidepool_fs::ChunkSource;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Router, SandboxName};
+use tidepool_runtime::{Router, SandboxName, Traffic};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -54,6 +54,9 @@ pub(crate) trait Instance: Send + Sync {
     async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
 
     async fn read_usage(&self) -> Result<SandboxUsage>;
+
+    /// Reads how much it has exchanged with the outside.
+    async fn read_traffic(&self) -> Result<Traffic>;
 
     /// Reads how many more bytes its files may take.
     async fn read_free_bytes(&self) -> Result<u64>;

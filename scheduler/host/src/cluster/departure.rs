@@ -17,14 +17,14 @@ use tidepool_scheduler_core::turn::Occasion;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
-use crate::events::NewEvent;
 use crate::host::Host;
-use crate::key::generate_key;
 use crate::membership::Membership;
-use crate::operations::checkpoint::{take_checkpoint, take_last_checkpoint, take_last_turn};
+use crate::operations::checkpoint::take_checkpoint;
+use crate::operations::give_up::{
+    Processes, note_lost_changes, note_lost_processes, note_trouble, rescue_files, save_instance,
+};
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
-use crate::turn::command::FinishedCommand;
 
 /// How long this host waits for the new host to fetch a checkpoint.
 const FETCH_TIME: Duration = Duration::from_secs(5 * 60);
@@ -85,7 +85,7 @@ impl Departure<'_> {
         while let Attempt::Blocked(e) = self.try_move(&sandbox).await? {
             if wait == RETRY {
                 let what = "stays on its draining host until it can be checkpointed";
-                self.note_trouble(&sandbox, "sandbox.blocked", what, &e.message);
+                note_trouble(host, &sandbox, "sandbox.blocked", what, &e.message);
             }
             wait = LONGEST_RETRY.min(wait * 2);
             if !self.wait_for_retry(wait).await {
@@ -123,21 +123,21 @@ impl Departure<'_> {
             return Ok(Attempt::Settled);
         }
         if sandbox.running_here(&mut state).is_ok()
-            && let Err(e) = take_last_checkpoint(host, sandbox, &mut state).await
+            && let Err(e) =
+                save_instance(host, sandbox, &mut state, "checkpoint", Processes::Required).await
         {
             let why = format!("cannot be checkpointed: {}", e.message);
             if self.take_back(sandbox, &mut state, &why).await {
                 return Ok(Attempt::Settled);
             }
-            if let Err(e) = self.save_files(sandbox, &mut state, e).await {
+            if self.membership.last_call.is_announced() {
+                // Another dump may take longer than this machine has.
+                rescue_files(host, sandbox, &mut state, "drain", &e).await;
+            } else if let Err(e) = self.save_files(sandbox, &mut state, e).await {
                 if !self.must_leave() && sandbox.running_here(&mut state).is_ok() {
                     return Ok(Attempt::Blocked(e));
                 }
-                let what = format!(
-                    "leaves its host without its changes since turn {}",
-                    state.turn
-                );
-                self.note_trouble(sandbox, "sandbox.unsaved", &what, &e.message);
+                note_lost_changes(host, sandbox, state.turn, &e.message);
             }
         }
         // The new host fetches the last checkpoint while the processes end here, and need not wait
@@ -164,25 +164,9 @@ impl Departure<'_> {
         if sandbox.record.require_processes {
             return Err(error);
         }
-        let turn = FinishedCommand {
-            // Another dump may take longer than this machine has.
-            drops_memory: self.membership.last_call.is_announced(),
-            ..FinishedCommand::of_work(generate_key("drain"), "(drain)".into())
-        };
-        take_last_turn(self.host, sandbox, state, turn).await?;
-        if sandbox.info().lacks_processes.is_some() {
-            let what = "leaves its host with all its files, but without its processes";
-            self.note_trouble(sandbox, "sandbox.unsaved", what, &error.message);
-        }
+        save_instance(self.host, sandbox, state, "drain", Processes::IfPossible).await?;
+        note_lost_processes(self.host, sandbox, &error.message);
         Ok(())
-    }
-
-    fn note_trouble(&self, sandbox: &Sandbox, kind: &str, what: &str, error: &str) {
-        let name = &sandbox.record.name;
-        tracing::warn!(sandbox = %name, error, "a sandbox {what}");
-        let event = NewEvent::new(kind, format!("sandbox {name} {what}")).about(name, self.id);
-        let event = event.with("turn", sandbox.info().turn).with("error", error);
-        self.host.events.note(event);
     }
 
     /// A machine that will be taken away leaves no choice. Nor does a new registration: it may need

@@ -44,7 +44,7 @@ impl CaptureContext<'_> {
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn capture(&self, observation: Observation) -> Result<ContainerCapture> {
         let (turn, previous) = (self.request.turn, self.request.previous);
-        let mut plan = turn.decide(summarize_effects(&observation, self.running, previous));
+        let mut plan = turn.decide(summarize_effects(&observation, self.running, self.request));
         let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
         let (mut files, mut reasons) = (None, Vec::new());
         let mut lacks_processes = None;

@@ -83,7 +83,7 @@ impl CaptureContext<'_> {
         effects: &FileEffects,
     ) -> Result<Option<CapturedFiles>> {
         let mut reader = UpperReader::new(self.host, self.running, self.last_index.cloned());
-        reader.rules = self.request.rules.cloned().unwrap_or_default();
+        reader.rules = self.request.choose_rules();
         let (effects, mut sink) = (effects.clone(), self.request.upload.sink());
         let pids = self.list_other_pids().await?;
         tokio::task::spawn_blocking(move || {
@@ -141,7 +141,8 @@ pub(crate) struct UpperReader {
     committed_index: Option<Arc<TreeIndex>>,
     large_files: Option<Arc<Mutex<LargeFiles>>>,
     recipes: Fetcher,
-    rules: IgnoreRules,
+    /// `None` if no change is ignorable.
+    rules: Option<IgnoreRules>,
 }
 
 impl UpperReader {
@@ -157,7 +158,7 @@ impl UpperReader {
             committed_index: running.committed_index.clone(),
             large_files: running.large_files.clone(),
             recipes: host.store.fetcher(),
-            rules: IgnoreRules::default(),
+            rules: None,
         }
     }
 
@@ -211,10 +212,13 @@ impl UpperReader {
     fn compare(&self, captured: CapturedTree, rearm_failed: bool) -> CapturedFiles {
         let committed = self.committed_index.as_deref();
         let changes = committed.map(|c| captured.index.changes_since(c, MAX_CHANGES));
-        let ignores = |path: &[u8], dir: bool| self.rules.ignores(path, dir);
+        let find_ignorable = |(committed, rules): (&TreeIndex, &IgnoreRules)| {
+            let ignores = |path: &[u8], dir: bool| rules.ignores(path, dir);
+            find_ignorable_changes(committed, &captured.index, &ignores)
+        };
         CapturedFiles {
             changes: changes.filter(|c| !c.truncated).map(|c| c.changes),
-            ignorable: committed.and_then(|c| find_ignorable_changes(c, &captured.index, &ignores)),
+            ignorable: committed.zip(self.rules.as_ref()).and_then(find_ignorable),
             captured,
             rearm_failed,
         }

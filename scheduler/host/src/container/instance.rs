@@ -11,7 +11,7 @@ use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
-    Process, Router, Runtime, SandboxName, count_unread_bytes, read_age, signs_of_life,
+    Process, Router, Runtime, SandboxName, Traffic, count_unread_bytes, read_age, signs_of_life,
 };
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
@@ -116,6 +116,10 @@ impl Instance for Container {
             shared_bytes: usage.shared_bytes,
             disk_bytes: disk.map_or(0, |disk| disk.used),
         })
+    }
+
+    async fn read_traffic(&self) -> Result<Traffic> {
+        Ok(self.runtime.read_traffic(&self.name).await?)
     }
 
     async fn read_free_bytes(&self) -> Result<u64> {

@@ -4,10 +4,9 @@
 use tidepool_inspector::FileEffects;
 use tidepool_inspector::observation::{Observation, observe};
 use tidepool_inspector::summary::summarize;
-use tidepool_proto::CheckpointId;
-use tidepool_proto::manifest::Manifest;
 use tidepool_scheduler_core::capture_policy::{PreviousCheckpoint, TurnEffects};
 
+use crate::backend::capturer::CaptureRequest;
 use crate::container::host::ContainerHost;
 use crate::container::observed::ObservedContainer;
 use crate::error::{HostError, Result};
@@ -68,10 +67,12 @@ pub(crate) async fn is_quiet_since(
 pub(crate) fn summarize_effects(
     observation: &Observation,
     running: &ObservedContainer,
-    previous: Option<&(CheckpointId, Manifest)>,
+    request: &CaptureRequest<'_>,
 ) -> TurnEffects {
-    TurnEffects {
-        previous: PreviousCheckpoint::of(previous.map(|(_, manifest)| manifest)),
-        ..summarize(observation, running.pristine.as_ref())
+    let mut effects = summarize(observation, running.pristine.as_ref());
+    effects.previous = PreviousCheckpoint::of(request.previous.map(|(_, manifest)| manifest));
+    if request.is_whole && running.ignored.is_some() {
+        effects.files.add_ignored();
     }
+    effects
 }

@@ -42,7 +42,7 @@ impl ObservedContainer {
         let Some(ignored) = &self.ignored else {
             return Ok(Some(index));
         };
-        let effects = summarize_effects(observation, self, request.previous);
+        let effects = summarize_effects(observation, self, request);
         let plan = request.turn.decide(effects);
         let reads_files = plan.verdict.files() || plan.processes == ProcessPlan::Dump;
         if !reads_files || ignored.pin_chunks(request.upload).await? {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::{Epoch, SandboxId};
+use tidepool_scheduler_core::idleness::{Counters, is_idle};
 
 use crate::events::NewEvent;
 use crate::host::Host;
@@ -13,15 +14,13 @@ use crate::operations::sleep::fall_asleep;
 use crate::sandbox::Sandbox;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An idle sandbox uses less than one part in so many of a CPU.
-const CPU_DIVISOR: u32 = 100;
 /// The wait after an attempt that has failed, since each takes a checkpoint.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 
-/// A time in which an instance has had no request.
+/// A time in which an instance has had no request, and has not asked a model.
 struct Lull {
     since: Instant,
-    cpu_us: u64,
+    counters: Counters,
 }
 
 pub(super) async fn keep_finding_idle(host: Arc<Host>) {
@@ -52,7 +51,10 @@ async fn follow_lull(
     limit: Duration,
 ) -> Option<Lull> {
     let unused = sandbox.sleep.lock_if_unused()?;
-    let lull = lull.filter(|lull| !unused.was_used_since(lull.since));
+    let is_unbroken = |lull: &Lull| {
+        !unused.was_used_since(lull.since) && !sandbox.sleep.has_worked_since(lull.since)
+    };
+    let lull = lull.filter(is_unbroken);
     if lull
         .as_ref()
         .is_some_and(|lull| lull.since.elapsed() < limit)
@@ -61,20 +63,21 @@ async fn follow_lull(
     }
     let mut next = Lull {
         since: Instant::now(),
-        cpu_us: sandbox.instance()?.read_usage().await.ok()?.cpu_us,
+        counters: read_counters(sandbox).await?,
     };
-    let has_rested = |lull: Lull| {
-        let worked = Duration::from_micros(next.cpu_us.saturating_sub(lull.cpu_us));
-        worked < lull.since.elapsed() / CPU_DIVISOR
-    };
-    if !lull.is_some_and(has_rested) {
+    let has_rested = |lull: &Lull| is_idle(lull.counters, next.counters, lull.since.elapsed());
+    let Some(lull) = lull.filter(has_rested) else {
         return Some(next);
-    }
+    };
     let name = &sandbox.record.name;
-    if let Err(error) = fall_asleep(host, sandbox, unused).await {
-        tracing::info!(sandbox = %name, %error, "an idle sandbox stays awake");
-        next.since += RETRY_PAUSE;
-        return Some(next);
+    match fall_asleep(host, sandbox, unused, Some(lull.since)).await {
+        Ok(true) => {}
+        Ok(false) => return None,
+        Err(error) => {
+            tracing::info!(sandbox = %name, %error, "an idle sandbox stays awake");
+            next.since += RETRY_PAUSE;
+            return Some(next);
+        }
     }
     let event = NewEvent::new(
         "sandbox.slept",
@@ -82,4 +85,14 @@ async fn follow_lull(
     );
     host.events.note(event.about(name, sandbox.id));
     None
+}
+
+async fn read_counters(sandbox: &Sandbox) -> Option<Counters> {
+    let instance = sandbox.instance()?;
+    let traffic = instance.read_traffic().await.ok()?;
+    Some(Counters {
+        cpu_us: instance.read_usage().await.ok()?.cpu_us,
+        packets: traffic.packets,
+        bytes: traffic.bytes,
+    })
 }

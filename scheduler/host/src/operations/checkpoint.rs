@@ -1,16 +1,14 @@
-//! Checkpoints that no command asks for: on request, and before a fork, a merge, a stop or a move.
-//! Each is a turn of its own.
+//! Checkpoints that no command asks for: on request, and before a fork, a merge or a move. Each is
+//! a turn of its own, and has the ignored changes too.
 
 use tidepool_proto::api::{SandboxState, TurnInfo};
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{CheckpointId, ErrorKind};
-use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::generate_key;
 use crate::progress::Reporter;
-use crate::sandbox::hooks::Hook;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 
@@ -27,55 +25,11 @@ pub(crate) async fn take_checkpoint(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<TurnInfo> {
-    sandbox
-        .end_turn(host, state, describe_checkpoint(), None)
-        .await
-}
-
-fn describe_checkpoint() -> FinishedCommand {
-    FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
-}
-
-/// Checkpoints a copy that is about to end. If commands run, it stays frozen afterwards: the next
-/// copy would repeat their further effects on the outside.
-pub(crate) async fn take_last_checkpoint(
-    host: &Host,
-    sandbox: &Sandbox,
-    state: &mut TurnState,
-) -> Result<()> {
-    take_last_turn(host, sandbox, state, describe_checkpoint()).await
-}
-
-/// Like [`take_last_checkpoint`], with another occasion.
-pub(crate) async fn take_last_turn(
-    host: &Host,
-    sandbox: &Sandbox,
-    state: &mut TurnState,
-    turn: FinishedCommand,
-) -> Result<()> {
-    sandbox.announce_pause(host, state).await?;
-    let running = sandbox.running_here(state)?;
-    let is_saved = running.local.is_pause_saved && sandbox.info().lacks_processes.is_none();
-    if is_saved && !turn.drops_memory {
-        return Ok(());
-    }
-    // Without its processes, the next instance would not repeat their further writes.
-    if running.local.paused || (running.jobs.is_empty() && !turn.must_commit) {
-        return sandbox.end_turn(host, state, turn, None).await.map(drop);
-    }
-    sandbox.run_hook(running, Hook::BeforeCheckpoint).await;
-    let instance = running.instance.clone();
-    let freezer = host.lock_freezer(&sandbox.dir.0).await?;
-    instance.pause().await?;
-    drop(freezer);
-    sandbox.note(LifeEvent::SetPaused(true));
-    let taken = sandbox.end_turn(host, state, turn, None).await;
-    if taken.is_err() {
-        let _freezer = host.lock_freezer(&sandbox.dir.0).await?;
-        instance.resume().await?;
-        sandbox.note(LifeEvent::SetPaused(false));
-    }
-    taken.map(drop)
+    let turn = FinishedCommand {
+        is_whole: true,
+        ..FinishedCommand::new(generate_key("checkpoint"), "(checkpoint)".into())
+    };
+    sandbox.end_turn(host, state, turn, None).await
 }
 
 /// Returns the newest checkpoint of a sandbox, after taking one if it runs here.

@@ -8,6 +8,7 @@ use tidepool_runtime::{
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::operations::checkpoint::find_newest_checkpoint;
 use crate::sandbox::commands::MAX_COMMAND;
 use crate::sandbox::file_job::is_file_job;
 use crate::sandbox::{Sandbox, shorten};
@@ -15,6 +16,9 @@ use crate::sandbox::{Sandbox, shorten};
 /// Lists the commands under way in a sandbox, oldest first.
 pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>> {
     let sandbox = host.sandboxes.find(which)?;
+    if sandbox.is_asleep() {
+        return list_sleeping_execs(host, &sandbox).await;
+    }
     let list_known = || -> Vec<ExecInfo> {
         let commands = sandbox.running_commands().lock();
         // A command without `control` has not started yet.
@@ -31,6 +35,20 @@ pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>
     }
     execs.sort_by_key(|exec| exec.started_ms);
     Ok(execs)
+}
+
+/// Lists the commands that go on when a sandbox wakes. Its checkpoint has only their keys.
+async fn list_sleeping_execs(host: &Host, sandbox: &Sandbox) -> Result<Vec<ExecInfo>> {
+    let (_, manifest) = find_newest_checkpoint(host, sandbox).await?;
+    let describe = |key| ExecInfo {
+        sandbox: sandbox.record.name.clone(),
+        key,
+        command: "(asleep)".into(),
+        started_ms: manifest.created_ms,
+        state: ExecState::Detached,
+    };
+    let keys = host.store.open_notes(&manifest)?.open_jobs;
+    Ok(keys.into_iter().map(describe).collect())
 }
 
 async fn list_running_jobs(sandbox: &Sandbox) -> Result<Vec<JobInfo>> {

@@ -24,6 +24,7 @@ use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_afte
 use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lineage::extend_lineage;
+use crate::operations::reboot::note_due_start;
 use crate::operations::repeated::{describe_complete, describe_repeated, find_made};
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
@@ -99,6 +100,8 @@ pub(crate) async fn fork_sandbox(
             shelve_fork(host, &fork, &mut state, manifest).await?;
             return Ok(0);
         }
+        // The commit makes the fork exist, so it has to start even if this host ends right after.
+        note_due_start(host, fork.id, state.epoch)?;
         let (committed, staged) =
             tokio::join!(committed, host.stage(fork.id, &manifest, None, &report));
         committed?;

@@ -5,13 +5,11 @@ use std::time::Duration;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::clock::now_ms;
-use crate::error::Result;
+use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::key::generate_key;
-use crate::operations::checkpoint::{take_last_checkpoint, take_last_turn};
+use crate::operations::give_up::{Processes, save_instance};
 use crate::operations::quotas::Demand;
 use crate::sandbox::{Sandbox, TurnState};
-use crate::turn::command::FinishedCommand;
 
 /// The time in which the store has to note a stop.
 const MARK_TIME: Duration = Duration::from_secs(5);
@@ -20,16 +18,12 @@ const MARK_TIME: Duration = Duration::from_secs(5);
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
     let mut state = sandbox.begin_turn().await;
-    if files_only && sandbox.running_here(&mut state).is_ok() {
-        let turn = FinishedCommand {
-            drops_memory: true,
-            ..FinishedCommand::new(generate_key("stop"), "(stop without memory)".into())
-        };
-        take_last_turn(host, &sandbox, &mut state, turn).await?;
-        host.comebacks.remove(sandbox.id);
-        return end_until_restored(host, &sandbox, &mut state).await;
-    }
-    checkpoint_and_stop(host, &sandbox, &mut state).await
+    let processes = if files_only {
+        Processes::Dropped
+    } else {
+        Processes::Required
+    };
+    save_and_stop(host, &sandbox, &mut state, processes).await
 }
 
 /// Stops a sandbox if it has been paused for `limit`. Returns whether it did.
@@ -48,13 +42,23 @@ pub(crate) async fn stop_if_paused_for(
     if !local.paused || Duration::from_millis(now_ms().saturating_sub(local.paused_ms)) < limit {
         return Ok(false);
     }
-    checkpoint_and_stop(host, sandbox, &mut state).await?;
+    save_and_stop(host, sandbox, &mut state, Processes::Required).await?;
     Ok(true)
 }
 
-async fn checkpoint_and_stop(host: &Host, sandbox: &Sandbox, state: &mut TurnState) -> Result<()> {
+async fn save_and_stop(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    processes: Processes,
+) -> Result<()> {
     if sandbox.running_here(state).is_ok() {
-        take_last_checkpoint(host, sandbox, state).await?;
+        let occasion = match processes {
+            Processes::Dropped => "stop without memory",
+            _ => "checkpoint",
+        };
+        let saved = save_instance(host, sandbox, state, occasion, processes).await;
+        saved.context(format!("{} is not stopped", sandbox.record.name))?;
     }
     host.comebacks.remove(sandbox.id);
     end_until_restored(host, sandbox, state).await
@@ -128,5 +132,6 @@ pub(crate) async fn delete_sandbox(
     let client = &host.store.client;
     client.remove_sandbox(sandbox.id, state.epoch).await?;
     host.sandboxes.remove(sandbox.id);
+    host.comebacks.remove(sandbox.id);
     host.claims.forget_assignment(sandbox.id).await
 }

@@ -13,6 +13,7 @@ pub(crate) mod exec;
 pub(crate) mod fallback;
 pub(crate) mod files;
 pub(crate) mod fork;
+pub(crate) mod give_up;
 pub(crate) mod healing;
 pub(crate) mod history;
 mod isolation;

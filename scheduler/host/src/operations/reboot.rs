@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
+use tidepool_proto::{Epoch, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -15,14 +16,14 @@ use tokio::time::timeout;
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::key::generate_key;
-use crate::operations::checkpoint::take_last_turn;
 use crate::operations::fallback::{plan_retry, revive_or_keep_files};
+use crate::operations::give_up::{
+    Processes, note_lost_changes, note_lost_processes, rescue_files, save_instance,
+};
 use crate::sandbox::record::LocalRecord;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::state::boot::{is_older_than_boot, read_boot_id};
 use crate::state::comebacks::Comeback;
-use crate::turn::command::FinishedCommand;
 
 /// How long the shutdown waits for an agent to finish reading a response.
 const RESPONSE_TIME: Duration = Duration::from_secs(5);
@@ -62,24 +63,24 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
     Err(HostError::failed("its last checkpoint took too long"))
 }
 
-/// Takes the last checkpoint. After a failure, the sandbox comes back from the one before.
+/// Takes the last checkpoint, with the processes if that is possible.
 async fn commit_last_state(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
-    let committed = match &host.membership {
-        Some(membership) if !membership.has_lease() => {
-            Err(HostError::failed("this host cannot reach its cluster"))
-        }
-        _ => {
-            let turn = FinishedCommand::of_work(generate_key("shutdown"), "(shutdown)".into());
-            take_last_turn(host, sandbox, state, turn).await
-        }
-    };
+    if host.membership.as_ref().is_some_and(|m| !m.has_lease()) {
+        return note_lost_changes(
+            host,
+            sandbox,
+            state.turn,
+            "this host cannot reach its cluster",
+        );
+    }
     let name = &sandbox.record.name;
-    match committed {
-        Ok(()) => tracing::info!(sandbox = %name, turn = %state.turn, "committed for the shutdown"),
-        Err(e) => tracing::error!(
-            sandbox = %name, error = %e,
-            "cannot commit for the shutdown, changes since the last turn are lost"
-        ),
+    match save_instance(host, sandbox, state, "shutdown", Processes::IfPossible).await {
+        Ok(()) => {
+            tracing::info!(sandbox = %name, turn = %state.turn, "committed for the shutdown");
+            let why = sandbox.info().lacks_processes.unwrap_or_default();
+            note_lost_processes(host, sandbox, &why);
+        }
+        Err(e) => rescue_files(host, sandbox, state, "shutdown", &e).await,
     }
 }
 
@@ -93,11 +94,21 @@ pub(crate) fn is_of_earlier_boot(sandbox: &Sandbox, local: &LocalRecord) -> bool
 
 /// Notes that a sandbox is to be restored when the daemon starts.
 pub(crate) fn note_comeback(host: &Host, local: &LocalRecord) -> Result<()> {
+    let (epoch, paused) = (local.epoch, local.paused);
+    save_comeback(host, local.id, Comeback { epoch, paused })
+}
+
+/// As [`note_comeback`], for a sandbox that has no instance yet. Its start cancels the note.
+pub(crate) fn note_due_start(host: &Host, id: SandboxId, epoch: Epoch) -> Result<()> {
+    let paused = false;
+    save_comeback(host, id, Comeback { epoch, paused })
+}
+
+fn save_comeback(host: &Host, id: SandboxId, comeback: Comeback) -> Result<()> {
     if host.membership.is_some() {
         return Ok(());
     }
-    let (epoch, paused) = (local.epoch, local.paused);
-    host.comebacks.save(local.id, Comeback { epoch, paused })
+    host.comebacks.save(id, comeback)
 }
 
 /// Restores the noted sandboxes in the background. Commands for them wait from now on.

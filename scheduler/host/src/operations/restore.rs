@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{ExecResult, ExitStatus, Output, TurnRecord, Verdict};
-use tidepool_proto::{CheckpointId, GcRound, TurnNo};
+use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
-use tidepool_store_client::Commit;
 
 use crate::backend::Staged;
 use crate::error::{Context, HostError, Result};
@@ -467,7 +466,7 @@ impl<'a> Restore<'a> {
         let newest = host.store.newest_turn(sandbox.id).await?;
         let same = newest.filter(|newest| newest.checkpoint == checkpoint);
         record.conversation.unseen_from = same.and_then(|r| r.conversation.unseen_from);
-        self.commit_record(state, &record).await
+        sandbox.commit_record(host, state, &record).await
     }
 
     /// Ends the commands that were lost with their processes as killed. The files hold a part of
@@ -489,29 +488,10 @@ impl<'a> Restore<'a> {
                 request: None,
                 rerun: None,
             });
-            self.commit_record(state, &record).await?;
+            self.sandbox
+                .commit_record(self.host, state, &record)
+                .await?;
         }
-        Ok(())
-    }
-
-    /// Commits a turn that names an existing checkpoint.
-    async fn commit_record(&self, state: &mut TurnState, record: &TurnRecord) -> Result<()> {
-        let (host, sandbox) = (self.host, self.sandbox);
-        let (turn, checkpoint) = (record.turn, record.checkpoint);
-        let (key, sealed) = host.store.seal_turn(sandbox.id, record);
-        let commit = Commit {
-            sandbox: sandbox.id,
-            epoch: state.epoch,
-            turn,
-            key,
-            record: sealed,
-            manifest: None,
-            session: None,
-            round: GcRound::NONE,
-            base: Some(checkpoint),
-        };
-        host.store.client.commit(commit).await?;
-        state.turn = turn;
         Ok(())
     }
 }

@@ -1,18 +1,18 @@
 //! Puts sandboxes to sleep in the store, and wakes them. See `docs/design/83-sleep.md`.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rand::seq::IteratorRandom;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::hosts::Host as HostRecord;
-use tidepool_proto::{ErrorKind, ErrorReason, HostId};
+use tidepool_proto::{Epoch, ErrorKind, ErrorReason, HostId};
 
 use crate::clock::now_ms;
-use crate::error::{HostError, Result};
+use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::checkpoint::take_checkpoint;
+use crate::operations::give_up::{Processes, keep_instance, save_instance};
 use crate::operations::quotas::Demand;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -32,40 +32,56 @@ pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
     let busy = || {
         refuse(
             sandbox,
-            "a command, a file request or a connection to a port is open",
+            "a client waits for a command, or a file request or a connection to a port is open",
         )
     };
     let unused = unused.ok_or_else(busy)?;
     if sandbox.is_asleep() {
         return Ok(false);
     }
-    fall_asleep(host, sandbox, unused).await.map(|()| true)
+    fall_asleep(host, sandbox, unused, None).await
 }
 
-/// Checkpoints a sandbox and ends it until its next request. It runs on if that would lose anything.
-pub(crate) async fn fall_asleep(host: &Host, sandbox: &Sandbox, _unused: Unused<'_>) -> Result<()> {
+/// Saves a sandbox and ends it until its next request. It runs on if that would lose anything.
+/// Returns false if it stays awake because its agent has asked a model after `idle_since`.
+pub(crate) async fn fall_asleep(
+    host: &Host,
+    sandbox: &Sandbox,
+    _unused: Unused<'_>,
+    idle_since: Option<Instant>,
+) -> Result<bool> {
     sandbox.wait_for_deferred_checkpoint().await;
     let mut state = sandbox.begin_turn().await;
-    if !sandbox.active_here(&mut state)?.jobs.is_empty() {
-        return Err(refuse(
-            sandbox,
-            "it has open commands; see `tidepool command list`",
-        ));
+    sandbox.active_here(&mut state)?;
+    let saved = save_instance(host, sandbox, &mut state, "checkpoint", Processes::Required).await;
+    saved.context(format!("{} cannot sleep", sandbox.record.name))?;
+    let marked = mark_asleep(host, sandbox, state.epoch, idle_since).await;
+    if !matches!(marked, Ok(true)) {
+        keep_instance(host, sandbox, &mut state).await;
+        return marked;
     }
-    take_checkpoint(host, sandbox, &mut state).await?;
-    if let Some(why) = sandbox.info().lacks_processes {
-        return Err(refuse(
-            sandbox,
-            &format!("it would lose its processes: {why}"),
-        ));
-    }
-    sandbox
-        .write_sleep(&host.store, state.epoch, Some(now_ms()))
-        .await?;
     host.comebacks.remove(sandbox.id);
     host.launcher.tear_down(sandbox, &mut state).await?;
     Demand::of(host, sandbox).release().await;
-    host.claims.stop_assignment(sandbox.id).await
+    host.claims.stop_assignment(sandbox.id).await.map(|()| true)
+}
+
+/// Notes the sleep of a saved instance in the store, unless it has a reason to stay awake.
+async fn mark_asleep(
+    host: &Host,
+    sandbox: &Sandbox,
+    epoch: Epoch,
+    idle_since: Option<Instant>,
+) -> Result<bool> {
+    if idle_since.is_some_and(|since| sandbox.sleep.has_worked_since(since)) {
+        return Ok(false);
+    }
+    if let Some(why) = sandbox.info().lacks_processes {
+        let why = format!("it would lose its processes: {why}");
+        return Err(refuse(sandbox, &why));
+    }
+    let written = sandbox.write_sleep(&host.store, epoch, Some(now_ms()));
+    written.await.map(|()| true)
 }
 
 /// Wakes a sandbox if it sleeps, and keeps it awake.

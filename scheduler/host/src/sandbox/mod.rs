@@ -135,6 +135,11 @@ impl TurnState {
         }
     }
 
+    pub(crate) fn has_process_image(&self) -> bool {
+        let previous = self.previous.as_ref();
+        previous.is_some_and(|(_, manifest)| manifest.processes.is_some())
+    }
+
     /// Forgets all observations after a failed turn. The next turn then reads all
     /// files, and counts the other state as changed.
     pub(crate) fn forget_observations(&mut self) {
@@ -181,8 +186,17 @@ impl RunningSandbox {
 
     /// Tells the host's lease whether this instance is paused.
     pub(crate) fn update_pause_mark(&mut self, host: &HostContext) {
-        let lease = host.lease.as_ref().filter(|_| self.local.paused);
-        self._pause_mark = lease.map(|lease| lease.mark_paused(self.instance.name().as_str()));
+        if self.local.paused {
+            self.mark_paused(host);
+        } else {
+            self._pause_mark = None;
+        }
+    }
+
+    /// Keeps a new lease from thawing this instance, until [`Self::update_pause_mark`].
+    pub(crate) fn mark_paused(&mut self, host: &HostContext) {
+        let name = self.instance.name().as_str();
+        self._pause_mark = host.lease.as_ref().map(|lease| lease.mark_paused(name));
     }
 
     /// Returns the first journaled answer that a checkpoint taken now has not seen.

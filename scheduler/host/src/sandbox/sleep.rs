@@ -12,6 +12,18 @@ pub(crate) struct SleepState {
     known: Mutex<(u64, Option<u64>)>,
     /// Requests share the lock. It holds the end of the last one.
     uses: Arc<RwLock<Mutex<Option<Instant>>>>,
+    /// Each open [`Work`] has a reference. It holds the end of the last one.
+    work: Arc<Mutex<Option<Instant>>>,
+}
+
+/// A request of an agent to its model. It keeps a sandbox from being idle, but not from the sleep
+/// that a user asks for.
+pub(crate) struct Work(Arc<Mutex<Option<Instant>>>);
+
+impl Drop for Work {
+    fn drop(&mut self) {
+        *self.0.lock() = Some(Instant::now());
+    }
 }
 
 /// Keeps a sandbox awake until it is dropped.
@@ -51,6 +63,14 @@ impl SleepState {
     /// Waits if the sandbox is falling asleep.
     pub(crate) async fn begin_use(&self) -> Use {
         Use(self.uses.clone().read_owned().await)
+    }
+
+    pub(crate) fn begin_work(&self) -> Work {
+        Work(self.work.clone())
+    }
+
+    pub(crate) fn has_worked_since(&self, time: Instant) -> bool {
+        Arc::strong_count(&self.work) > 1 || *self.work.lock() > Some(time)
     }
 
     /// Returns `None` while a request is under way.

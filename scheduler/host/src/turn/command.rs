@@ -23,6 +23,10 @@ pub(crate) struct FinishedCommand {
     /// The turn's work would be lost without a commit, so a failed dump commits the files alone.
     /// Other turns fail then: the last whole checkpoint serves a running command better.
     pub(crate) must_commit: bool,
+    /// The checkpoint has every change, also those that earlier turns have ignored.
+    pub(crate) is_whole: bool,
+    /// The instance is about to end. It is frozen before the capture, and stays frozen.
+    pub(crate) is_last: bool,
 }
 
 impl FinishedCommand {
@@ -37,6 +41,8 @@ impl FinishedCommand {
             is_files_only: false,
             drops_memory: false,
             must_commit: false,
+            is_whole: false,
+            is_last: false,
         }
     }
 

@@ -4,8 +4,8 @@
 use std::collections::HashSet;
 
 use tidepool_proto::api::TurnInfo;
-use tidepool_proto::turn::ExecResult;
-use tidepool_proto::{ChunkName, ErrorKind};
+use tidepool_proto::turn::{ExecResult, TurnRecord};
+use tidepool_proto::{ChunkName, ErrorKind, GcRound};
 use tidepool_store_client::Commit;
 
 use crate::context::HostContext;
@@ -13,6 +13,7 @@ use crate::engine::Stage;
 use crate::error::{HostError, Obstacle, Result};
 use crate::metrics::METRICS;
 use crate::sandbox::record::SandboxRecord;
+use crate::sandbox::{Sandbox, TurnState};
 use crate::store::records::StoredTurn;
 use crate::store::transfer::{PIN_AGAIN, Uploaded};
 use crate::turn::command::FinishedCommand;
@@ -72,6 +73,32 @@ impl NewTurn<'_> {
             checkpoint,
             ignored_chunks: change.ignorable.is_some().then_some(uploaded.names),
         })
+    }
+}
+
+impl Sandbox {
+    /// Commits a turn that names an existing checkpoint.
+    pub(crate) async fn commit_record(
+        &self,
+        host: &HostContext,
+        state: &mut TurnState,
+        record: &TurnRecord,
+    ) -> Result<()> {
+        let (key, sealed) = host.store.seal_turn(self.id, record);
+        let commit = Commit {
+            sandbox: self.id,
+            epoch: state.epoch,
+            turn: record.turn,
+            key,
+            record: sealed,
+            manifest: None,
+            session: None,
+            round: GcRound::NONE,
+            base: Some(record.checkpoint),
+        };
+        host.store.client.commit(commit).await?;
+        state.turn = record.turn;
+        Ok(())
     }
 }
 

@@ -73,7 +73,7 @@ async fn is_due(sandbox: &Sandbox, state: &mut TurnState) -> bool {
         return true;
     }
     // Processes that no checkpoint has may have written files and ended since.
-    let had_processes = has_process_image(state) || sandbox.info().lacks_processes.is_some();
+    let had_processes = state.has_process_image() || sandbox.info().lacks_processes.is_some();
     let Ok(running) = sandbox.active_here(state) else {
         return false;
     };
@@ -95,11 +95,6 @@ fn has_command(sandbox: &Sandbox) -> bool {
     (commands.iter()).any(|running| !running.command.starts_with(FILE_TOOL[0]))
 }
 
-fn has_process_image(state: &TurnState) -> bool {
-    let previous = state.previous.as_ref();
-    previous.is_some_and(|(_, manifest)| manifest.processes.is_some())
-}
-
 /// Returns whether the turn is committed.
 async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: TurnGuard<'_>) -> bool {
     let TurnGuard {
@@ -115,7 +110,7 @@ async fn take_checkpoint(host: &Arc<HostContext>, sandbox: &Sandbox, guard: Turn
     let turn = FinishedCommand {
         priority: priority.clone(),
         // If the dump fails, files alone must not replace a checkpoint that has processes.
-        must_commit: !has_process_image(&state),
+        must_commit: !state.has_process_image(),
         ..FinishedCommand::new(generate_key("idle"), "(idle)".into())
     };
     // A command cannot start before this turn has ended.

@@ -105,6 +105,14 @@ impl Sandbox {
 
         let unseen_from = running.find_unseen_answer(host).await?;
         self.run_hook(running, Hook::BeforeCheckpoint).await;
+        // Before a freeze, so that programs can still read the responses to their writes.
+        let hold = match running.ledger() {
+            Some(ledger) => Some(ledger.hold_writes().await),
+            None => None,
+        };
+        if command.is_last {
+            self.freeze_until_end(host, running).await?;
+        }
         let upload = self.begin_upload(host, &command.priority);
         let ending = EndingTurn {
             host,
@@ -121,11 +129,8 @@ impl Sandbox {
             previous,
             // A resumable agent resumes from files that the rules may ignore.
             rules: (!command.is_files_only).then(|| self.rules()),
+            is_whole: command.is_whole,
             processes: ending.choose_demand(command),
-        };
-        let hold = match running.ledger() {
-            Some(ledger) => Some(ledger.hold_writes().await),
-            None => None,
         };
         let capture = running.capturer.capture(&request).await;
         let ledger = hold.map(|hold| hold.mark.clone()).unwrap_or_default();

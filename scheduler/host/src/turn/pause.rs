@@ -1,14 +1,36 @@
-//! Saves a paused sandbox. `operations/pause.rs` calls this, and `idle.rs` after a failure.
+//! The turns of frozen instances. `operations/pause.rs` saves a paused sandbox here, and `idle.rs`
+//! does so after a failure. The last turn of an instance freezes it here.
 
 use std::sync::Arc;
+
+use tidepool_proto::api::SandboxState;
+use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::key::generate_key;
-use crate::sandbox::{Sandbox, TurnState};
+use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 
 impl Sandbox {
+    /// Freezes an instance for its last turn. The next instance would repeat all later work.
+    pub(super) async fn freeze_until_end(
+        &self,
+        host: &HostContext,
+        running: &mut RunningSandbox,
+    ) -> Result<()> {
+        if self.state() == SandboxState::Paused {
+            return Ok(());
+        }
+        // A thread that waits for a file of its image cannot be frozen.
+        host.images.local.wait_for_requests(self.record.image).await;
+        let _freezer = host.lock_freezer(&self.dir.0).await?;
+        running.instance.pause().await?;
+        running.mark_paused(host);
+        self.note(LifeEvent::SetPaused(true));
+        Ok(())
+    }
+
     /// Tells the store of this instance's pause, unless it has none or is saved.
     pub(crate) async fn announce_pause(&self, host: &HostContext, state: &TurnState) -> Result<()> {
         let Some(since_ms) = state.find_unsaved_pause() else {
@@ -29,7 +51,11 @@ impl Sandbox {
             return Ok(true);
         }
         self.announce_pause(host, state).await?;
-        let turn = FinishedCommand::of_work(generate_key("pause"), "(pause)".into());
+        // It is also the last checkpoint, if the instance ends in this pause.
+        let turn = FinishedCommand {
+            is_whole: true,
+            ..FinishedCommand::of_work(generate_key("pause"), "(pause)".into())
+        };
         if self.end_turn(host, state, turn, None).await.is_err() {
             return Ok(false);
         }

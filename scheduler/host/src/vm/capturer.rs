@@ -31,6 +31,8 @@ pub(super) struct VmCapturer {
     pending: Known,
     /// Independent of commits: its packs are pinned before each use.
     pages: Option<StoredPages>,
+    /// The last capture of files found only ignorable changes, so the checkpoint may lack them.
+    has_ignored_changes: bool,
 }
 
 /// The state of the guest that a turn has seen.
@@ -56,6 +58,7 @@ impl VmCapturer {
             committed,
             pending: Known::default(),
             pages,
+            has_ignored_changes: false,
         }
     }
 
@@ -176,6 +179,9 @@ impl VmCapturer {
         if self.guest.is_paused() && report.alive > 0 {
             effects.forced = Some("its processes run until the machine is saved".into());
         }
+        if request.is_whole && self.has_ignored_changes {
+            effects.files.add_ignored();
+        }
         let mut plan = request.turn.decide(effects);
         match request.processes {
             ProcessDemand::Dropped(why) => {
@@ -217,12 +223,13 @@ impl VmCapturer {
             self.committed.files.clone(),
             request.upload.sink(),
         );
-        let rules = request.rules.cloned().unwrap_or_default();
+        let rules = request.choose_rules();
         let read = self.guest.work(move |guest| {
             let read = read_files(&host, guest, serial, base, &mut sink)?;
-            Ok((read.summarize(&rules), read))
+            Ok((read.summarize(rules.as_ref()), read))
         });
         let (summary, read) = read.await.map_err(|e| e.context("capturing files"))?;
+        self.has_ignored_changes = summary.ignorable.is_some();
         if let Some(base) = &mut self.committed.files {
             base.index = read.base;
         }

@@ -84,11 +84,14 @@ pub(super) fn read_files(
 }
 
 impl ReadFiles {
-    pub(super) fn summarize(&self, rules: &IgnoreRules) -> FileSummary {
+    /// Without `rules`, no change is ignorable.
+    pub(super) fn summarize(&self, rules: Option<&IgnoreRules>) -> FileSummary {
         let (index, base) = (&self.index, self.base.as_deref());
         let changes = base.map(|base| index.changes_since(base, MAX_CHANGES));
-        let find_ignorable =
-            |base| find_ignorable_changes(base, index, &|path, dir| rules.ignores(path, dir));
+        let find_ignorable = |base| {
+            let rules = rules?;
+            find_ignorable_changes(base, index, &|path, dir| rules.ignores(path, dir))
+        };
         FileSummary {
             tree: index.tree(),
             bytes: index.bytes(),

@@ -11,7 +11,7 @@ use tidepool_guest::edits::Edits;
 use tidepool_guest::messages::{Process, Request, tame_line};
 use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Router, Runtime, SandboxName, count_unread_bytes, signs_of_life};
+use tidepool_runtime::{Router, Runtime, SandboxName, Traffic, count_unread_bytes, signs_of_life};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -152,6 +152,10 @@ impl Instance for MicroVm {
             shared_bytes: usage.shared_bytes,
             disk_bytes: disk.context("reading the usage of a disk")?.blocks() * 512,
         })
+    }
+
+    async fn read_traffic(&self) -> Result<Traffic> {
+        Ok(self.runtime.read_traffic(&self.name).await?)
     }
 
     async fn read_free_bytes(&self) -> Result<u64> {

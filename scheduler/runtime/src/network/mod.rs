@@ -20,5 +20,6 @@ pub(crate) mod router;
 mod rules;
 pub(crate) mod tap;
 mod tools;
+pub(crate) mod traffic;
 pub(crate) mod unread_bytes;
 pub(crate) mod upkeep;

@@ -31,6 +31,7 @@ use crate::init_client::setup::pipe_setup;
 use crate::inits::Inits;
 use crate::network::firewall::NetworkProblem;
 use crate::network::netns;
+use crate::network::traffic::{Traffic, read_traffic};
 use crate::network::upkeep::Networks;
 use crate::processes::{self, Process};
 use crate::programs;
@@ -386,6 +387,12 @@ impl Runtime {
     /// Reads the processor time and memory that a sandbox uses.
     pub fn read_usage(&self, name: &SandboxName) -> Result<Usage> {
         Ok(self.cgroups.read_usage(&self.records.get(name)?.cgroup))
+    }
+
+    /// Reads how much a sandbox has exchanged with the outside.
+    pub async fn read_traffic(&self, name: &SandboxName) -> Result<Traffic> {
+        let record = self.records.get(name)?;
+        blocking(move || read_traffic(&record)).await
     }
 
     /// Lists the processes of a sandbox.

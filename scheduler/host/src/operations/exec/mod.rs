@@ -40,6 +40,7 @@ use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
 use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::copy::SandboxCopy;
+use crate::sandbox::sleep::Use;
 use crate::sandbox::{Sandbox, TurnState, shorten};
 use crate::store::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
 use crate::store::records::StoredTurn;
@@ -102,7 +103,7 @@ impl Exec {
     /// Answers from the journal, or runs the command and commits its turn. Returns the last event.
     async fn run(self) -> Result<ExecEvent> {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
-        let _using = use_sandbox(host, sandbox).await?;
+        let mut using = Some(use_sandbox(host, sandbox).await?);
         let _shown = self.show_command().await?;
         self.catch_up_on_checkpoint().await;
         let state = loop {
@@ -121,7 +122,10 @@ impl Exec {
         let (copy, job) = self.start_job(state).await?;
         let is_new = matches!(&job, StartedJob::Runs(job) if job.new);
         let output = match job {
-            StartedJob::Runs(job) => self.follow_job(&copy, job).await?,
+            StartedJob::Runs(job) => tokio::select! {
+                output = self.follow_job(&copy, job) => output?,
+                never = self.allow_sleep_without_client(&mut using) => match never {},
+            },
             StartedJob::Failed(code, why) => self.fail_as_shell(code, &why).await,
         };
         let (status, truncated) = (output.status, output.truncated());
@@ -141,6 +145,16 @@ impl Exec {
             turn,
             truncated,
         })
+    }
+
+    /// Lets the sandbox sleep once no client waits for a background command. Its job goes on after
+    /// the wake, and a request with its key finds the job there.
+    async fn allow_sleep_without_client(&self, using: &mut Option<Use>) -> Infallible {
+        if self.request.background {
+            self.tx.closed().await;
+            *using = None;
+        }
+        std::future::pending().await
     }
 
     /// Locks the sandbox's state, so that the command does not begin within a capture.

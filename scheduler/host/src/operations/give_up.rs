@@ -1,0 +1,190 @@
+//! The one way to give up an instance: freeze it, take a checkpoint of everything, commit, and end
+//! it without a thaw. Sleeps, stops, moves, drains and a machine's shutdown all go this way. See
+//! `docs/design/86-planned-stops.md`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::api::SandboxState;
+use tidepool_proto::turn::Verdict;
+use tidepool_proto::{CheckpointId, TurnNo};
+use tidepool_scheduler_core::life_cycle::LifeEvent;
+
+use crate::context::HostContext;
+use crate::error::{HostError, Result};
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::key::generate_key;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::command::FinishedCommand;
+use crate::turn::record::build_host_record;
+
+/// The time between two tries to thaw an instance whose host has no lease.
+const THAW_RETRY: Duration = Duration::from_millis(200);
+
+/// The treatment of processes in the last checkpoint of an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Processes {
+    /// The checkpoint fails if they cannot be dumped.
+    Required,
+    /// The files alone are committed then, unless the sandbox requires its processes.
+    IfPossible,
+    Dropped,
+}
+
+/// Freezes an instance and commits its whole state. The caller then ends the instance, or calls
+/// [`keep_instance`]. After a failure, the instance goes on. `occasion` names the turn.
+pub(crate) async fn save_instance(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    occasion: &str,
+    processes: Processes,
+) -> Result<()> {
+    sandbox.announce_pause(host, state).await?;
+    let is_pause_saved = sandbox.running_here(state)?.local.is_pause_saved;
+    // A second dump has nothing to add, and lets the processes run for a moment if it fails.
+    if is_pause_saved
+        && state.has_process_image()
+        && sandbox.info().lacks_processes.is_none()
+        && processes != Processes::Dropped
+    {
+        return Ok(());
+    }
+    let key = generate_key(occasion.split(' ').next().unwrap_or(occasion));
+    let turn = FinishedCommand {
+        is_whole: true,
+        is_last: true,
+        must_commit: processes == Processes::IfPossible,
+        drops_memory: processes == Processes::Dropped,
+        ..FinishedCommand::new(key, format!("({occasion})"))
+    };
+    let saved = sandbox.end_turn(host, state, turn, None).await;
+    if saved.is_err() {
+        keep_instance(host, sandbox, state).await;
+    }
+    saved.map(drop)
+}
+
+/// Thaws an instance that [`save_instance`] has frozen. A user's pause stays.
+pub(crate) async fn keep_instance(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
+    let Some(running) = state.running.as_mut().filter(|r| !r.local.paused) else {
+        return;
+    };
+    if sandbox.state() != SandboxState::Paused {
+        return;
+    }
+    running.update_pause_mark(host);
+    sandbox.note(LifeEvent::SetPaused(false));
+    let context: Arc<HostContext> = (**host).clone();
+    let instance = running.instance.clone();
+    let (dir, name) = (sandbox.dir.0.clone(), sandbox.record.name.clone());
+    let thaw = tokio::spawn(async move {
+        while instance.is_alive() {
+            let Ok(_freezer) = context.lock_freezer(&dir).await else {
+                tokio::time::sleep(THAW_RETRY).await;
+                continue;
+            };
+            if let Err(error) = instance.resume().await {
+                tracing::error!(sandbox = %name, %error, "cannot thaw a sandbox that stays");
+            }
+            return;
+        }
+    });
+    // A host that has lost its lease needs the caller's lock before it can thaw anything.
+    tokio::select! {
+        _ = thaw => {}
+        _ = host.wait_for_lost_lease() => {}
+    }
+}
+
+/// Commits the files of an instance that cannot stay, after its last checkpoint has failed with
+/// `error`. An event tells what the sandbox goes on without.
+pub(crate) async fn rescue_files(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    occasion: &str,
+    error: &HostError,
+) {
+    // An agent in the middle of a response does better from its last checkpoint and the journal.
+    let goes_back = sandbox.record.require_processes
+        || (sandbox.order().is_answer_passing() && state.has_process_image());
+    let last_turn = state.turn;
+    let rescued = if goes_back {
+        save_files_aside(host, sandbox, state, occasion).await
+    } else {
+        let saved = save_instance(host, sandbox, state, occasion, Processes::Dropped).await;
+        saved.map(|()| None)
+    };
+    match rescued {
+        Ok(None) => note_lost_processes(host, sandbox, &error.message),
+        Ok(Some(files)) => {
+            let what = format!(
+                "leaves its host and goes on from turn {last_turn}; checkpoint {} has its newest \
+                 files",
+                files.short()
+            );
+            note_trouble(host, sandbox, "sandbox.unsaved", &what, &error.message);
+        }
+        Err(e) => note_lost_changes(host, sandbox, last_turn, &e.message),
+    }
+}
+
+/// Commits a checkpoint of the files, and then a turn that returns to the checkpoint before.
+/// Returns the checkpoint of the files, or `None` if the sandbox goes on from it after all.
+async fn save_files_aside(
+    host: &Host,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+    occasion: &str,
+) -> Result<Option<CheckpointId>> {
+    sandbox.refresh(host, state).await?;
+    // A later turn would keep the restore from running that command again.
+    if state.unsaved == Some(state.turn) {
+        let text = "its last command has no checkpoint, and runs again at the restore";
+        return Err(HostError::failed(text));
+    }
+    let before = state.previous.clone();
+    let newest = host.store.newest_turn(sandbox.id).await?;
+    save_instance(host, sandbox, state, occasion, Processes::Dropped).await?;
+    let (Some(before), Some((files, _))) = (before, state.previous.clone()) else {
+        return Ok(None);
+    };
+    let (turn, text) = (
+        TurnNo(state.turn.0 + 1),
+        format!("(back to {})", before.0.short()),
+    );
+    let mut record = build_host_record(turn, &generate_key("back"), text, Verdict::Clean, before.0);
+    record.conversation.unseen_from = newest.and_then(|turn| turn.conversation.unseen_from);
+    if let Err(error) = sandbox.commit_record(host, state, &record).await {
+        let name = &sandbox.record.name;
+        tracing::warn!(sandbox = %name, %error, "cannot return to the last whole checkpoint");
+        return Ok(None);
+    }
+    state.previous = Some(before);
+    Ok(Some(files))
+}
+
+/// Records an event if the last checkpoint lacks the processes. `why` is the reason.
+pub(crate) fn note_lost_processes(host: &Host, sandbox: &Sandbox, why: &str) {
+    if sandbox.info().lacks_processes.is_some() {
+        let what = "leaves its host with all its files, but without its processes";
+        note_trouble(host, sandbox, "sandbox.unsaved", what, why);
+    }
+}
+
+/// Records that an instance ends without a last checkpoint.
+pub(crate) fn note_lost_changes(host: &Host, sandbox: &Sandbox, since: TurnNo, why: &str) {
+    let what = format!("leaves its host without its changes since turn {since}");
+    note_trouble(host, sandbox, "sandbox.unsaved", &what, why);
+}
+
+/// Logs what happens to a sandbox that should leave its host, and records that as an event.
+pub(crate) fn note_trouble(host: &Host, sandbox: &Sandbox, kind: &str, what: &str, error: &str) {
+    let name = &sandbox.record.name;
+    tracing::warn!(sandbox = %name, error, "a sandbox {what}");
+    let event = NewEvent::new(kind, format!("sandbox {name} {what}")).about(name, sandbox.id);
+    let event = event.with("turn", sandbox.info().turn).with("error", error);
+    host.events.note(event);
+}

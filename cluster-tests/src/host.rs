@@ -361,6 +361,12 @@ impl TestHost {
             .into()
     }
 
+    /// Runs the command line as the holder of a team's token.
+    pub fn cli_with_token(&self, token: &str, args: &[&str]) -> CommandOutput {
+        let output = self.command(args).env("TIDEPOOL_TOKEN", token).output();
+        output.expect("the command line runs").into()
+    }
+
     /// Prepares a run of the command line with `--json`.
     pub fn command<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Command {
         let mut command = prepare_program(&self.client_release, "tidepool");

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
+import pytest
 from e2b import Sandbox
 from hosts import wait_until
 
@@ -110,11 +111,19 @@ def test_gateway_lets_a_background_command_sleep(found, gateway):
     assert again.wait().stdout == "awake"
 
 
-def test_gateway_wakes_a_sleeper(found, gateway):
-    member = found()
+def test_gateway_wakes_a_sleeper_but_not_for_a_reader_or_beyond_a_quota(found, join, gateway):
+    member = found("--sandboxes 1")
     sandbox = Sandbox.create("root", 3600, api_key=member.token)
     sandbox.files.write("/tmp/note", "kept")
     member.client.get(sandbox.sandbox_id).sleep()
+    reader = join(member.team, "--read-only")
+    with refused("does not wake it"):
+        reader.cli(f"ls {sandbox.sandbox_id}:/tmp")
+    assert Sandbox.get_metrics(sandbox.sandbox_id, api_key=reader.token) == []
+    member.cli("sandbox create other root")
+    with pytest.raises(Exception, match="quota"):
+        sandbox.connect()
+    member.cli("sandbox rm other")
     assert sandbox.get_info().state == "running"
     assert sandbox.commands.run("cat /tmp/note").stdout == "kept"
 

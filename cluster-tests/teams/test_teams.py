@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import subprocess
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,15 @@ from hosts import E2B_KEY, OPS, wait_until
 from outside import PRIVATE
 
 from conftest import ADDRESSES, BINARIES, COUNT, COUNTER, MODEL_KEY, Member, refused
+
+# Opens a WebSocket to a model with the key of the hosts, and prints its first message.
+MODEL_SOCKET = r"""import socket
+link = socket.create_connection(("127.0.0.1", 7422)).makefile("rwb", 0)
+link.write(b"GET /openai/socket HTTP/1.1\r\nHost: x\r\nConnection: upgrade\r\n"
+    b"Upgrade: websocket\r\nAuthorization: Bearer tidepool-host-key\r\n\r\n")
+list(iter(link.readline, b"\r\n"))
+open("/root/open", "w")
+print(link.read(4096))"""
 
 
 def test_two_teams_use_the_same_names_on_any_host(operator, found, join):
@@ -86,6 +96,16 @@ def test_paths_and_private_networks_need_a_grant(operator, found, tmp_path):
     operator("team set --private-networks", member.team)
     member.cli(f"sandbox create open root --network --private-networks --mount {tmp_path}:/data:ro")
     member.client.get("open").exec(ask, check=True)
+    changed = operator("team set --private-networks=false --mount none", member.team)
+    assert changed["beyond_grants"] == [f"{member.team}~open"]
+    with refused("--private-networks`, which team .* has lost"):
+        member.cli("fork open copy")
+    member.cli("sandbox sleep open")
+    operator("team set --private-networks", member.team)
+    with refused("--mount .* has lost"):
+        member.cli("exec open true")
+    assert "beyond_grants" not in operator(f"team set --mount {tmp_path}", member.team)
+    member.cli("exec open true")
 
 
 def test_pull_from_a_private_address_needs_a_grant(found, join, outside):
@@ -98,7 +118,7 @@ def test_pull_from_a_private_address_needs_a_grant(found, join, outside):
             assert (PRIVATE in outside.contacts) == bool(grant)
 
 
-def test_model_key_of_the_hosts_needs_a_grant(found, outside):
+def test_model_key_of_the_hosts_needs_a_grant_and_ends_with_it(operator, found, outside):
     code = """import os, urllib.request as r
 key = {"Authorization": "Bearer " + os.getenv("OPENAI_API_KEY", "own")}
 r.urlopen(r.Request(os.environ["OPENAI_BASE_URL"] + "/models", headers=key))"""
@@ -108,6 +128,17 @@ r.urlopen(r.Request(os.environ["OPENAI_BASE_URL"] + "/models", headers=key))"""
         member.cli("sandbox create web root --agent other")
         member.client.get("web").exec(["python3", "-c", code])
         assert (MODEL_KEY in outside.requests[0].headers["authorization"]) == bool(grant)
+    web = member.client.get("web")
+    with ThreadPoolExecutor() as pool:
+        listening = pool.submit(web.exec, ["python3", "-c", MODEL_SOCKET])
+        wait_until("the socket is open", lambda: member.cli("ls web:/root/open"))
+        operator("team set --accounts=false", member.team)
+    assert "--accounts" in listening.result().text
+    outside.requests.clear()
+    assert web.exec(["python3", "-c", code]).code != 0 and not outside.requests
+    operator("team set --accounts", member.team)
+    web.exec(["python3", "-c", code])
+    assert MODEL_KEY in outside.requests[0].headers["authorization"]
 
 
 def test_e2b_program_of_a_member_pauses_snapshots_and_serves(found, gateway, monkeypatch):
@@ -148,14 +179,24 @@ def test_token_expires_and_goes_to_no_other_cluster(found, join):
         foreign.client.get("web")
 
 
-def test_revocation_ends_an_open_command(operator, found):
+def test_revocation_ends_an_open_command(hosts, operator, found, gateway):
     member = found()
     member.cli("sandbox create web root")
+    sandbox = Sandbox.create("root", 3600, api_key=member.token)
+    command = sandbox.commands.run("sleep 600", background=True, timeout=0)
+    on_socket = [BINARIES / "tidepool", f"--socket={hosts[0].socket}"]
+    on_socket += ["exec", "web", "sleep", "600"]
+    env = os.environ | {"TIDEPOOL_TOKEN": member.token}
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(member.cli, "exec web -- sleep 600")
-        wait_until("it runs", lambda: member.cli("command list web"))
+        streams = [
+            pool.submit(member.cli, "exec web -- sleep 600"),
+            pool.submit(subprocess.run, on_socket, env=env, check=True, capture_output=True),
+            pool.submit(command.wait),
+        ]
+        wait_until("both run", lambda: len(member.cli("command list web")) == 2)
         operator("token revoke", member.token[4:20])
-        assert waiting.exception(timeout=300)
+        failures = [stream.exception(timeout=300) for stream in streams]
+    assert all(failures) and "revoked" in str(failures[2]), failures
 
 
 def test_certificates_and_the_key_keep_their_rights(operator, found, store, gateway, tmp_path):
@@ -219,6 +260,30 @@ def test_quotas_of_cpus_memory_and_bytes(operator, found, join, tmp_path):
     wait_until("there is room again", lambda: far.cli(create))
 
 
+def test_output_and_older_checkpoints_count_against_their_quotas(operator, found):
+    member = found("--memory 200MiB --stored 3MiB")
+    assert member.cli("sandbox create a root")["limits"]["memory_bytes"] == 200 << 20
+    web, create = member.client.get("a"), "sandbox create b root"
+    web.exec("head -c 2M /dev/zero; head -c 1M /dev/zero >&2")
+    assert member.cli("team show")["usage"]["output_bytes"] == 3 << 20
+    with refused("stored bytes .* recorded output"):
+        member.cli(create)
+
+    operator("team set --memory none --stored none --history 3MiB", member.team)
+    for _ in range(3):
+        web.exec("head -c 2M /dev/urandom >/root/big")
+    assert member.cli("team show")["usage"]["history_bytes"] >> 20 == 4
+    with refused("older checkpoints"):
+        member.cli(create)
+    older = [str(one["id"]) for one in member.cli("checkpoint list a")[:-1]]
+    member.cli("checkpoint rm a", *older)
+    wait_until("there is room again", lambda: member.cli(create))
+    with refused("cannot name a team"):
+        operator("retention set --keep-last 1 --team", member.team)
+    with refused("leave out --team"):
+        operator("retention show --team", member.team)
+
+
 def test_rate_of_requests_is_shared_by_all_hosts(found, join):
     near = found("--requests 1")
     assert near.http.get("/v1/sandboxes").status_code == 200
@@ -237,3 +302,5 @@ def test_backup_returns_a_sandbox_to_its_team(operator, found, tmp_path):
     member.cli("image rm mine")
     operator(f"backup restore {member.team}~web --location", tmp_path)
     assert member.client.get("web").exec(COUNT).text == "1\n"
+    assert "tokens" not in str(operator("backup restore --no-start --location", tmp_path))
+    member.cli("sandbox list")

@@ -11,6 +11,8 @@ pub const SEPARATOR: char = '~';
 pub const MAX_TEAM_BYTES: usize = 24;
 /// Begins the names of the images in the build cache. Their team follows it.
 pub const BUILD_CACHE_PREFIX: &str = ".build-";
+/// Begins the keys of a domain's rows that hold tokens.
+pub const TOKEN_ROWS: &str = "token/";
 /// Some releases of E2B's SDKs refuse a key of any other form.
 const TOKEN_PREFIX: &str = "e2b_";
 
@@ -85,6 +87,15 @@ impl Token {
         format!("{TOKEN_PREFIX}{}", hex::encode(bytes))
     }
 
+    /// Returns whether the token was made under this authority. The host that made it may have had
+    /// the certificate with other line ends.
+    pub fn is_of_authority(&self, pem: &str) -> bool {
+        let lines = Vec::from_iter(pem.trim().lines());
+        let respell = |end| [lines.join(end), lines.join(end) + end];
+        let spellings = ["\n", "\r\n"].into_iter().flat_map(respell);
+        (spellings.chain([pem.to_owned()])).any(|text| digest_authority(&text) == self.authority)
+    }
+
     fn decode(text: &str) -> Option<Self> {
         let bytes = hex::decode(text.strip_prefix(TOKEN_PREFIX)?).ok()?;
         let (id, rest) = bytes.split_first_chunk()?;
@@ -135,6 +146,20 @@ mod tests {
         }
         assert_eq!(qualify(Some("red"), "red~web"), "red~web");
         assert_eq!(strip_team(&qualify(Some("red"), "blue~web")), "blue~web");
+    }
+
+    #[test]
+    fn token_fits_its_authority_with_any_line_ends_and_no_other() {
+        let spellings = ["a\nb\n", "a\r\nb\r\n", "a\nb"];
+        for made_under in spellings {
+            let token = Token {
+                id: [0; 8],
+                secret: [0; 20],
+                authority: digest_authority(made_under),
+            };
+            assert!(spellings.iter().all(|pem| token.is_of_authority(pem)));
+            assert!(!token.is_of_authority("a\nc\n"));
+        }
     }
 
     #[test]

@@ -391,12 +391,23 @@ impl TurnRecord {
         self.result.as_ref()?.rerun.as_deref()
     }
 
+    /// Returns the length of its journaled output and answer.
+    pub fn count_output_bytes(&self) -> u64 {
+        let len = |output: &Output| match output {
+            Output::Stored(blob) => blob.len,
+            Output::Inline(bytes) => bytes.len() as u64,
+        };
+        self.list_outputs().map(len).fold(0, u64::saturating_add)
+    }
+
+    fn list_outputs(&self) -> impl Iterator<Item = &Output> {
+        let outputs = self.result.iter().flat_map(|r| [&r.stdout, &r.stderr]);
+        outputs.chain(self.conversation.answer.iter().map(|answer| &answer.body))
+    }
+
     /// Returns the chunks of journaled output and answers. These chunks link to no others.
     pub fn links(&self) -> impl Iterator<Item = ChunkName> + '_ {
-        let outputs = self.result.iter().flat_map(|r| [&r.stdout, &r.stderr]);
-        let answer = self.conversation.answer.iter().map(|answer| &answer.body);
-        outputs
-            .chain(answer)
+        self.list_outputs()
             .flat_map(|out| match out {
                 Output::Stored(blob) => blob.chunks.as_slice(),
                 Output::Inline(_) => &[],

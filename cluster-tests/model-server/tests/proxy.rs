@@ -112,6 +112,7 @@ impl Rig {
         let settings = ProxySettings {
             upstream: Upstream::new(&Default::default()),
             services,
+            check_use: None,
             side_tasks: &[],
             limits,
         };

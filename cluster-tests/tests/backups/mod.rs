@@ -63,6 +63,12 @@ fn scheduled_backup_in_a_directory_brings_a_sandbox_to_a_new_host() {
     let location = format!("--location {}/backups", disk.display());
     assert_eq!(run(&old, "backup create").code, EXIT_INVALID);
     let journaled = prepare_web(&old);
+    // The event log of the old cluster becomes longer than that of the new one.
+    for number in 0..20 {
+        run(&old, &format!("team create other-{number}")).json();
+    }
+    run(&old, "team create red --image small").json();
+    let old_token = create_token(&old);
     let key = move_key(&old, "export-key", dir.path());
     old.stop();
     old.add_option("--backup-to", disk.join("backups"));
@@ -100,6 +106,25 @@ fn scheduled_backup_in_a_directory_brings_a_sandbox_to_a_new_host() {
     run(&new, "sandbox rm --forget web").json();
     run(&new, &restore_web).json();
     check_web(&new, &journaled);
+    check_return_of_team(&new, &location, &old_token);
+}
+
+fn create_token(host: &TestHost) -> String {
+    let made = run(host, "token create ci --team red").json();
+    made["token"].as_str().unwrap().to_owned()
+}
+
+fn check_return_of_team(host: &TestHost, location: &str, old_token: &str) {
+    for _ in 0..2 {
+        let restored = run(host, &format!("backup restore {location}"));
+        assert!(restored.stderr.contains("make new tokens"), "{restored:?}");
+    }
+    // Access tokens of the E2B API depend on the row alone.
+    assert!(run(host, "token list").json()[0]["revoked_ms"].is_u64());
+    let refused = host.cli_with_token(old_token, &["events"]);
+    assert!(refused.stdout.contains("a new token"), "{refused:?}");
+    let events = host.cli_with_token(&create_token(host), &["events"]).json();
+    assert_eq!(events["events"][0]["kind"], "token.created");
 }
 
 #[test]

@@ -81,6 +81,9 @@ fn survivor_founds_the_cluster_anew_and_its_sandboxes_go_on_with_their_memory() 
         .exec("a", &format!("echo 1 > /root/f; {TICKER}"));
     assert_eq!(host_of(fleet.host(1), "a"), 1);
     fleet.host(1).exec("a", "true");
+    fleet.host(1).cli(["team", "create", "red"]).json();
+    let made = fleet.host(1).cli(["token", "create", "ci", "--team=red"]);
+    let token = made.json()["token"].as_str().unwrap().to_owned();
     let backups = tempfile::tempdir_in("/var/tmp").unwrap();
     let back_up = |host: &TestHost| {
         let location = backups.path().to_str().unwrap();
@@ -113,6 +116,13 @@ fn survivor_founds_the_cluster_anew_and_its_sandboxes_go_on_with_their_memory() 
     fleet.host_mut(1).start();
     let check = format!("cat /root/f; {IS_TICKING}");
     assert_eq!(stdout_of(&fleet.host(1).exec("a", &check)), "1\nalive\n");
+    let refused = fleet.host(1).cli_with_token(&token, &["team", "show"]);
+    assert!(refused.stdout.contains("a new token"), "{refused:?}");
+    assert_eq!(
+        fleet.host(1).cli(["token", "list"]).json(),
+        serde_json::json!([])
+    );
+    fleet.host(1).cli(["team", "show", "red"]).json();
     // So it prunes none of the earlier backups.
     assert_ne!(back_up(fleet.host(1)), old_cluster);
 

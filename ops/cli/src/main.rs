@@ -26,9 +26,11 @@ mod terminal;
 mod ui;
 
 use clap::{CommandFactory, Parser};
+use tidepool_proto::ErrorKind;
 
 use crate::cli::{Cli, Command};
 use crate::client::Client;
+use crate::commands::retention::RetentionCommand;
 use crate::failure::Failure;
 use crate::ui::Ui;
 
@@ -68,6 +70,12 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let mut client = Client::new(&cli.global.socket, &cli.global.hosts, ui)?;
     let team = cli.global.team;
+    if team.is_some() && matches!(cli.command, Command::Retention(RetentionCommand::Set(_))) {
+        let failure = Failure::new(ErrorKind::Denied, "a retention rule cannot name a team");
+        return Err(failure
+            .hint("leave out --team, and choose sandboxes with --sandbox TEAM~NAME or --label")
+            .hint("`tidepool team set --history` sets a quota for a team's older checkpoints"));
+    }
     if let Some(team) = team
         .as_ref()
         .filter(|_| !matches!(cli.command, Command::Token(_)))

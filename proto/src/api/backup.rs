@@ -131,7 +131,7 @@ pub struct RestoredBackup {
     pub existing: Vec<String>,
     /// The sandboxes and images that were not restored, did not start, or lost their processes.
     pub failed: Vec<BackupProblem>,
-    /// The restored sandboxes that the cluster's retention rules treat in a way worth knowing.
+    /// Facts worth knowing: what retention rules do to restored sandboxes, and ended tokens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<BackupProblem>,
     /// The bytes of the chunks that the store lacked.

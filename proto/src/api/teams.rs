@@ -15,8 +15,12 @@ pub struct TeamSettings {
     pub cpu_millis: Option<u64>,
     /// The largest sum of their memory limits.
     pub memory_bytes: Option<u64>,
-    /// From so many bytes in its images and newest checkpoints on, it can add no sandbox or image.
+    /// From so many bytes in its images, newest checkpoints and recorded output on, it can add no
+    /// sandbox or image.
     pub stored_bytes: Option<u64>,
+    /// From so many bytes in its older checkpoints on, it can add no sandbox or image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub history_bytes: Option<u64>,
     /// From 1 to 6,000,000.
     pub requests_per_minute: Option<u64>,
     /// Images without a team that it may use. `*` stands for all.
@@ -50,6 +54,10 @@ pub struct TeamInfo {
     /// Present only when one team is shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<TeamUsage>,
+    /// Its sandboxes with a mount or a network whose grant was taken back. Those that run keep it,
+    /// and the others cannot start. Present only when one team is shown or changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub beyond_grants: Vec<String>,
 }
 
 /// The amounts that count against the quotas of the same names.
@@ -59,6 +67,11 @@ pub struct TeamUsage {
     pub cpu_millis: u64,
     pub memory_bytes: u64,
     pub stored_bytes: u64,
+    /// The part of `stored_bytes` that is output of commands, or answers of models.
+    #[serde(default)]
+    pub output_bytes: u64,
+    #[serde(default)]
+    pub history_bytes: u64,
 }
 
 /// Makes a token.

@@ -40,7 +40,7 @@ impl Reservation {
 /// A quota that a new sandbox would exceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Excess {
-    #[error("its quota of running sandboxes is {quota}; stop one")]
+    #[error("its quota of running sandboxes is {quota}; stop one with `tidepool sandbox stop`")]
     Sandboxes { quota: u64 },
     #[error(
         "its quota of CPUs is {}, and it would use {}; stop a sandbox, or lower --cpus",
@@ -73,7 +73,7 @@ impl Reservations {
             sandboxes: self.0.len() as u64,
             cpu_millis: all().map(|r| u64::from(r.cpu_millis)).sum(),
             memory_bytes: all().fold(0, |sum, r| sum.saturating_add(r.memory_bytes)),
-            stored_bytes: 0,
+            ..TeamUsage::default()
         }
     }
 
@@ -113,6 +113,34 @@ impl Reservations {
     pub fn list_old(&self, now_ms: u64) -> Vec<SandboxId> {
         let old = (self.0.iter()).filter(|(_, r)| now_ms.abs_diff(r.since_ms) > GRACE_MS);
         old.map(|(id, _)| *id).collect()
+    }
+}
+
+/// Estimates the bytes of one sandbox's older checkpoints, from its turns and checkpoints in their
+/// order. Checkpoints share most of their chunks, so each counts only with its changes.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct HistoryTally {
+    /// The bytes that all checkpoints so far have added.
+    added: u64,
+    /// The bytes that turns have sent since the last checkpoint. Their own may have been removed.
+    sent: u64,
+    last_size: u64,
+}
+
+impl HistoryTally {
+    pub fn add_turn(&mut self, sent_bytes: u64) {
+        self.sent = self.sent.saturating_add(sent_bytes);
+    }
+
+    /// Adds a checkpoint that exists, after its turn. Its growth counts also if no turn sent it.
+    pub fn add_checkpoint(&mut self, size: u64) {
+        let growth = size.saturating_sub(self.last_size);
+        self.added = self.added.saturating_add(self.sent.clamp(growth, size));
+        (self.sent, self.last_size) = (0, size);
+    }
+
+    pub fn count_beyond(&self, newest_size: u64) -> u64 {
+        self.added.saturating_sub(newest_size)
     }
 }
 
@@ -159,6 +187,27 @@ mod tests {
             assert!(budget.take(per_minute, next_us - 1).is_err());
             assert_eq!(budget.take(per_minute, next_us), Ok(1));
         }
+    }
+
+    #[test]
+    fn history_counts_only_bytes_that_the_newest_checkpoint_lacks() {
+        // Each turn has its sent bytes, and the size of its checkpoint unless that was removed.
+        let count = |turns: &[(u64, Option<u64>)], newest_size| {
+            let mut tally = HistoryTally::default();
+            for (sent, size) in turns {
+                tally.add_turn(*sent);
+                size.iter().for_each(|size| tally.add_checkpoint(*size));
+            }
+            tally.count_beyond(newest_size)
+        };
+        let first = (10, Some(10));
+        assert_eq!(count(&[first, (5, Some(15))], 15), 0, "a new file");
+        assert_eq!(count(&[first, (4, Some(10))], 10), 4, "a rewrite");
+        assert_eq!(count(&[first, (0, Some(3))], 3), 7, "a deletion");
+        assert_eq!(count(&[first, (5, Some(15))], 10), 5, "a rollback");
+        assert_eq!(count(&[(0, Some(10)), (4, Some(10))], 10), 4, "a fork");
+        assert_eq!(count(&[first, (9, None), (9, Some(10))], 10), 10);
+        assert_eq!(count(&[(10, None), (10, Some(10))], 10), 0);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use axum::http::HeaderMap;
 use futures::future::BoxFuture;
-use tidepool_host_client::{ACTOR, HostClient, TEAM, calls};
+use tidepool_host_client::{ACTOR, HostClient, TEAM, TOKEN_ID, calls};
 use tidepool_proto::Epoch;
 use tidepool_proto::api::teams::TokenInfo;
 use tidepool_proto::api::{Annotation, ApiError};
@@ -112,21 +112,31 @@ impl Gateway {
 
     /// Returns a gateway whose requests the host confines to a team.
     pub(crate) fn act_for(&self, team: &str, token: Option<TokenInfo>) -> Arc<Self> {
+        Arc::new(self.confine(team, token))
+    }
+
+    fn confine(&self, team: &str, token: Option<TokenInfo>) -> Self {
         let mut client = HostClient::on_socket(&self.config.socket).with_header(TEAM, team);
         if let Some(token) = &token {
             client = client.with_header(ACTOR, &token.name_actor());
         }
-        Arc::new(Self {
+        Self {
             host: Host(client),
             team: Some(team.to_owned()),
             token,
             common: self.common.clone(),
-        })
+        }
     }
 
     pub(crate) async fn admit(&self, shown: Credential) -> Result<Arc<Self>> {
+        // Streams come with such a proof. Work of the control API, such as a build, must finish.
+        let ends_with_token = matches!(shown, Credential::Proven { .. });
         let token = (self.config.check_token)(shown).await?;
-        Ok(self.act_for(&token.team.clone(), Some(token)))
+        let mut gateway = self.confine(&token.team, Some(token.clone()));
+        if ends_with_token {
+            gateway.host.0 = gateway.host.0.with_header(TOKEN_ID, &token.id);
+        }
+        Ok(Arc::new(gateway))
     }
 
     pub(crate) fn team(&self) -> Option<&str> {
@@ -138,8 +148,12 @@ impl Gateway {
         self.token.as_ref().map_or("", |token| &token.id)
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.read_only)
+    }
+
     pub(crate) fn check_right_to_write(&self) -> Result<()> {
-        if self.token.as_ref().is_some_and(|token| token.read_only) {
+        if self.is_read_only() {
             return Err(Code::Denied.because("this token is read-only"));
         }
         Ok(())

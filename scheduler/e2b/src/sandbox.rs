@@ -5,6 +5,7 @@
 //! followed, the next request restores the sandbox, or [`enforce_timeouts`] ends it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tidepool_host_client::{Call, calls};
@@ -174,6 +175,7 @@ impl Sandbox {
         if let Some(why) = info.last_death.and_then(|death| death.not_restored) {
             return Err(Code::Failed.because(format!("the sandbox ran out of memory: {why}")));
         }
+        self.gateway.check_right_to_write()?;
         let restore = calls::restore_sandbox(&self.id, &RestoreRequest::default());
         match self.gateway.host.ask_once(&restore).await {
             // Another request or the cluster may have been faster.
@@ -195,16 +197,19 @@ impl Sandbox {
 
     /// Lets the sandbox run for at least `timeout_s` from now. `None` means five minutes.
     pub(crate) async fn resume(&self, timeout_s: Option<u32>) -> Result<Record> {
+        let was_paused = AtomicBool::new(false);
         let record = self.update_record(|record| {
             self.require_visible(record)?;
+            was_paused.fetch_or(record.phase != Phase::Running, Ordering::Relaxed);
             record.run_until(compute_end_ms(timeout_s));
             self.note_token(record);
             Ok(())
         });
         let record = record.await?;
         let started = self.wait_until_running().await;
-        if started.as_ref().is_err_and(|e| e.code == Code::OverQuota) {
-            // As a running one, it would be killed at its time-out.
+        let is_refused = |e: &Error| matches!(e.code, Code::OverQuota | Code::Denied);
+        if was_paused.load(Ordering::Relaxed) && started.as_ref().is_err_and(is_refused) {
+            // As a running one, it would be killed at its time-out. A sleeper stays as it is.
             self.pause(true).await?;
         }
         started.map(|()| record)

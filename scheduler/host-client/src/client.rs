@@ -34,6 +34,8 @@ pub const ACTOR: HeaderName = HeaderName::from_static("tidepool-actor");
 pub const TEAM: HeaderName = HeaderName::from_static("tidepool-team");
 /// Carries a token, and leaves `Authorization` to the key of a model.
 pub const TOKEN: HeaderName = HeaderName::from_static("tidepool-token");
+/// The id of a token for which a host's E2B gateway acts. The request ends with that token.
+pub const TOKEN_ID: HeaderName = HeaderName::from_static("tidepool-token-id");
 /// A host that does not answer within this time is skipped.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// The same between hosts. It is shorter than a lease.

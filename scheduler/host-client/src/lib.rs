@@ -34,7 +34,7 @@ mod error;
 mod response;
 
 pub use call::Call;
-pub use client::{ACTOR, FORWARDED, HostClient, TEAM, TOKEN};
+pub use client::{ACTOR, FORWARDED, HostClient, TEAM, TOKEN, TOKEN_ID};
 pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;

@@ -6,7 +6,6 @@ use std::sync::OnceLock;
 
 use tidepool_model_proxy::{KeySource, PLACEHOLDER_KEY, Services, Upstream};
 use tidepool_outbound::Outbound;
-use tidepool_proto::api::teams::TeamSettings;
 use tidepool_scheduler_core::agents::list_service_variables;
 
 use crate::config::ModelOptions;
@@ -48,15 +47,8 @@ impl ModelAccess {
     }
 
     /// Lists the services of this host, replaced or extended by those of a sandbox.
-    pub(crate) fn list_services(
-        &self,
-        urls: &BTreeMap<String, String>,
-        team: Option<&TeamSettings>,
-    ) -> Result<Services> {
+    pub(crate) fn list_services(&self, urls: &BTreeMap<String, String>) -> Result<Services> {
         let mut services = self.services.clone();
-        if team.is_some_and(|team| !team.accounts) {
-            services.remove_keys();
-        }
         for (name, url) in urls {
             let set = services.set(name, url);
             set.map_err(|e| HostError::invalid(e.to_string()))?;

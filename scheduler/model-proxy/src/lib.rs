@@ -15,7 +15,7 @@
 //! | `turns` | begins a turn for each request for the next step |
 //! | `delivery`, `abandoned` | pass a response to its client, or keep it for the retry |
 //! | `generation` | a response while it arrives from the model |
-//! | `upstream`, `egress`, `services`, `keys`, `mask` | reach model services |
+//! | `upstream`, `egress`, `services`, `keys`, `mask`, `permit` | reach model services |
 //! | `events`, `framing`, `api`, `meaning` | read the formats of model APIs, without IO |
 //! | `keeper`, `answer`, `budget`, `error` | used by all |
 //!
@@ -37,6 +37,7 @@ mod keeper;
 mod keys;
 mod mask;
 mod meaning;
+mod permit;
 mod proxy;
 mod services;
 mod socket;
@@ -53,6 +54,7 @@ pub use keeper::{AnswerGate, EndOfTurn, TurnKeeper};
 pub use keys::{KeySource, PLACEHOLDER_KEY};
 pub use mask::Mask;
 pub use meaning::Meaning;
+pub use permit::{ServiceUse, UseCheck};
 pub use proxy::{ModelProxy, ProxyLimits, ProxySettings};
 pub use services::Services;
 pub use upstream::Upstream;

@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::api::{Endpoint, ModelApi, RequestTarget, TurnRequest};
 use crate::budget::{MemoryBudget, Reservation};
 use crate::keys::{ApiKey, insert_key};
+use crate::permit::{Permit, ServiceUse, UseCheck};
 use crate::turns::{Turns, parse_request};
 use crate::upstream::{Upstream, is_websocket};
 use crate::websocket::Relay;
@@ -44,6 +45,8 @@ impl Default for ProxyLimits {
 pub struct ProxySettings {
     pub upstream: Upstream,
     pub services: Services,
+    /// Without it, the sandbox may use all services and their keys.
+    pub check_use: Option<UseCheck>,
     /// A request whose instructions contain one of these texts is not a turn.
     pub side_tasks: &'static [String],
     pub limits: ProxyLimits,
@@ -63,6 +66,7 @@ struct RoutedRequest {
     target: RequestTarget,
     /// The host's key, if the request carries it.
     key: Option<ApiKey>,
+    permit: Permit,
     connection: Option<Connection>,
 }
 
@@ -80,6 +84,7 @@ impl RoutedRequest {
 pub struct ModelProxy<K> {
     upstream: Upstream,
     services: Services,
+    check_use: Option<UseCheck>,
     pub(crate) limits: ProxyLimits,
     turns: Arc<Turns<K>>,
     /// Ends the WebSockets when the proxy is dropped.
@@ -91,6 +96,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         Arc::new(Self {
             upstream: settings.upstream,
             services: settings.services,
+            check_use: settings.check_use,
             limits: settings.limits,
             turns: Arc::new(Turns {
                 keeper,
@@ -131,7 +137,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
 
     async fn route_request(&self, mut head: request::Parts) -> Result<RoutedRequest, ProxyError> {
         let (target, path) = (RequestTarget::new(&head), head.uri.path_and_query());
-        let Some(route) = path.and_then(|path| self.services.resolve(path)) else {
+        let Some((service, route)) = path.and_then(|path| self.services.resolve(path)) else {
             let names: Vec<&str> = self.services.names().collect();
             let reason = format!(
                 "the path of a model request begins with its service, one of /{}, and has no \
@@ -141,8 +147,18 @@ impl<K: TurnKeeper> ModelProxy<K> {
             return Err(ProxyError::refuse(StatusCode::NOT_FOUND, reason));
         };
         head.uri = route.url;
+        let key = insert_key(&mut head, route.key).await?;
+        let permit = Permit {
+            check: self.check_use.clone(),
+            wanted: ServiceUse {
+                service,
+                has_host_key: key.is_some(),
+            },
+        };
+        permit.confirm().await?;
         Ok(RoutedRequest {
-            key: insert_key(&mut head, route.key).await?,
+            key,
+            permit,
             connection: head.extensions.remove(),
             head,
             target,
@@ -208,6 +224,7 @@ impl<K: TurnKeeper> ModelProxy<K> {
         headers.remove(header::SEC_WEBSOCKET_EXTENSIONS);
         let connection = request.connection.take();
         let (target, key) = (request.target.clone(), request.key.clone());
+        let permit = request.permit.clone();
         let mut response = request.send(self.upstream.clone(), body).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let peer = connection.as_ref().map(|connection| connection.peer);
@@ -215,7 +232,8 @@ impl<K: TurnKeeper> ModelProxy<K> {
             let (service, stop) = (hyper::upgrade::on(&mut response), self.stop.token().clone());
             tokio::spawn(async move {
                 let _connection = connection;
-                stop.run_until_cancelled(relay.run(client, service)).await;
+                stop.run_until_cancelled(relay.run(client, service, permit))
+                    .await;
             });
         }
         Ok(response)

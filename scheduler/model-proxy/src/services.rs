@@ -68,9 +68,9 @@ impl Services {
         self.0.keys().map(String::as_str)
     }
 
-    /// Returns the URL that a request for this path goes to.
+    /// Returns the service of a request for this path, and the URL that it goes to.
     /// `None` if the service is unknown or the path contains `..`.
-    pub(crate) fn resolve(&self, asked: &PathAndQuery) -> Option<Route> {
+    pub(crate) fn resolve(&self, asked: &PathAndQuery) -> Option<(String, Route)> {
         // An agent must not climb out of the service's base path.
         let decoded = asked.path().to_ascii_lowercase().replace("%2e", ".");
         if decoded.contains("..") {
@@ -85,7 +85,7 @@ impl Services {
         let mut parts = base.into_parts();
         parts.path_and_query = Some(path.parse().ok()?);
         let url = Uri::from_parts(parts).ok()?;
-        Some(Route { url, key })
+        Some((name.to_owned(), Route { url, key }))
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
         services.set("mine", "http://10.0.0.1:8080/llm/").unwrap();
         let resolve = |path: &str| {
             let route = services.resolve(&path.parse().unwrap());
-            route.map(|route| route.url.to_string())
+            route.map(|(_, route)| route.url.to_string())
         };
         let anthropic = resolve("/anthropic/v1/messages?beta=true");
         let expected = "https://api.anthropic.com/v1/messages?beta=true";

@@ -27,6 +27,7 @@ use crate::delivery::PendingResponse;
 use crate::error::Refusal;
 use crate::generation::Feed;
 use crate::keys::ApiKey;
+use crate::permit::Permit;
 use crate::socket::{MessageSink, Messages, explain_error, open_socket};
 use crate::turns::{Turns, parse_request};
 use crate::{ProxyError, TurnKeeper, TurnRequest};
@@ -103,7 +104,8 @@ impl<K: TurnKeeper> Relay<K> {
     }
 
     /// Relays until the client hangs up, or until it has everything from a service that hung up.
-    pub(crate) async fn run(self, client: OnUpgrade, service: OnUpgrade) {
+    /// The end of the permit closes the socket with an error.
+    pub(crate) async fn run(self, client: OnUpgrade, service: OnUpgrade, permit: Permit) {
         let Ok((client, service)) = tokio::try_join!(client, service) else {
             return;
         };
@@ -115,6 +117,7 @@ impl<K: TurnKeeper> Relay<K> {
             tokio::select! {
                 ended = self.read_client(from_client, to_service, &outbox) => ended,
                 ended = self.read_service(from_service, &outbox) => ended,
+                refusal = permit.wait_for_end() => Err(refusal),
             }
         };
         let relay = async {

@@ -17,6 +17,8 @@ const MAX_ENV_VARS: usize = 1024;
 const MAX_MOUNTS: usize = 64;
 const MAX_TEXT_BYTES: usize = 1024;
 const MAX_LOWER: usize = 64;
+const MIN_MEMORY_BYTES: u64 = 16 << 20;
+const MIN_VM_MEMORY_BYTES: u64 = 256 << 20;
 
 fn invalid<T>(why: impl Into<String>) -> Result<T> {
     Err(SandboxError::Invalid(why.into()))
@@ -254,7 +256,7 @@ impl SandboxSpec {
                 "the user name is longer than {MAX_TEXT_BYTES} bytes or contains a zero byte"
             ));
         }
-        if self.memory_bytes.is_some_and(|m| m < 16 * 1024 * 1024) {
+        if self.memory_bytes.is_some_and(|m| m < MIN_MEMORY_BYTES) {
             return invalid("a sandbox needs at least 16 MiB of memory");
         }
         if self.memory_bytes.is_some_and(|m| m > i64::MAX as u64) {
@@ -310,13 +312,22 @@ impl SandboxSpec {
         }
     }
 
+    /// Returns the lowest memory limit that its isolation allows.
+    pub fn min_memory_bytes(&self) -> u64 {
+        if self.isolation.is_container() {
+            MIN_MEMORY_BYTES
+        } else {
+            MIN_VM_MEMORY_BYTES
+        }
+    }
+
     fn validate_vm(&self) -> Result<()> {
         if !self.mounts.is_empty() {
             return invalid("a microVM cannot have --mount; copy the files with `tidepool cp`");
         }
         if self
             .memory_bytes
-            .is_some_and(|m| !(256 << 20..=256 << 30).contains(&m))
+            .is_some_and(|m| !(MIN_VM_MEMORY_BYTES..=256 << 30).contains(&m))
         {
             return invalid("a microVM can have 256 MiB to 256 GiB of memory");
         }

@@ -18,7 +18,7 @@ pub struct BackupError {
 }
 
 impl BackupError {
-    pub(crate) fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
+    pub fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
         Self {
             kind,
             text: text.into(),

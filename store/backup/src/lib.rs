@@ -45,6 +45,6 @@ pub use lock::Lock;
 pub use pack_reader::show_backup;
 pub use prune::{KeepRule, prune_backups, remove_backup};
 pub use repository::{Progress, Repository};
-pub use restore::{Destination, restore_backup};
+pub use restore::{Destination, RowAdapter, restore_backup};
 pub use s3::{CredentialSource, S3Options};
 pub use verify::verify_backup;

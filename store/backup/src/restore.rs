@@ -2,6 +2,7 @@
 //! can be repeated after a failure.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidepool_proto::api::backup::{BackupProblem, RestoreBackup, RestoredBackup, SandboxInBackup};
@@ -24,12 +25,16 @@ use crate::snapshot::{
 /// How long the collection before the return of a removed sandbox waits for uploads.
 const COLLECTION_GRACE_MS: u64 = 10_000;
 
+/// Fits a row of the domain to the cluster that gets it. It also sees rows that exist there.
+pub type RowAdapter = Arc<dyn Fn(WriteRow) -> Result<WriteRow> + Send + Sync>;
+
 /// The cluster that a backup is restored into.
 pub struct Destination {
     /// A host's client.
     pub store: Client,
     /// Runs the collection that a recently removed sandbox needs before it comes back.
     pub operator: Option<Client>,
+    pub adapt_row: RowAdapter,
     pub progress: Progress,
 }
 
@@ -160,9 +165,10 @@ impl Restorer<'_> {
 
     async fn restore_domain_rows(&self, rows: &[SavedRow]) -> Result<()> {
         let store = &self.destination.store;
-        for row in rows {
+        for saved in rows {
+            let row = (self.destination.adapt_row)(self.read_row(saved).await?)?;
             if store.read_row(None, &row.key).await?.is_none() {
-                store.write_row(None, self.read_row(row).await?).await?;
+                store.write_row(None, row).await?;
             }
         }
         Ok(())

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidepool_proto::cluster::NodeState;
 use tidepool_proto::hosts::HostState;
+use tidepool_proto::teams::TOKEN_ROWS;
 use tidepool_proto::wire::request;
 use tidepool_proto::{NodeId, SandboxId};
 use tidepool_store_state_machine::hosts::{decode_host, host_state};
@@ -49,6 +50,16 @@ pub(crate) fn remove_other_nodes(
     meta.clear_table(Table::Certificate);
     meta.clear_table(Table::Revocations);
     Ok(removed)
+}
+
+/// Removes the tokens of all teams, since the survivor may have missed a revocation.
+pub(crate) fn remove_tokens(meta: &mut GroupState<'_>) -> Result<(), ReadError> {
+    for key in meta.list(Table::DomainRow, |key, _| Ok(key.to_vec()))? {
+        if keys::read_domain_row(&key).is_some_and(|row| row.starts_with(TOKEN_ROWS.as_bytes())) {
+            meta.delete([keys::table(Table::DomainRow), key].concat());
+        }
+    }
+    Ok(())
 }
 
 /// Ends all leases. Removes the hosts of the removed nodes, and returns their names.

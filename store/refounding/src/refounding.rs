@@ -68,6 +68,7 @@ impl<'a> Refounding<'a> {
         };
         let (meta, report) = (&mut plan.groups[0], &mut plan.report);
         report.removed_nodes = meta::remove_other_nodes(meta, cluster, founder.node())?;
+        meta::remove_tokens(meta)?;
         let keeps_drains = founder.is_agreed(Feature::LastingDrains);
         report.removed_hosts = meta::end_hosts(meta, &report.removed_nodes, keeps_drains)?;
         (report.whole_images, report.lost_images) =

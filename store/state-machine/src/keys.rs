@@ -270,6 +270,12 @@ pub fn row(owner: &[u8], key: &str) -> Vec<u8> {
     [owner, b"r", key.as_bytes()].concat()
 }
 
+/// Reads the row's own key from the key of a domain's [`row`], which comes without its table.
+pub fn read_domain_row(key: &[u8]) -> Option<&[u8]> {
+    let (len, rest) = key.split_first()?;
+    rest.get(usize::from(*len)..)?.strip_prefix(b"r")
+}
+
 pub fn row_attachment(owner: &[u8], key: &str) -> Vec<u8> {
     [owner, b"a", key.as_bytes()].concat()
 }

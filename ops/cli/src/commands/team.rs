@@ -26,7 +26,7 @@ const NONE: &str = "none";
 pub(crate) enum TeamCommand {
     /// Create a team
     Create(Changes),
-    /// Change some quotas or grants of a team; its running sandboxes stay as they are
+    /// Change some quotas or grants of a team; running sandboxes keep their mounts and networks
     Set(Changes),
     /// List the teams with their quotas
     List,
@@ -59,12 +59,15 @@ pub(crate) struct Changes {
     /// Largest sum of their CPU limits; a sandbox without one gets 1
     #[arg(long, value_name = "N", value_parser = or_none(parse_cpus))]
     cpus: Option<Quota>,
-    /// Largest sum of their memory limits
+    /// Largest sum of their memory limits; a sandbox without one gets this at most
     #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
     memory: Option<Quota>,
-    /// Size of its images and newest checkpoints from which on it can add no sandbox or image
+    /// Size of its images, newest checkpoints and output from which on it adds no sandbox or image
     #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
     stored: Option<Quota>,
+    /// Size of its older checkpoints from which on it adds no sandbox or image
+    #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
+    history: Option<Quota>,
     /// Most requests in a minute, at all hosts together
     #[arg(long, value_name = "N", value_parser = or_none(parse_count))]
     requests: Option<Quota>,
@@ -118,6 +121,7 @@ impl Changes {
             cpu_millis: quota(self.cpus, old.cpu_millis),
             memory_bytes: quota(self.memory, old.memory_bytes),
             stored_bytes: quota(self.stored, old.stored_bytes),
+            history_bytes: quota(self.history, old.history_bytes),
             requests_per_minute: quota(self.requests, old.requests_per_minute),
             images: list(&self.image, old.images),
             mounts: list(&self.mount, old.mounts),
@@ -150,9 +154,20 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
         TeamCommand::Rm { name } => ("removed", calls::remove_team(&name)),
     };
     let team = client.ask(&call).await?;
+    warn_about_grants(&team, ui);
     ui.print_result(&team, || {
         format!("{done} team {}", human::escape(&team.name))
     })
+}
+
+fn warn_about_grants(team: &TeamInfo, ui: Ui) {
+    if !team.beyond_grants.is_empty() {
+        ui.warn(&format!(
+            "these sandboxes have a mount or a network whose grant was taken back: {}. Those that \
+             run keep it until `tidepool sandbox stop`, and none starts again",
+            human::escape(&team.beyond_grants.join(", "))
+        ));
+    }
 }
 
 fn show_cpus(millis: u64) -> String {
@@ -172,6 +187,7 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
         }
     };
     let team = client.ask(&calls::show_team(&name)).await?;
+    warn_about_grants(&team, ui);
     let (set, used) = (&team.settings, team.usage.unwrap_or_default());
     let part = |used, quota: Option<u64>, show: fn(u64) -> String| match quota {
         Some(quota) => format!("{} of {}", show(used), show(quota)),
@@ -198,6 +214,11 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
                 "stored",
                 part(used.stored_bytes, set.stored_bytes, human::size),
             ),
+            ("output in that", human::size(used.output_bytes)),
+            (
+                "history",
+                part(used.history_bytes, set.history_bytes, human::size),
+            ),
             ("requests", rate.unwrap_or_else(|| "no limit".into())),
             ("shared images", list(&set.images)),
             ("mounts", list(&set.mounts)),
@@ -212,7 +233,16 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
 }
 
 fn build_table(teams: &[TeamInfo]) -> String {
-    let columns = ["NAME", "SANDBOXES", "CPUS", "MEMORY", "STORED", "REQUESTS"].map(left);
+    let columns = [
+        "NAME",
+        "SANDBOXES",
+        "CPUS",
+        "MEMORY",
+        "STORED",
+        "REQUESTS",
+        "HISTORY",
+    ]
+    .map(left);
     let quota = |quota: Option<u64>, show: fn(u64) -> String| quota.map_or("-".into(), show);
     let row = |TeamInfo { name, settings, .. }: &TeamInfo| {
         vec![
@@ -222,6 +252,7 @@ fn build_table(teams: &[TeamInfo]) -> String {
             quota(settings.memory_bytes, human::size),
             quota(settings.stored_bytes, human::size),
             quota(settings.requests_per_minute, show_count),
+            quota(settings.history_bytes, human::size),
         ]
     };
     table(&columns, teams.iter().map(row).collect())

@@ -39,6 +39,10 @@ pub(super) async fn read_metrics(
     if sandbox.read_record().await?.phase != Phase::Running || !is_wanted {
         return Ok(Json(json!([])));
     }
+    // Measuring would wake a sleeper.
+    if sandbox.gateway.is_read_only() && sandbox.read_info().await?.asleep_since_ms.is_some() {
+        return Ok(Json(json!([])));
+    }
     let read_usage = || sandbox.ask(calls::read_usage(&sandbox.id));
     let (before, since) = (read_usage().await?, Instant::now());
     tokio::time::sleep(SAMPLE_TIME).await;

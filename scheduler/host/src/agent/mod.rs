@@ -7,6 +7,7 @@
 
 mod checkpoint;
 mod gate;
+mod grants;
 mod instance;
 mod keeper;
 mod sockets;
@@ -18,6 +19,7 @@ use tidepool_model_proxy::{ModelProxy, ProxyLimits, ProxySettings};
 use tidepool_scheduler_core::agents::{AgentProfile, PROXY_PORT};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::agent::grants::build_use_check;
 use crate::agent::keeper::Keeper;
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
@@ -38,12 +40,10 @@ impl RunningProxy {
         };
         // The profile may be one that only another version knows.
         let side_tasks = AgentProfile::find(agent).map_or(&[][..], |p| &p.side_tasks);
-        let team = host.teams.find_settings(&sandbox.record.name).await?;
         let settings = ProxySettings {
             upstream: host.models.upstream().clone(),
-            services: host
-                .models
-                .list_services(&sandbox.record.model_urls, team.as_ref())?,
+            services: host.models.list_services(&sandbox.record.model_urls)?,
+            check_use: build_use_check(&host.teams, &sandbox.record).await?,
             side_tasks,
             limits: ProxyLimits {
                 idle_time: *host.config.models.model_idle_limit,

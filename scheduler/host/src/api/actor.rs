@@ -14,10 +14,10 @@ use tidepool_host_client::ACTOR;
 use tidepool_proto::api::teams::{TeamInfo, TokenInfo};
 use tidepool_proto::api::{RestoreInfo, SandboxInfo};
 use tidepool_store_node::Role;
-use tokio::net::UnixListener;
 
 use super::authority::Authority;
 use super::member::Member;
+use super::socket::SocketListener;
 use crate::events::NewEvent;
 use crate::membership::pass::Pass;
 use crate::membership::peers::FORWARDED;
@@ -30,8 +30,7 @@ use crate::teams::Team;
 pub(super) struct Caller {
     authority: Authority,
     pub(super) origin: Origin,
-    /// `None` on the socket.
-    pub(super) pass: Option<Pass>,
+    pub(super) pass: Pass,
 }
 
 #[derive(Debug, Clone)]
@@ -46,14 +45,15 @@ pub(super) enum Origin {
     Stranger,
 }
 
-impl Connected<IncomingStream<'_, UnixListener>> for Caller {
-    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
-        let pid = stream.io().peer_cred().ok().and_then(|peer| peer.pid());
+impl Connected<IncomingStream<'_, SocketListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, SocketListener>) -> Self {
+        let peer = stream.io().stream.peer_cred();
+        let pid = peer.ok().and_then(|peer| peer.pid());
         let is_own = pid == Some(std::process::id() as i32);
         Self {
             origin: if is_own { Origin::Daemon } else { Origin::Root },
-            pass: None,
-            authority: Authority::connect_info(stream),
+            pass: stream.io().pass.clone(),
+            authority: Authority::Operator,
         }
     }
 }
@@ -68,7 +68,7 @@ impl Connected<IncomingStream<'_, TlsListener>> for Caller {
                 Some(_) => Origin::User(holder),
                 None => Origin::Stranger,
             },
-            pass: Some(stream.io().pass.clone()),
+            pass: stream.io().pass.clone(),
             authority: Authority::connect_info(stream),
         }
     }

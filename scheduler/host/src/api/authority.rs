@@ -6,7 +6,6 @@ use axum::http::request::Parts;
 use axum::serve::IncomingStream;
 use tidepool_proto::ErrorKind;
 use tidepool_store_node::Role;
-use tokio::net::UnixListener;
 
 use crate::error::HostError;
 use crate::membership::tls::TlsListener;
@@ -17,12 +16,6 @@ pub(super) enum Authority {
     Operator,
     /// A user or a host of this host's domain, or a member of a team.
     Tenant,
-}
-
-impl Connected<IncomingStream<'_, UnixListener>> for Authority {
-    fn connect_info(_: IncomingStream<'_, UnixListener>) -> Self {
-        Self::Operator
-    }
 }
 
 impl Connected<IncomingStream<'_, TlsListener>> for Authority {

@@ -25,6 +25,7 @@ pub mod model;
 mod responses;
 mod sandboxes;
 mod sleep;
+mod socket;
 mod store;
 mod strict;
 mod teams;
@@ -54,6 +55,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
+use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running};
 use crate::daemon::Daemon;
 use crate::error::{Context, HostError, Result};
@@ -148,7 +150,7 @@ fn router(daemon: Arc<Daemon>) -> Router {
 /// Serves the API to root on this host. It never ends.
 pub async fn serve_socket(listener: UnixListener, daemon: Arc<Daemon>) -> std::io::Result<()> {
     let routes = router(daemon).into_make_service_with_connect_info::<Caller>();
-    axum::serve(listener, routes).await
+    axum::serve(SocketListener(listener), routes).await
 }
 
 /// Serves the API to hosts, users and operators in the network. It never ends.

@@ -6,19 +6,25 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
+use axum::http::HeaderName;
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body_util::BodyExt;
-use tidepool_proto::ErrorReason;
 use tidepool_proto::api::SandboxInfo;
+use tidepool_proto::{ErrorKind, ErrorReason};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
 use crate::cluster::forwarding::forward_to_running;
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::sleep::{sleep_now, use_sandbox};
+use crate::sandbox::Sandbox;
+use crate::sandbox::sleep::Use;
+
+/// Marks the request of a read-only token, also on its way to another host.
+pub(super) const NO_WAKE: HeaderName = HeaderName::from_static("tidepool-no-wake");
 
 pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new().routes(routes!(put_to_sleep))
@@ -61,7 +67,12 @@ pub(super) async fn keep_awake(
     let Ok(sandbox) = host.sandboxes.find(which) else {
         return Ok(next.run(request).await);
     };
-    let using = match use_sandbox(&host, &sandbox).await {
+    let using = if request.headers().contains_key(NO_WAKE) {
+        use_if_awake(&sandbox).await
+    } else {
+        use_sandbox(&host, &sandbox).await
+    };
+    let using = match using {
         Err(e) if e.reason == Some(ErrorReason::Starting) => {
             return forward_to_running(State(host), Path(parameters), request, next).await;
         }
@@ -76,4 +87,16 @@ pub(super) async fn keep_awake(
         .run(request)
         .await
         .map(|body| Body::new(body.map_err(hold))))
+}
+
+async fn use_if_awake(sandbox: &Sandbox) -> Result<Use> {
+    let using = sandbox.sleep.begin_use().await;
+    if sandbox.is_asleep() {
+        let text = format!(
+            "{} sleeps, and a read-only token does not wake it; its turns and diffs can be read",
+            sandbox.record.name
+        );
+        return Err(HostError::new(ErrorKind::Denied, text));
+    }
+    Ok(using)
 }

@@ -30,6 +30,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::listing::list_everywhere;
 use crate::progress::Reporter;
+use crate::teams::restored_rows::RestoredRows;
 
 pub(crate) struct Backups {
     host: Arc<Host>,
@@ -292,12 +293,21 @@ impl Backups {
         report: Reporter,
     ) -> Result<RestoredBackup> {
         let repository = self.open(request.location.as_deref()).await?;
+        let events_end = self.host.events.read_end().await?;
+        let rows = Arc::new(RestoredRows::new(self.host.store.clone(), events_end));
+        let adapter = rows.clone();
         let destination = Destination {
+            adapt_row: Arc::new(move |row| {
+                let adapted = adapter.adapt_row(row);
+                adapted.map_err(|e| backup::BackupError::new(e.kind, e.message))
+            }),
             store: self.host.store.client.clone(),
             operator: self.operator.clone(),
             progress: forward_progress(report.clone()),
         };
         let mut restored = backup::restore_backup(&repository, request, &destination).await?;
+        let warning = rows.warn_about_tokens(&self.host.teams.tokens).await;
+        restored.warnings.extend(warning);
         if request.no_start {
             for sandbox in &mut restored.sandboxes {
                 sandbox.state = SandboxState::Dead;

@@ -28,7 +28,7 @@ use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::images::records::normalize_name;
-use crate::operations::quotas::{Demand, limit_cpus};
+use crate::operations::quotas::{Demand, fit_default_memory, limit_cpus};
 use crate::progress::{QUEUED_EVENTS, Reporter};
 use crate::teams::Team;
 
@@ -96,6 +96,9 @@ async fn build_within_quotas(
 ) -> Result<ImageInfo, BuildError> {
     let mut spec = host.limits.complete(build_spec(&request), 0);
     limit_cpus(&mut spec, &team.settings);
+    if request.memory_bytes.is_none() {
+        fit_default_memory(&mut spec, &team.settings);
+    }
     let demand = Demand {
         host,
         name: &qualify(Some(&team.name), "build"),

@@ -70,6 +70,11 @@ impl EventLog {
         pages::read_page(&self.store, request).await
     }
 
+    /// Returns the number of the newest event.
+    pub(crate) async fn read_end(&self) -> Result<u64> {
+        Ok(self.read_page(&PageRequest::default()).await?.next_after)
+    }
+
     /// Waits until the log has grown beyond `after`, for `limit` at most.
     pub(crate) async fn wait_for_news(&self, after: u64, limit: Duration) {
         let mut tail = self.tail.subscribe();

@@ -62,7 +62,7 @@ pub(crate) async fn read_overview(
         total: total as u64,
         logical_bytes,
         stored_bytes: match team {
-            Some(team) => host.teams.storage.estimate(team).await?,
+            Some(team) => host.teams.storage.estimate(team).await?.stored_bytes,
             None => estimate_stored_bytes(&host.store.client).await?,
         },
         matches: matches as u64,

@@ -1,6 +1,7 @@
-//! The right of a TLS connection to stay open. Without a certificate it rests on a token, which
-//! the API's access check notes here.
+//! The right of a connection to the API to stay open. It rests on the token of the connection's
+//! last request, which the API's access check notes here.
 
+use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,6 +16,11 @@ use crate::teams::tokens::TokenEnd;
 /// A connection that shows no credentials ends after this time.
 const STRANGER_TIME: Duration = Duration::from_secs(20);
 
+pub(super) fn describe_end() -> io::Error {
+    let kind = io::ErrorKind::PermissionDenied;
+    io::Error::new(kind, "the caller's credentials have ended")
+}
+
 /// Holds a future that ends with the right, and then `None`.
 #[derive(Clone)]
 pub(crate) struct Pass(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
@@ -24,7 +30,8 @@ impl Pass {
         Self(Arc::new(Mutex::new(Some(end.boxed()))))
     }
 
-    pub(super) fn of_certificate() -> Self {
+    /// For a caller with a certificate, or on the socket.
+    pub(crate) fn without_end() -> Self {
         Self::until(std::future::pending())
     }
 
@@ -37,7 +44,20 @@ impl Pass {
         *self.0.lock() = Some(async move { token.cancelled().await }.boxed());
     }
 
-    pub(super) fn poll_end(&self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Lets a connection that has rested on a token outlive it.
+    pub(crate) fn rest_on_nothing(&self) {
+        *self.0.lock() = Some(std::future::pending().boxed());
+    }
+
+    /// Fails once the right has ended, and wakes the task of `cx` at that time.
+    pub(crate) fn check(&self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self.poll_end(cx) {
+            Poll::Ready(()) => Err(describe_end()),
+            Poll::Pending => Ok(()),
+        }
+    }
+
+    fn poll_end(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut end = self.0.lock();
         if let Some(end) = &mut *end {
             std::task::ready!(end.poll_unpin(cx));

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::error::Result;
-use crate::membership::pass::Pass;
+use crate::membership::pass::{Pass, describe_end};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -78,10 +78,10 @@ impl AdmittedStream {
             .serial
             .as_ref()
             .is_some_and(|serial| self.revocations.contains(serial));
-        if is_revoked || self.pass.poll_end(cx).is_ready() {
-            let kind = io::ErrorKind::PermissionDenied;
-            return Err(io::Error::new(kind, "the caller's credentials have ended"));
+        if is_revoked {
+            return Err(describe_end());
         }
+        self.pass.check(cx)?;
         Ok(Pin::new(&mut self.stream))
     }
 }

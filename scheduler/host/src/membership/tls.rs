@@ -143,7 +143,7 @@ async fn admit(
             stream,
             role,
             serial: Some(serial),
-            pass: Pass::of_certificate(),
+            pass: Pass::without_end(),
             revocations: admission.revocations.clone(),
         });
     };

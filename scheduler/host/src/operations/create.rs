@@ -25,7 +25,7 @@ use crate::models::list_variables;
 use crate::operations::egress::apply_policy;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
-use crate::operations::quotas::{Demand, limit_cpus};
+use crate::operations::quotas::{Demand, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
 use crate::sandbox::file_job::check_exit;
@@ -120,11 +120,17 @@ fn build_record(
     origin: Option<Origin>,
     team: Option<&TeamSettings>,
 ) -> Result<SandboxRecord> {
-    let services = host.models.list_services(&request.model_urls, team)?;
+    let mut services = host.models.list_services(&request.model_urls)?;
+    if team.is_some_and(|team| !team.accounts) {
+        services.remove_keys();
+    }
     let mut spec = build_spec(&request, &image, &services)?;
     spec.isolation = choose_isolation(host, request.isolation, team)?;
     spec.memory_bytes = spec.memory_bytes.or(choose_memory(host, spec.isolation));
-    let spec = host.limits.complete(spec, 0);
+    let mut spec = host.limits.complete(spec, 0);
+    if let Some(team) = team.filter(|_| request.memory_bytes.is_none()) {
+        fit_default_memory(&mut spec, team);
+    }
     spec.validate().map_err(HostError::from)?;
     let rules = list_ignore_rules(&host.config.ignore, &request.agent, &request.ignore)?;
     IgnoreRules::new(&rules).map_err(HostError::invalid)?;

@@ -37,6 +37,15 @@ pub(crate) fn limit_cpus(spec: &mut SandboxSpec, team: &TeamSettings) {
     spec.cpu_millis = spec.cpu_millis.or(default);
 }
 
+/// Lowers the host's default limit of memory to the quota of a team.
+pub(crate) fn fit_default_memory(spec: &mut SandboxSpec, team: &TeamSettings) {
+    if let Some(quota) = team.memory_bytes {
+        // Whole MiB suit a microVM. A quota that is too small is named by the reservation.
+        let fitting = (quota >> 20 << 20).max(spec.min_memory_bytes());
+        spec.memory_bytes = spec.memory_bytes.map(|default| default.min(fitting));
+    }
+}
+
 /// The claim of one sandbox or build on the quotas of its team.
 pub(crate) struct Demand<'a> {
     pub(crate) host: &'a Host,
@@ -66,8 +75,9 @@ impl<'a> Demand<'a> {
         Reservation::new(self.spec.cpu_millis, self.spec.memory_bytes, now_ms())
     }
 
-    /// Fails if the team would exceed a quota.
+    /// Fails if the team would exceed a quota, or has lost a grant that the sandbox needs.
     pub(crate) async fn reserve(&self) -> Result<()> {
+        self.host.teams.check_grants(self.name, self.spec).await?;
         let Some((team, quotas)) = self.find_quotas().await? else {
             return Ok(());
         };

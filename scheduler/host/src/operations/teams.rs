@@ -6,10 +6,11 @@ use tidepool_scheduler_core::quotas::{MAX_REQUESTS_PER_MINUTE, MAX_RESERVATIONS}
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
-use crate::events::PageRequest;
 use crate::host::Host;
 use crate::images::records::list_spellings;
 use crate::operations::quotas::{count_anew, survey_running};
+use crate::sandbox::record::SandboxRecord;
+use crate::teams::grants::Withdrawn;
 use crate::teams::{CACHE_TIME, Team};
 
 const MAX_TEAMS: usize = 1000;
@@ -78,11 +79,34 @@ pub(crate) async fn set_team(host: &Host, name: &str, new: SetTeam) -> Result<Te
     if team.info.settings.requests_per_minute != new.settings.requests_per_minute {
         host.teams.rates.reset(name).await?;
     }
+    (team.withdrawn).note_change(&team.info.settings, &new.settings);
     (team.info.version, team.info.settings) = (new.version + 1, new.settings);
     host.teams.rows.save(name, team.info.version, &team).await?;
     tokio::time::sleep(CACHE_TIME).await;
     count_anew(host, name, &team.info.settings).await?;
+    team.info.beyond_grants = list_beyond_grants(host, &team).await?;
     Ok(team.info)
+}
+
+/// Lists the sandboxes that have a mount or a network whose grant their team has lost.
+async fn list_beyond_grants(host: &Host, team: &Team) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    if team.withdrawn == Withdrawn::default() {
+        return Ok(names);
+    }
+    for stored in host.store.client.sandboxes().await? {
+        if find_team(&stored.name) == Some(&team.info.name)
+            && let Some(record) = SandboxRecord::open(&host.store, &stored)?
+            && (team
+                .withdrawn
+                .find_needed(&record.spec, &team.info.settings))
+            .is_some()
+        {
+            names.push(stored.name);
+        }
+    }
+    names.sort();
+    Ok(names)
 }
 
 async fn create_team(host: &Host, name: &str, settings: TeamSettings) -> Result<TeamInfo> {
@@ -106,24 +130,29 @@ async fn create_team(host: &Host, name: &str, settings: TeamSettings) -> Result<
             created_ms: now_ms(),
             settings,
             usage: None,
+            beyond_grants: Vec::new(),
         },
-        events_after: host
-            .events
-            .read_page(&PageRequest::default())
-            .await?
-            .next_after,
+        events_after: host.events.read_end().await?,
+        withdrawn: Withdrawn::default(),
     };
     host.teams.rows.save(name, team.info.version, &team).await?;
     Ok(team.info)
 }
 
 pub(crate) async fn show_team(host: &Host, name: &str) -> Result<TeamInfo> {
-    let mut info = host.teams.require_team(name).await?.info.clone();
-    info.usage = Some(TeamUsage {
-        stored_bytes: host.teams.storage.measure(name).await?,
+    let team = host.teams.require_team(name).await?;
+    let stored = host.teams.storage.measure(name).await?;
+    let usage = TeamUsage {
+        stored_bytes: stored.stored_bytes,
+        output_bytes: stored.output_bytes,
+        history_bytes: stored.history_bytes,
         ..survey_running(host, name).await?.sum_up()
-    });
-    Ok(info)
+    };
+    Ok(TeamInfo {
+        usage: Some(usage),
+        beyond_grants: list_beyond_grants(host, &team).await?,
+        ..team.info.clone()
+    })
 }
 
 /// Removes a team that has nothing left, and revokes its tokens.

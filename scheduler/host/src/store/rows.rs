@@ -57,7 +57,7 @@ fn build_removal(key: String, version: u64) -> WriteRow {
 }
 
 impl Store {
-    fn seal_row(&self, key: String, version: u64, value: &impl Serialize) -> WriteRow {
+    pub(crate) fn seal_row(&self, key: String, version: u64, value: &impl Serialize) -> WriteRow {
         WriteRow {
             key,
             version,
@@ -66,7 +66,7 @@ impl Store {
         }
     }
 
-    fn open_row<T: DeserializeOwned>(&self, row: &WriteRow) -> Result<T> {
+    pub(crate) fn open_row<T: DeserializeOwned>(&self, row: &WriteRow) -> Result<T> {
         let value = self.open_record(&row.key, &row.value)?;
         value.ok_or_else(|| describe_damage(&row.key, "this domain has not sealed it"))
     }

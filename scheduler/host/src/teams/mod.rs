@@ -2,18 +2,24 @@
 //! [`Teams`]. See `docs/design/82-teams.md`.
 
 mod cached_rows;
+pub(crate) mod grants;
 mod rates;
+pub(crate) mod restored_rows;
 mod storage;
+mod tally;
 pub(crate) mod tokens;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::teams::{find_team, is_team_name};
+use tidepool_runtime::SandboxSpec;
 
 pub(crate) use self::cached_rows::CACHE_TIME;
 use self::cached_rows::CachedRows;
+use self::grants::Withdrawn;
 use self::rates::Rates;
 use self::storage::Storage;
 pub(crate) use self::storage::describe_excess;
@@ -21,11 +27,15 @@ use self::tokens::Tokens;
 use crate::error::{HostError, Result};
 use crate::store::transfer::Store;
 
+const TEAM_ROWS: &str = "team/";
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Team {
     pub(crate) info: TeamInfo,
     /// The end of the event log at its creation. Earlier events are those of a namesake.
     pub(crate) events_after: u64,
+    #[serde(default)]
+    pub(crate) withdrawn: Withdrawn,
 }
 
 pub(crate) struct Teams {
@@ -38,7 +48,7 @@ pub(crate) struct Teams {
 impl Teams {
     pub(crate) fn start(store: &Store) -> Arc<Self> {
         Arc::new(Self {
-            rows: CachedRows::new(store.clone(), "team/"),
+            rows: CachedRows::new(store.clone(), TEAM_ROWS),
             tokens: Tokens::start(store.clone()),
             rates: Rates::new(store.clone()),
             storage: Storage::new(store.clone()),
@@ -54,6 +64,21 @@ impl Teams {
         Err(HostError::not_found(format!(
             "there is no team \"{name:.80}\"; an operator makes one with `tidepool team create`"
         )))
+    }
+
+    /// Fails if the sandbox with this full name needs a grant that its team has lost.
+    pub(crate) async fn check_grants(&self, name: &str, spec: &SandboxSpec) -> Result<()> {
+        if let Some(team) = find_team(name)
+            && let Some(found) = self.rows.find(team).await?
+            && let Some(grant) = found.withdrawn.find_needed(spec, &found.info.settings)
+        {
+            let text = format!(
+                "{name} needs the grant `{grant}`, which team {team} has lost; an operator gives \
+                 it back with `tidepool team set`"
+            );
+            return Err(HostError::new(ErrorKind::Denied, text));
+        }
+        Ok(())
     }
 
     /// Returns the settings that apply to an object's full name, or `None` if it has no team. A

@@ -1,16 +1,17 @@
-//! Measures the bytes that teams keep in the store, before deduplication: their images, and the
-//! newest checkpoint of each sandbox.
+//! Measures the bytes that teams keep in the store: their images, and the checkpoints and recorded
+//! output of their sandboxes. See `docs/design/82-teams.md`.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use tidepool_proto::api::teams::TeamInfo;
+use tidepool_proto::api::teams::{TeamInfo, TeamSettings};
 use tidepool_proto::api::{ImageInfo, unqualify_image_name};
 use tidepool_proto::teams::{find_image_team, find_team};
-use tidepool_proto::{CheckpointId, ErrorKind, ErrorReason};
-use tidepool_store_client::SandboxRecord as StoredSandbox;
+use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
 
+use super::tally::SandboxTally;
 use crate::error::{HostError, Result};
 use crate::keyed_locks::KeyedLocks;
 use crate::store::transfer::Store;
@@ -20,19 +21,80 @@ const MIN_BYTES: u64 = 64 << 10;
 /// A measurement serves for this multiple of its duration.
 const AGE_FACTOR: u32 = 20;
 const MAX_AGE: Duration = Duration::from_secs(15);
+/// After this time, even an estimate reads all turns again.
+const MAX_TALLY_AGE: Duration = Duration::from_secs(3600);
+const SLOW: Duration = Duration::from_secs(1);
 const LOOKUPS: usize = 32;
 
-#[derive(Default)]
+/// The fields of the same names in [`tidepool_proto::api::teams::TeamUsage`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct StoredBytes {
+    pub(crate) stored_bytes: u64,
+    pub(crate) output_bytes: u64,
+    pub(crate) history_bytes: u64,
+}
+
+impl StoredBytes {
+    fn add_sandbox(&mut self, tally: &SandboxTally) {
+        let stored = (tally.newest_bytes.max(MIN_BYTES)).saturating_add(tally.output_bytes);
+        self.stored_bytes = self.stored_bytes.saturating_add(stored);
+        self.output_bytes = self.output_bytes.saturating_add(tally.output_bytes);
+        self.history_bytes = (self.history_bytes).saturating_add(tally.count_history_bytes());
+    }
+
+    fn find_excess(&self, quotas: &TeamSettings) -> Option<String> {
+        let show = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
+        if let Some(quota) = (quotas.stored_bytes).filter(|quota| self.stored_bytes >= *quota) {
+            return Some(format!(
+                "its quota of stored bytes is {}, and it has {}, of which {} are recorded output; \
+                 remove files or images, or sandboxes with --forget",
+                show(quota),
+                show(self.stored_bytes),
+                show(self.output_bytes)
+            ));
+        }
+        let quota = (quotas.history_bytes).filter(|quota| self.history_bytes >= *quota)?;
+        Some(format!(
+            "its quota for older checkpoints is {}, and it has {}; remove some with `tidepool \
+             checkpoint rm`, or sandboxes with --forget",
+            show(quota),
+            show(self.history_bytes)
+        ))
+    }
+}
+
+/// The end of a measurement, and its cost.
+#[derive(Clone, Copy)]
+struct Timing {
+    ended: Instant,
+    duration: Duration,
+}
+
+impl Timing {
+    fn since(start: Instant) -> Self {
+        Self {
+            ended: Instant::now(),
+            duration: start.elapsed(),
+        }
+    }
+
+    fn is_recent(self, max_age: Duration) -> bool {
+        self.ended.elapsed() < max_age.min(self.duration * AGE_FACTOR)
+    }
+}
+
 struct Measurement {
-    bytes: u64,
-    valid_until: Option<Instant>,
-    checkpoints: HashMap<CheckpointId, u64>,
+    bytes: StoredBytes,
+    tallies: HashMap<SandboxId, SandboxTally>,
+    timing: Timing,
+    /// That of the last measurement that read all turns. Later ones miss removals and expiry.
+    whole_timing: Timing,
 }
 
 pub(crate) struct Storage {
     store: Store,
     measuring: KeyedLocks,
-    last: parking_lot::Mutex<HashMap<String, Measurement>>,
+    last: parking_lot::Mutex<HashMap<String, Arc<Measurement>>>,
 }
 
 pub(crate) fn describe_excess(team: &str, excess: impl std::fmt::Display) -> HostError {
@@ -49,73 +111,74 @@ impl Storage {
         }
     }
 
-    /// Fails if a team has reached its quota.
+    /// Fails if a team has reached one of its quotas of bytes.
     pub(crate) async fn check(&self, team: &TeamInfo) -> Result<()> {
-        let Some(quota) = team.settings.stored_bytes else {
-            return Ok(());
-        };
-        let bytes = self.estimate(&team.name).await?;
-        if bytes < quota {
+        let (name, quotas) = (&team.name, &team.settings);
+        if quotas.stored_bytes.or(quotas.history_bytes).is_none()
+            || self.estimate(name).await?.find_excess(quotas).is_none()
+        {
             return Ok(());
         }
-        let excess = format!(
-            "its quota of stored bytes is {} MiB, and it has {}; remove files or images, or \
-             sandboxes with --forget",
-            quota >> 20,
-            bytes >> 20
-        );
-        Err(describe_excess(&team.name, excess))
+        let excess = self.measure(name).await?.find_excess(quotas);
+        excess.map_or(Ok(()), |excess| Err(describe_excess(name, excess)))
     }
 
-    /// Returns a recent measurement.
-    pub(crate) async fn estimate(&self, team: &str) -> Result<u64> {
+    /// Returns a recent measurement, which may still include removed turns and checkpoints.
+    pub(crate) async fn estimate(&self, team: &str) -> Result<StoredBytes> {
         let _alone = self.measuring.lock(team).await;
-        let last = self.last.lock().get(team).map(|m| (m.bytes, m.valid_until));
-        match last {
-            Some((bytes, until)) if until > Some(Instant::now()) => Ok(bytes),
-            _ => self.measure(team).await,
+        let last = self.find_last(team);
+        match last.filter(|last| last.whole_timing.ended.elapsed() < MAX_TALLY_AGE) {
+            Some(last) if last.timing.is_recent(MAX_AGE) => Ok(last.bytes),
+            last => self.read_bytes(team, last).await,
         }
     }
 
-    pub(crate) async fn measure(&self, team: &str) -> Result<u64> {
+    /// Measures now. It reads all turns again, unless that is slow and has just been done.
+    pub(crate) async fn measure(&self, team: &str) -> Result<StoredBytes> {
+        let _alone = self.measuring.lock(team).await;
+        let last = self.find_last(team);
+        let is_spared = |whole: Timing| whole.duration > SLOW && whole.is_recent(MAX_TALLY_AGE);
+        let last = last.filter(|last| is_spared(last.whole_timing));
+        self.read_bytes(team, last).await
+    }
+
+    fn find_last(&self, team: &str) -> Option<Arc<Measurement>> {
+        self.last.lock().get(team).cloned()
+    }
+
+    /// Reads the turns that follow the measurement `last`, or all.
+    async fn read_bytes(&self, team: &str, last: Option<Arc<Measurement>>) -> Result<StoredBytes> {
         let (since, client) = (Instant::now(), &self.store.client);
-        let last = self.last.lock().remove(team).unwrap_or_default();
         let (images, mut sandboxes) = tokio::try_join!(client.images(), client.sandboxes())?;
-        let mut now = Measurement::default();
+        let (mut bytes, mut tallies) = (StoredBytes::default(), HashMap::new());
         for (key, sealed) in images {
             if find_image_team(unqualify_image_name(&key)) == Some(team)
                 && let Some(image) = self.store.open_record::<ImageInfo>(&key, &sealed)?
             {
-                now.bytes += image.bytes.max(MIN_BYTES);
+                bytes.stored_bytes += image.bytes.max(MIN_BYTES);
             }
         }
         sandboxes.retain(|sandbox| find_team(&sandbox.name) == Some(team));
         for batch in sandboxes.chunks(LOOKUPS) {
-            let heads = try_join_all(batch.iter().map(|s| self.measure_head(s, &last))).await?;
-            for (checkpoint, bytes) in heads.into_iter().flatten() {
-                now.bytes = now.bytes.saturating_add(bytes.max(MIN_BYTES));
-                now.checkpoints.insert(checkpoint, bytes);
+            let updates = batch.iter().map(|sandbox| {
+                let known = last.as_ref().and_then(|last| last.tallies.get(&sandbox.id));
+                (known.copied().unwrap_or_default()).catch_up(&self.store, sandbox)
+            });
+            for (sandbox, tally) in batch.iter().zip(try_join_all(updates).await?) {
+                if let Some(tally) = tally {
+                    bytes.add_sandbox(&tally);
+                    tallies.insert(sandbox.id, tally);
+                }
             }
         }
-        now.valid_until = Some(Instant::now() + MAX_AGE.min(since.elapsed() * AGE_FACTOR));
-        let bytes = now.bytes;
-        self.last.lock().insert(team.to_owned(), now);
+        let timing = Timing::since(since);
+        let now = Measurement {
+            bytes,
+            tallies,
+            timing,
+            whole_timing: last.map_or(timing, |last| last.whole_timing),
+        };
+        self.last.lock().insert(team.to_owned(), Arc::new(now));
         Ok(bytes)
-    }
-
-    async fn measure_head(
-        &self,
-        sandbox: &StoredSandbox,
-        last: &Measurement,
-    ) -> Result<Option<(CheckpointId, u64)>> {
-        if let Some(head) = sandbox.head
-            && let Some(bytes) = last.checkpoints.get(&head)
-        {
-            return Ok(Some((head, *bytes)));
-        }
-        match self.store.head(sandbox.id).await {
-            Err(e) if e.kind == ErrorKind::NotFound => Ok(None),
-            head => Ok(head?.map(|(id, manifest, _)| (id, manifest.logical_bytes()))),
-        }
     }
 }

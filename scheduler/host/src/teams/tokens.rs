@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tidepool_proto::api::teams::{CreateToken, TokenInfo};
 use tidepool_proto::ids::valid_label;
-use tidepool_proto::teams::{Token, digest_authority};
+use tidepool_proto::teams::{TOKEN_ROWS, Token, digest_authority};
 use tidepool_proto::{DomainKey, ErrorKind, ErrorReason};
 use tokio_util::sync::CancellationToken;
 
@@ -18,15 +18,15 @@ use crate::store::transfer::Store;
 
 const MAX_TOKENS: usize = 10_000;
 const MAX_NAME_BYTES: usize = 63;
-/// A revoked token keeps its row, so that the restore of a backup does not bring it back.
+/// A revoked token keeps its row, so that lists and refusals can tell of the revocation.
 const KEEP_REVOKED_MS: u64 = 366 * 24 * 3_600_000;
 const KEEP_EXPIRED_MS: u64 = 24 * 3_600_000;
 const ISSUED_VERSION: u64 = 1;
-const REVOKED_VERSION: u64 = 2;
+pub(super) const REVOKED_VERSION: u64 = 2;
 
 #[derive(Clone, Serialize, Deserialize)]
-struct TokenRow {
-    info: TokenInfo,
+pub(super) struct TokenRow {
+    pub(super) info: TokenInfo,
     #[serde(with = "hex::serde")]
     hash: [u8; 32],
 }
@@ -37,6 +37,8 @@ pub(crate) type TokenEnd = Arc<CancellationToken>;
 pub(crate) struct Tokens {
     rows: CachedRows<TokenRow>,
     key: DomainKey,
+    /// The certificate that vouches for the hosts, as PEM.
+    authority: String,
     watched: Mutex<HashMap<String, TokenEnd>>,
 }
 
@@ -48,7 +50,7 @@ fn refuse_unknown() -> HostError {
     refuse_caller("this cluster does not know the token; ask its operator for one")
 }
 
-fn check_validity(info: &TokenInfo) -> Result<TokenInfo> {
+pub(super) fn check_validity(info: &TokenInfo) -> Result<TokenInfo> {
     let end = match (info.revoked_ms, info.expires_ms) {
         (Some(_), _) => "was revoked",
         (_, Some(end_ms)) if end_ms <= now_ms() => "has expired",
@@ -72,7 +74,8 @@ impl Tokens {
     pub(super) fn start(store: Store) -> Arc<Self> {
         let tokens = Arc::new(Self {
             key: store.key.clone(),
-            rows: CachedRows::new(store, "token/"),
+            authority: store.client.authority().to_owned(),
+            rows: CachedRows::new(store, TOKEN_ROWS),
             watched: Mutex::default(),
         });
         tokio::spawn(tokens.clone().keep_watching());
@@ -88,6 +91,13 @@ impl Tokens {
     pub(crate) async fn authenticate(&self, token: &Token) -> Result<TokenInfo> {
         if self.derive_id(&token.secret) != token.id {
             return Err(refuse_unknown());
+        }
+        // Earlier releases left valid rows of such tokens after a restore or a refounding.
+        if !token.is_of_authority(&self.authority) {
+            return Err(refuse_caller(
+                "the token is of another cluster, or older than a restore or a refounding of this \
+                 one; ask an operator for a new token",
+            ));
         }
         match self.rows.find(&hex::encode(token.id)).await? {
             Some(row) if blake3::hash(token.reveal().as_bytes()) == row.hash => {
@@ -134,8 +144,8 @@ impl Tokens {
         Ok(all)
     }
 
-    /// Makes a token for a team that exists. `authority` is the PEM that vouches for hosts.
-    pub(crate) async fn issue(&self, request: CreateToken, authority: &str) -> Result<TokenInfo> {
+    /// Makes a token for a team that exists.
+    pub(crate) async fn issue(&self, request: CreateToken) -> Result<TokenInfo> {
         if !valid_label(&request.name, MAX_NAME_BYTES) {
             return Err(HostError::invalid(format!(
                 "the name of a token has 1 to {MAX_NAME_BYTES} letters, digits and . _ -, and \
@@ -150,7 +160,7 @@ impl Tokens {
         let token = Token {
             id: self.derive_id(&secret),
             secret,
-            authority: digest_authority(authority),
+            authority: digest_authority(&self.authority),
         };
         let info = TokenInfo {
             id: hex::encode(token.id),

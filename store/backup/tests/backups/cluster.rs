@@ -277,6 +277,7 @@ impl Cluster {
 
     pub(crate) fn as_destination(&self) -> Destination {
         Destination {
+            adapt_row: std::sync::Arc::new(Ok),
             store: self.host.clone(),
             operator: Some(self.operator.clone()),
             progress: silent(),

@@ -97,8 +97,17 @@ impl Client {
         sandbox: SandboxId,
         limit: u32,
     ) -> Result<Vec<(TurnNo, CheckpointId, Vec<u8>)>, ClientError> {
+        self.manifests_from(sandbox, TurnNo(0), limit).await
+    }
+
+    /// Like [`Client::oldest_manifests`], but begins at a turn.
+    pub async fn manifests_from(
+        &self,
+        sandbox: SandboxId,
+        TurnNo(mut from): TurnNo,
+        limit: u32,
+    ) -> Result<Vec<(TurnNo, CheckpointId, Vec<u8>)>, ClientError> {
         let mut out = Vec::new();
-        let mut from = 0;
         loop {
             let op = request::Op::Manifests(request::FromTurn {
                 sandbox: sandbox_id(sandbox),

@@ -12,18 +12,20 @@ use std::sync::Arc;
 
 use axum::extract::connect_info::ConnectInfo;
 use axum::extract::{Request, State};
-use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use tidepool_host_client::{FORWARDED, TEAM, TOKEN};
+use tidepool_host_client::{FORWARDED, TEAM, TOKEN, TOKEN_ID};
 use tidepool_proto::ErrorKind;
+use tidepool_proto::api::teams::TokenInfo;
 use tidepool_proto::teams::Token;
 
 pub(super) use self::rules::name_access;
 use self::rules::{Right, Rule, find_rule};
 use super::actor::{Caller, Origin};
 use super::member::Member;
+use super::sleep::NO_WAKE;
 use super::unread_body::discard_rest_on_drop;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -70,6 +72,9 @@ async fn admit(
         host.teams.storage.check(team).await?;
     }
     request.headers_mut().remove(FORWARDED);
+    if member.is_read_only() {
+        (request.headers_mut()).insert(NO_WAKE, HeaderValue::from_static("1"));
+    }
     requests::qualify_path(request, rule, &team.name)?;
     requests::confine_body(request, rule, team).await?;
     request.extensions_mut().insert(member.clone());
@@ -83,6 +88,11 @@ fn check_right<'a>(rule: Option<&'a Rule>, member: &Member) -> Result<&'a Rule> 
                 "no such request; see GET /v1/openapi.json",
             ));
         }
+        Some(rule) if rule.right == Right::NoTeam && !member.is_charged => format!(
+            "this request concerns hosts or the whole cluster, and cannot be limited to team {}; \
+             leave out --team",
+            member.team.info.name
+        ),
         Some(rule) if rule.right == Right::NoTeam => format!(
             "team {} may not send this request: it concerns hosts or the whole cluster; ask an \
              operator",
@@ -107,6 +117,7 @@ async fn identify_member(
         Some(token) => Some(host.teams.tokens.authenticate(&token).await?),
         None => None,
     };
+    bind_connection(host, caller, token.as_ref(), headers).await?;
     let own = match (&token, &caller.origin) {
         (Some(token), _) => Some(&token.team),
         (None, Origin::Stranger) => {
@@ -125,9 +136,6 @@ async fn identify_member(
         let text = format!("a member of team {team} cannot act for another team");
         return Err(HostError::new(ErrorKind::Denied, text));
     }
-    if let Some((token, pass)) = token.as_ref().zip(caller.pass.as_ref()) {
-        pass.rest_on(host.teams.tokens.watch(&token.id));
-    }
     let team = host
         .teams
         .require_team(team)
@@ -143,6 +151,26 @@ async fn identify_member(
         token,
         is_charged,
     }))
+}
+
+/// Lets a connection end with the token of its request, or with that for which the gateway acts.
+async fn bind_connection(
+    host: &Host,
+    caller: &Caller,
+    token: Option<&TokenInfo>,
+    headers: &mut HeaderMap,
+) -> Result<()> {
+    let (tokens, named) = (&host.teams.tokens, headers.remove(TOKEN_ID));
+    match (token, &caller.origin, named) {
+        (Some(token), ..) => caller.pass.rest_on(tokens.watch(&token.id)),
+        (None, Origin::Daemon, Some(id)) => {
+            let token = tokens.confirm(id.to_str().unwrap_or("")).await?;
+            caller.pass.rest_on(tokens.watch(&token.id));
+        }
+        (None, Origin::Stranger, _) => {}
+        (None, ..) => caller.pass.rest_on_nothing(),
+    }
+    Ok(())
 }
 
 /// Removes the token from a request. An `Authorization` of another form is a model's key.

@@ -15,6 +15,7 @@ use tidepool_proto::teams::{qualify, qualify_image};
 use super::rules::{Payload, Rule};
 use crate::api::responses::MAX_REQUEST;
 use crate::error::{HostError, Result};
+use crate::teams::grants::covers_mount;
 
 type Qualify = fn(Option<&str>, &str) -> String;
 
@@ -134,12 +135,9 @@ fn check_private_networks(is_wanted: bool, team: &TeamInfo) -> Result<()> {
     Ok(())
 }
 
-/// A grant covers no directory below it: a sandbox could replace that with a symbolic link.
 fn is_granted(mount: &MountSpec, grants: &[String]) -> bool {
-    grants.iter().any(|grant| match grant.strip_suffix(":ro") {
-        Some(path) => mount.read_only && Path::new(path) == Path::new(&mount.source),
-        None => Path::new(grant) == Path::new(&mount.source),
-    })
+    let source = Path::new(&mount.source);
+    (grants.iter()).any(|grant| covers_mount(grant, source, mount.read_only))
 }
 
 fn refuse(team: &TeamInfo, wish: &str, option: &str) -> HostError {

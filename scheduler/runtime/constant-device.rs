@@ -2,8 +2,9 @@
 //! device number of the sandbox's files, whose real one changes with each restore and fork. See
 //! `docs/design/49-file-identity.md`.
 //!
-//! `build.rs` compiles this file by itself. It needs no symbol of the C library but `errno` and the
-//! program's name, so it fits every version. It makes the system calls of the replaced functions.
+//! `build.rs` compiles this file by itself. It makes the system calls of the replaced functions, so
+//! it fits every version of the C library. It must also load into programs without a C library:
+//! take every outside symbol through `find_symbol`.
 
 #![no_std]
 
@@ -15,8 +16,13 @@ const DEVICE_FILE: &CStr = c"/.tidepool/device";
 /// For another file system that gets the first number. The kernel would give this minor out after a
 /// million mounts.
 const SPARE_DEVICE: u64 = encode_device(0, 0xf_ffff);
-/// The host finds the first word in this library, and writes the number into the second.
-static FIRST_DEVICE: [u64; 2] = [u64::from_ne_bytes(*b"1st dev:"), 0];
+/// The host finds the first word in this library, and writes the number into the second. By the
+/// third it tells this library from that of release 48473922, which needs the C library.
+static FIRST_DEVICE: [u64; 3] = [
+    u64::from_ne_bytes(*b"1st dev:"),
+    0,
+    u64::from_ne_bytes(*b"no libc."),
+];
 /// These compare the results of `stat` with `/proc`, and remember nothing. They get real numbers.
 const PROC_TOOLS: [&[u8]; 4] = [b"fuser\0", b"lsof\0", b"lsfd\0", b"lslocks\0"];
 
@@ -47,9 +53,22 @@ static REAL_DEVICE: AtomicPtr<AtomicU64> = AtomicPtr::new(core::ptr::null_mut())
 #[unsafe(link_section = ".init_array")]
 static AT_START: extern "C" fn() -> u64 = read_real_device;
 
-unsafe extern "C" {
-    safe fn __errno_location() -> *mut c_int;
-    static __progname: *const u8;
+/// Returns the address of a symbol, or null if the program lacks it. Stable Rust has weak
+/// references only in assembly.
+macro_rules! find_symbol {
+    ($name:literal) => {{
+        let address: *const ();
+        // SAFETY: reads an entry that the loader has filled.
+        unsafe {
+            core::arch::asm!(
+                concat!(".weak ", $name),
+                concat!("mov {}, qword ptr [rip + ", $name, "@GOTPCREL]"),
+                out(reg) address,
+                options(pure, nomem, nostack, preserves_flags),
+            );
+        }
+        address
+    }};
 }
 
 const fn encode_device(major: u32, minor: u32) -> u64 {
@@ -78,10 +97,23 @@ unsafe fn call_kernel(number: usize, arguments: [usize; 5]) -> isize {
     result
 }
 
+fn set_errno(number: c_int) {
+    type Locate = Option<extern "C" fn() -> *mut c_int>;
+    let address = find_symbol!("__errno_location");
+    // SAFETY: this function of the C library returns the address of the thread's `errno`.
+    unsafe {
+        if let Some(locate) = core::mem::transmute::<*const (), Locate>(address) {
+            *locate() = number;
+        }
+    }
+}
+
 fn is_proc_tool() -> bool {
+    let variable = find_symbol!("__progname").cast::<*const u8>();
+    // SAFETY: this variable of the C library is a pointer.
+    let name = unsafe { variable.as_ref() }.map_or(core::ptr::null(), |name| *name);
     // SAFETY: the name is a C string, and a comparison ends at its zero at the latest.
-    let is_at =
-        |(at, byte): (usize, &u8)| unsafe { !__progname.is_null() && *__progname.add(at) == *byte };
+    let is_at = |(at, byte): (usize, &u8)| unsafe { !name.is_null() && *name.add(at) == *byte };
     PROC_TOOLS
         .iter()
         .any(|tool| tool.iter().enumerate().all(is_at))
@@ -133,8 +165,7 @@ unsafe fn call_and_replace(number: usize, arguments: [usize; 5], replace: impl F
         // SAFETY: the caller vouches for the arguments.
         let result = unsafe { call_kernel(number, arguments) };
         if result < 0 {
-            // SAFETY: the address of this thread's `errno`.
-            unsafe { *__errno_location() = -result as c_int };
+            set_errno(-result as c_int);
             return -1;
         }
         // If the process was restored meanwhile, the result may name either device.

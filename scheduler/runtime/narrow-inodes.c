@@ -29,16 +29,18 @@ struct glob {
 };
 _Static_assert(sizeof(struct stat) == 88 && sizeof(struct stat64) == 96, "the layouts of glibc");
 
-int *__errno_location(void);
-long syscall(long, ...);
-void *malloc(u32), *realloc(void *, u32), *memcpy(void *, const void *, u32), free(void *);
-char *strcpy(char *, const char *);
-void qsort(void *, u32, u32, void *);
-void *opendir(const char *);
-int closedir(void *), readdir64_r(void *, struct dirent64 *, struct dirent64 **);
-struct dirent64 *readdir64(void *);
-int ftw64(const char *, void *, int), nftw64(const char *, void *, int, int);
-int glob64(const char *, int, void *, struct glob *);
+// The references are weak, so that this library also loads into programs without a C library.
+#define IMPORTED __attribute__((weak))
+IMPORTED int *__errno_location(void);
+IMPORTED long syscall(long, ...);
+IMPORTED void *malloc(u32), *realloc(void *, u32), *memcpy(void *, const void *, u32), free(void *);
+IMPORTED char *strcpy(char *, const char *);
+IMPORTED void qsort(void *, u32, u32, void *);
+IMPORTED void *opendir(const char *);
+IMPORTED int closedir(void *), readdir64_r(void *, struct dirent64 *, struct dirent64 **);
+IMPORTED struct dirent64 *readdir64(void *);
+IMPORTED int ftw64(const char *, void *, int), nftw64(const char *, void *, int, int);
+IMPORTED int glob64(const char *, int, void *, struct glob *);
 
 static int fail(int error) {
     *__errno_location() = error;

@@ -6,6 +6,7 @@
 mod blocked_calls;
 mod cpython;
 mod plain_results;
+pub(crate) mod preloaded_library;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,7 @@
 
 mod agent;
 mod healing;
+mod library;
 mod microvm;
 mod needs;
 mod operator;

@@ -88,6 +88,7 @@ pub use config::{
 };
 pub use container::call_watch::CallWatch;
 pub use container::cgroup::Usage;
+pub use container::device_number::update_library;
 pub use container::new_files::update_git_config;
 pub use error::{Result, SandboxError};
 pub use helper_cgroup::join_helper_cgroup;

@@ -10,7 +10,7 @@ use tidepool_inspector::memory::MemoryFiles;
 use tidepool_inspector::observation::Baseline;
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::teams::strip_team;
-use tidepool_runtime::{Created, State, update_git_config};
+use tidepool_runtime::{Created, State, update_git_config, update_library};
 
 use crate::backend::{Adoption, Launch, Started, offer_files_only};
 use crate::container::capturer::ContainerCapturer;
@@ -111,7 +111,7 @@ impl<'a> Starter<'a> {
         // Without that note, its checkpoints keep a process image.
         let pristine = self.launch.pristine;
         running.pristine = pristine.and_then(|note| MemoryFiles::deserialize(note).ok());
-        self.update_git_config().await;
+        self.update_released_files().await;
         self.hand_over(running).map(Adoption::Alive)
     }
 
@@ -139,7 +139,7 @@ impl<'a> Starter<'a> {
         }
         let mut running = self.observe_container(&created)?;
         runtime.start(name).await?;
-        self.update_git_config().await;
+        self.update_released_files().await;
         runtime.connect(name, key).await?;
         let pid = running.init_pid;
         running.pristine = Some(tokio::task::spawn_blocking(move || MemoryFiles::read(pid)).await?);
@@ -172,7 +172,7 @@ impl<'a> Starter<'a> {
                 .add(name.clone(), lazy.packs.clone());
         }
         let running = self.observe_container(&created)?;
-        self.update_git_config().await;
+        self.update_released_files().await;
         Ok(running)
     }
 
@@ -203,11 +203,14 @@ impl<'a> Starter<'a> {
         })
     }
 
-    async fn update_git_config(&self) {
+    /// Updates the files that an earlier release has written into the sandbox.
+    async fn update_released_files(&self) {
         let (runtime, launch) = (&self.host.runtime, self.launch);
-        let updated = runtime.edit_files(&launch.name, |root, _| update_git_config(root));
+        let updated = runtime.edit_files(&launch.name, |root, _| {
+            update_git_config(root).and(update_library(root))
+        });
         if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
-            tracing::warn!(sandbox = %launch.sandbox, ?failed, "cannot update /etc/gitconfig");
+            tracing::warn!(sandbox = %launch.sandbox, ?failed, "cannot update files in /etc");
         }
     }
 

@@ -9,27 +9,38 @@ use std::path::Path;
 
 const GIT_CONFIG: &str = "etc/gitconfig";
 const GIT_HEADING: &str = "\n# Restores of this sandbox give files new change times.\n[core]\n";
-/// Both have one length, since CRIU refuses an open file whose size has changed.
 const GIT_SETTING: &str = "\ttrustctime = false \n";
 /// With this setting of release 38169c27, git misses a file that another of its size replaces.
 const RELEASED_GIT_SETTING: &str = "\tcheckStat = minimal\n";
-const MAX_GIT_CONFIG_BYTES: u64 = 1 << 20;
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// Replaces the setting that a release has given git. A user's own lacks our heading, and stays.
 ///
 /// Such a sandbox still needs one: the checkpoints of that release have no change times.
 pub fn update_git_config(root: &Path) -> io::Result<()> {
-    let Some(file) = open_inside(root, GIT_CONFIG, OFlags::RDONLY)? else {
-        return Ok(());
-    };
-    let mut text = Vec::new();
-    file.take(MAX_GIT_CONFIG_BYTES).read_to_end(&mut text)?;
-    let released = [GIT_HEADING, RELEASED_GIT_SETTING].concat();
-    for (at, part) in text.windows(released.len()).enumerate() {
-        if part == released.as_bytes() {
-            let file = open_inside(root, GIT_CONFIG, OFlags::WRONLY)?;
+    let [released, present] =
+        [RELEASED_GIT_SETTING, GIT_SETTING].map(|setting| [GIT_HEADING, setting].concat());
+    replace_inside(root, GIT_CONFIG, &released, &present)
+}
+
+/// Reads the start of a file of a sandbox. A missing file counts as empty.
+pub(super) fn read_inside(root: &Path, path: &str) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(file) = open_inside(root, path, OFlags::RDONLY)? {
+        file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
+}
+
+/// Overwrites each `old` in a file of a sandbox with `new`. Both have one length, since CRIU
+/// refuses an open file whose size has changed.
+pub(super) fn replace_inside(root: &Path, path: &str, old: &str, new: &str) -> io::Result<()> {
+    assert_eq!(old.len(), new.len());
+    for (at, part) in read_inside(root, path)?.windows(old.len()).enumerate() {
+        if part == old.as_bytes() {
+            let file = open_inside(root, path, OFlags::WRONLY)?;
             let file = file.ok_or_else(|| io::Error::other("it cannot be opened for writing"))?;
-            file.write_all_at(GIT_SETTING.as_bytes(), (at + GIT_HEADING.len()) as u64)?;
+            file.write_all_at(new.as_bytes(), at as u64)?;
         }
     }
     Ok(())
@@ -49,7 +60,7 @@ pub(super) fn append_inside(root: &Path, path: &str, text: &str) -> io::Result<(
 }
 
 /// Opens a regular file. The image may have a dangling link, a directory or a fifo there instead.
-pub(super) fn open_inside(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
+fn open_inside(root: &Path, path: &str, flags: OFlags) -> io::Result<Option<File>> {
     let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     // A link in the image must not lead to a file of the host.
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;

@@ -3,6 +3,7 @@
 import json
 import os
 import subprocess
+import time
 from datetime import UTC, datetime, timedelta
 
 import e2b
@@ -114,6 +115,19 @@ def test_keys_in_a_terminal_take_no_turn_and_outlast_a_restore(sandbox):
     kill(sandbox).pty.send_stdin(terminal.pid, b"c")
     kill(sandbox).pty.send_stdin(terminal.pid, b"d\n")
     wait_until(lambda: sandbox.files.exists("abcd"))
+
+
+def test_output_that_changes_after_a_restore_begins_again_and_is_flagged(sandbox):
+    script = "until [ -e go ]; do date +%s%N; sleep 0.1; done | tee times"
+    handle = sandbox.commands.run(script, background=True)
+    saved_ns, is_killed = time.time_ns(), False
+    for stdout, _, _ in handle:
+        if not is_killed and int(stdout.split()[-1]) > saved_ns:
+            kill(sandbox).files.write("go", "")
+            is_killed = True
+    result, times = handle.wait(), sandbox.files.read("times")
+    assert result.exit_code == 0 and result.error.startswith("output_changed")
+    assert result.stdout.endswith(f"\n{times}") and "stdout so far is void" in result.stderr
 
 
 def test_signed_url_serves_a_browser(sandbox):

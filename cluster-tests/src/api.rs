@@ -78,7 +78,10 @@ impl Api {
             let (mut stdout, mut stderr, mut replayed) = (Vec::new(), Vec::new(), false);
             loop {
                 match events.next_event().await? {
-                    ExecEvent::Started { replayed: r, .. } => replayed = r,
+                    // A second start voids the output before it.
+                    ExecEvent::Started { replayed: r, .. } => {
+                        (stdout, stderr, replayed) = (Vec::new(), Vec::new(), r);
+                    }
                     ExecEvent::Stdout { data, .. } => stdout.extend(STANDARD.decode(data)?),
                     ExecEvent::Stderr { data, .. } => stderr.extend(STANDARD.decode(data)?),
                     ExecEvent::Error { error } => return Err(error.into()),

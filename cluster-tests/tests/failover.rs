@@ -38,12 +38,25 @@ fn host_of(asked: &TestHost, sandbox: &str) -> usize {
 #[test]
 fn sandbox_answers_on_another_host_after_its_own_died() {
     let mut fleet = Fleet::new(3);
-    fleet.host(0).create("a");
+    let id = id_of(&fleet.host(0).create("a"));
     fleet
         .host(0)
         .exec("a", &format!("echo 1 > /root/f; {TICKER}"));
     assert_eq!(host_of(fleet.host(1), "a"), 0, "any host answers");
     assert_eq!(stdout_of(&fleet.host(1).exec("a", "cat /root/f")), "1\n");
+
+    // This command goes on from a checkpoint, and prints other times than its client has got.
+    let clock = "until [ -e /root/go ]; do date +%N; sleep 0.1; done | tee /root/times";
+    let mut clock = fleet
+        .host(1)
+        .command(["exec", "a", "--", "sh", "-c", clock]);
+    let clock = clock.stdout(Stdio::piped()).spawn().expect("it runs");
+    let times = fleet.host(0).upper_dir(&id).join("root/times");
+    let measure_times = || std::fs::metadata(&times).map_or(0, |times| times.len());
+    wait_until("the clock runs", || measure_times() > 0);
+    fleet.host(0).cli(["checkpoint", "create", "a"]).json();
+    let saved = measure_times();
+    wait_until("the clock goes on", || measure_times() > saved);
 
     // The machine dies under a command. The client only waits.
     let script = format!("echo 2 >> /root/f; sleep 2; cat /root/f; {IS_TICKING}");
@@ -56,6 +69,12 @@ fn sandbox_answers_on_another_host_after_its_own_died() {
     let answer = command.wait_with_output().expect("it ends").stdout;
     let answer: Value = serde_json::from_slice(&answer).expect("a document");
     assert_eq!(stdout_of(&answer), "1\n2\nalive\n", "{answer}");
+    assert_eq!(answer["output_changed"], Value::Null, "{answer}");
+    fleet.host(1).exec("a", "touch /root/go");
+    let clock = CommandOutput::wait_for(clock).json();
+    let times = fleet.host(1).exec("a", "cat /root/times");
+    assert_eq!(stdout_of(&clock), stdout_of(&times));
+    assert_eq!(clock["output_changed"], true, "{clock}");
     let holder = host_of(fleet.host(1), "a");
     assert_ne!(holder, 0);
 

@@ -10,7 +10,8 @@
 //!   `proto/tests/golden`; `docs/formats.md` describes them;
 //! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
 //!   defined in `proto/wire`;
-//! - [`api`], the host daemon's HTTP API.
+//! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one
+//!   command.
 //!
 //! A chunk is stored compressed, under a name that only its domain can compute:
 //!
@@ -36,6 +37,7 @@ pub mod codec;
 mod cpu;
 pub mod error;
 pub mod events;
+pub mod exec_output;
 pub mod features;
 pub mod history;
 pub mod hosts;

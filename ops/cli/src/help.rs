@@ -177,6 +177,8 @@ With --json the output is one line of JSON at the end, with status, turn, replay
 stdout_base64 and stderr_base64. Further fields appear only if they are true:
   stdout_truncated, stderr_truncated   the output was over 64 MiB; the document has its start
   truncated                            the recorded output is incomplete
+  output_changed                       the command ran again after a failover and printed other
+                                       output than before; the document has the new output
 
 Examples:
   tidepool exec web -- ls -la /root

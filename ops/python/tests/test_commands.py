@@ -82,27 +82,45 @@ async def test_async_commands_run_side_by_side(async_client):
     assert [result.text for result in results] == list("abcd")
 
 
-@pytest.mark.parametrize(
-    ("resumed", "offset", "text", "truncated"),
-    [
-        (True, 0, "abc", False),
-        (True, 2, "abcY", False),
-        (True, 9, "abcXY", True),
-        (False, 0, "XY", False),
-    ],
-)
-async def test_output_after_a_second_start_is_merged_or_replaced(resumed, offset, text, truncated):
-    lines = [
-        {"type": "started"},
-        {"type": "stdout", "offset": 0, "data": b64encode(b"abc")},
-        {"type": "started", "resumed": resumed},
-        {"type": "stdout", "offset": offset, "data": b64encode(b"XY")},
-        {"type": "exit", "status": {"code": 0}, "turn": {"checkpoint": ""}},
-    ]
+async def join_answers(*answers):
+    """Each answer is `resumed`, an offset, and the output from there."""
+    lines, progress = [], ExecProgress()
+    for resumed, offset, data in answers:
+        lines.append({"type": "started", "resumed": resumed})
+        for at in range(0, len(data), 30_001):
+            piece = b64encode(data[at : at + 30_001])
+            lines.append({"type": "stdout", "offset": offset + at, "data": piece})
+    lines.append({"type": "exit", "status": {"code": 0}, "turn": {"checkpoint": ""}})
 
     async def read_events():
-        for event in filter(None, map(ExecProgress().take_new, lines)):
-            yield event
+        for line in lines:
+            for event in progress.take_new(line):
+                yield event
 
     result = await collect_result(read_events(), None)
-    assert (result.text, result.truncated) == (text, truncated)
+    return result.stdout, result.truncated, result.output_changed
+
+
+@pytest.mark.parametrize("resumed", [True, False])
+@pytest.mark.parametrize("new", [b"abc", b"abcd", b"aXc", b"aXcd", b"ab", b""])
+async def test_result_has_the_new_output_and_tells_if_that_changed(resumed, new):
+    expected = (new, False, not new.startswith(b"abc"))
+    assert await join_answers((False, 0, b"abc"), (resumed, 0, new)) == expected
+    for first in True, False:
+        answers = (False, 0, b"abc"), (first, 0, b"a"), (resumed, 0, new)
+        assert await join_answers(*answers) == expected
+
+
+async def test_missing_output_is_flagged():
+    assert await join_answers((False, 0, b"abc"), (True, 9, b"XY")) == (b"abcXY", True, False)
+
+
+@pytest.mark.parametrize("at", [None, 12_288, 200_000, 499_999])
+async def test_one_different_byte_is_found_anywhere_in_long_output(at):
+    new = bytearray(os.urandom(600_000))
+    old = bytes(new[:500_000])
+    if at:
+        new[at] ^= 1
+    # The sandbox has kept only the end of the output.
+    joined = await join_answers((False, 0, old), (True, 10_000, new[10_000:]))
+    assert joined == ((new[10_000:], True, True) if at else (new, False, False))

@@ -62,8 +62,11 @@ async def test_host_killed_during_calls_runs_each_once(async_client, addresses, 
         script = f"head -c 2500000 >b; {WAIT}; cat b - | sha256sum"
         fed = await begin_command(sandbox, script, input=data)
         anew = await begin_command(sandbox, f"echo 1 >>c; {WAIT}; cat c")
+        changed = await begin_command(sandbox, f"date +%s%N | tee d; {WAIT}")
         await asyncio.to_thread(kill_host, sandbox)
         await sandbox.files.write("go", data)
+        assert (await changed).output_changed and not (await anew).output_changed
+        assert (await changed).stdout == await sandbox.files.read("d") + b"waiting\n"
         assert (await resumed).text == (await anew).text == "waiting\n1\n"
         assert (await fed).text == f"waiting\n{hashlib.sha256(data).hexdigest()}  -\n"
         assert await sandbox.files.read("go") == data

@@ -8,6 +8,7 @@ import math
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Any, TypedDict
 from urllib.parse import quote
 
@@ -67,7 +68,7 @@ class AsyncCommand:
         while not isinstance(event, Exit):
             async with retry, self._api.open("POST", path, json=self._request) as response:
                 async for line in read_lines(response):
-                    if event := progress.take_new(line):
+                    for event in progress.take_new(line):
                         yield event
                     retry.note_progress()
                 if not isinstance(event, Exit):
@@ -78,7 +79,8 @@ class AsyncCommand:
         result = await collect_result(self.stream(), max_output)
         if result.truncated:
             # A late reader of a running command gets only recent output. The journal has more.
-            result = await collect_result(self.stream(), max_output)
+            recorded = await collect_result(self.stream(), max_output)
+            result = replace(recorded, output_changed=result.output_changed)
         return result
 
     async def send(self, data: str | bytes, *, close: bool = False) -> None:
@@ -133,7 +135,7 @@ async def stream_with_input(
                     await asyncio.gather(*done)  # Raises the error of a sender too.
                 if (event := reading.result()) is None:
                     return
-                if isinstance(event, Started) and event.pid is not None:
+                if isinstance(event, Started) and event.pid and not event.output_changed:
                     sending = AsyncCommand(api, sandbox_id, request).send(data, close=True)
                     tasks.add(asyncio.create_task(sending))
                 yield event

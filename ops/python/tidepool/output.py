@@ -8,44 +8,85 @@ from collections.abc import AsyncIterable
 
 from .errors import parse_error
 from .records import ExecEvent, ExecResult, Exit, Json, Output, Started, Stream
+from .repeats import StreamProgress
 
 
 class ExecProgress:
-    """Drops the events and output that repeat when another host resumes a command."""
+    """Joins the answers for one command. Output goes on where it stopped, or a `Started` voids it.
+
+    Repeated output is dropped only if it equals the bytes that the reader has.
+    """
 
     def __init__(self) -> None:
-        self._positions: dict[Stream, int] = {}
-        self._has_gap = False
+        self._pid: int | None = None
+        self._streams: dict[Stream, StreamProgress] = {}
+        # Voided output that the new run has not repeated yet. It only decides `_has_changed`.
+        self._voided: dict[Stream, StreamProgress] = {}
+        self._has_changed = False
 
-    def take_new(self, line: Json) -> ExecEvent | None:
+    def take_new(self, line: Json) -> list[ExecEvent]:
         match line["type"]:
-            case "started" if not (line.get("resumed") and self._positions):
-                self._positions, self._has_gap = {"stdout": 0, "stderr": 0}, False
-                return Started(line.get("pid"))
+            case "started":
+                return self._take_start(line)
             case "stdout" | "stderr":
                 return self._take_output(line["type"], line)
             case "exit":
-                turn = line["turn"]
-                follows = turn.get("checkpoint_follows")
-                return Exit(
-                    code=parse_status(line["status"]),
-                    timed_out=line["status"] == "timed_out",
-                    truncated=self._has_gap or line.get("truncated", False),
-                    checkpoint=f"@{turn['turn']}" if follows else turn["checkpoint"],
-                    diverged=turn.get("diverged"),
-                    egress=tuple(turn.get("egress", ())),
-                )
+                events = self._restart_output() if self._is_behind() else []
+                return [*events, self._parse_exit(line)]
             case "error":
                 raise parse_error(line["error"])
-        return None
+        return []
 
-    def _take_output(self, stream: Stream, line: Json) -> Output | None:
-        position = self._positions[stream]
-        offset, data = line.get("offset", position), b64decode(line["data"])
-        self._has_gap |= offset > position
-        self._positions[stream] = max(position, offset + len(data))
-        new = data[max(0, position - offset) :]
-        return Output(stream, new) if new else None
+    def _is_behind(self) -> bool:
+        return any(progress.is_behind for progress in self._streams.values())
+
+    def _take_start(self, line: Json) -> list[ExecEvent]:
+        self._pid = line.get("pid")
+        for progress in [*self._streams.values(), *self._voided.values()]:
+            progress.rewind()
+        if line.get("resumed") and self._streams:
+            return []
+        # Output that is still void begins with the newer output, and is longer.
+        voided = self._streams | self._voided
+        self._voided = {stream: old for stream, old in voided.items() if old.is_behind}
+        self._streams = {"stdout": StreamProgress(), "stderr": StreamProgress()}
+        output_changed = line.get("output_changed", False)
+        self._has_changed |= output_changed
+        return [Started(self._pid, output_changed=output_changed)]
+
+    def _take_output(self, stream: Stream, line: Json) -> list[ExecEvent]:
+        progress = self._streams[stream]
+        offset, data = line.get("offset", progress.position), b64decode(line["data"])
+        if (new := progress.take(offset, data)) is None:
+            return self._restart_output()
+        if not self._is_behind():
+            for progress in self._streams.values():
+                progress.drop_held()
+        if old := self._voided.get(stream):
+            differs = old.take(offset, data) is None
+            self._has_changed |= differs
+            if differs or not old.is_behind:
+                del self._voided[stream]
+        return [Output(stream, new)] if new else []
+
+    def _restart_output(self) -> list[ExecEvent]:
+        self._has_changed = True
+        held = [Output(stream, progress.restart()) for stream, progress in self._streams.items()]
+        return [Started(self._pid, output_changed=True), *(piece for piece in held if piece.data)]
+
+    def _parse_exit(self, line: Json) -> Exit:
+        turn = line["turn"]
+        has_gap = any(progress.has_gap for progress in self._streams.values())
+        has_changed = self._has_changed or bool(self._voided)
+        return Exit(
+            code=parse_status(line["status"]),
+            timed_out=line["status"] == "timed_out",
+            truncated=has_gap or line.get("truncated", False),
+            checkpoint=f"@{turn['turn']}" if turn.get("checkpoint_follows") else turn["checkpoint"],
+            diverged=turn.get("diverged"),
+            egress=tuple(turn.get("egress", ())),
+            output_changed=has_changed or line.get("output_changed", False),
+        )
 
 
 def parse_status(status: str | dict[str, int]) -> int:
@@ -78,4 +119,5 @@ async def collect_result(events: AsyncIterable[ExecEvent], max_output: int | Non
         stderr,
         diverged=end.diverged,
         egress=end.egress,
+        output_changed=end.output_changed,
     )

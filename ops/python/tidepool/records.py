@@ -84,6 +84,8 @@ class Started:
     """The command's output begins. If this comes again, the output before it is void."""
 
     pid: int | None
+    output_changed: bool = field(default=False, kw_only=True)
+    """The command goes on from a checkpoint, but prints other output than it had."""
 
 
 @dataclass(frozen=True)
@@ -107,6 +109,8 @@ class Exit:
     """An earlier command ran again after a restore, with another result than it had returned."""
     egress: tuple[str, ...] = field(default=(), kw_only=True)
     """Requests to the outside that were refused, replayed or left in doubt."""
+    output_changed: bool = field(default=False, kw_only=True)
+    """The command ran again, and its output does not begin with the output of the first run."""
 
 
 ExecEvent = Started | Output | Exit

@@ -1,7 +1,5 @@
 //! Requests and events of commands. The host, the CLI and the E2B gateway share them.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -120,8 +118,8 @@ pub struct SendSignal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ExecEvent {
-    /// Comes again if the sandbox's host died and the command runs anew: the output before it is
-    /// void.
+    /// Comes again if the sandbox's host died, and the command runs anew or prints other output
+    /// than it had: the output before it is void.
     Started {
         key: String,
         /// The turn that the command ends, unless another one ends first. `exit` has the final one.
@@ -132,6 +130,10 @@ pub enum ExecEvent {
         /// The command was started before, and goes on.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         resumed: bool,
+        /// The command goes on from a checkpoint, but its output differs from the output that was
+        /// sent. The new output follows from its beginning.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        output_changed: bool,
         /// Its process id inside the sandbox, unless it is replayed or could not start.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pid: Option<u32>,
@@ -153,121 +155,41 @@ pub enum ExecEvent {
     Exit {
         status: ExitStatus,
         turn: Box<TurnInfo>,
-        /// The journal lacks output of the command; every replay lacks it too.
+        /// The journal lacks output of the command; every replay lacks it too. With
+        /// `output_changed`, only this answer may lack it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         truncated: bool,
+        /// The command ran again, and its output does not begin with the output that was sent
+        /// before. Only the output after the last `started` is valid.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        output_changed: bool,
     },
     /// The turn is not committed. The command may have run.
     Error { error: ApiError },
 }
 
-/// Filters out the events and output that repeat when another host resumes a command.
-#[derive(Debug, Clone, Default)]
-pub struct ExecProgress {
-    has_started: bool,
-    /// The bytes read so far.
-    stdout: u64,
-    stderr: u64,
+/// One of the two outputs of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OutputStream {
+    Stdout,
+    Stderr,
 }
 
-impl ExecProgress {
-    /// Skips all that a running command has printed so far.
-    pub fn after(job: &JobInfo) -> Self {
-        Self {
-            has_started: true,
-            stdout: job.stdout_bytes,
-            stderr: job.stderr_bytes,
+impl OutputStream {
+    pub const BOTH: [Self; 2] = [Self::Stdout, Self::Stderr];
+
+    /// Builds the event for a piece of this stream. `data` is base64.
+    pub fn build_event(self, offset: Option<u64>, data: String) -> ExecEvent {
+        match self {
+            Self::Stdout => ExecEvent::Stdout { data, offset },
+            Self::Stderr => ExecEvent::Stderr { data, offset },
         }
     }
 
-    /// Returns whether output is missing before an event.
-    pub fn has_gap_before(&self, event: &ExecEvent) -> bool {
-        match event {
-            ExecEvent::Stdout { offset, .. } => *offset > Some(self.stdout),
-            ExecEvent::Stderr { offset, .. } => *offset > Some(self.stderr),
-            _ => false,
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Stdout => "stdout",
+            Self::Stderr => "stderr",
         }
-    }
-
-    /// Returns the part of an event that is new, if there is one.
-    pub fn take_new(&mut self, event: ExecEvent) -> Option<ExecEvent> {
-        match event {
-            ExecEvent::Started { resumed: true, .. } if self.has_started => None,
-            ExecEvent::Started { .. } => {
-                *self = Self {
-                    has_started: true,
-                    ..Self::default()
-                };
-                Some(event)
-            }
-            ExecEvent::Stdout { data, offset } => {
-                let known = self.stdout;
-                let data = skip_known(&mut self.stdout, offset, data)?;
-                let offset = offset.max(Some(known));
-                Some(ExecEvent::Stdout { data, offset })
-            }
-            ExecEvent::Stderr { data, offset } => {
-                let known = self.stderr;
-                let data = skip_known(&mut self.stderr, offset, data)?;
-                let offset = offset.max(Some(known));
-                Some(ExecEvent::Stderr { data, offset })
-            }
-            other => Some(other),
-        }
-    }
-}
-
-/// Returns the part of the base64 `data` that lies beyond `position`, and advances `position`.
-fn skip_known(position: &mut u64, offset: Option<u64>, data: String) -> Option<String> {
-    let padding = data.bytes().rev().take_while(|b| *b == b'=').count();
-    let len = (data.len() / 4 * 3).saturating_sub(padding) as u64;
-    let offset = offset.unwrap_or(*position);
-    let known = position.saturating_sub(offset);
-    *position = (*position).max(offset + len);
-    if known == 0 {
-        return Some(data);
-    }
-    // The caller reports invalid base64.
-    let Ok(bytes) = STANDARD.decode(&data) else {
-        return Some(data);
-    };
-    let new = bytes.get(known as usize..).filter(|new| !new.is_empty());
-    new.map(|new| STANDARD.encode(new))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn output_of_a_resumed_command_goes_on_where_it_stopped() {
-        let mut progress = ExecProgress::default();
-        let mut read = |event| match progress.take_new(event)? {
-            ExecEvent::Stdout { data, .. } => Some(STANDARD.decode(data).expect("base64")),
-            _ => Some(Vec::new()),
-        };
-        let started = |resumed| ExecEvent::Started {
-            key: "k".into(),
-            turn: TurnNo(2),
-            replayed: false,
-            resumed,
-            pid: None,
-        };
-        let stdout = |offset, data: &str| ExecEvent::Stdout {
-            data: STANDARD.encode(data),
-            offset,
-        };
-        let text = |text: &str| Some(text.as_bytes().to_vec());
-        assert_eq!(read(started(false)), text(""));
-        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
-        assert_eq!(read(started(true)), None);
-        assert_eq!(read(stdout(Some(0), "ab")), None);
-        assert_eq!(read(stdout(Some(2), "cdef")), text("ef"));
-        assert_eq!(read(stdout(Some(9), "x")), text("x"), "something is lost");
-        assert_eq!(read(stdout(None, "yz")), text("yz"));
-        assert_eq!(read(started(false)), text(""), "it runs anew");
-        assert_eq!(read(stdout(Some(0), "abcd")), text("abcd"));
-        assert!(!progress.has_gap_before(&stdout(Some(4), "e")));
-        assert!(progress.has_gap_before(&stdout(Some(5), "f")));
     }
 }

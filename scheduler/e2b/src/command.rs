@@ -1,12 +1,14 @@
 //! One command, followed through restores and failovers by repeating its request under the same
 //! key. `envd/` runs processes and watchers with it.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_host_client::{Events, calls};
-use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, JobInfo, SendInput};
+use tidepool_proto::api::{ExecEvent, ExecRequest, JobInfo, OutputStream, SendInput};
+use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::error::{Code, Result, allow};
@@ -22,16 +24,27 @@ const DEATH_POLL: Duration = Duration::from_millis(10);
 pub(crate) enum CommandEvent {
     /// The process id; 0 if the command could not start or its result is replayed.
     Started(u32),
-    Stdout(Vec<u8>),
-    Stderr(Vec<u8>),
+    Output(OutputStream, Vec<u8>),
+    /// After a restore, the command prints other output than before. The stream begins again.
+    Changed {
+        stream: OutputStream,
+        has_open_line: bool,
+    },
     /// The last event. The command's turn is committed.
-    Ended(ExitStatus),
+    Ended {
+        status: ExitStatus,
+        output_changed: bool,
+        /// Output is missing, at least in the journal.
+        truncated: bool,
+    },
 }
 
 pub(crate) struct Command {
     sandbox: Sandbox,
     request: ExecRequest,
-    progress: ExecProgress,
+    reader: OutputReader,
+    /// Events that the reader has returned, and the caller has not got yet.
+    unread: VecDeque<ReadEvent>,
     events: Option<Events<ExecEvent>>,
     /// The reader has joined late and got nothing yet, so missing output is no loss.
     is_joining: bool,
@@ -43,7 +56,8 @@ impl Command {
         Self {
             sandbox: sandbox.clone(),
             request,
-            progress: ExecProgress::default(),
+            reader: OutputReader::default(),
+            unread: VecDeque::new(),
             events: None,
             is_joining: false,
         }
@@ -52,7 +66,7 @@ impl Command {
     /// Follows a running command from now on. Skips its `Started` event and its earlier output.
     pub(crate) fn follow(sandbox: &Sandbox, job: &JobInfo) -> Self {
         Self {
-            progress: ExecProgress::after(job),
+            reader: OutputReader::after(job),
             is_joining: true,
             ..Self::new(sandbox, job.request.clone())
         }
@@ -80,35 +94,53 @@ impl Command {
 
     /// Reads one event. Returns `None` if it repeats an earlier event.
     async fn read_event(&mut self) -> Result<Option<CommandEvent>> {
-        let events = match &mut self.events {
-            Some(events) => events,
-            none => {
-                let call = calls::run_exec(&self.sandbox.id, &self.request);
-                none.insert(self.sandbox.ask(call).await?)
-            }
-        };
-        let event = events.next_event().await?;
-        if !self.is_joining && self.progress.has_gap_before(&event) {
-            let text =
-                "output was lost while a connection was broken; connect to the process again";
-            return Err(Code::Failed.because(text));
+        if self.unread.is_empty() {
+            let events = match &mut self.events {
+                Some(events) => events,
+                none => {
+                    let call = calls::run_exec(&self.sandbox.id, &self.request);
+                    none.insert(self.sandbox.ask(call).await?)
+                }
+            };
+            let news = self.reader.read(events.next_event().await?);
+            self.unread = news.map_err(|e| Code::Failed.because(e))?.into();
         }
-        let decode = |data| STANDARD.decode(data).map_err(|e| Code::Failed.because(e));
-        let new = self.progress.take_new(event);
-        self.is_joining &= new.is_none();
-        Ok(Some(match new {
+        let event = match self.unread.pop_front() {
             None => return Ok(None),
-            Some(ExecEvent::Error { error }) => return Err(error.into()),
-            Some(ExecEvent::Started { pid, .. }) => CommandEvent::Started(pid.unwrap_or(0)),
-            Some(ExecEvent::Stdout { data, .. }) => CommandEvent::Stdout(decode(data)?),
-            Some(ExecEvent::Stderr { data, .. }) => CommandEvent::Stderr(decode(data)?),
-            Some(ExecEvent::Exit { status, .. }) => CommandEvent::Ended(status),
-        }))
+            Some(ReadEvent::Gap) if self.is_joining => return Ok(None),
+            Some(ReadEvent::Gap) => {
+                let text =
+                    "output was lost while a connection was broken; connect to the process again";
+                return Err(Code::Failed.because(text));
+            }
+            Some(ReadEvent::Error(error)) => return Err(error.into()),
+            Some(ReadEvent::Started { pid, .. }) => CommandEvent::Started(pid.unwrap_or(0)),
+            Some(ReadEvent::Output(stream, data)) => CommandEvent::Output(stream, data),
+            Some(ReadEvent::Changed {
+                stream,
+                has_open_line,
+            }) => CommandEvent::Changed {
+                stream,
+                has_open_line,
+            },
+            Some(ReadEvent::Exit {
+                status,
+                output_changed,
+                truncated,
+                ..
+            }) => CommandEvent::Ended {
+                status,
+                output_changed,
+                truncated,
+            },
+        };
+        self.is_joining = false;
+        Ok(Some(event))
     }
 
     pub(crate) async fn wait_for_end(&mut self) -> Result<ExitStatus> {
         loop {
-            if let CommandEvent::Ended(status) = self.next_event().await? {
+            if let CommandEvent::Ended { status, .. } = self.next_event().await? {
                 return Ok(status);
             }
         }

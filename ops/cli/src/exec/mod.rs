@@ -17,7 +17,8 @@ use clap::Args;
 use futures::StreamExt;
 use serde::Serialize;
 use tidepool_host_client::{ClientError, Events, calls};
-use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest, TurnInfo};
+use tidepool_proto::api::{ExecEvent, ExecRequest, TurnInfo};
+use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -30,7 +31,7 @@ use crate::key::{generate_key, parse_key, shell_quote};
 use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
-use sink::{CollectedOutput, OutputSink, Target, WriterState};
+use sink::{CollectedOutput, OutputSink, WriterState};
 use wait_notes::WaitNotes;
 
 const SIGINT: u8 = 2;
@@ -115,6 +116,7 @@ struct FinishedCommand {
     replayed: bool,
     /// The recorded output is incomplete.
     truncated: bool,
+    output_changed: bool,
 }
 
 /// The output with `--json`.
@@ -126,6 +128,9 @@ struct Document<'a> {
     /// The recorded output is incomplete.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
+    /// The command ran again, and printed other output than before. The document has the new one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    output_changed: bool,
     stdout_base64: String,
     stderr_base64: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -282,10 +287,10 @@ impl Exec {
         // Input that was sent is not kept, so an interactive command is not repeated.
         let may_repeat =
             self.client.has_others() && !self.request.stdin && self.request.tty.is_none();
-        let (mut started, mut progress) = (Some(started), ExecProgress::default());
+        let (mut started, mut reader) = (Some(started), OutputReader::default());
         let mut tries = if may_repeat { MAX_REPEATS } else { 0 };
         loop {
-            match self.handle_answer(sink, &mut started, &mut progress).await {
+            match self.handle_answer(sink, &mut started, &mut reader).await {
                 Err(f) if f.outcome_unknown && tries > 0 => {
                     tries -= 1;
                     self.ui.note(&format!("{}; asking another host", f.message));
@@ -301,7 +306,7 @@ impl Exec {
         &self,
         sink: &mut OutputSink,
         started: &mut Option<oneshot::Sender<Started>>,
-        progress: &mut ExecProgress,
+        reader: &mut OutputReader,
     ) -> Result<FinishedCommand, Failure> {
         let call = calls::run_exec(&self.sandbox, &self.request);
         let mut events = match self.client.host.ask(&call).await {
@@ -311,74 +316,70 @@ impl Exec {
         };
         let mut replayed = false;
         loop {
-            // If another host resumes the command, skip its `Started` and the known output.
-            // Any other `Started` passes, and the output begins again.
-            let Some(event) = progress.take_new(self.next_event(&mut events).await?) else {
-                continue;
-            };
-            match event {
-                ExecEvent::Started { replayed: r, .. } => {
-                    replayed = r;
-                    match started.take() {
-                        Some(started) => drop(started.send(Started { replayed })),
-                        None => {
-                            self.ui
-                                .note("the sandbox moved to another host; the output begins again");
-                            sink.restart();
+            for event in self.read_events(&mut events, reader).await? {
+                match event {
+                    ReadEvent::Started { replayed: r, .. } => {
+                        replayed = r;
+                        if let Some(started) = started.take() {
+                            drop(started.send(Started { replayed }));
                         }
                     }
-                }
-                ExecEvent::Stdout { data, .. } => {
-                    self.write_output(sink, Target::Stdout, &data).await?
-                }
-                ExecEvent::Stderr { data, .. } => {
-                    self.write_output(sink, Target::Stderr, &data).await?
-                }
-                ExecEvent::Exit {
-                    status,
-                    turn,
-                    truncated,
-                } => {
-                    return Ok(FinishedCommand {
+                    ReadEvent::Output(stream, bytes) => sink.write(stream, bytes).await,
+                    ReadEvent::Gap => self.ui.warn("a part of the output is missing here"),
+                    ReadEvent::Changed {
+                        stream,
+                        has_open_line,
+                    } => {
+                        sink.restart(stream, has_open_line).await;
+                        self.ui.warn(&format!(
+                            "the command ran again after a restore and prints other output; its \
+                             {} so far is void and begins again",
+                            stream.name()
+                        ));
+                    }
+                    ReadEvent::Exit {
                         status,
                         turn,
-                        replayed,
                         truncated,
-                    });
-                }
-                // The sender `started` is `Some` only before the start. A replay runs nothing.
-                ExecEvent::Error { error } if started.is_some() || replayed => {
-                    return Err(error.into());
-                }
-                ExecEvent::Error { error } => {
-                    let failure = Failure::from(error)
-                        .hint("the command may have run, but its turn is not committed");
-                    return Err(self.with_repeat_hint(failure));
+                        output_changed,
+                    } => {
+                        return Ok(FinishedCommand {
+                            status,
+                            turn,
+                            replayed,
+                            truncated,
+                            output_changed,
+                        });
+                    }
+                    // The sender `started` is `Some` only before the start. A replay runs nothing.
+                    ReadEvent::Error(error) if started.is_some() || replayed => {
+                        return Err(error.into());
+                    }
+                    ReadEvent::Error(error) => {
+                        let failure = Failure::from(error)
+                            .hint("the command may have run, but its turn is not committed");
+                        return Err(self.with_repeat_hint(failure));
+                    }
                 }
             }
         }
     }
 
-    async fn next_event(&self, events: &mut Events<ExecEvent>) -> Result<ExecEvent, Failure> {
-        events.next_event().await.map_err(|e| match e {
+    /// Reads one event of the daemon, and returns the news in it.
+    async fn read_events(
+        &self,
+        events: &mut Events<ExecEvent>,
+        reader: &mut OutputReader,
+    ) -> Result<Vec<ReadEvent>, Failure> {
+        let event = events.next_event().await.map_err(|e| match e {
             ClientError::Lost(why) => self.connection_lost(&why),
             e => self.with_repeat_hint(e.into()),
-        })
-    }
-
-    async fn write_output(
-        &self,
-        sink: &mut OutputSink,
-        target: Target,
-        data: &str,
-    ) -> Result<(), Failure> {
-        let bytes = BASE64.decode(data).map_err(|e| {
+        })?;
+        reader.read(event).map_err(|e| {
             self.with_repeat_hint(Failure::failed(format!(
                 "unexpected answer from the host daemon: the output is not base64: {e}"
             )))
-        })?;
-        sink.write(target, bytes).await;
-        Ok(())
+        })
     }
 
     /// Adds the hint to repeat the command: the recorded result still has the unwritten output.
@@ -403,7 +404,17 @@ impl Exec {
                 human::escape(&turn.key)
             ));
         }
-        if ended.truncated {
+        if ended.output_changed {
+            // The first warning may lie far back, between two outputs.
+            self.ui.warn(&format!(
+                "the output changed when the command ran again; repeat the command with `--key {}` \
+                 to print only its recorded output",
+                shell_quote(&self.request.key)
+            ));
+        }
+        if ended.truncated && ended.output_changed {
+            self.ui.warn("a part of the new output is missing");
+        } else if ended.truncated {
             self.ui.warn(&format!(
                 "the recorded output of turn {} is incomplete: it was over 512 MiB, the disk was \
                  full, or the daemon was down",
@@ -455,6 +466,7 @@ impl Exec {
                 turn,
                 replayed: ended.replayed,
                 truncated: ended.truncated,
+                output_changed: ended.output_changed,
                 stdout_base64: BASE64.encode(&out.stdout.bytes),
                 stderr_base64: BASE64.encode(&out.stderr.bytes),
                 stdout_truncated: out.stdout.truncated,

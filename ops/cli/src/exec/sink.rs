@@ -5,6 +5,7 @@
 use std::io;
 
 use rustix::io::Errno;
+use tidepool_proto::api::OutputStream;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::Failure;
@@ -16,12 +17,6 @@ const MAX_COLLECTED: usize = 64 << 20;
 const QUEUE_LENGTH: usize = 64;
 /// The exit code that shells report for a process killed by SIGPIPE.
 const CLOSED_PIPE_CODE: u8 = 141;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
-    Stdout,
-    Stderr,
-}
 
 /// One output in memory.
 #[derive(Debug, Default)]
@@ -37,8 +32,17 @@ pub(super) struct CollectedOutput {
     pub(super) stderr: CollectedStream,
 }
 
+impl CollectedOutput {
+    fn get_mut(&mut self, target: OutputStream) -> &mut CollectedStream {
+        match target {
+            OutputStream::Stdout => &mut self.stdout,
+            OutputStream::Stderr => &mut self.stderr,
+        }
+    }
+}
+
 pub(super) enum OutputSink {
-    Stream(mpsc::Sender<(Target, Vec<u8>)>),
+    Stream(mpsc::Sender<(OutputStream, Vec<u8>)>),
     Collect(Box<CollectedOutput>),
 }
 
@@ -54,16 +58,16 @@ impl OutputSink {
 
     /// Writes the output to stdout and stderr as it arrives.
     pub(super) fn stream() -> Result<(Self, WriterState), Failure> {
-        let (queue, mut pieces) = mpsc::channel::<(Target, Vec<u8>)>(QUEUE_LENGTH);
+        let (queue, mut pieces) = mpsc::channel::<(OutputStream, Vec<u8>)>(QUEUE_LENGTH);
         let (ended, result) = oneshot::channel();
         std::thread::Builder::new()
             .name("output".to_owned())
             .spawn(move || {
                 while let Some((target, bytes)) = pieces.blocking_recv() {
                     let written = match target {
-                        Target::Stdout => write_all(rustix::stdio::stdout(), &bytes),
+                        OutputStream::Stdout => write_all(rustix::stdio::stdout(), &bytes),
                         // The command goes on without a reader of stderr.
-                        Target::Stderr => match write_all(rustix::stdio::stderr(), &bytes) {
+                        OutputStream::Stderr => match write_all(rustix::stdio::stderr(), &bytes) {
                             Err(Errno::PIPE | Errno::BADF) => Ok(()),
                             written => written,
                         },
@@ -83,16 +87,19 @@ impl OutputSink {
         Ok((OutputSink::Stream(queue), WriterState(Some(result))))
     }
 
-    /// Forgets collected output, since the command runs anew. Streamed output is not affected.
-    pub(super) fn restart(&mut self) {
-        if let OutputSink::Collect(kept) = self {
-            **kept = CollectedOutput::default();
+    /// Lets a stream begin again. Collected output is forgotten. Written output cannot be taken
+    /// back, so its last line is ended.
+    pub(super) async fn restart(&mut self, target: OutputStream, has_open_line: bool) {
+        match self {
+            OutputSink::Collect(kept) => *kept.get_mut(target) = CollectedStream::default(),
+            OutputSink::Stream(_) if has_open_line => self.write(target, b"\n".into()).await,
+            OutputSink::Stream(_) => {}
         }
     }
 
     /// Adds a piece of output. Blocks while the reader is slow, and for ever after a failed write,
     /// which [`WriterState::wait_for_failure`] reports.
-    pub(super) async fn write(&mut self, target: Target, bytes: Vec<u8>) {
+    pub(super) async fn write(&mut self, target: OutputStream, bytes: Vec<u8>) {
         match self {
             OutputSink::Stream(queue) => {
                 if queue.send((target, bytes)).await.is_err() {
@@ -100,10 +107,7 @@ impl OutputSink {
                 }
             }
             OutputSink::Collect(kept) => {
-                let kept = match target {
-                    Target::Stdout => &mut kept.stdout,
-                    Target::Stderr => &mut kept.stderr,
-                };
+                let kept = kept.get_mut(target);
                 let room = MAX_COLLECTED - kept.bytes.len();
                 kept.truncated |= bytes.len() > room;
                 kept.bytes
@@ -162,10 +166,11 @@ mod tests {
     #[tokio::test]
     async fn collected_output_over_the_limit_is_truncated() {
         let (mut sink, writing) = OutputSink::collect();
-        sink.write(Target::Stderr, vec![1; 10]).await;
-        sink.write(Target::Stdout, vec![2; MAX_COLLECTED - 1]).await;
-        sink.write(Target::Stdout, vec![3; 2]).await;
-        sink.write(Target::Stdout, vec![4; 2]).await;
+        sink.write(OutputStream::Stderr, vec![1; 10]).await;
+        sink.write(OutputStream::Stdout, vec![2; MAX_COLLECTED - 1])
+            .await;
+        sink.write(OutputStream::Stdout, vec![3; 2]).await;
+        sink.write(OutputStream::Stdout, vec![4; 2]).await;
         let kept = writing.finish(sink).await.unwrap().unwrap();
         assert_eq!(kept.stdout.bytes.len(), MAX_COLLECTED);
         assert!(kept.stdout.truncated && !kept.stderr.truncated);

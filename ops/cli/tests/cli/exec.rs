@@ -162,6 +162,33 @@ fn incomplete_recorded_output_causes_a_warning() {
 }
 
 #[test]
+fn repeated_output_is_skipped_only_if_it_is_equal() {
+    for resumed in [true, false] {
+        let again = json!({"type": "started", "key": "k", "replayed": false, "resumed": resumed});
+        for (new, printed, is_changed) in [
+            ("id 17, done", "id 17, done", false),
+            ("id 42, done", "id 17\nid 42, done", true),
+            ("id", "id 17\nid", true),
+        ] {
+            let server = server([
+                started(false),
+                stdout(b"id 17"),
+                Step::Line(again.clone()),
+                stdout(new.as_bytes()),
+                exit(json!({"code": 0})),
+            ]);
+            let run = server.run("--quiet exec web -- x");
+            assert_eq!((run.code, run.stdout.as_str()), (0, printed), "{run:?}");
+            assert_eq!(run.stderr.contains("stdout so far is void"), is_changed);
+            assert_eq!(run.stderr.is_empty(), !is_changed, "{run:?}");
+            let document = server.run("exec web --json -- x").json();
+            assert_eq!(document["stdout_base64"], base64(new.as_bytes()));
+            assert_eq!(document["output_changed"] == true, is_changed);
+        }
+    }
+}
+
+#[test]
 fn stdin_is_streamed_until_its_end() {
     let end = "POST /v1/sandboxes/web/execs/in%2Fput/stdin";
     let server = server([

@@ -6,7 +6,9 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorReason;
 use tidepool_proto::api::files::FILE_TOOL;
-use tidepool_proto::api::{END_WITH_STREAMS, ExecRequest, JobInfo, Resize, SendInput};
+use tidepool_proto::api::{
+    END_WITH_STREAMS, ExecRequest, JobInfo, OutputStream, Resize, SendInput,
+};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::command::{Command, CommandEvent, send_input, send_signal};
@@ -78,26 +80,61 @@ async fn report_process(pid: u32, mut command: Command, responses: Responses) ->
     };
     let keepalive = wrap(Kind::Keepalive(Empty {}));
     responses.send(&wrap(Kind::Start(Start { pid }))).await?;
+    let has_terminal = command.has_terminal();
+    let wrap_output = |stream, data| {
+        let stream = Some(match stream {
+            _ if has_terminal => output::Stream::Pty(data),
+            OutputStream::Stdout => output::Stream::Stdout(data),
+            OutputStream::Stderr => output::Stream::Stderr(data),
+        });
+        wrap(Kind::Data(Output { stream }))
+    };
+    let newline = if has_terminal { "\r\n" } else { "\n" };
     loop {
-        let stream = Some(
-            match responses.wait_for(command.next_event(), &keepalive).await? {
-                CommandEvent::Stdout(data) if command.has_terminal() => output::Stream::Pty(data),
-                CommandEvent::Stdout(data) => output::Stream::Stdout(data),
-                CommandEvent::Stderr(data) => output::Stream::Stderr(data),
-                CommandEvent::Ended(status) => {
-                    return responses
-                        .send(&wrap(Kind::End(describe_end(status)?)))
-                        .await;
+        match responses.wait_for(command.next_event(), &keepalive).await? {
+            CommandEvent::Output(stream, data) => {
+                responses.send(&wrap_output(stream, data)).await?;
+            }
+            CommandEvent::Changed {
+                stream,
+                has_open_line,
+            } => {
+                if has_open_line {
+                    responses.send(&wrap_output(stream, newline.into())).await?;
                 }
-                CommandEvent::Started(new) => {
-                    let text =
-                        format!("no checkpoint held process {pid}; it started anew as {new}");
-                    return Err(Code::Failed.because(text));
+                let warning = format!(
+                    "tidepool: warning: the command ran again after a restore and prints other \
+                     output; its {} so far is void and begins again{newline}",
+                    stream.name()
+                );
+                let warning = wrap_output(OutputStream::Stderr, warning.into());
+                responses.send(&warning).await?;
+            }
+            CommandEvent::Ended {
+                status,
+                output_changed,
+                truncated,
+            } => {
+                let mut end = describe_end(status)?;
+                if output_changed {
+                    flag_changed_output(&mut end, truncated);
                 }
-            },
-        );
-        responses.send(&wrap(Kind::Data(Output { stream }))).await?;
+                return responses.send(&wrap(Kind::End(end))).await;
+            }
+            CommandEvent::Started(new) => {
+                let text = format!("no checkpoint held process {pid}; it started anew as {new}");
+                return Err(Code::Failed.because(text));
+            }
+        }
     }
+}
+
+/// Adds the flag to `error`, the only text that the SDKs pass on with a result.
+fn flag_changed_output(end: &mut End, truncated: bool) {
+    let flag = "output_changed: the command ran again after a restore and printed other output";
+    let gap = truncated.then_some("a part of the new output is missing");
+    let parts = end.error.as_deref().into_iter().chain([flag]).chain(gap);
+    end.error = Some(Vec::from_iter(parts).join("; "));
 }
 
 fn describe_end(status: ExitStatus) -> Result<End> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tidepool_host_client::calls;
 use tidepool_proto::api::files::{FILE_TOOL, FileEvent, FileEventKind, FileInfo, FileQuery};
-use tidepool_proto::api::{ExecRequest, JobInfo, SendInput};
+use tidepool_proto::api::{ExecRequest, JobInfo, OutputStream, SendInput};
 
 use crate::command::{Command, CommandEvent, send_input, send_signal};
 use crate::envd::caller::Caller;
@@ -182,11 +182,12 @@ async fn read_events(mut watcher: Command) -> Result<Vec<Event>> {
     while !line.ends_with(b"\n") && line.len() < MAX_LINE {
         match watcher.next_event().await? {
             CommandEvent::Started(_) => {}
-            CommandEvent::Stdout(data) => line.extend(data),
-            CommandEvent::Stderr(why) => {
+            CommandEvent::Output(OutputStream::Stdout, data) => line.extend(data),
+            CommandEvent::Output(OutputStream::Stderr, why) => {
                 return Err(Code::Failed.because(String::from_utf8_lossy(&why)));
             }
-            CommandEvent::Ended(_) => break,
+            CommandEvent::Changed { .. } => return Err(describe_loss()),
+            CommandEvent::Ended { .. } => break,
         }
     }
     let events: Vec<ToolEvent> = serde_json::from_slice(&line).map_err(|_| describe_loss())?;

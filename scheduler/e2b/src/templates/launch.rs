@@ -196,8 +196,9 @@ impl Launch {
         loop {
             match command.next_event().await? {
                 CommandEvent::Started(_) => {}
-                CommandEvent::Stdout(data) | CommandEvent::Stderr(data) => output.extend(data),
-                CommandEvent::Ended(status) => {
+                CommandEvent::Output(_, data) => output.extend(data),
+                CommandEvent::Changed { .. } => output.clear(),
+                CommandEvent::Ended { status, .. } => {
                     let output = String::from_utf8_lossy(&output).trim().to_owned();
                     return Ok((status.shell_code(), output));
                 }

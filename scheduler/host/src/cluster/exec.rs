@@ -3,13 +3,15 @@
 //!
 //! If the sandbox's host dies while a command runs, the command is sent again under its key to the
 //! host that restores the sandbox. If the command was in the last checkpoint, it goes on after a
-//! pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`].
+//! pause. Otherwise it runs anew, and the client gets a second [`ExecEvent::Started`]. The client
+//! also gets one if the command goes on with other output than it had printed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tidepool_host_client::calls;
-use tidepool_proto::api::{ExecEvent, ExecProgress, ExecRequest};
+use tidepool_proto::api::{ExecEvent, ExecRequest};
+use tidepool_proto::exec_output::OutputRelay;
 use tidepool_proto::{ErrorKind, ErrorReason};
 use tokio::sync::mpsc;
 
@@ -33,7 +35,7 @@ pub(crate) struct ExecRelay {
     sandbox: String,
     request: ExecRequest,
     tx: mpsc::Sender<ExecEvent>,
-    progress: ExecProgress,
+    output: OutputRelay,
 }
 
 /// The outcome of one attempt to run the command. Final errors are returned as `Err` instead.
@@ -58,7 +60,7 @@ impl ExecRelay {
             sandbox,
             request,
             tx,
-            progress: ExecProgress::default(),
+            output: OutputRelay::default(),
         }
     }
 
@@ -182,11 +184,11 @@ impl ExecRelay {
 
     /// Passes an event to the client. Returns whether to stop: it was the last, or nobody listens.
     async fn pass_on(&mut self, event: ExecEvent) -> bool {
-        let Some(event) = self.progress.take_new(event) else {
-            return self.tx.is_closed();
-        };
         let is_last = matches!(event, ExecEvent::Exit { .. });
-        self.tx.send(event).await.is_err() || is_last
+        for new in self.output.pass(event) {
+            let _ = self.tx.send(new).await;
+        }
+        is_last || self.tx.is_closed()
     }
 
     /// Finds the reason for the error of an older host, which sends none.

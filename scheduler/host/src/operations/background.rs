@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::*;
+use tidepool_proto::exec_output::OutputRelay;
 use tidepool_runtime::{ErrorKind as InitErrorKind, JobDetails, SandboxError};
 use tokio::sync::mpsc::{Receiver, Sender};
 
@@ -39,7 +40,7 @@ pub(crate) struct StartGate {
 impl StartGate {
     pub(crate) async fn run(mut self) {
         let mut held = self.hold_start().await.into_iter();
-        let mut progress = ExecProgress::default();
+        let mut output = OutputRelay::default();
         loop {
             let event = match held.next() {
                 Some(event) => Some(event),
@@ -50,10 +51,10 @@ impl StartGate {
             };
             let Some(event) = event else { return };
             let is_last = matches!(event, ExecEvent::Error { .. });
-            if let Some(new) = progress.take_new(event)
-                && (self.client.send(new).await.is_err() || is_last)
-            {
-                return;
+            for new in output.pass(event) {
+                if self.client.send(new).await.is_err() || is_last {
+                    return;
+                }
             }
         }
     }

@@ -16,7 +16,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tidepool_fs::ChunkSink;
-use tidepool_proto::api::ExecEvent;
+use tidepool_proto::api::{ExecEvent, OutputStream};
 use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::turn::{
     ExecResult, ExitStatus, MAX_INLINE_OUTPUT, MAX_OUTPUT_CHUNKS, Output, RequestDigest,
@@ -32,20 +32,9 @@ const EVENT_BYTES: usize = 256 << 10;
 /// Free space that spooled output leaves beside the part kept for the store.
 const SPARE_BYTES: u64 = 128 << 20;
 
-/// One of a command's output streams.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stream {
-    Stdout,
-    Stderr,
-}
-
 /// The API event that carries a piece of output, which begins at `offset` of the stream.
-pub(crate) fn output_event(stream: Stream, offset: u64, data: &[u8]) -> ExecEvent {
-    let (data, offset) = (STANDARD.encode(data), Some(offset));
-    match stream {
-        Stream::Stdout => ExecEvent::Stdout { data, offset },
-        Stream::Stderr => ExecEvent::Stderr { data, offset },
-    }
+pub(crate) fn output_event(stream: OutputStream, offset: u64, data: &[u8]) -> ExecEvent {
+    stream.build_event(Some(offset), STANDARD.encode(data))
 }
 
 /// A command that ended, before its turn is committed.
@@ -255,7 +244,7 @@ pub(crate) async fn read_journaled(store: &Store, output: Output) -> Result<Vec<
 /// Sends a journaled stream, one chunk at a time. Ends early if nobody listens any more.
 pub(crate) async fn send_journaled(
     store: &Store,
-    stream: Stream,
+    stream: OutputStream,
     output: &Output,
     tx: &mpsc::Sender<ExecEvent>,
 ) -> Result<()> {

@@ -17,6 +17,7 @@ pub(crate) mod rerun;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use tidepool_proto::api::*;
@@ -42,7 +43,7 @@ use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::sleep::Use;
 use crate::sandbox::{Sandbox, TurnState, shorten};
-use crate::store::output::{CommandOutput, OutputSpool, Stream, output_event, send_journaled};
+use crate::store::output::{CommandOutput, OutputSpool, output_event, send_journaled};
 use crate::store::records::StoredTurn;
 use crate::turn::interval::begin_checkpoints;
 
@@ -79,6 +80,7 @@ pub(crate) async fn run_exec(
         host: host.clone(),
         request,
         tx: tx.clone(),
+        has_read_along: AtomicBool::new(false),
     };
     let done = tokio::spawn(exec.run()).await;
     let last = match done.map_err(HostError::from).and_then(|done| done) {
@@ -97,6 +99,8 @@ struct Exec {
     request: ExecRequest,
     digest: RequestDigest,
     tx: mpsc::Sender<ExecEvent>,
+    /// The client has output of the job from the time when another request followed it.
+    has_read_along: AtomicBool,
 }
 
 impl Exec {
@@ -144,6 +148,7 @@ impl Exec {
             status,
             turn,
             truncated,
+            output_changed: false,
         })
     }
 
@@ -271,20 +276,24 @@ impl Exec {
             let by = format!("turn {turn} ran {:?}", info.command);
             return Err(used_key(key, &by));
         }
-        // A background command counts as resumed: its start was committed, so the output that the
-        // client already has stays valid.
-        self.send_started(Some(turn), self.request.background, None)
-            .await;
-        for (stream, output) in [
-            (Stream::Stdout, &result.stdout),
-            (Stream::Stderr, &result.stderr),
-        ] {
-            send_journaled(&self.host.store, stream, output, &self.tx).await?;
+        // A truncated record has lost its offsets. It would seem to differ from the same output.
+        if !(result.truncated && self.has_read_along.load(Relaxed)) {
+            // A background command counts as resumed: its start was committed, so it has not
+            // started anew.
+            self.send_started(Some(turn), self.request.background, None)
+                .await;
+            for (stream, output) in [
+                (OutputStream::Stdout, &result.stdout),
+                (OutputStream::Stderr, &result.stderr),
+            ] {
+                send_journaled(&self.host.store, stream, output, &self.tx).await?;
+            }
         }
         Ok(ExecEvent::Exit {
             status: result.status,
             turn: Box::new(info),
             truncated: result.truncated,
+            output_changed: false,
         })
     }
 
@@ -296,6 +305,7 @@ impl Exec {
             turn: journaled.unwrap_or_else(|| TurnNo(self.sandbox.info().turn.0 + 1)),
             replayed: journaled.is_some(),
             resumed,
+            output_changed: false,
             pid,
         };
         let _ = self.tx.send(started).await;
@@ -305,7 +315,7 @@ impl Exec {
     async fn fail_as_shell(&self, code: u8, why: &str) -> CommandOutput {
         self.send_started(None, false, None).await;
         let message = format!("tidepool: {why}\n");
-        let event = output_event(Stream::Stderr, 0, message.as_bytes());
+        let event = output_event(OutputStream::Stderr, 0, message.as_bytes());
         let _ = self.tx.send(event).await;
         let (stdout, mut stderr) = (self.create_spool(), self.create_spool());
         stderr.push(0, message.as_bytes());
@@ -343,12 +353,12 @@ impl Exec {
             match event {
                 Some(JobEvent::Stdout { offset, data }) => {
                     stdout.push(offset, &data);
-                    let event = output_event(Stream::Stdout, offset, &data);
+                    let event = output_event(OutputStream::Stdout, offset, &data);
                     let _ = self.tx.send(event).await;
                 }
                 Some(JobEvent::Stderr { offset, data }) => {
                     stderr.push(offset, &data);
-                    let event = output_event(Stream::Stderr, offset, &data);
+                    let event = output_event(OutputStream::Stderr, offset, &data);
                     let _ = self.tx.send(event).await;
                 }
                 Some(JobEvent::Lost {
@@ -442,11 +452,16 @@ impl Exec {
         self.send_started(None, true, Some(job.pid)).await;
         while let Some(event) = job.events.recv().await {
             let event = match event {
-                JobEvent::Stdout { offset, data } => output_event(Stream::Stdout, offset, &data),
-                JobEvent::Stderr { offset, data } => output_event(Stream::Stderr, offset, &data),
+                JobEvent::Stdout { offset, data } => {
+                    output_event(OutputStream::Stdout, offset, &data)
+                }
+                JobEvent::Stderr { offset, data } => {
+                    output_event(OutputStream::Stderr, offset, &data)
+                }
                 _ => continue,
             };
             let _ = self.tx.send(event).await;
+            self.has_read_along.store(true, Relaxed);
         }
         std::future::pending().await
     }

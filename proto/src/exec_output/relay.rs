@@ -1,0 +1,141 @@
+//! Turns several answers for one command into one. The host uses this where it sends a command
+//! again, and where a reader of a background command changes over to the journal.
+//!
+//! The result keeps the rule of the API that clients of all releases know: output goes on without
+//! a repetition, or a second `started` voids it.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+use super::stream::{Piece, StreamProgress};
+use crate::api::{ExecEvent, OutputStream};
+
+/// Filters the events of a command on their way to a client.
+#[derive(Debug, Default)]
+pub struct OutputRelay {
+    /// The newest `started`, as it is sent if the output differs.
+    restart: Option<ExecEvent>,
+    streams: [StreamProgress; 2],
+    /// Voided output that the new run has not repeated yet. It only decides `has_changed`.
+    voided: [Option<StreamProgress>; 2],
+    has_changed: bool,
+    /// Output was sent again without its beginning.
+    is_truncated: bool,
+}
+
+impl OutputRelay {
+    /// Takes an event of an answer, and returns the events for the client.
+    pub fn pass(&mut self, event: ExecEvent) -> Vec<ExecEvent> {
+        match event {
+            ExecEvent::Started { .. } => Vec::from_iter(self.pass_start(event)),
+            ExecEvent::Stdout { data, offset } => {
+                self.pass_output(OutputStream::Stdout, offset, data)
+            }
+            ExecEvent::Stderr { data, offset } => {
+                self.pass_output(OutputStream::Stderr, offset, data)
+            }
+            ExecEvent::Exit {
+                status,
+                turn,
+                truncated,
+                output_changed,
+            } => {
+                let mut events = Vec::new();
+                if self.is_behind() {
+                    events = self.restart_output();
+                }
+                let is_shorter = self.voided.iter().any(Option::is_some);
+                events.push(ExecEvent::Exit {
+                    status,
+                    turn,
+                    truncated: truncated || self.is_truncated,
+                    output_changed: output_changed || self.has_changed || is_shorter,
+                });
+                events
+            }
+            ExecEvent::Error { .. } => vec![event],
+        }
+    }
+
+    fn is_behind(&self) -> bool {
+        self.streams.iter().any(StreamProgress::is_behind)
+    }
+
+    fn pass_start(&mut self, event: ExecEvent) -> Option<ExecEvent> {
+        let (mut restart, mut goes_on) = (event.clone(), false);
+        if let ExecEvent::Started {
+            resumed,
+            output_changed,
+            ..
+        } = &mut restart
+        {
+            goes_on = *resumed && self.restart.is_some();
+            (*resumed, *output_changed) = (false, true);
+        }
+        self.restart = Some(restart);
+        if goes_on {
+            self.streams.iter_mut().for_each(StreamProgress::rewind);
+            return None;
+        }
+        for (stream, voided) in self.streams.iter_mut().zip(&mut self.voided) {
+            let sent = std::mem::take(stream);
+            // Output that is still void begins with the sent output, and is longer.
+            let mut old = voided.take().unwrap_or(sent);
+            old.rewind();
+            *voided = old.is_behind().then_some(old);
+        }
+        self.is_truncated = false;
+        Some(event)
+    }
+
+    fn pass_output(
+        &mut self,
+        stream: OutputStream,
+        offset: Option<u64>,
+        data: String,
+    ) -> Vec<ExecEvent> {
+        let Ok(bytes) = STANDARD.decode(&data) else {
+            // The client reports it.
+            return vec![stream.build_event(offset, data)];
+        };
+        let progress = &mut self.streams[stream as usize];
+        let known = match progress.take(offset, &bytes) {
+            Piece::Differs => return self.restart_output(),
+            Piece::Continues { known } => known,
+            Piece::FollowsGap => 0,
+        };
+        let new = &bytes[known..];
+        let offset = Some(progress.position() - new.len() as u64);
+        if !self.is_behind() {
+            self.streams.iter_mut().for_each(StreamProgress::drop_held);
+        }
+        if new.is_empty() {
+            return Vec::new();
+        }
+        let voided = &mut self.voided[stream as usize];
+        if let Some(old) = voided {
+            let differs = old.take(offset, new) == Piece::Differs;
+            self.has_changed |= differs;
+            voided.take_if(|old| differs || !old.is_behind());
+        }
+        let data = match known {
+            0 => data,
+            _ => STANDARD.encode(new),
+        };
+        vec![stream.build_event(offset, data)]
+    }
+
+    /// Voids the client's output, and sends that of the present answer.
+    fn restart_output(&mut self) -> Vec<ExecEvent> {
+        self.has_changed = true;
+        let mut events = Vec::from_iter(self.restart.clone());
+        for stream in OutputStream::BOTH {
+            let held = self.streams[stream as usize].restart();
+            self.is_truncated |= held.offset > 0;
+            for (offset, bytes) in held.split() {
+                events.push(stream.build_event(Some(offset), STANDARD.encode(bytes)));
+            }
+        }
+        events
+    }
+}

@@ -267,7 +267,7 @@ pub fn walk_chunks(
     tree: TreeId,
 ) -> Result<BTreeSet<ChunkName>, SourceError> {
     let mut names = BTreeSet::from([ChunkName(tree.0)]);
-    let mut nodes = vec![load_root(source, tree)?];
+    let (mut nodes, mut recipes) = (vec![load_root(source, tree)?], HashSet::new());
     while let Some(node) = nodes.pop() {
         for entry in node.entries {
             match entry.kind {
@@ -289,8 +289,11 @@ pub fn walk_chunks(
                     content: Content::Stored { len, recipe },
                     ..
                 } => {
-                    names.extend(&recipe.chunks);
-                    names.extend(load_recipe(source, &recipe, len)?.chunks());
+                    // The names of a hard-linked file share one recipe.
+                    if recipes.insert(recipe.clone()) {
+                        names.extend(&recipe.chunks);
+                        names.extend(load_recipe(source, &recipe, len)?.chunks());
+                    }
                 }
                 _ => {}
             }

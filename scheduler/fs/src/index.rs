@@ -18,6 +18,7 @@ use tidepool_proto::tree::{Content, Entry, InodeTimes, Kind, Meta, TreeNode};
 use tidepool_scheduler_core::diff::{TreeDiff, diff};
 
 use crate::inode_map::InodeMap;
+use crate::places::Places;
 
 /// A name in a directory.
 pub(crate) type Name = Arc<[u8]>;
@@ -111,7 +112,7 @@ pub struct TreeIndex {
     pub(crate) dirs_by_ino: InodeMap<DirId>,
     /// All names of all inodes that are not directories. Whiteouts share one inode and are left
     /// out.
-    pub(crate) places: InodeMap<Vec<(DirId, Name)>>,
+    pub(crate) places: InodeMap<Places<(DirId, Name)>>,
     pub(crate) tree: TreeId,
     pub(crate) bytes: u64,
     pub(crate) files: u64,
@@ -182,9 +183,7 @@ impl TreeIndex {
             return vec![if path.is_empty() { b".".to_vec() } else { path }];
         }
         self.places
-            .get(ino)
-            .into_iter()
-            .flatten()
+            .list(ino)
             .filter_map(|(dir, name)| Some(join(&self.path(*dir)?, name)))
             .collect()
     }
@@ -310,7 +309,7 @@ impl TreeIndex {
     pub(crate) fn put_leaf(&mut self, dir: DirId, name: Name, leaf: Arc<Leaf>) {
         self.take_child(dir, &name);
         if !leaf.is_whiteout() {
-            self.places.push_item(leaf.ino, (dir, name.clone()));
+            self.places.add_place(leaf.ino, (dir, name.clone()));
         }
         if let Some(dir) = self.edit_dir(dir) {
             dir.edit_children().insert(name, Child::Leaf(leaf));
@@ -319,9 +318,9 @@ impl TreeIndex {
 
     /// Takes an entry out. A directory stays known until [`Self::drop_orphans`]: it may have moved.
     pub(crate) fn take_child(&mut self, dir: DirId, name: &[u8]) {
-        let Some(child) = self
+        let Some((name, child)) = self
             .edit_dir(dir)
-            .and_then(|d| d.edit_children().remove(name))
+            .and_then(|d| d.edit_children().remove_entry(name))
         else {
             return;
         };
@@ -375,22 +374,21 @@ impl TreeIndex {
             for (name, child) in dir.children.iter() {
                 match child {
                     Child::Dir(sub) => gone.push(*sub),
-                    Child::Leaf(leaf) => self.forget_place(leaf, id, name),
+                    Child::Leaf(leaf) => self.forget_place(leaf, id, name.clone()),
                 }
             }
         }
     }
 
-    fn forget_place(&mut self, leaf: &Leaf, dir: DirId, name: &[u8]) {
+    fn forget_place(&mut self, leaf: &Leaf, dir: DirId, name: Name) {
         if !leaf.is_whiteout() {
-            self.places
-                .retain_items(leaf.ino, |(d, n)| (*d, n.as_ref()) != (dir, name));
+            self.places.remove_place(leaf.ino, &(dir, name));
         }
     }
 
     /// Returns the entry of an inode that is no directory.
     pub(crate) fn find_leaf(&self, ino: u64) -> Option<&Leaf> {
-        let (dir, name) = self.places.get(ino)?.first()?;
+        let (dir, name) = self.places.list(ino).next()?;
         match self.dirs.get(dir)?.children.get(name)? {
             Child::Leaf(leaf) => Some(leaf),
             Child::Dir(_) => None,
@@ -412,7 +410,7 @@ impl TreeIndex {
         other: Option<&'a Self>,
     ) -> impl Iterator<Item = u64> {
         let inodes = self.places.iter_unshared(other.map(|other| &other.places));
-        inodes.filter_map(|(ino, places)| (places.len() > 1).then_some(ino))
+        inodes.filter_map(|(ino, places)| places.are_many().then_some(ino))
     }
 
     /// Counts files and bytes. The parts that it shares with `previous` are not visited.

@@ -81,22 +81,3 @@ fn pair_unshared<'a, T>(
     let pairs = (0..own.len()).map(move |at| (&*own[at], other.map(|other| &*other[at])));
     pairs.filter(|(own, other)| !other.is_some_and(|other| std::ptr::eq(*own, other)))
 }
-
-impl<T: Clone> InodeMap<Vec<T>> {
-    /// Adds an item to an inode's list.
-    pub(crate) fn push_item(&mut self, ino: u64, item: T) {
-        let items = self.part_mut(ino).entry(ino);
-        items.or_insert_with(|| Vec::with_capacity(1)).push(item);
-    }
-
-    /// Removes items from an inode's list, and the list once it is empty.
-    pub(crate) fn retain_items(&mut self, ino: u64, keep: impl FnMut(&T) -> bool) {
-        let part = self.part_mut(ino);
-        if let Some(items) = part.get_mut(&ino) {
-            items.retain(keep);
-            if items.is_empty() {
-                part.remove(&ino);
-            }
-        }
-    }
-}

@@ -82,6 +82,7 @@ pub mod images;
 mod index;
 mod inode_map;
 pub mod page_files;
+mod places;
 pub mod restore;
 pub mod salvage;
 mod sys;

@@ -418,17 +418,59 @@ fn dirty_directory_with_unreported_parent_causes_full_walk() {
     std::fs::create_dir(root.join("tmp")).unwrap();
     std::fs::write(root.join("tmp/f"), "x").unwrap();
     // In an ext4 file handle, generation 0 matches any generation.
-    let reported = ["tmp", "tmp/f"].map(|path| {
+    let reported = list_inodes(&root, &["tmp", "tmp/f"]);
+    let options = CaptureOptions::default();
+    let (key, index) = (key(), &before.index);
+    let found = capture_dirty(&root, &key, options, index, &reported, &mut chunks).unwrap();
+    assert!(found.full_walk.is_some());
+    assert_eq!(found.files, 1);
+}
+
+fn list_inodes(root: &Path, paths: &[&str]) -> Vec<DirtyInode> {
+    let describe = |path: &&str| {
         let meta = root.join(path).metadata().unwrap();
         DirtyInode {
             ino: meta.ino(),
             dev: meta.dev(),
             generation: 0,
         }
-    });
+    };
+    paths.iter().map(describe).collect()
+}
+
+#[test]
+fn files_of_new_directories_are_read_once() {
+    let (scratch, chunks) = (Scratch::new("once"), &mut Chunks::default());
+    let root = scratch.path();
+    let before = capture_all(root, None, chunks).index;
+    std::fs::write(scratch.dir("new").join("a"), noise(1, 1000)).unwrap();
+    std::fs::write(scratch.dir("new/below").join("b"), noise(2, 20_000)).unwrap();
+    let dirty = list_inodes(root, &["", "new", "new/a", "new/below", "new/below/b"]);
     let options = CaptureOptions::default();
-    let (key, index) = (key(), &before.index);
-    let found = capture_dirty(&root, &key, options, index, &reported, &mut chunks).unwrap();
-    assert!(found.full_walk.is_some());
-    assert_eq!(found.files, 1);
+    let after = capture_dirty(root, &key(), options, &before, &dirty, chunks).unwrap();
+    assert_eq!((after.read_files, after.read_bytes), (2, 21_000));
+    assert_eq!(after.tree, capture_all(root, Some(&before), chunks).tree);
+}
+
+#[test]
+fn file_with_many_names_is_read_once_and_can_lose_all_but_one() {
+    let (scratch, chunks) = (Scratch::new("links"), &mut Chunks::default());
+    let (root, links) = (scratch.path(), scratch.dir("links"));
+    std::fs::write(root.join("file"), "old").unwrap();
+    for n in 0..2000 {
+        std::fs::hard_link(root.join("file"), links.join(n.to_string())).unwrap();
+    }
+    let mut index = capture_all(root, None, chunks).index;
+    let mut check = |names: usize| {
+        let (dirty, options) = (list_inodes(root, &["file", ""]), CaptureOptions::default());
+        let after = capture_dirty(root, &key(), options, &index, &dirty, chunks).unwrap();
+        assert_eq!(after.tree, capture_all(root, Some(&index), chunks).tree);
+        assert_eq!(after.read_files, 1);
+        assert_eq!(after.index.paths_of(dirty[0].ino).len(), names);
+        index = after.index;
+    };
+    std::fs::write(root.join("file"), "newer").unwrap();
+    check(2001);
+    std::fs::remove_dir_all(links).unwrap();
+    check(1);
 }

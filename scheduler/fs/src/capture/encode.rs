@@ -39,12 +39,12 @@ fn assign_link_groups(index: &mut TreeIndex, previous: Option<&TreeIndex>) {
         let paths = places
             .iter()
             .filter_map(|(dir, name)| Some(join(&index.path(*dir)?, name)));
-        let group = match (places.len() > 1, paths.min()) {
+        let group = match (places.are_many(), paths.min()) {
             (true, Some(first)) => Some(link_group_of(&first)),
             _ => None,
         };
-        for (dir, name) in places {
-            set_link_group(index, dir, name, group);
+        for (dir, name) in places.iter() {
+            set_link_group(index, *dir, name.clone(), group);
         }
     }
 }

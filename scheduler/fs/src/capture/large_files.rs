@@ -147,7 +147,7 @@ fn map_indexed_file(
     ino: u64,
     size: u64,
 ) -> Option<BlockMap> {
-    let (dir, name) = index.places.get(ino)?.first()?;
+    let (dir, name) = index.places.list(ino).next()?;
     let dir = sys::open_beneath(root, &index.path(*dir)?).ok()?;
     let file = sys::open_file(dir.as_fd(), name).ok()?;
     let stat = sys::stat_fd(file.as_fd()).ok()?;

@@ -64,6 +64,7 @@ pub(super) fn refresh_index(
     let mut refresh = IndexRefresh {
         ctx,
         root,
+        previous,
         index: previous.clone(),
         dirty: of_device.map(|d| d.ino).collect(),
         captured: BTreeSet::new(),
@@ -100,9 +101,10 @@ fn find_missed_directory(
 struct IndexRefresh<'r, 'c> {
     ctx: &'r mut CaptureContext<'c>,
     root: BorrowedFd<'r>,
+    previous: &'r TreeIndex,
     index: TreeIndex,
     dirty: BTreeSet<u64>,
-    /// Names whose file this refresh has captured already.
+    /// Names in known directories whose file this refresh has captured already.
     captured: BTreeSet<(DirId, Name)>,
 }
 
@@ -344,8 +346,10 @@ impl IndexRefresh<'_, '_> {
     fn dirty_files_by_dir(&self) -> Vec<(DirId, Vec<(Name, u64)>)> {
         let mut by_dir: HashMap<DirId, Vec<(Name, u64)>> = HashMap::new();
         for ino in &self.dirty {
-            for (dir, name) in self.index.places.get(*ino).into_iter().flatten() {
-                if !self.captured.contains(&(*dir, name.clone())) {
+            for (dir, name) in self.index.places.list(*ino) {
+                // The walk of a new directory has read all its files.
+                let is_walked = self.previous.dirs.get(dir).is_none();
+                if !is_walked && !self.captured.contains(&(*dir, name.clone())) {
                     by_dir.entry(*dir).or_default().push((name.clone(), *ino));
                 }
             }

@@ -26,7 +26,7 @@ pub(super) fn keep_places(
             match child {
                 Child::Leaf(leaf) if leaf.is_whiteout() => {}
                 Child::Leaf(leaf) if keeps_most => drop(index.places.remove(leaf.ino)),
-                Child::Leaf(leaf) => index.places.push_item(leaf.ino, (id, name.clone())),
+                Child::Leaf(leaf) => index.places.add_place(leaf.ino, (id, name.clone())),
                 Child::Dir(_) => {}
             }
         }

@@ -164,7 +164,7 @@ impl IndexBuilder {
                     let leaf = self.find_or_make_leaf(entry, recorded);
                     let (ino, place) =
                         (leaf.ino, (parent.unwrap_or(self.index.root), name.clone()));
-                    self.index.places.push_item(ino, place);
+                    self.index.places.add_place(ino, place);
                     (Child::Leaf(leaf), Some(ino))
                 }
             };

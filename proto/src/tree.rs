@@ -10,6 +10,8 @@
 //!
 //! Layout: `docs/formats.md`.
 
+use std::ops::Range;
+
 use crate::codec::{FormatError, Linked, Reader, Writer};
 use crate::recipe::{BlobRef, Recipe};
 
@@ -32,8 +34,13 @@ const MAX_XATTR_VALUE: usize = 1 << 16;
 /// An [`Identity`] is stored as an extended attribute of this name, which earlier releases can
 /// restore and which no sandbox sees.
 pub const IDENTITY_XATTR: &[u8] = b"trusted.tidepool.id";
-/// The same for [`InodeTimes`].
+/// The same for [`InodeTimes`] and [`Identity::reserved`].
 pub const TIMES_XATTR: &[u8] = b"trusted.tidepool.times";
+/// The bytes of the times and their checksum in that attribute.
+const TIMES_LEN: usize = 29;
+/// The most ranges of [`Identity::reserved`]. So many always fit that attribute.
+pub const MAX_RESERVED: usize = 10_000;
+const RESERVED_VERSION: u8 = 1;
 // Lower bounds on encoded bytes, by which the decoder checks a count before it allocates.
 const MIN_ENTRY_LEN: usize = 10;
 const MIN_XATTR_LEN: usize = 2;
@@ -81,6 +88,9 @@ pub struct Identity {
     pub origin: Vec<u8>,
     /// `None` if an earlier release captured or changed the entry.
     pub times: Option<InodeTimes>,
+    /// Sorted, separate ranges of a file's blocks of 4 KiB. They are allocated also where the
+    /// content has a hole or has ended. They are stored only together with `times`.
+    pub reserved: Vec<Range<u32>>,
 }
 
 /// The times that no system call can set, as seconds and nanoseconds since the Unix epoch.
@@ -124,6 +134,37 @@ impl InodeTimes {
     }
 }
 
+/// Encodes reserved blocks as the lengths of their gaps and ranges.
+fn encode_reserved(reserved: &[Range<u32>]) -> Vec<u8> {
+    if reserved.is_empty() {
+        return Vec::new();
+    }
+    let (mut w, mut end) = (Writer::versioned(RESERVED_VERSION), 0);
+    w.varint(reserved.len() as u64);
+    for range in reserved {
+        w.varint(u64::from(range.start - end));
+        w.varint(u64::from(range.end - range.start));
+        end = range.end;
+    }
+    w.into_bytes()
+}
+
+fn decode_reserved(bytes: &[u8]) -> Option<Vec<Range<u32>>> {
+    if bytes.is_empty() {
+        return Some(Vec::new());
+    }
+    let mut r = Reader::versioned(FORMAT, bytes, RESERVED_VERSION).ok()?;
+    let count = r.count(MAX_RESERVED, 2).ok().filter(|count| *count > 0)?;
+    let (mut reserved, mut end) = (Vec::with_capacity(count), 0u32);
+    for at in 0..count {
+        let gap = r.varint_u32().ok().filter(|gap| *gap > 0 || at == 0)?;
+        let start = end.checked_add(gap)?;
+        end = start.checked_add(r.varint_u32().ok().filter(|len| *len > 0)?)?;
+        reserved.push(start..end);
+    }
+    r.finish().ok().map(|()| reserved)
+}
+
 /// Binds times to their entry. An earlier release keeps their attribute while the file changes.
 fn checksum_entry(meta: &Meta, kind: &Kind) -> u32 {
     let mut hasher = blake3::Hasher::new();
@@ -157,7 +198,24 @@ impl Identity {
             inode: u64::from_le_bytes(*inode),
             origin: origin.to_vec(),
             times: None,
+            reserved: Vec::new(),
         })
+    }
+
+    fn encode_times(&self, checksum: impl FnOnce() -> u32) -> Option<Vec<u8>> {
+        let mut bytes = self.times?.encode(checksum());
+        bytes.extend(encode_reserved(&self.reserved));
+        Some(bytes)
+    }
+
+    /// Takes the times and reserved blocks, if they are valid for the entry with this checksum.
+    fn decode_times(&mut self, bytes: &[u8], checksum: u32) {
+        if let Some((times, reserved)) = bytes.split_at_checked(TIMES_LEN)
+            && let Some(times) = InodeTimes::decode(times, checksum)
+            && let Some(reserved) = decode_reserved(reserved)
+        {
+            (self.times, self.reserved) = (Some(times), reserved);
+        }
     }
 }
 
@@ -180,9 +238,15 @@ impl Meta {
         self.identity.as_ref()?.times
     }
 
+    /// Returns [`Identity::reserved`], if it has an identity.
+    pub fn reserved(&self) -> &[Range<u32>] {
+        self.identity.as_ref().map_or(&[], |id| &id.reserved)
+    }
+
     fn write_xattrs(&self, kind: &Kind, w: &mut Writer) {
         let identity = self.identity.as_ref().map(Identity::encode);
-        let times = self.times().map(|t| t.encode(checksum_entry(self, kind)));
+        let checksum = || checksum_entry(self, kind);
+        let times = (self.identity.as_ref()).and_then(|id| id.encode_times(checksum));
         let mut all = Vec::from_iter(self.xattrs.iter().map(|(key, value)| (&key[..], value)));
         for (key, value) in [(IDENTITY_XATTR, &identity), (TIMES_XATTR, &times)] {
             if let Some(value) = value {
@@ -455,9 +519,9 @@ impl Entry {
             tag => return Err(r.invalid(format!("unknown kind of entry {tag}"))),
         };
         if let Some(value) = times {
-            let times = InodeTimes::decode(value, checksum_entry(&meta, &kind));
+            let checksum = checksum_entry(&meta, &kind);
             if let Some(identity) = &mut meta.identity {
-                identity.times = times;
+                identity.decode_times(value, checksum);
             }
         }
         meta.xattrs.shrink_to_fit();

@@ -221,11 +221,15 @@ fn any_meta() -> impl Strategy<Value = Meta> {
         born,
         is_copied_dir,
     });
-    let identity = (any::<u64>(), origin, proptest::option::of(times));
-    let identity = identity.prop_map(|(inode, origin, times)| Identity {
+    let bounds = proptest::collection::btree_set(any::<u32>(), 0..7).prop_map(Vec::from_iter);
+    let identity = (any::<u64>(), origin, proptest::option::of(times), bounds);
+    let identity = identity.prop_map(|(inode, origin, times, bounds)| Identity {
         inode,
         origin,
         times,
+        reserved: (bounds.chunks_exact(2).filter(|_| times.is_some()))
+            .map(|pair| pair[0]..pair[1])
+            .collect(),
     });
     let rest = (xattrs, proptest::option::of(identity));
     let numbers = (0..0o10000u32, any::<u32>(), any::<u32>(), any::<u32>());

@@ -96,8 +96,10 @@ impl ChangeClassifier<'_> {
 
     fn compare_leaves(&mut self, old: &Arc<Leaf>, new: &Arc<Leaf>, path: &[u8]) -> Option<()> {
         // A new change time alone, as after a `chmod` to the same mode, is no change.
-        let number = |leaf: &Leaf| leaf.meta.identity.clone().map(|id| (id.inode, id.origin));
-        let is_same = || old.meta.equals_except_identity(&new.meta) && number(old) == number(new);
+        let timeless =
+            |leaf: &Leaf| (leaf.meta.identity.clone()).map(|id| (id.inode, id.origin, id.reserved));
+        let is_same =
+            || old.meta.equals_except_identity(&new.meta) && timeless(old) == timeless(new);
         if Arc::ptr_eq(old, new) || is_same() && old.kind == new.kind {
             return Some(());
         }

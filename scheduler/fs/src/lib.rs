@@ -64,6 +64,7 @@
 //! # }
 //! ```
 
+mod block_set;
 pub mod capture;
 mod chunk_spool;
 mod chunks;

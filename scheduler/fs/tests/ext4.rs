@@ -7,7 +7,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{AtFlags, CWD, FileType, IFlags, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, FileType, IFlags, Mode, Timespec, Timestamps, XattrFlags,
+};
 use tidepool_fs::capture::{capture_dirty, capture_tree};
 use tidepool_fs::ext4::{
     BaseFile, Geometry, Layout, LoadedTree, PIECE_BYTES, Placement, load_tree,
@@ -175,6 +177,16 @@ pub(crate) fn change(
                 file.write_all_at(&random.bytes(&[9000]), 5 * random.below(span) as u64)?;
             }
             file.set_len(file.metadata()?.len() + random.below(span) as u64)?;
+            // A generator of its own leaves the later changes as they are.
+            let own = &mut Random(random.0 ^ 1);
+            for _ in 0..own.below(4) {
+                let (at, len) = (own.below(span) as u64, 1 + own.below(50_000));
+                match own.below(3) {
+                    0 => file.write_all_at(&vec![0; len], at)?,
+                    1 => rustix::fs::fallocate(&file, FallocateFlags::empty(), at, len as u64)?,
+                    _ => rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, at, len as u64)?,
+                }
+            }
         }
         5 => symlink(random.name(&[64, 4095]).with_extension("none"), &new)?,
         6 => fs::hard_link(&old, &new)?,
@@ -441,6 +453,59 @@ fn deep_trees_of_names_and_extents_and_shared_attributes_are_sound() {
     assert!(
         refused.to_string().contains("inodes of their disk"),
         "{refused}"
+    );
+}
+
+#[test]
+fn reserved_space_stays_allocated_without_contents_and_holes_stay_holes() {
+    let (original, chunks) = (Disk::empty(SIZES[2]), &mut Chunks::default());
+    let run_in = |disk: &Disk, script: &str| {
+        run(Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(disk.upper()))
+    };
+    let files = "fallocate -l 300M long; head -c 1M /dev/zero >zeros; ln zeros link
+        echo short >log; fallocate -n -l 2M log; touch empty; fallocate -n -o 1M -l 8K empty
+        truncate -s 1G holes; fallocate -o 5M -l 64K holes
+        printf x | dd of=holes bs=4K seek=1281 conv=notrunc status=none";
+    run_in(&original, files);
+    let before = original.capture(None, chunks);
+    let (copy, _, layout) = Disk::compute(before.tree, SIZES[2], chunks);
+    assert_eq!(layout.contents().end - layout.contents().start, 2 * 4096);
+    assert_eq!(copy.capture(None, chunks).tree, before.tree);
+    let blocks = run_in(&copy, "stat -c %b long zeros log empty holes | xargs");
+    assert_eq!(blocks, "614400 2048 4096 16 128\n");
+    let fill = "fallocate -l 2G filler || cat /dev/zero >>filler || true
+        dd if=/dev/urandom of=zeros bs=4K count=256 conv=notrunc,fsync status=none
+        head -c 1M /dev/urandom >>log";
+    run_in(&copy, fill);
+
+    run_in(
+        &original,
+        "touch -r log ../time; fallocate -n -l 3M log; touch -r ../time log",
+    );
+    let after = original.capture(Some(&before.index), chunks);
+    assert!(find_ignorable_changes(&before.index, &after.index, &|_, _| false).is_none());
+}
+
+#[test]
+fn file_with_too_many_reserved_ranges_keeps_the_longest() {
+    use tidepool_proto::tree::MAX_RESERVED;
+    let (original, chunks) = (Disk::empty(SIZES[2]), &mut Chunks::default());
+    let (file, last) = (
+        File::create(original.upper().join("f")).unwrap(),
+        MAX_RESERVED as u64,
+    );
+    for n in 0..=last {
+        let len = if n == last { 8192 } else { 4096 };
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), n << 30, len).unwrap();
+    }
+    let root = original.capture(None, chunks).index.root_node();
+    let node = tidepool_fs::load_node(chunks, root.as_root().unwrap().1.unwrap()).unwrap();
+    let reserved = node.entries[0].meta.reserved();
+    assert_eq!(
+        (reserved.len(), reserved[MAX_RESERVED - 1].len()),
+        (MAX_RESERVED, 2)
     );
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tidepool_proto::codec::Linked;
-use tidepool_proto::recipe::{BlobRef, MAX_BLOB_LEN, MAX_SEGMENTS, Recipe};
+use tidepool_proto::recipe::{BlobRef, MAX_BLOB_LEN, MAX_SEGMENTS, Recipe, Segment};
 use tidepool_proto::tree::{Content, MAX_INLINE_SEGMENTS};
 use tidepool_proto::{ChunkName, DomainKey};
 
@@ -49,11 +49,14 @@ impl StoredRecipe {
         (at == blob.len && at == recipe.encoded_len()).then_some(recipe)
     }
 
+    pub fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.sections.iter().flat_map(|s| &s.section.segments)
+    }
+
     /// Returns the file's content for its tree node.
     pub fn to_content(&self) -> Content {
         if self.chunks.is_empty() {
-            let segments = self.sections.iter().flat_map(|s| &s.section.segments);
-            let segments = segments.copied().collect();
+            let segments = self.segments().copied().collect();
             return Content::Recipe(Recipe { segments });
         }
         Content::Stored {

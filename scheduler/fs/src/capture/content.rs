@@ -5,8 +5,8 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use tidepool_proto::ChunkName;
-use tidepool_proto::tree::Content;
-use tidepool_scheduler_core::chunking::{Chunker, ChunkingError};
+use tidepool_proto::tree::{Content, MAX_INLINE};
+use tidepool_scheduler_core::chunking::{Chunker, ChunkingError, build_content};
 use tidepool_scheduler_core::rechunking::{BlockMap, FileChange, StoredRecipe, rechunk_file};
 
 use super::context::{
@@ -14,6 +14,7 @@ use super::context::{
     emitter, io_error,
 };
 use super::large_files::{FileVersion, LARGE_FILE_BYTES};
+use crate::block_set::BlockSet;
 use crate::fiemap::sync_and_map;
 use crate::file_parts::{FilePart, ReadError, read_parts};
 use crate::sys::{self, Stat};
@@ -25,8 +26,17 @@ pub(super) struct OpenFile<'a> {
     pub(super) path: &'a [u8],
 }
 
+pub(super) struct ReadContent {
+    pub(super) content: Content,
+    /// The blocks of the file for which the content has data.
+    pub(super) data: BlockSet,
+}
+
 impl CaptureContext<'_> {
-    pub(super) fn capture_content(&mut self, file: OpenFile<'_>) -> Result<Content, CaptureError> {
+    pub(super) fn capture_content(
+        &mut self,
+        file: OpenFile<'_>,
+    ) -> Result<ReadContent, CaptureError> {
         self.read_files += 1;
         let Some(mut ranges) = self.ranges.take_if(|_| file.stat.size >= LARGE_FILE_BYTES) else {
             return self.read_whole(file);
@@ -41,7 +51,7 @@ impl CaptureContext<'_> {
         &mut self,
         file: OpenFile<'_>,
         ranges: &mut KnownRanges<'_>,
-    ) -> Result<Content, CaptureError> {
+    ) -> Result<ReadContent, CaptureError> {
         let (files, ino) = (&mut *ranges.files, file.stat.ino);
         let old = (ranges.previous).and_then(|index| files.load_recipe(ino, index, ranges.source));
         // A direct write that is under way could end after the read, and pass for part of the sync.
@@ -52,8 +62,8 @@ impl CaptureContext<'_> {
             (None, sync_and_map(file.fd, file.stat.size))
         };
         files.note_writes();
-        let (content, recipe) = match (whole, old.zip(files.accepted.get(&ino)), &blocks) {
-            (Some(content), ..) => (content, None),
+        let (read, recipe) = match (whole, old.zip(files.accepted.get(&ino)), &blocks) {
+            (Some(read), ..) => (read, None),
             (None, Some((old_recipe, version)), Some(new_blocks)) => {
                 let change = FileChange {
                     old_recipe: &old_recipe,
@@ -61,26 +71,30 @@ impl CaptureContext<'_> {
                     new_blocks,
                 };
                 let recipe = self.read_changes(file, &change)?;
-                (recipe.to_content(), Some(Arc::new(recipe)))
+                let (content, data) = (
+                    recipe.to_content(),
+                    BlockSet::of_segments(recipe.segments()),
+                );
+                (ReadContent { content, data }, Some(Arc::new(recipe)))
             }
             _ => (self.read_whole(file)?, None),
         };
         if let Some(blocks) = blocks {
             let version = FileVersion {
-                content: content.clone(),
+                content: read.content.clone(),
                 blocks,
                 recipe,
             };
             files.captured.insert(ino, version);
         }
-        Ok(content)
+        Ok(read)
     }
 
     /// Reads a whole file while its dirty pages go to the disk.
     fn read_beside_sync(
         &mut self,
         file: OpenFile<'_>,
-    ) -> Result<(Content, Option<BlockMap>), CaptureError> {
+    ) -> Result<(ReadContent, Option<BlockMap>), CaptureError> {
         std::thread::scope(|scope| {
             let map = move || sync_and_map(file.fd, file.stat.size);
             let sync = std::thread::Builder::new().spawn_scoped(scope, map);
@@ -114,7 +128,7 @@ impl CaptureContext<'_> {
         })
     }
 
-    fn read_whole(&mut self, file: OpenFile<'_>) -> Result<Content, CaptureError> {
+    fn read_whole(&mut self, file: OpenFile<'_>) -> Result<ReadContent, CaptureError> {
         let OpenFile { fd, stat, path } = file;
         let mut chunker = Chunker::new(self.key);
         let mut emit = emitter(self.sink);
@@ -132,8 +146,20 @@ impl CaptureContext<'_> {
             ReadError::Consumer(e) => chunking_error(path, e),
             ReadError::Truncated => changed_error(path),
         })?;
-        chunker
-            .finish_content(&mut emit)
-            .map_err(|e| chunking_error(path, e))
+        let fail = |e| chunking_error(path, e);
+        let (data, content) = if chunker.len() <= MAX_INLINE as u64 {
+            (
+                BlockSet::of_length(chunker.len()),
+                chunker.finish_content(&mut emit),
+            )
+        } else {
+            let recipe = chunker.finish(&mut emit).map_err(fail)?;
+            (
+                BlockSet::of_segments(recipe.segments.iter()),
+                build_content(self.key, recipe, &mut emit),
+            )
+        };
+        let content = content.map_err(fail)?;
+        Ok(ReadContent { content, data })
     }
 }

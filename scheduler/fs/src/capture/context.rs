@@ -33,7 +33,7 @@ pub enum TreeKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CaptureOptions {
     pub kind: TreeKind,
-    /// Records the inode number, change time and birth time of each entry.
+    /// Records the inode number, change time, birth time and reserved space of each entry.
     pub identities: bool,
 }
 

@@ -12,10 +12,11 @@ use tidepool_proto::tree::{
     IDENTITY_XATTR, Identity, InodeTimes, Kind, MAX_TARGET, Meta, TIMES_XATTR,
 };
 
-use super::content::OpenFile;
+use super::content::{OpenFile, ReadContent};
 use super::context::{
     CaptureContext, CaptureError, CaptureOptions, TreeKind, changed_error, display_path, io_error,
 };
+use super::reserved_space::find_reserved;
 use crate::index::Leaf;
 use crate::sys::{self, Stat, XattrOf};
 
@@ -147,6 +148,7 @@ impl CaptureContext<'_> {
                 inode,
                 origin,
                 times,
+                reserved: Vec::new(),
             }),
             ..stat.meta()
         })
@@ -167,25 +169,30 @@ impl CaptureContext<'_> {
         let check_unchanged = || {
             let now = sys::stat_fd(fd.as_fd()).map_err(|e| io_error("stat", path, e))?;
             // `blocks` changes when data is written back, and the access time by a read.
-            let now = Stat {
+            let comparable = Stat {
                 blocks: stat.blocks,
                 has_equal_times: stat.has_equal_times,
                 ..now
             };
-            match now == *stat {
-                true => Ok(()),
+            match comparable == *stat {
+                true => Ok(now.blocks),
                 false => Err(changed_error(path)),
             }
         };
         // Before reading: another kind of file may have taken the name since.
         check_unchanged()?;
-        let meta = self.read_meta(fd.as_fd(), stat, path)?;
-        let content = self.capture_content(OpenFile {
+        let mut meta = self.read_meta(fd.as_fd(), stat, path)?;
+        let ReadContent { content, data } = self.capture_content(OpenFile {
             fd: fd.as_fd(),
             stat,
             path,
         })?;
-        check_unchanged()?;
+        // During a writeback, the count of blocks is too low for a moment.
+        let taken_bytes = check_unchanged()?.max(stat.blocks) * 512;
+        if let Some(identity) = &mut meta.identity {
+            identity.reserved = find_reserved(fd.as_fd(), stat.size, taken_bytes, &data)
+                .map_err(|e| io_error("list the blocks of", path, e))?;
+        }
         // `encode` assigns link groups once all names are known.
         let link_group = None;
         Ok((

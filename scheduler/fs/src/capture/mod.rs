@@ -7,7 +7,7 @@
 //! - A capture follows no symbolic link and enters no other file system. The mount point of one is
 //!   captured as an empty directory, with a note.
 //! - A file that changes while it is read is an error ([`CaptureError::Changed`]), never a guess.
-//! - Atime and preallocated space are not part of a tree; identities only on request.
+//! - Atime is not part of a tree; identities and reserved space are only on request.
 //! - A directory whose only change is its mtime keeps the old one, unless a program has set it.
 //!
 //! Why the two captures agree, and which mtimes count: `docs/design/53-incremental-capture.md`.
@@ -18,6 +18,7 @@ mod encode;
 mod entry;
 mod large_files;
 mod refresh;
+mod reserved_space;
 mod walk;
 
 use std::os::fd::{AsFd, BorrowedFd};

@@ -91,6 +91,7 @@ impl ContentMap {
             in_file,
             on_disk,
             blocks: 0,
+            is_unwritten: false,
         });
         extent.blocks = (position + u64::from(len)).div_ceil(BLOCK_BYTES) - extent.in_file;
         self.blocks.end = extent.on_disk + extent.blocks;

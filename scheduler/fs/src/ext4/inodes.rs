@@ -17,6 +17,7 @@ use crate::sys::KEPT_FLAGS;
 /// The generation of every computed inode. The kernel draws those of new ones.
 pub(super) const GENERATION: u32 = 1;
 pub(super) const MAX_LINKS: usize = 65_000;
+/// An unwritten extent adds this number to its length, so it holds one block less.
 const MAX_EXTENT_BLOCKS: u64 = 32_768;
 const MAX_ATTRIBUTE_REFERENCES: u32 = 1024;
 /// The bytes of an extent, of a pointer to a node, and of a node's header.
@@ -38,6 +39,8 @@ pub(super) struct Extent {
     pub(super) in_file: u64,
     pub(super) on_disk: u64,
     pub(super) blocks: u64,
+    /// The blocks are only reserved: the kernel gives zeros for them, and does not read the disk.
+    pub(super) is_unwritten: bool,
 }
 
 pub(super) struct Inode<'a> {
@@ -194,6 +197,7 @@ impl InodeWriter {
                     in_file: 0,
                     on_disk: self.blocks.append(bytes),
                     blocks: bytes.len().div_ceil(BLOCK) as u64,
+                    is_unwritten: false,
                 };
                 let tree = if extent.blocks > 1 { HAS_HASH_TREE } else { 0 };
                 let blocks = self.write_extents(&[extent], field);
@@ -213,13 +217,18 @@ impl InodeWriter {
         let (mut records, before) = (std::mem::take(&mut self.records), self.blocks.end());
         records.clear();
         for extent in extents {
-            for done in (0..extent.blocks).step_by(MAX_EXTENT_BLOCKS as usize) {
+            let (most, mark) = if extent.is_unwritten {
+                (MAX_EXTENT_BLOCKS - 1, MAX_EXTENT_BLOCKS)
+            } else {
+                (MAX_EXTENT_BLOCKS, 0)
+            };
+            for done in (0..extent.blocks).step_by(most as usize) {
                 let mut record = [0; RECORD];
                 put32(&mut record, 0, (extent.in_file + done) as u32);
                 put16(
                     &mut record,
                     4,
-                    (extent.blocks - done).min(MAX_EXTENT_BLOCKS) as u16,
+                    (mark + (extent.blocks - done).min(most)) as u16,
                 );
                 put32(&mut record, 8, (extent.on_disk + done) as u32);
                 records.push(record);

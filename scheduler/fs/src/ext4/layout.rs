@@ -1,4 +1,5 @@
-//! Puts a disk together: the fixed parts, the contents of files, and then all other blocks.
+//! Puts a disk together: the fixed parts, the contents of files, their reserved space, and then all
+//! other blocks.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,6 +21,7 @@ use super::directories::{DirEntry, encode_dir};
 use super::groups::{Geometry, LOST_AND_FOUND, ROOT, UsedInode};
 use super::inodes::{Body, Extent, Inode, InodeStamps, InodeWriter};
 use super::loader::refuse_size;
+use crate::block_set::BlockSet;
 use crate::capture::display_path;
 use crate::chunks::{ChunkSource, LoadedChunks, load_recipe};
 use crate::index::{Child, Dir, Leaf, TreeIndex};
@@ -64,6 +66,8 @@ pub struct Placement<'a> {
     geometry: Geometry,
     leaves: Vec<PlacedLeaf<'a>>,
     map: ContentMap,
+    /// The count of reserved blocks. They follow the contents, and nothing fetches or writes them.
+    reserved: u64,
 }
 
 impl<'a> Placement<'a> {
@@ -77,6 +81,7 @@ impl<'a> Placement<'a> {
         let mut map = ContentMap::new(geometry.find_first_free_block());
         let mut leaves = list_leaves(index);
         map.slices.reserve(leaves.len());
+        let mut reserves_any = false;
         for batch in leaves.chunks_mut(BATCH_FILES) {
             let recipes = batch.iter().filter_map(|placed| placed.stored_recipe);
             let names = recipes.flat_map(|recipe| &recipe.chunks);
@@ -87,12 +92,21 @@ impl<'a> Placement<'a> {
                 placed.len = placed.leaf.len();
                 placed.extents = place_content(index, placed.leaf, &mut map, &recipes)?;
                 require_blocks(geometry, map.blocks.end)?;
+                reserves_any |= !placed.leaf.meta.reserved().is_empty();
+            }
+        }
+        let mut end = map.blocks.end;
+        if reserves_any {
+            for placed in &mut leaves {
+                place_reserved(placed, &mut end);
+                require_blocks(geometry, end)?;
             }
         }
         Ok(Self {
             index,
             geometry,
             leaves,
+            reserved: end - map.blocks.end,
             map,
         })
     }
@@ -105,6 +119,11 @@ impl<'a> Placement<'a> {
     /// Lists the chunks of those contents, with repetitions.
     pub fn chunks(&self) -> impl Iterator<Item = &ChunkName> {
         self.map.slices.iter().flat_map(|slice| &slice.chunk)
+    }
+
+    /// Returns the bytes of the disk that files have reserved besides their contents.
+    pub fn count_reserved(&self) -> u64 {
+        self.reserved * BLOCK_BYTES
     }
 
     /// Computes all other blocks in memory. `now` becomes the access time of all files.
@@ -144,12 +163,13 @@ impl<'a> Placement<'a> {
             geometry,
             leaves,
             map,
+            reserved,
         } = self;
         let mut members = Vec::with_capacity(leaves.len() + index.directories() as usize);
         members.extend(leaves.iter().map(|p| (p.ino, Member::Leaf(p))));
         members.extend(index.dirs.values().map(|dir| (dir.ino, Member::Dir(dir))));
         members.sort_by_key(|(number, _)| *number);
-        let mut writer = InodeWriter::new(geometry, map.blocks.end, now);
+        let mut writer = InodeWriter::new(geometry, map.blocks.end + reserved, now);
         add_top_dirs(&mut writer, index).map_err(|why| refuse(index, ROOT.into(), why))?;
         for (number, member) in members {
             let added = match member {
@@ -188,6 +208,7 @@ impl Layout {
             geometry,
             leaves,
             map,
+            reserved: 0,
         }
         .encode((0, 0))
     }
@@ -300,6 +321,33 @@ fn place_content(
             map.place_recipe(number, &recipe?)
         }
     })
+}
+
+/// Gives a file unwritten extents for its reserved blocks without data, from block `end` on.
+fn place_reserved(placed: &mut PlacedLeaf<'_>, end: &mut u64) {
+    let reserved = placed.leaf.meta.reserved();
+    if reserved.is_empty() || placed.leaf.content().is_none() {
+        return;
+    }
+    let mut data = BlockSet::default();
+    for extent in &placed.extents {
+        data.add_bytes(
+            extent.in_file * BLOCK_BYTES..(extent.in_file + extent.blocks) * BLOCK_BYTES,
+        );
+    }
+    for range in reserved {
+        for gap in data.list_gaps(range.start.into()..range.end.into()) {
+            let blocks = gap.end - gap.start;
+            placed.extents.push(Extent {
+                in_file: gap.start,
+                on_disk: *end,
+                blocks,
+                is_unwritten: true,
+            });
+            *end += blocks;
+        }
+    }
+    placed.extents.sort_by_key(|extent| extent.in_file);
 }
 
 fn add_top_dirs(writer: &mut InodeWriter, index: &TreeIndex) -> Result<(), String> {

@@ -256,14 +256,12 @@ fn complete_identity(meta: &mut Meta, inode: u64) {
         born: mtime,
         is_copied_dir: false,
     }));
-    let origin = meta
-        .identity
-        .take()
-        .map(|old| old.origin)
-        .unwrap_or_default();
+    let old = meta.identity.take().map(|old| (old.origin, old.reserved));
+    let (origin, reserved) = old.unwrap_or_default();
     meta.identity = Some(Identity {
         inode,
         origin,
         times,
+        reserved,
     });
 }

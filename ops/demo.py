@@ -250,7 +250,7 @@ class Demo:
         self.kills += 1
         began = time.monotonic()
         self.host.start()
-        info = self.host.call_json("restore", name)
+        info = self.host.call_json("restore", name, "--verify")
         self.marks |= netns_of(sandbox)
         took = time.monotonic() - began
         self.restores.append(info["duration_ms"])
@@ -293,10 +293,10 @@ class Demo:
 
     def report_restore(self, death, count, info, took):
         when = "after the turn was answered" if death[0] == "after" else "in the middle of the turn"
-        checked = "verified" if info["verified"] else "NOT VERIFIED"
+        checked = "verified" if info["contents_verified"] else "NOT VERIFIED"
         self.say(f"        killed {count} processes and the daemon {when}; restored the checkpoint of turn {info['turn']}: {info['processes_restored']} processes, "
                  f"{size(info['fetched_bytes'])} fetched, {info['duration_ms']} ms ({took:.1f} s with the daemon's start): {checked}")
-        if info["verified"]:
+        if info["contents_verified"]:
             self.verified += 1
 
     def run_task(self, directory):

@@ -151,6 +151,8 @@ def list_valid_fields(operation):
         "merge_sandbox": {"from": "twin"},
         "restore_sandbox": {"checkpoint": None, "force": True},
         "roll_back": {"checkpoint": "@2"},
+        "restore_sandbox_strictly": {"checkpoint": None, "force": True},
+        "roll_back_strictly": {"checkpoint": "@2"},
         "run_exec": {"argv": ["true"]},
         "move_sandbox": {"host": "first"},
         "invite_hosts": {"minutes": 1},

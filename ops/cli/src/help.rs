@@ -310,14 +310,17 @@ Examples:
   tidepool checkpoint merge experiment --into web --theirs     conflicts: take the fork's version";
 
 pub(crate) const RESTORE: &str = "\
-Restore the files of a sandbox, and its processes if the checkpoint has them. The restored files \
-are verified against the checkpoint. Connections to the outside are closed. A running sandbox is \
-refused with exit code 11 unless --force stops it first.";
+Restore the files of a sandbox, and its processes if the checkpoint has them. Connections to the \
+outside are closed. A running sandbox is refused with exit code 11 unless --force stops it first.
+
+Large files and memory arrive after the start, and each part is checked before a program reads \
+it. To learn now whether the checkpoint is whole, add --verify.";
 
 pub(crate) const RESTORE_AFTER: &str = "\
 Examples:
   tidepool restore web
   tidepool restore web --checkpoint @3 --force
+  tidepool restore web --verify
   tidepool restore web --dry-run";
 
 pub(crate) const ROLLBACK: &str = "\
@@ -338,7 +341,8 @@ share all unchanged data.";
 pub(crate) const FORK_AFTER: &str = "\
 Examples:
   tidepool fork web experiment
-  tidepool fork web before --checkpoint @2";
+  tidepool fork web before --checkpoint @2
+  tidepool fork web trial --checkpoint @2 --verify    fails if that checkpoint is damaged";
 
 pub(crate) const STATUS_AFTER: &str = "\
 The exit code is 12 if the daemon does not respond or its store is not ready. With --fail-on, it

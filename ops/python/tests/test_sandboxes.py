@@ -81,10 +81,13 @@ def test_uploaded_image_is_tagged_moved_and_removed(client, tmp_path):
 def test_fork_and_rollback_start_at_their_checkpoint(sandbox):
     first = sandbox.exec("printf 1 >n").checkpoint
     sandbox.exec("printf 2 >n")
-    with sandbox.fork() as new, sandbox.fork_many(1, checkpoint=first)[0] as old:
+    with sandbox.fork(verify=True) as new, sandbox.fork_many(1, checkpoint=first)[0] as old:
+        assert new.contents_verified and not sandbox.contents_verified
         assert (new.files.read("n"), old.files.read("n")) == (b"2", b"1")
-    sandbox.rollback(first)
-    assert sandbox.files.read("n") == b"1"
+    sandbox.rollback(first, verify=True)
+    assert sandbox.contents_verified and sandbox.files.read("n") == b"1"
+    with pytest.raises(tidepool.ConflictError):
+        sandbox.restore(verify=True)
 
 
 def test_journaled_result_names_the_state_after_its_command(client):

@@ -24,7 +24,9 @@ def make_name(prefix: str) -> str:
 class AsyncSandbox:
     """A sandbox on any host. The end of a `with` block removes it."""
 
-    def __init__(self, api: Api, info: Json) -> None:
+    def __init__(self, api: Api, info: Json, *, contents_verified: bool = False) -> None:
+        # Whether the last fork, rollback or restore through this object has checked all files.
+        self.contents_verified = contents_verified
         self.id: str = info["id"]
         self.name: str = info["name"]
         self.files = AsyncFiles(api, self.id)
@@ -100,16 +102,22 @@ class AsyncSandbox:
         return str(turn["checkpoint"])
 
     async def fork(
-        self, *, name: str = "", checkpoint: str | None = None, writes: WriteMode | None = None
+        self,
+        *,
+        name: str = "",
+        checkpoint: str | None = None,
+        writes: WriteMode | None = None,
+        verify: bool = False,
     ) -> "AsyncSandbox":
         """Starts a copy of the present state, or of a checkpoint.
 
-        With `writes="reject"`, the copy changes nothing outside.
+        With `writes="reject"`, the copy changes nothing outside. With `verify`, all files and
+        memory of the checkpoint are first read and checked, and damage raises.
         """
         made = await self._post(
-            "fork", writes, name=name or make_name("fork"), checkpoint=checkpoint
+            "fork", writes, verify, name=name or make_name("fork"), checkpoint=checkpoint
         )
-        return AsyncSandbox(self._api, made["sandbox"])
+        return self._open_fork(made)
 
     async def fork_many(
         self,
@@ -118,6 +126,7 @@ class AsyncSandbox:
         name: str = "",
         checkpoint: str | None = None,
         writes: WriteMode | None = None,
+        verify: bool = False,
     ) -> "list[AsyncSandbox]":
         """Starts the copies `NAME-1` to `NAME-count` across the hosts: all of them, or none."""
         if checkpoint is None:
@@ -125,28 +134,35 @@ class AsyncSandbox:
             with suppress(DeadSandboxError):
                 checkpoint = await self.checkpoint()
         name = name or make_name("fork")
-        result = await self._post("forks", writes, name=name, count=count, checkpoint=checkpoint)
-        forks = [AsyncSandbox(self._api, made["sandbox"]) for made in result["made"]]
+        result = await self._post(
+            "forks", writes, verify, name=name, count=count, checkpoint=checkpoint
+        )
+        forks = [self._open_fork(made) for made in result["made"]]
         if failed := result["failed"]:
             for fork in forks:
                 await fork.remove()
             raise TidepoolError(f"{len(failed)} of {count} forks failed: {failed[0]['reason']}")
         return sorted(forks, key=lambda fork: (len(fork.name), fork.name))
 
-    async def rollback(self, checkpoint: str) -> list[WriteInfo]:
+    async def rollback(self, checkpoint: str, *, verify: bool = False) -> list[WriteInfo]:
         """Takes files and processes back to a checkpoint: an id, or a turn as `@N`.
 
-        Returns the recorded writes to the outside that this cannot undo.
+        Returns the recorded writes to the outside that this cannot undo. `verify` is as in `fork`.
         """
-        restored = await self._post("rollback", checkpoint=checkpoint)
+        restored = await self._post("rollback", verify=verify, checkpoint=checkpoint)
+        self.contents_verified = restored.get("contents_verified", False)
         return parse_writes(restored.get("writes_not_undone", []))
 
-    async def restore(self) -> None:
-        """Starts a stopped or killed sandbox from its newest checkpoint. A running one runs on."""
+    async def restore(self, *, verify: bool = False) -> None:
+        """Starts a stopped or killed sandbox from its newest checkpoint. A running one runs on.
+
+        `verify` is as in `fork`. With it, a running sandbox raises, since nothing is checked.
+        """
         try:
-            await self._post("restore")
+            restored = await self._post("restore", verify=verify)
+            self.contents_verified = restored.get("contents_verified", False)
         except ConflictError:
-            if (await self.describe()).needs_restore:
+            if verify or (await self.describe()).needs_restore:
                 raise
 
     async def sleep(self) -> None:
@@ -163,10 +179,14 @@ class AsyncSandbox:
         with suppress(NotFoundError):
             await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
 
-    async def _post(self, action: str, writes: WriteMode | None = None, **fields: object) -> Any:
-        body = fields | {"key": make_key()}
-        url = f"{self._url}/{action}"
-        if writes:
-            # At the plain route, a host before 0.4 would make a fork that may write.
-            url, body = f"strict/{url}", body | {"writes": writes}
-        return await self._api.call("POST", url, json=body)
+    def _open_fork(self, made: Json) -> "AsyncSandbox":
+        verified = made.get("contents_verified", False)
+        return AsyncSandbox(self._api, made["sandbox"], contents_verified=verified)
+
+    async def _post(
+        self, action: str, writes: WriteMode | None = None, verify: bool = False, **fields: object
+    ) -> Any:
+        demands = {name: value for name, value in [("writes", writes), ("verify", verify)] if value}
+        # At the plain route, an older host would skip the check, or make a fork that may write.
+        url = f"{'strict/' if demands else ''}{self._url}/{action}"
+        return await self._api.call("POST", url, json={**fields, **demands, "key": make_key()})

@@ -102,6 +102,11 @@ class Sandbox(Wrapper[AsyncSandbox]):
     def __exit__(self, *_: object) -> None:
         self.remove()
 
+    @property
+    def contents_verified(self) -> bool:
+        """Whether the last fork, rollback or restore through this object has checked all files."""
+        return self._inner.contents_verified
+
     describe = block(AsyncSandbox.describe)
     exec = block(AsyncSandbox.exec)
     stream = derive(AsyncSandbox.stream, iterate)

@@ -123,6 +123,10 @@ pub struct RestoreRequest {
     /// If the checkpoint lacks chunks, restores the files that remain. The sandbox must be dead.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub salvage: bool,
+    /// First reads and checks all of the checkpoint's files and memory in the store, and fetches
+    /// all files before the start. The image is not read. Send it to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub verify: bool,
     /// If set, repeating the request restores nothing again. The restore becomes a turn.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -134,8 +138,13 @@ pub struct RestoreInfo {
     pub sandbox: SandboxInfo,
     pub checkpoint: CheckpointId,
     pub turn: TurnNo,
-    /// Each chunk of the files is checked against the checkpoint's tree before a program reads it.
+    /// Always true: each chunk of the files is checked against the checkpoint's tree before a
+    /// program reads it. That may be after this response: see `contents_verified`.
     pub verified: bool,
+    /// All contents of the checkpoint's files were fetched and checked before this response. It is
+    /// always true with `verify`. Hosts before 0.5 leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contents_verified: Option<bool>,
     pub processes_restored: u32,
     /// Why processes that lived at the checkpoint are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -147,7 +156,7 @@ pub struct RestoreInfo {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub writes_not_undone: Vec<WriteInfo>,
     pub fetched_bytes: u64,
-    /// The part of `duration_ms` until everything was fetched and verified.
+    /// The part of `duration_ms` until the checkpoint was ready to start.
     #[serde(default)]
     pub fetch_ms: u64,
     pub duration_ms: u64,
@@ -185,6 +194,9 @@ pub struct ForkRequest {
     /// Takes the checkpoint's files without its processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub files_only: bool,
+    /// As in [`RestoreRequest`]. Send it to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub verify: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
     /// The fork's limit of CPU time in thousandths of a CPU. Default: that of its parent.
@@ -225,6 +237,9 @@ pub struct ForkMany {
     /// Takes the checkpoint's files without its processes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub files_only: bool,
+    /// As in [`RestoreRequest`]. Send it to the strict route.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub verify: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
     pub key: String,

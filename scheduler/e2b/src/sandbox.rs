@@ -225,6 +225,7 @@ impl Sandbox {
             force: true,
             files_only: true,
             salvage: false,
+            verify: false,
             key: generate_id(),
         };
         // Before the record changes: from then on, any request would restore the memory.

@@ -461,13 +461,13 @@ pub fn compare_checkpoints(sandbox: &str, from: &str, to: Option<&str>) -> Call<
 }
 
 pub fn restore_sandbox(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
-    post(&["sandboxes", sandbox, "restore"])
+    post_action(sandbox, "restore", request.verify)
         .json(request)
         .work()
 }
 
 pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
-    post(&["sandboxes", sandbox, "rollback"])
+    post_action(sandbox, "rollback", request.verify)
         .json(request)
         .work()
 }
@@ -475,18 +475,20 @@ pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
 pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
     let is_confined =
         request.writes.is_some() || request.egress.is_some() || request.isolation.is_some();
-    post_fork(sandbox, "fork", is_confined).json(request).work()
-}
-
-pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {
-    post_fork(sandbox, "forks", request.writes.is_some())
+    post_action(sandbox, "fork", is_confined || request.verify)
         .json(request)
         .work()
 }
 
-/// At the plain route, a host before 0.4 would make the fork without its rules.
-fn post_fork(sandbox: &str, last: &str, is_confined: bool) -> Route {
-    if is_confined {
+pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {
+    post_action(sandbox, "forks", request.writes.is_some() || request.verify)
+        .json(request)
+        .work()
+}
+
+/// At the plain route, an older host would ignore `verify`, or make a fork without its rules.
+fn post_action(sandbox: &str, last: &str, is_strict: bool) -> Route {
+    if is_strict {
         post(&["strict", "sandboxes", sandbox, last])
     } else {
         post(&["sandboxes", sandbox, last])

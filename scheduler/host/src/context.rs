@@ -83,7 +83,7 @@ impl HostContext {
         features
     }
 
-    /// Fetches and verifies a checkpoint. Reuses the unchanged parts of an `earlier` one.
+    /// Makes a checkpoint ready to start. Reuses the unchanged parts of an `earlier` one.
     pub(crate) async fn stage(
         &self,
         id: SandboxId,

@@ -91,6 +91,9 @@ struct PartsArg {
     /// Take the checkpoint's files without its processes, which it keeps
     #[arg(long)]
     files_only: bool,
+    /// First read and check all of the checkpoint's files and memory; fail if any is damaged
+    #[arg(long)]
+    verify: bool,
 }
 
 /// The output of a dry run.
@@ -112,6 +115,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
         force: args.force,
         salvage: args.salvage,
         files_only: args.parts.files_only,
+        verify: args.parts.verify,
         key: args.key.choose(client)?,
     };
     let sandbox = &args.sandbox.name;
@@ -119,7 +123,12 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
         return print_plan("restore", sandbox, &request, client, ui).await;
     }
     let call = calls::restore_sandbox(sandbox, &request);
-    print_outcome("restored", &client.ask_keyed(&call).await?, ui)
+    let restored = client.ask_keyed(&call).await;
+    print_outcome(
+        "restored",
+        &restored.map_err(|f| hint_at_release(f, &request))?,
+        ui,
+    )
 }
 
 pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -129,6 +138,7 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
         force: true,
         salvage: false,
         files_only: args.parts.files_only,
+        verify: args.parts.verify,
         key: args.key.choose(client)?,
     };
     let sandbox = &args.sandbox.name;
@@ -136,7 +146,20 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
         return print_plan("rollback", sandbox, &request, client, ui).await;
     }
     let call = calls::roll_back(sandbox, &request);
-    print_outcome("rolled back", &client.ask_keyed(&call).await?, ui)
+    let restored = client.ask_keyed(&call).await;
+    print_outcome(
+        "rolled back",
+        &restored.map_err(|f| hint_at_release(f, &request))?,
+        ui,
+    )
+}
+
+/// An older host lacks the route of a request with `verify`, and does not say more than that.
+fn hint_at_release(failure: Failure, request: &RestoreRequest) -> Failure {
+    if request.verify && failure.kind() == Some(ErrorKind::NotFound) {
+        return failure.hint("--verify needs release 0.5 or later on the hosts");
+    }
+    failure
 }
 
 pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -149,6 +172,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
         writes: args.writes.map(Into::into),
         checkpoint: args.checkpoint,
         files_only: args.parts.files_only,
+        verify: args.parts.verify,
         key: args.key.choose(client)?,
         ..ForkRequest::default()
     };
@@ -165,6 +189,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         names: Vec::new(),
         annotation: String::new(),
         files_only: args.parts.files_only,
+        verify: args.parts.verify,
         checkpoint: args.checkpoint,
         key: args.key.choose(client)?,
     };
@@ -260,7 +285,11 @@ fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> 
         ui.warn("the restored files were not compared with the checkpoint");
     }
     ui.print_result(info, || {
-        let verified = if info.verified { ", verified" } else { "" };
+        let verified = match info.contents_verified {
+            Some(true) => ", files verified",
+            Some(false) => ", files not all checked yet",
+            None => "",
+        };
         format!(
             "{done} {} ({}) at turn {}, checkpoint {}: {}, {} fetched, {}{verified}",
             human::escape(&info.sandbox.name),

@@ -513,6 +513,33 @@ fn gaps_of_a_checkpoint_cause_a_warning_even_with_quiet() {
 }
 
 #[test]
+fn restore_says_verified_only_of_checked_contents_and_verify_takes_the_strict_route() {
+    let reply = |verified: bool| {
+        let mut info = restored();
+        info["contents_verified"] = json!(verified);
+        Reply::done(info)
+    };
+    let server = Server::new([
+        ("/v1/sandboxes/web/restore", reply(false)),
+        ("/v1/sandboxes/web/fork", Reply::done(restored())),
+        ("/v1/strict/sandboxes/web/restore", reply(true)),
+        ("/v1/strict/sandboxes/web/rollback", reply(true)),
+        ("/v1/strict/sandboxes/web/fork", reply(true)),
+    ]);
+    for command in ["restore web", "fork web copy"] {
+        let run = server.run(command);
+        assert!(
+            run.stdout.contains("fetched") && !run.stdout.contains("verified"),
+            "{run:?}"
+        );
+    }
+    for command in ["restore web", "rollback web --to @3", "fork web copy"] {
+        let run = server.run(&format!("{command} --verify"));
+        assert!(run.stdout.ends_with("files verified\n"), "{run:?}");
+    }
+}
+
+#[test]
 fn status_without_a_ready_store_fails_and_shows_warnings() {
     let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 3661, "state_dir": "/s", "probe_set": "walk",
         "runc": "1.1", "criu": null, "kernel": "6.1", "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1,

@@ -261,6 +261,7 @@ pub(super) async fn fork_sandbox(
             .collect(),
         checkpoint: None,
         files_only: false,
+        verify: false,
         writes: None,
         annotation: record.encode(),
         key: generate_id(),

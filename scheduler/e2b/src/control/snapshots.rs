@@ -56,6 +56,7 @@ pub(super) async fn create_snapshot(
         checkpoint: None,
         stopped: true,
         files_only: memory == Some(false),
+        verify: false,
         cpu_millis: None,
         isolation: None,
         egress: None,

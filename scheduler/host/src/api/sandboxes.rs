@@ -68,6 +68,8 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(compare_checkpoints))
         .routes(routes!(restore_sandbox))
         .routes(routes!(roll_back))
+        .routes(routes!(restore_sandbox_strictly))
+        .routes(routes!(roll_back_strictly))
 }
 
 /// The forwarded routes that wake a sleeping sandbox.
@@ -535,4 +537,34 @@ async fn roll_back(
         host.events.record(event).await;
         Ok(restored)
     })
+}
+
+/// Restores a sandbox, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/restore", tag = "checkpoints",
+    request_body = RestoreRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
+async fn restore_sandbox_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<RestoreRequest>>,
+) -> Result<Response> {
+    Ok(restore_sandbox(host, actor, name, Json(request.into_known()?)).await)
+}
+
+/// Rolls a sandbox back, unless this host would ignore a field of the request.
+#[utoipa::path(
+    post, path = "/v1/strict/sandboxes/{sandbox}/rollback", tag = "checkpoints",
+    request_body = RestoreRequest,
+    responses((status = 200, body = Event<RestoreInfo>, content_type = LINES)),
+)]
+async fn roll_back_strictly(
+    host: WithHost,
+    actor: Actor,
+    name: Path<String>,
+    Json(request): Json<Strict<RestoreRequest>>,
+) -> Result<Response> {
+    Ok(roll_back(host, actor, name, Json(request.into_known()?)).await)
 }

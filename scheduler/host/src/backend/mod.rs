@@ -36,7 +36,7 @@ pub(crate) trait Backend: Send + Sync {
     /// Starts an instance of an image, with init as its only process.
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started>;
 
-    /// Fetches and verifies a checkpoint. An instance of its sandbox may run meanwhile.
+    /// Makes a checkpoint ready to start. An instance of its sandbox may run meanwhile.
     async fn stage(
         &self,
         id: SandboxId,
@@ -109,6 +109,12 @@ pub(crate) trait HostRuntime: Send + Sync {
 pub(crate) trait Staged: Send + Sync {
     /// Returns the bytes that came from the store.
     fn fetched_bytes(&self) -> u64;
+
+    /// Tells whether the contents of all its files are on this host, each checked against its name.
+    fn has_all_files(&self) -> Result<bool>;
+
+    /// Fetches and checks the contents that would otherwise come after the start.
+    async fn fetch_all_files(&mut self) -> Result<()>;
 
     fn has_processes(&self) -> bool;
 

@@ -81,6 +81,7 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         checkpoint: Some(checkpoint.to_string()),
         stopped: false,
         files_only: many.files_only,
+        verify: many.verify,
         annotation: many.annotation.clone(),
         cpu_millis: None,
         isolation: None,

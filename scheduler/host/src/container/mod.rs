@@ -184,6 +184,15 @@ impl Staged for StagedContainer {
         self.parts.fetched
     }
 
+    fn has_all_files(&self) -> Result<bool> {
+        self.parts.files.has_all_contents()
+    }
+
+    async fn fetch_all_files(&mut self) -> Result<()> {
+        self.parts.fetched += self.host.fetch_all_contents(&self.parts.files).await?;
+        Ok(())
+    }
+
     fn has_processes(&self) -> bool {
         self.parts.images.is_some()
     }

@@ -1,4 +1,4 @@
-//! Fetches and verifies a checkpoint in separate directories, before a sandbox starts from it.
+//! Makes a checkpoint ready in separate directories, before a sandbox starts from it.
 //! Restores, forks and moves lead to [`ContainerHost::stage`].
 
 use std::sync::Arc;
@@ -14,11 +14,12 @@ use crate::container::memory::shared_images::StagedImages;
 use crate::disks::computed::DiskOrder;
 use crate::disks::free_space::Promise;
 use crate::disks::sandbox_dir::SandboxDir;
+use crate::disks::served_disk::ServedDisk;
 use crate::error::{Context, HostError, Result};
 use crate::progress::Reporter;
 use crate::state::state_dir::StagingDir;
 
-/// A checkpoint that was fetched and verified.
+/// A checkpoint that is ready to start. Large files and memory may still be in the store.
 pub(crate) struct StagedCheckpoint {
     pub(crate) files: StagedFiles,
     pub(crate) images: Option<Arc<StagedImages>>,
@@ -41,6 +42,15 @@ pub(crate) struct StagedFiles {
 }
 
 impl StagedFiles {
+    fn open_served(&self) -> Result<Option<ServedDisk>> {
+        ServedDisk::open(self.dir.path()).context("opening a served disk")
+    }
+
+    pub(crate) fn has_all_contents(&self) -> Result<bool> {
+        self.open_served()?
+            .map_or(Ok(true), |disk| disk.has_all_contents())
+    }
+
     /// Makes the files those of a sandbox, whose directory is absent.
     pub(crate) fn move_to(&self, dir: &SandboxDir) -> Result<()> {
         std::fs::rename(self.dir.path(), &dir.0)
@@ -87,6 +97,17 @@ impl ContainerHost {
             dumped_on: manifest.processes.as_ref().map(|p| p.compat.clone()),
             fetched: from_files + from_images,
         })
+    }
+
+    /// Fetches the contents that staged files lack. Returns how many bytes came from the store.
+    pub(crate) async fn fetch_all_contents(&self, files: &StagedFiles) -> Result<u64> {
+        let Some(disk) = files.open_served()? else {
+            return Ok(0);
+        };
+        let mut source = self.store.fetcher();
+        let fetch = move || disk.fetch_all_contents(&mut source);
+        let fetched = tokio::task::spawn_blocking(fetch).await?;
+        fetched.map_err(offer_salvage).context("restoring files")
     }
 
     /// Returns the files of a checkpoint, and how many bytes came from the store.

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use tidepool_fs::ext4::BaseFile;
@@ -14,6 +15,11 @@ use crate::disks::detached_mount::name_descriptor;
 use crate::disks::sandbox_disk::{BASE, Disk};
 use crate::disks::server::{LOG, SOCKET, build_command, mount_file};
 use crate::error::{Context, Result};
+use crate::store::history::restore_error;
+use crate::store::transfer::Fetcher;
+
+/// The pieces of one fetch for which a restore waits.
+const BATCH_PIECES: u64 = 256;
 
 pub(crate) struct ServedDisk {
     dir: File,
@@ -59,6 +65,21 @@ impl ServedDisk {
         let file = File::options().read(true).write(true).open(self.path(BASE));
         file.and_then(BaseFile::open)
             .context("opening the base of a disk")
+    }
+
+    pub(crate) fn has_all_contents(&self) -> Result<bool> {
+        let missing = self.open_base()?.list_missing(0..u64::MAX);
+        Ok(missing.context("reading a base")?.is_empty())
+    }
+
+    /// Fetches all missing pieces, and returns how many bytes `source` has fetched. Blocks.
+    pub(crate) fn fetch_all_contents(&self, source: &mut Fetcher) -> Result<u64> {
+        let base = self.open_base()?;
+        for first in (0..base.count_pieces()).step_by(BATCH_PIECES as usize) {
+            base.fetch(first..first + BATCH_PIECES, source)
+                .map_err(|e| restore_error(&e))?;
+        }
+        Ok(source.fetched().load(Relaxed))
     }
 
     pub(super) fn listen(&self) -> Result<UnixListener> {

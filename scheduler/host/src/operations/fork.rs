@@ -25,7 +25,10 @@ use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lineage::extend_lineage;
 use crate::operations::reboot::note_due_start;
-use crate::operations::repeated::{describe_complete, describe_repeated, find_made};
+use crate::operations::repeated::{
+    describe_complete, describe_repeated, find_made, verify_repeated,
+};
+use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::origin::Origin;
@@ -76,7 +79,11 @@ pub(crate) async fn fork_sandbox(
         Err(e) => {
             // The name may be taken by an earlier try of this request. Otherwise this fails.
             let made = find_made(host, &request.name, origin.as_ref(), e).await?;
-            return describe_repeated(describe_complete(host, &made).await?, since);
+            let mut info = describe_repeated(describe_complete(host, &made).await?, since)?;
+            if request.verify {
+                verify_repeated(host, &mut info, request.files_only, &report).await?;
+            }
+            return Ok(info);
         }
     };
     let mut state = fork.lock_turn_state().await;
@@ -94,20 +101,33 @@ pub(crate) async fn fork_sandbox(
     let processes_restored = processes.map_or(0, |p| p.count);
     let started = async {
         inherit_ledger(host, &parent, &notes.ledger, (fork.id, state.epoch)).await?;
+        let mut verified_bytes = 0;
+        if request.verify {
+            verified_bytes = verify_checkpoint(&host.store, &manifest, &report).await?;
+        }
         let committed = commit_fork(host, &parent, checkpoint, &manifest);
         if request.stopped {
             committed.await?;
             shelve_fork(host, &fork, &mut state, manifest).await?;
-            return Ok(0);
+            return Ok((verified_bytes, request.verify));
         }
         // The commit makes the fork exist, so it has to start even if this host ends right after.
         note_due_start(host, fork.id, state.epoch)?;
         let (committed, staged) =
             tokio::join!(committed, host.stage(fork.id, &manifest, None, &report));
         committed?;
-        start_fork(host, &fork, &mut state, (manifest, staged?), &report).await
+        let mut staged = staged?;
+        if request.verify {
+            staged.fetch_all_files().await?;
+        }
+        let fetched = (
+            verified_bytes + staged.fetched_bytes(),
+            staged.has_all_files()?,
+        );
+        start_fork(host, &fork, &mut state, (manifest, staged), &report).await?;
+        Ok::<_, HostError>(fetched)
     };
-    let fetched_bytes = match started.await {
+    let (fetched_bytes, contents_verified) = match started.await {
         Ok(fetched) => fetched,
         Err(e) => {
             discard_sandbox(host, &fork, &mut state).await;
@@ -120,6 +140,7 @@ pub(crate) async fn fork_sandbox(
         sandbox: info,
         turn: FIRST_TURN,
         verified: true,
+        contents_verified: Some(contents_verified),
         processes_restored,
         processes_lost: notes.lacks_processes,
         fetched_bytes,
@@ -272,16 +293,15 @@ async fn shelve_fork(
     Ok(())
 }
 
-/// Starts a fork from its committed checkpoint. Returns the bytes fetched.
+/// Starts a fork from its committed checkpoint.
 async fn start_fork(
     host: &Host,
     fork: &Arc<Sandbox>,
     state: &mut TurnState,
     (manifest, staged): (Manifest, Box<dyn Staged>),
     report: &Reporter,
-) -> Result<u64> {
+) -> Result<()> {
     state.turn = FIRST_TURN;
-    let fetched = staged.fetched_bytes();
     let running = host
         .launcher
         .start_staged(fork, state.epoch, &manifest, (staged, None), report);
@@ -290,5 +310,5 @@ async fn start_fork(
     state.running = Some(running);
     state.previous = Some((Manifest::id_of(&manifest.encode()), manifest));
     host.publish_running(fork, state).await;
-    Ok(fetched)
+    Ok(())
 }

@@ -33,3 +33,4 @@ pub(crate) mod sleep;
 pub(crate) mod teams;
 pub(crate) mod transactions;
 pub(crate) mod turn_output;
+mod verification;

@@ -11,6 +11,8 @@ use tidepool_proto::{ErrorKind, ErrorReason, TurnNo};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::host::locator::Location;
+use crate::operations::verification::verify_checkpoint;
+use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
 use crate::sandbox::origin::Origin;
 
@@ -103,6 +105,7 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         turn: sandbox.turn,
         sandbox,
         verified: true,
+        contents_verified: Some(false),
         processes_restored: 0,
         processes_lost: None,
         fetched_bytes: 0,
@@ -111,4 +114,19 @@ pub(crate) fn describe_repeated(sandbox: SandboxInfo, since: Instant) -> Result<
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
+}
+
+/// Verifies the checkpoint of such an answer, since nothing tells whether the first try did.
+pub(crate) async fn verify_repeated(
+    host: &Host,
+    info: &mut RestoreInfo,
+    files_only: bool,
+    report: &Reporter,
+) -> Result<()> {
+    let (store, which) = (&host.store, info.checkpoint.to_string());
+    let (_, mut manifest) = store.resolve_checkpoint(info.sandbox.id, &which).await?;
+    manifest.processes.take_if(|_| files_only);
+    info.fetched_bytes = verify_checkpoint(store, &manifest, report).await?;
+    info.contents_verified = Some(true);
+    Ok(())
 }

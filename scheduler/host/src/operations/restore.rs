@@ -1,7 +1,7 @@
 //! Restores and rollbacks: from a checkpoint to a running sandbox. The API calls them; failovers,
 //! moves and deaths from lack of memory use [`Restore::revive`].
 //!
-//! A checkpoint is fetched and verified beside the sandbox that runs. The old one is frozen then,
+//! A checkpoint is staged beside the sandbox that runs. The old one is frozen then,
 //! and ends only when the new one runs. The restore takes a new epoch before it starts anything,
 //! so that the old one can no longer commit.
 
@@ -25,7 +25,8 @@ use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
 use crate::operations::pause::pause_instance;
 use crate::operations::quotas::Demand;
-use crate::operations::repeated::describe_repeated;
+use crate::operations::repeated::{describe_repeated, verify_repeated};
+use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
 use crate::sandbox::hooks::Hook;
 use crate::sandbox::restore_plan::RestorePlan;
@@ -43,6 +44,11 @@ struct Target {
     stored: Manifest,
     plan: RestorePlan,
     files_only: bool,
+    verify: bool,
+    /// The bytes that its verification has read in the store.
+    verified_bytes: u64,
+    /// All contents of its files were here before the start.
+    has_all_files: bool,
     /// The request asks for the checkpoint that is newest when the sandbox starts.
     is_newest: bool,
     /// A journaled command ran again, so `checkpoint` is one that this restore has taken.
@@ -55,6 +61,14 @@ struct Target {
     since: Instant,
     /// The time from `since` until the checkpoint was staged.
     fetch_time: Duration,
+}
+
+/// Returns the request that replaces a repeated one, whose sandbox has died since its first try.
+fn ask_for_newest(request: &RestoreRequest) -> RestoreRequest {
+    RestoreRequest {
+        verify: request.verify,
+        ..RestoreRequest::default()
+    }
 }
 
 /// Restores of one sandbox, for one client.
@@ -96,7 +110,7 @@ impl<'a> Restore<'a> {
         let done = self.find_earlier_result(&request).await?;
         if let Some(mut state) = dead {
             // If this request succeeded before, the sandbox died since and may have newer turns.
-            let newest = RestoreRequest::default();
+            let newest = ask_for_newest(&request);
             let request = if done.is_some() { &newest } else { &request };
             return self.revive_or_stay_stopped(&mut state, request).await;
         }
@@ -174,8 +188,7 @@ impl<'a> Restore<'a> {
             .await;
         let earlier = sandbox.lock_staged_ahead().await.take();
         let earlier = earlier.map(|ahead| ahead.checkpoint);
-        let staged = host.stage(sandbox.id, &target.plan.manifest, earlier, &self.report);
-        let restored = match staged.await {
+        let restored = match self.stage(&target, earlier).await {
             Ok(staged) => self.switch_to(state, target, staged).await,
             Err(e) => Err(e),
         };
@@ -189,8 +202,8 @@ impl<'a> Restore<'a> {
     async fn replace_running(&self, request: &RestoreRequest) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
         let target = self.find_target(request).await?;
-        let staged = host.stage(sandbox.id, &target.plan.manifest, None, &self.report);
-        let staged = staged
+        let staged = self
+            .stage(&target, None)
             .await
             .context(format!("restoring {}", sandbox.record.name))?;
         let mut state = sandbox.lock_turn_state().await;
@@ -200,8 +213,7 @@ impl<'a> Restore<'a> {
                 return Ok(done);
             }
             // The restored sandbox has died since.
-            let newest = RestoreRequest::default();
-            return self.revive(&mut state, &newest).await;
+            return self.revive(&mut state, &ask_for_newest(request)).await;
         }
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
@@ -272,6 +284,9 @@ impl<'a> Restore<'a> {
         let mut repeated = describe_repeated(sandbox, Instant::now())?;
         repeated.writes_not_undone = list_writes_after(self.sandbox, &Default::default());
         repeated.writes_not_undone.retain(|write| write.unseen);
+        if request.verify {
+            verify_repeated(host, &mut repeated, request.files_only, &self.report).await?;
+        }
         Ok(Some(repeated))
     }
 
@@ -283,18 +298,44 @@ impl<'a> Restore<'a> {
             Some(which) => host.store.resolve_checkpoint(sandbox.id, which).await?,
             None => find_newest_checkpoint(host, sandbox).await?,
         };
-        Ok(Target {
+        let mut target = Target {
             checkpoint,
             plan: host.plan_restore(&sandbox.record, stored.clone(), request.files_only)?,
             stored,
             files_only: request.files_only,
+            verify: request.verify,
+            verified_bytes: 0,
+            has_all_files: false,
             is_newest: which.is_none(),
             has_rerun: false,
             paused_ms: None,
             key: request.key.clone(),
             since,
             fetch_time: Duration::ZERO,
-        })
+        };
+        self.verify_if_asked(&mut target).await?;
+        Ok(target)
+    }
+
+    async fn verify_if_asked(&self, target: &mut Target) -> Result<()> {
+        if target.verify {
+            let (store, manifest) = (&self.host.store, &target.plan.manifest);
+            target.verified_bytes += verify_checkpoint(store, manifest, &self.report).await?;
+        }
+        Ok(())
+    }
+
+    async fn stage(
+        &self,
+        target: &Target,
+        earlier: Option<Box<dyn Staged>>,
+    ) -> Result<Box<dyn Staged>> {
+        let (id, manifest) = (self.sandbox.id, &target.plan.manifest);
+        let mut staged = self.host.stage(id, manifest, earlier, &self.report).await?;
+        if target.verify {
+            staged.fetch_all_files().await?;
+        }
+        Ok(staged)
     }
 
     /// Starts a sandbox, of which nothing is left here, from a staged checkpoint. After a failure
@@ -343,6 +384,7 @@ impl<'a> Restore<'a> {
             checkpoint: target.checkpoint,
             turn: target.stored.turn,
             verified: true,
+            contents_verified: Some(target.has_all_files),
             processes_restored: processes.map_or(0, |p| p.count),
             processes_lost: target.plan.notes.lacks_processes,
             fetched_bytes,
@@ -354,7 +396,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Starts a sandbox from a staged checkpoint. With `is_newest`, it first stages a checkpoint
-    /// that was committed meanwhile. Returns the bytes that the last staging fetched.
+    /// that was committed meanwhile. Returns the bytes that came from the store.
     async fn start_target(
         &self,
         state: &mut TurnState,
@@ -370,12 +412,11 @@ impl<'a> Restore<'a> {
             // Turns were committed while the checkpoint was fetched.
             target.plan = host.plan_restore(&sandbox.record, newer.clone(), target.files_only)?;
             (target.checkpoint, target.stored) = (*newest, newer.clone());
-            let earlier = Some(staged);
-            staged = host
-                .stage(sandbox.id, &target.plan.manifest, earlier, &self.report)
-                .await?;
+            self.verify_if_asked(target).await?;
+            staged = self.stage(target, Some(staged)).await?;
         }
-        let fetched = staged.fetched_bytes();
+        let fetched = target.verified_bytes + staged.fetched_bytes();
+        target.has_all_files = staged.has_all_files()?;
         target.fetch_time = target.since.elapsed();
         if let Some((_, newest, _)) = head.as_ref().filter(|_| self.is_unattended) {
             target.paused_ms = sandbox.read_pause(&host.store, newest).await?;

@@ -103,6 +103,7 @@ impl Store {
             store: self.clone(),
             runtime: Handle::current(),
             fetched: Arc::default(),
+            skips_cache: false,
         }
     }
 
@@ -285,9 +286,16 @@ pub struct Fetcher {
     store: Store,
     runtime: Handle,
     fetched: Arc<AtomicU64>,
+    skips_cache: bool,
 }
 
 impl Fetcher {
+    /// Asks the store also for chunks that the cache has. They still enter the cache.
+    pub(crate) fn skip_cache(mut self) -> Self {
+        self.skips_cache = true;
+        self
+    }
+
     /// A counter of the bytes of bodies fetched so far.
     pub fn fetched(&self) -> Arc<AtomicU64> {
         self.fetched.clone()
@@ -297,7 +305,7 @@ impl Fetcher {
 impl Fetcher {
     /// Returns the chunks that the cache has whole.
     fn open_cached(&self, names: &[ChunkName]) -> Vec<Option<Vec<u8>>> {
-        let Some(cache) = &self.store.cache else {
+        let Some(cache) = self.store.cache.as_ref().filter(|_| !self.skips_cache) else {
             return vec![None; names.len()];
         };
         let find = |name| cache.get(name).map(Bytes::from).unwrap_or_default();

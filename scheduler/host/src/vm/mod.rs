@@ -90,6 +90,15 @@ impl Staged for StagedVm {
         self.fetched_bytes
     }
 
+    /// The disk of a microVM is written whole when it is staged.
+    fn has_all_files(&self) -> Result<bool> {
+        Ok(true)
+    }
+
+    async fn fetch_all_files(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     fn has_processes(&self) -> bool {
         self.trees.is_some_and(|(_, machine)| machine.is_some())
     }

@@ -146,6 +146,8 @@ const RULES: &[Rule] = &[
     rule("DELETE", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/restore", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/rollback", Write),
+    rule("POST", "/v1/strict/sandboxes/{sandbox}/restore", Write),
+    rule("POST", "/v1/strict/sandboxes/{sandbox}/rollback", Write),
     rule("GET", "/v1/sandboxes/{sandbox}/relatives", Read),
     rule("POST", "/v1/sandboxes/{sandbox}/fork", Write).with(Payload::Forks),
     rule("POST", "/v1/sandboxes/{sandbox}/forks", Write).with(Payload::Forks),

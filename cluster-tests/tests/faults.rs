@@ -173,6 +173,14 @@ fn list_segment_files(store: &Path) -> Vec<PathBuf> {
     paths.filter(|path| path.is_file()).collect()
 }
 
+/// Returns the length of each file with chunks.
+pub(crate) fn measure_segments(host: &TestHost) -> HashMap<PathBuf, u64> {
+    let files = list_segment_files(&host.state().join("store")).into_iter();
+    files
+        .map(|file| (file.clone(), file.metadata().unwrap().len()))
+        .collect()
+}
+
 /// Damages the chunks of a stopped host.
 pub(crate) fn flip_bits(host: &TestHost) {
     flip_bits_after(host, &HashMap::new());
@@ -226,10 +234,7 @@ fn restore_from_damaged_chunks_is_refused() {
     let mut host = TestHost::new();
     host.create("a");
     host.create("b");
-    let of_image = list_segment_files(&host.state().join("store")).into_iter();
-    let spared = of_image
-        .map(|file| (file.clone(), file.metadata().unwrap().len()))
-        .collect();
+    let spared = measure_segments(&host);
     host.exec("a", "head -c 3000000 /dev/urandom > /root/noise");
     let id = id_of(&host.cli(["sandbox", "show", "a"]).json());
     host.stop();

@@ -1,7 +1,9 @@
 //! Disks whose contents come when they are read, while their servers, daemon and store fail.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use tidepool_cluster_tests::output::{
@@ -9,7 +11,7 @@ use tidepool_cluster_tests::output::{
 };
 use tidepool_cluster_tests::{TestHost, run_command, wait_until};
 
-use crate::faults::flip_bits;
+use crate::faults::{flip_bits, measure_segments};
 
 const MAKE_FILES: &str = "cd /root; for f in a b c; do head -c 3M /dev/urandom > $f; done
     sha256sum a b c > sums";
@@ -251,4 +253,88 @@ fn sandbox_ends_when_it_needs_lost_contents_and_its_restore_is_refused() {
     let refused = host.cli(["restore", "a"]);
     assert_eq!(refused.code, EXIT_CORRUPTION, "{refused:?}");
     assert!(refused.stderr.contains("--salvage"), "{refused:?}");
+}
+
+/// Damages some chunks of file contents that came after `spared`, and no node or recipe.
+fn damage_contents(host: &TestHost, spared: &HashMap<PathBuf, u64>) {
+    let mut damaged = 0;
+    for path in measure_segments(host).into_keys() {
+        let bytes = fs::read(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+        // The start of a body: version 2, sealed and without links, of 16 to 64 KiB.
+        let starts = (spared.get(&path).map_or(0, |len| *len as usize)..bytes.len())
+            .filter(|at| matches!(bytes[*at..], [2, 2, _, 0x40..=0xff, 0, 0, ..]));
+        for at in starts.step_by(20).map(|at| at + 100) {
+            file.write_all_at(&[!bytes[at]], at as u64).unwrap();
+            damaged += 1;
+        }
+    }
+    assert!(damaged > 0);
+}
+
+fn wait_for_end_of_replaced_disks(host: &TestHost) {
+    wait_until("no replaced disk is left", || {
+        fs::read_dir(host.state().join("replaced")).unwrap().count() == 0
+    });
+}
+
+#[test]
+fn replaced_disk_gives_lost_chunks_back_and_verify_finds_damage_first() {
+    let host = TestHost::with_options(["--keep-disk=256MiB".into()]);
+    host.create("a");
+    let write_and_damage = |script| {
+        let spared = measure_segments(&host);
+        let turn = run_inside(&host, script)["turn"]["turn"].clone();
+        damage_contents(&host, &spared);
+        format!("@{turn}")
+    };
+    let first = write_and_damage(MAKE_FILES);
+    let lazy = host.cli(["restore", "--force", "a"]).json();
+    assert_eq!(lazy["contents_verified"], false, "{lazy}");
+    run_inside(&host, CHECK_FILES);
+    wait_for_end_of_replaced_disks(&host);
+
+    // The checkpoint that a rollback leaves stays whole too.
+    let second = write_and_damage("head -c 1M /dev/urandom > /root/d");
+    host.cli(["rollback", "a", "--to", &first]).json();
+    wait_for_end_of_replaced_disks(&host);
+    let checked = host
+        .cli(["rollback", "a", "--to", &second, "--verify"])
+        .json();
+    assert_eq!(checked["contents_verified"], true, "{checked}");
+    assert!(
+        checked["fetched_bytes"].as_u64().unwrap() > 10 << 20,
+        "{checked}"
+    );
+
+    let third = write_and_damage("head -c 1M /dev/urandom > /root/e");
+    run_inside(&host, "mv /root/e /tmp");
+    for command in [
+        ["fork", "a", "b", "--checkpoint"],
+        ["restore", "--force", "a", "--checkpoint"],
+    ] {
+        let refused = host.cli(command.into_iter().chain([third.as_str(), "--verify"]));
+        assert_eq!(refused.code, EXIT_CORRUPTION, "{refused:?}");
+    }
+    run_inside(&host, "test -s /tmp/e");
+}
+
+#[test]
+fn replaced_disk_with_a_server_outlives_its_daemon_and_gives_lost_chunks_back() {
+    let mut host = TestHost::with_options(["--keep-disk=256MiB".into()]);
+    let (id, spared) = (id_of(&host.create("a")), measure_segments(&host));
+    run_inside(&host, MAKE_FILES);
+    host.cli(["restore", "--force", "--verify", "a"]).json();
+    assert!(!Base::open(&host, &id).read_marks().contains(&0));
+    run_inside(
+        &host,
+        "cd /root; head -c 1M /dev/urandom > d; sha256sum d >> sums",
+    );
+    damage_contents(&host, &spared);
+    host.cli(["restore", "--force", "a"]).json();
+    host.kill();
+    host.start();
+    run_inside(&host, CHECK_FILES);
+    wait_for_end_of_replaced_disks(&host);
+    host.cli(["fork", "--verify", "a", "b"]).json();
 }

@@ -10,6 +10,7 @@
 //! - [`guest_tree`] brings a capture from inside a microVM to its host;
 //! - [`capture`] reads a directory, whole or only its dirty inodes, into chunks;
 //! - [`find_ignorable_changes`] and [`find_dropped_chunks`] compare two captures;
+//! - [`FileChunks`] finds the chunks of a tree in its directory again;
 //! - [`TreeIndex`] is the result of a capture by inode, on which the next one builds;
 //! - [`ChunkSpool`] keeps fetched chunks at hand;
 //! - [`ChunkSink`] and [`ChunkSource`] are implemented by the caller, who stores and loads chunks.
@@ -76,6 +77,7 @@ pub mod dump_tree;
 pub mod erofs;
 pub mod ext4;
 mod fiemap;
+mod file_chunks;
 mod file_parts;
 pub mod guest_tree;
 mod ignorable_changes;
@@ -96,5 +98,6 @@ pub use chunks::{
 };
 pub use content::load_content;
 pub use dropped_chunks::find_dropped_chunks;
+pub use file_chunks::FileChunks;
 pub use ignorable_changes::{IgnorableChanges, find_ignorable_changes};
 pub use index::{IndexNodes, TreeIndex};

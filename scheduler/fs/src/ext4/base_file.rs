@@ -137,6 +137,16 @@ impl BaseFile {
         Ok(missing)
     }
 
+    /// Lists the chunks that the missing pieces need.
+    pub fn list_absent_chunks(&self) -> io::Result<HashSet<ChunkName>> {
+        let mut chunks = HashSet::new();
+        for run in self.list_missing(0..u64::MAX)?.chunk_by(|a, b| a + 1 == *b) {
+            let slices = self.find_slices(&self.find_bytes(run[0]..run[0] + run.len() as u64))?;
+            chunks.extend(slices.iter().filter_map(|slice| slice.chunk));
+        }
+        Ok(chunks)
+    }
+
     pub fn list_chunks(&self, piece: u64) -> io::Result<Vec<ChunkName>> {
         let slices = self.find_slices(&self.find_bytes(piece..piece + 1))?;
         Ok(slices.iter().filter_map(|slice| slice.chunk).collect())

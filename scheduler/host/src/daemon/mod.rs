@@ -72,6 +72,7 @@ impl Daemon {
         };
         if stop == Stop::Machine || is_leaving {
             reboot::end_all_sandboxes(&self.host).await;
+            self.host.disks.replaced.discard_all();
         } else {
             succession::announce_restart(&self.host).await;
         }

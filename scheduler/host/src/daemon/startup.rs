@@ -193,6 +193,7 @@ async fn build_context(
         cache,
         engine: engine.clone(),
         unsealed: Arc::default(),
+        rescuer: None,
     };
     // First: the processes that the runtime has to end may be waiting for their disks.
     let disks = Arc::new(Disks::open(&state, &limits, &store)?);

@@ -8,6 +8,8 @@ pub mod free_space;
 pub(crate) mod loop_device;
 mod read_ahead;
 mod recent_trees;
+mod replaced_disk;
+pub(crate) mod replaced_disks;
 pub mod sandbox_dir;
 pub mod sandbox_disk;
 pub(crate) mod served_disk;
@@ -23,6 +25,7 @@ use parking_lot::Mutex;
 
 use crate::disks::computed::ComputedDisks;
 use crate::disks::free_space::DiskSpace;
+use crate::disks::replaced_disks::ReplacedDisks;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::sandbox_disk::Disk;
 use crate::disks::spare_disks::SpareDisks;
@@ -38,7 +41,8 @@ pub(crate) const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 pub(crate) struct Disks {
     pub(crate) space: Arc<DiskSpace>,
     pub(crate) computed: ComputedDisks,
-    pub(crate) trash: Trash,
+    pub(crate) replaced: Arc<ReplacedDisks>,
+    pub(crate) trash: Arc<Trash>,
     spares: Arc<SpareDisks>,
     of_builds: Mutex<Vec<Weak<SandboxDir>>>,
     /// The recent times at which a sandbox ended because of its disk.
@@ -48,12 +52,19 @@ pub(crate) struct Disks {
 impl Disks {
     pub(crate) fn open(state: &StateDir, limits: &Limits, store: &Store) -> Result<Self> {
         let space = Arc::new(DiskSpace::new(state.root(), limits.kept_disk_bytes));
+        let trash = Arc::new(Trash::open(state.trash())?);
+        let replaced = ReplacedDisks::open(state.replaced(), store.clone(), trash.clone())?;
+        let store = &Store {
+            rescuer: Some(replaced.clone()),
+            ..store.clone()
+        };
         Ok(Self {
+            replaced,
             computed: ComputedDisks::open(store, space.clone(), &state.sandboxes())?,
             space,
             of_builds: Mutex::default(),
             failures: Mutex::default(),
-            trash: Trash::open(state.trash())?,
+            trash,
             spares: SpareDisks::start(state.sandboxes(), limits.disk_bytes).into(),
         })
     }

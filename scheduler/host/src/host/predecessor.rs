@@ -1,13 +1,17 @@
 //! A running instance that a restore is about to replace. `operations/restore.rs` sets it aside,
 //! frozen, and ends it only once its successor runs. Otherwise it goes on as if nothing happened.
+//! Its disk may outlive it: see `disks/replaced_disks.rs`.
 //!
 //! A daemon that starts in between finds no `local.json` for it, and removes it.
 
 use std::sync::atomic::Ordering;
 
+use tidepool_proto::TreeId;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::disks::replaced_disks::Successor;
 use crate::disks::sandbox_dir::SandboxDir;
+use crate::disks::served_disk::ServedDisk;
 use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
@@ -18,6 +22,12 @@ pub(crate) struct Predecessor<'a> {
     running: RunningSandbox,
     /// Its directory while the successor has the sandbox's own.
     dir: SandboxDir,
+    /// The files of its last checkpoint.
+    tree: Option<TreeId>,
+}
+
+fn find_last_tree(state: &TurnState) -> Option<TreeId> {
+    state.previous.as_ref().map(|(_, manifest)| manifest.upper)
 }
 
 impl<'a> Predecessor<'a> {
@@ -45,6 +55,7 @@ impl<'a> Predecessor<'a> {
             sandbox,
             running,
             dir: SandboxDir(sandbox.dir.0.with_extension(tag)),
+            tree: find_last_tree(state),
         };
         sandbox.advance(state, LifeEvent::BeginStart);
         if let Err(e) = this.move_files(&sandbox.dir, &this.dir) {
@@ -63,9 +74,26 @@ impl<'a> Predecessor<'a> {
         self.running.instance.note_moved_dir(from, to)
     }
 
-    /// Ends the instance. Only logs a failure, since its successor runs all the same.
+    /// Ends the instance, whose successor runs as `state` describes. Only logs a failure.
     #[tracing::instrument(level = "debug", skip_all)]
-    pub(crate) async fn end(self) {
+    pub(crate) async fn give_way(self, state: &TurnState) {
+        let Some(tree) = self.tree else {
+            return self.end().await;
+        };
+        let (host, sandbox) = (self.host, self.sandbox);
+        let name = self.running.instance.name().clone();
+        drop(self.running);
+        let successor = find_last_tree(state).zip(ServedDisk::open(&sandbox.dir.0).ok());
+        let successor = successor.map(|(tree, served)| Successor { tree, served });
+        let (replaced, destroy) = (&host.disks.replaced, host.runtime.destroy(&name));
+        let ended = replaced.retire_instance((sandbox.id, tree), &self.dir, successor, destroy);
+        if let Err(e) = ended.await {
+            tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
+        }
+    }
+
+    /// Ends the instance and discards its disk. Only logs a failure.
+    async fn end(self) {
         let (host, name) = (self.host, self.running.instance.name().clone());
         drop(self.running);
         let ended = async {

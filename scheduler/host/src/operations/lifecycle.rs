@@ -131,6 +131,7 @@ pub(crate) async fn delete_sandbox(
     Demand::of(host, sandbox).release().await;
     let client = &host.store.client;
     client.remove_sandbox(sandbox.id, state.epoch).await?;
+    host.disks.replaced.discard_of_sandbox(sandbox.id);
     host.sandboxes.remove(sandbox.id);
     host.comebacks.remove(sandbox.id);
     host.claims.forget_assignment(sandbox.id).await

@@ -237,7 +237,7 @@ impl<'a> Restore<'a> {
             }
             (switched, old) => {
                 if let Some(old) = old {
-                    old.end().await;
+                    old.give_way(&state).await;
                 }
                 switched.context(format!("restoring {name}"))
             }

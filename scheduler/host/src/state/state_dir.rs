@@ -125,6 +125,11 @@ impl StateDir {
         self.root.join("sandboxes")
     }
 
+    /// The directory of disks that restores have replaced. It is on the file system of sandboxes.
+    pub fn replaced(&self) -> PathBuf {
+        self.root.join("replaced")
+    }
+
     /// The directory of removed files. It is on the file system of sandboxes.
     pub fn trash(&self) -> PathBuf {
         self.root.join("trash")

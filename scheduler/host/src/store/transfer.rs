@@ -62,6 +62,15 @@ pub struct Store {
     pub cache: Option<Arc<ChunkCache>>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) unsealed: Arc<Unsealed>,
+    /// Its fetchers ask this before they report a lost chunk.
+    pub(crate) rescuer: Option<Arc<dyn Rescuer>>,
+}
+
+/// Holds copies of chunks outside the store.
+pub(crate) trait Rescuer: Send + Sync {
+    /// Gives the store the lost ones among these chunks, as far as it has them. Returns whether it
+    /// had a copy of any. Blocks.
+    fn rescue_chunks(&self, names: &[ChunkName]) -> Result<bool, SourceError>;
 }
 
 impl Store {
@@ -393,7 +402,13 @@ impl ChunkSource for Fetcher {
         let mut chunks = self.open_cached(names);
         let own = self.open_own(&list_missing(names, &chunks));
         fill_missing(&mut chunks, own);
-        let fetched = self.fetch(&list_missing(names, &chunks))?;
+        let missing = list_missing(names, &chunks);
+        let fetched = match (self.fetch(&missing), &self.store.rescuer) {
+            (Err(e), Some(rescuer)) if is_loss(&e) && rescuer.rescue_chunks(&missing)? => {
+                self.fetch(&missing)?
+            }
+            (fetched, _) => fetched?,
+        };
         fill_missing(&mut chunks, fetched.into_iter().map(Some));
         Ok(chunks.into_iter().flatten().collect())
     }
@@ -408,6 +423,11 @@ fn fill_missing(chunks: &mut [Option<Vec<u8>>], found: impl IntoIterator<Item = 
     for (place, chunk) in chunks.iter_mut().filter(|c| c.is_none()).zip(found) {
         *place = chunk;
     }
+}
+
+/// Tells whether the store has no whole copy of a chunk, rather than being out of reach.
+pub(crate) fn is_loss(e: &SourceError) -> bool {
+    source_error(e).kind == ErrorKind::Corruption
 }
 
 /// Maps a chunk-source error to an API error.

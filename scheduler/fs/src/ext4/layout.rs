@@ -1,4 +1,4 @@
-//! Puts a disk together: the fixed parts, the contents of files, their reserved space, and then all
+//! Puts a disk together: the fixed parts, the reserved space of files, their contents, and then all
 //! other blocks.
 
 use std::collections::HashMap;
@@ -66,8 +66,6 @@ pub struct Placement<'a> {
     geometry: Geometry,
     leaves: Vec<PlacedLeaf<'a>>,
     map: ContentMap,
-    /// The count of reserved blocks. They follow the contents, and nothing fetches or writes them.
-    reserved: u64,
 }
 
 impl<'a> Placement<'a> {
@@ -95,18 +93,14 @@ impl<'a> Placement<'a> {
                 reserves_any |= !placed.leaf.meta.reserved().is_empty();
             }
         }
-        let mut end = map.blocks.end;
         if reserves_any {
-            for placed in &mut leaves {
-                place_reserved(placed, &mut end);
-                require_blocks(geometry, end)?;
-            }
+            insert_reserved(&mut leaves, &mut map);
+            require_blocks(geometry, map.blocks.end)?;
         }
         Ok(Self {
             index,
             geometry,
             leaves,
-            reserved: end - map.blocks.end,
             map,
         })
     }
@@ -123,7 +117,7 @@ impl<'a> Placement<'a> {
 
     /// Returns the bytes of the disk that files have reserved besides their contents.
     pub fn count_reserved(&self) -> u64 {
-        self.reserved * BLOCK_BYTES
+        (self.map.blocks.start - self.geometry.find_first_free_block()) * BLOCK_BYTES
     }
 
     /// Computes all other blocks in memory. `now` becomes the access time of all files.
@@ -163,13 +157,12 @@ impl<'a> Placement<'a> {
             geometry,
             leaves,
             map,
-            reserved,
         } = self;
         let mut members = Vec::with_capacity(leaves.len() + index.directories() as usize);
         members.extend(leaves.iter().map(|p| (p.ino, Member::Leaf(p))));
         members.extend(index.dirs.values().map(|dir| (dir.ino, Member::Dir(dir))));
         members.sort_by_key(|(number, _)| *number);
-        let mut writer = InodeWriter::new(geometry, map.blocks.end + reserved, now);
+        let mut writer = InodeWriter::new(geometry, map.blocks.end, now);
         add_top_dirs(&mut writer, index).map_err(|why| refuse(index, ROOT.into(), why))?;
         for (number, member) in members {
             let added = match member {
@@ -208,7 +201,6 @@ impl Layout {
             geometry,
             leaves,
             map,
-            reserved: 0,
         }
         .encode((0, 0))
     }
@@ -321,6 +313,23 @@ fn place_content(
             map.place_recipe(number, &recipe?)
         }
     })
+}
+
+/// Puts the reserved blocks before the contents, where nothing fetches, writes or shares them.
+fn insert_reserved(leaves: &mut [PlacedLeaf<'_>], map: &mut ContentMap) {
+    let mut end = map.blocks.start;
+    for placed in leaves.iter_mut() {
+        place_reserved(placed, &mut end);
+    }
+    let shift = end - map.blocks.start;
+    let extents = leaves.iter_mut().flat_map(|placed| &mut placed.extents);
+    for extent in extents.filter(|extent| !extent.is_unwritten) {
+        extent.on_disk += shift;
+    }
+    for slice in &mut map.slices {
+        slice.at += shift * BLOCK_BYTES;
+    }
+    map.blocks = end..map.blocks.end + shift;
 }
 
 /// Gives a file unwritten extents for its reserved blocks without data, from block `end` on.

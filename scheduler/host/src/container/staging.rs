@@ -38,7 +38,7 @@ pub(crate) struct StagedFiles {
     /// Why some files have other inode numbers than at the checkpoint.
     pub(crate) lost_numbers: Option<String>,
     /// Kept until the files are in use.
-    _space: Option<Promise>,
+    _space: Promise,
 }
 
 impl StagedFiles {

@@ -37,6 +37,8 @@ const KEPT_TIME: Duration = Duration::from_secs(60);
 struct Plan {
     tree: LoadedTree,
     stamps: Arc<InodeStamps>,
+    /// The space that files have allocated beyond their contents. No two disks share it.
+    reserved_bytes: u64,
     form: Form,
 }
 
@@ -56,8 +58,8 @@ pub(crate) struct ComputedFiles {
     /// Why some files have other inode numbers than at the checkpoint.
     pub(crate) lost_numbers: Option<String>,
     pub(crate) fetched_bytes: u64,
-    /// The space of a plain disk's contents. Keep it until the disk has its share of the space.
-    pub(crate) space: Option<Promise>,
+    /// The space that the disk does not share. Keep it until the disk has its room.
+    pub(crate) space: Promise,
 }
 
 /// The disk to make.
@@ -113,19 +115,19 @@ impl ComputedDisks {
     pub(crate) fn create(&self, order: &DiskOrder) -> Result<ComputedFiles> {
         let (disk, mut source) = (Disk::new(&order.dir), self.store.fetcher());
         let plan = self.find_or_make_plan(order, &mut source)?;
+        let space = self.promise_space(&plan)?;
         let mut image = disk.create_image(order.limit)?;
-        let space = match &plan.form {
+        match &plan.form {
             Form::Plain(layout, first) => {
-                Some(self.write_plain(&image, (layout, first), &plan.tree.index, &mut source)?)
+                self.write_plain(&image, (layout, first), &plan.tree.index, &mut source)?
             }
             Form::Served(base) => {
                 let served;
                 (served, image) =
                     ServedDisk::start(&order.dir).context("starting a disk server")?;
                 self.supplier.supply(served, base.clone(), plan.clone())?;
-                None
             }
-        };
+        }
         disk.mount_image(&image, order.limit)?;
         let root = std::fs::metadata(disk.root()).context("reading a new disk")?;
         let index = Arc::new(plan.tree.index.for_device(root.dev()));
@@ -147,11 +149,13 @@ impl ComputedDisks {
         image: &File,
     ) -> Result<(TreeIndex, u64)> {
         let mut source = self.store.fetcher();
+        let plan = self.make_plan(order, &mut source)?;
+        let _space = self.promise_space(&plan)?;
         let Plan {
             tree,
             form: Form::Plain(layout, first),
             ..
-        } = self.make_plan(order, &mut source)?
+        } = plan
         else {
             return Err(HostError::failed("only a mounted disk can have a server"));
         };
@@ -159,17 +163,23 @@ impl ComputedDisks {
         Ok((tree.index, source.fetched().load(Relaxed)))
     }
 
-    /// Reserves the space of the contents, in which holes take none, and writes the whole disk.
+    /// Sets the space of one disk aside. Holes take none, and a base has its own.
+    fn promise_space(&self, plan: &Plan) -> Result<Promise> {
+        let contents = match &plan.form {
+            Form::Plain(layout, _) => count_contents(layout),
+            Form::Served(_) => 0,
+        };
+        self.space
+            .promise(contents + plan.reserved_bytes, "the checkpoint")
+    }
+
     fn write_plain(
         &self,
         image: &File,
         (layout, first): (&Layout, &[u8]),
         index: &TreeIndex,
         source: &mut Fetcher,
-    ) -> Result<Promise> {
-        let space = self
-            .space
-            .promise(count_contents(layout), "the checkpoint")?;
+    ) -> Result<()> {
         let writing = "writing a disk";
         layout.write_metadata(image).context(writing)?;
         image
@@ -181,7 +191,7 @@ impl ComputedDisks {
                 .context(writing)?;
         }
         self.supplier.clear_suspects(layout.chunks());
-        Ok(space)
+        Ok(())
     }
 
     /// If the plan has a base, that lies in the disk's directory afterwards.
@@ -239,6 +249,7 @@ impl ComputedDisks {
         let placement = tracing::debug_span!("place")
             .in_scope(|| Placement::of_tree(&tree.index, geometry, source));
         let placement = placement.map_err(|e| restore_error(&e))?;
+        let reserved_bytes = placement.count_reserved();
         let (stamps, form) = match self.reserve_base(lazy_from, &placement) {
             Some(space) => {
                 let writing = "writing the base of a disk";
@@ -255,7 +266,12 @@ impl ComputedDisks {
                 (layout.stamps.clone(), Form::Plain(layout, first))
             }
         };
-        Ok(Plan { tree, stamps, form })
+        Ok(Plan {
+            tree,
+            stamps,
+            reserved_bytes,
+            form,
+        })
     }
 
     /// Returns the space for a base, if the disk is to have a server.

@@ -84,6 +84,7 @@ mod ignorable_changes;
 pub mod images;
 mod index;
 mod inode_map;
+mod overlay_flags;
 pub mod page_files;
 mod places;
 pub mod restore;

@@ -362,6 +362,27 @@ fn disks_of_many_random_trees_are_sound_and_give_the_same_trees() {
 }
 
 #[test]
+fn flags_set_through_an_overlay_come_back_and_can_be_cleared() {
+    let run_on_overlay = |disk: &Disk, script: &str| {
+        let mount = "mkdir -p lower work merged
+            mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay merged";
+        run(Command::new("unshare")
+            .args(["--mount", "sh", "-ec"])
+            .arg(format!("{mount}; cd merged; {script}"))
+            .current_dir(disk.0.join("root")))
+    };
+    let (original, chunks) = (Disk::empty(SIZES[0]), &mut Chunks::default());
+    let set = "mkdir d; touch i a both; chattr +i i d; chattr +a a; chattr +aid both";
+    let list = "lsattr -d i a both d";
+    let flags = run_on_overlay(&original, &format!("{set}; {list}"));
+    let tree = original.capture(None, chunks).tree;
+    let (copy, ..) = Disk::compute(tree, SIZES[0], chunks);
+    assert_eq!(copy.capture(None, chunks).tree, tree);
+    assert_eq!(run_on_overlay(&copy, list), flags);
+    run_on_overlay(&copy, "chattr -ai i a both d; rm -r i a both d");
+}
+
+#[test]
 fn many_directories_load_alike_on_two_threads_and_from_a_known_index() {
     let (original, chunks) = (Disk::empty(SIZES[1]), &mut Chunks::default());
     for n in 0..600 {

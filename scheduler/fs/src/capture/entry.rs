@@ -18,6 +18,7 @@ use super::context::{
 };
 use super::reserved_space::find_reserved;
 use crate::index::Leaf;
+use crate::overlay_flags::{FLAGS_XATTR, decode_flags};
 use crate::sys::{self, Stat, XattrOf};
 
 /// The overlay's note of the image's file from which a file was copied.
@@ -86,10 +87,9 @@ impl CaptureContext<'_> {
         stat: &Stat,
         path: &[u8],
     ) -> Result<Meta, CaptureError> {
-        Ok(Meta {
-            flags: sys::read_flags(fd).map_err(|e| io_error("read flags of", path, e))?,
-            ..self.read_attributes(XattrOf::Open(fd), stat, path)?
-        })
+        let mut meta = self.read_attributes(XattrOf::Open(fd), stat, path)?;
+        meta.flags |= sys::read_flags(fd).map_err(|e| io_error("read flags of", path, e))?;
+        Ok(meta)
     }
 
     /// Reads the metadata of an entry that must not be opened.
@@ -114,7 +114,7 @@ impl CaptureContext<'_> {
         })
     }
 
-    /// Returns the metadata with extended attributes and identity, but without flags.
+    /// Returns the metadata with extended attributes and identity, but only the overlay's flags.
     fn read_attributes(
         &mut self,
         of: XattrOf<'_>,
@@ -122,7 +122,11 @@ impl CaptureContext<'_> {
         path: &[u8],
     ) -> Result<Meta, CaptureError> {
         let CaptureOptions { kind, identities } = self.options;
-        let is_wanted = |name: &[u8]| keeps_xattr(kind, name) || identities && name == ORIGIN_XATTR;
+        let is_wanted = |name: &[u8]| match name {
+            ORIGIN_XATTR => identities,
+            FLAGS_XATTR => matches!(kind, TreeKind::Upper),
+            _ => keeps_xattr(kind, name),
+        };
         let mut xattrs = sys::read_xattrs(of, is_wanted)
             .map_err(|e| io_error("read extended attributes of", path, e))?;
         if xattrs.iter().any(|(k, _)| k == b"trusted.overlay.metacopy") {
@@ -131,8 +135,10 @@ impl CaptureContext<'_> {
                 why: "its data is in the lower layer (overlay mounted with metacopy=on)".into(),
             });
         }
-        let origin = xattrs.iter().position(|(name, _)| name == ORIGIN_XATTR);
-        let origin = origin.map(|at| xattrs.remove(at).1);
+        let [origin, flags] = [ORIGIN_XATTR, FLAGS_XATTR].map(|wanted| {
+            let at = xattrs.iter().position(|(name, _)| name == wanted);
+            at.map(|at| xattrs.remove(at).1)
+        });
         let is_dir = stat.kind == FileType::Directory;
         let times = Some(InodeTimes {
             changed: stat.ctime,
@@ -144,6 +150,7 @@ impl CaptureContext<'_> {
         let inode = stat.ino;
         Ok(Meta {
             xattrs,
+            flags: flags.as_deref().map_or(0, decode_flags),
             identity: identities.then_some(Identity {
                 inode,
                 origin,

@@ -6,6 +6,7 @@ use tidepool_proto::tree::Meta;
 
 use super::blocks::{BLOCK, get32, put, put16, put32};
 use crate::capture::{ORIGIN_XATTR, TreeKind, keeps_xattr};
+use crate::overlay_flags::FLAGS_XATTR;
 
 const MAGIC: u32 = 0xea02_0000;
 const BLOCK_HEADER: usize = 32;
@@ -63,8 +64,12 @@ pub(super) fn find_origin(meta: &Meta) -> Option<&[u8]> {
 }
 
 /// Lists an inode's attributes, with those of the overlay. A directory is *impure* if one of its
-/// entries has an origin.
-pub(super) fn list_attributes(meta: &Meta, is_impure: bool) -> Result<Vec<Attribute<'_>>, String> {
+/// entries has an origin. `flags` is the value of the overlay's attribute for flags, or empty.
+pub(super) fn list_attributes<'a>(
+    meta: &'a Meta,
+    is_impure: bool,
+    flags: &'a [u8],
+) -> Result<Vec<Attribute<'a>>, String> {
     let mut all = Vec::new();
     for (name, value) in &meta.xattrs {
         // A file with `metacopy` has its data in a lower layer.
@@ -79,6 +84,9 @@ pub(super) fn list_attributes(meta: &Meta, is_impure: bool) -> Result<Vec<Attrib
     all.extend(find_origin(meta).and_then(|origin| Attribute::new(ORIGIN_XATTR, origin)));
     if is_impure {
         all.extend(Attribute::new(IMPURE_XATTR, b"y"));
+    }
+    if !flags.is_empty() {
+        all.extend(Attribute::new(FLAGS_XATTR, flags));
     }
     all.sort_by_key(|attribute| (attribute.prefix, attribute.name.len(), attribute.name));
     Ok(all)

@@ -12,6 +12,7 @@ use super::attributes::{list_attributes, write_attributes};
 use super::blocks::{BLOCK, BLOCK_BYTES, Run, Runs, get32, put, put16, put32};
 use super::groups::{EXTRA_INODE_BYTES, Geometry, INODE_BYTES, UsedInode};
 use crate::capture::DirtyInode;
+use crate::overlay_flags::{XATTR_FLAGS, encode_flags};
 use crate::sys::KEPT_FLAGS;
 
 /// The generation of every computed inode. The kernel draws those of new ones.
@@ -121,17 +122,27 @@ impl InodeWriter {
             }
         );
         let tail = &mut raw[128 + usize::from(EXTRA_INODE_BYTES)..];
-        let mut write = |is_impure| {
-            tail.fill(0);
-            write_attributes(&list_attributes(meta, is_impure)?, tail)
+        let has_flags = is_dir || inode.file_type == libc::S_IFREG;
+        let kept_flags = if has_flags {
+            meta.flags & KEPT_FLAGS.bits()
+        } else {
+            0
         };
-        // If that mark does not fit, the original disk had no space for it either.
-        if let Some(block) = write(is_impure).or_else(|_| write(false))? {
+        // `chattr -i` fails through an overlay if the inode itself has the flag.
+        let mut write = |is_impure, in_xattr: u32| {
+            tail.fill(0);
+            let value = encode_flags(kept_flags & in_xattr);
+            let block = write_attributes(&list_attributes(meta, is_impure, &value)?, tail);
+            block.map(|block| (block, kept_flags & !in_xattr))
+        };
+        // If those marks do not fit, the original disk had no space for them either.
+        let (block, own_flags) = write(is_impure, XATTR_FLAGS)
+            .or_else(|_| write(false, XATTR_FLAGS))
+            .or_else(|_| write(false, 0))?;
+        if let Some(block) = block {
             put32(&mut raw, 104, self.share_attributes(block) as u32);
             blocks += 1;
         }
-        let has_flags = is_dir || inode.file_type == libc::S_IFREG;
-        let kept_flags = if has_flags { KEPT_FLAGS.bits() } else { 0 };
         let sectors = blocks * (BLOCK_BYTES / 512);
         put16(&mut raw, 0, (inode.file_type | meta.mode) as u16);
         for (low, high, id) in [(2, 120, meta.uid), (24, 122, meta.gid)] {
@@ -143,7 +154,7 @@ impl InodeWriter {
         put16(&mut raw, 26, links);
         put32(&mut raw, 28, sectors as u32);
         put16(&mut raw, 116, (sectors >> 32) as u16);
-        put32(&mut raw, 32, flags | (meta.flags & kept_flags));
+        put32(&mut raw, 32, flags | own_flags);
         put32(&mut raw, GENERATION_FIELD, GENERATION);
         put16(&mut raw, 128, EXTRA_INODE_BYTES);
         let (mtime, times) = ((meta.mtime_s, meta.mtime_ns), meta.times());

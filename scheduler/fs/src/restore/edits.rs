@@ -155,6 +155,8 @@ impl TreeRestore<'_> {
         let kind = self.options.kind;
         if let EditAction::SetMeta(meta) = &edit.action {
             let fd = open_entry(self.root, path).map_err(error("open"))?;
+            // An immutable entry takes no metadata. `set_attributes` sets its flags at the end.
+            sys::set_flags(fd.as_fd(), 0).map_err(error("clear the flags of"))?;
             return metadata::set_open(fd.as_fd(), &to_host(meta, ids), kind, path);
         }
         let (dir, name) = sys::split_path(path);

@@ -68,6 +68,32 @@ fn command_whose_client_died_is_listed_and_killed() {
     assert_eq!(host.cli(["command", "kill", "a", "k"]).code, EXIT_NOT_FOUND);
 }
 
+/// Takes a lease on a program, so that its start waits until this process ends.
+const HOLD_PROGRAM: &str = r#"cp /bin/true /leased; exec python3 -c '
+import fcntl, os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+fcntl.fcntl(os.open("/leased", os.O_RDONLY), fcntl.F_SETLEASE, fcntl.F_WRLCK)
+os.mkdir("/held"); signal.sigwait([signal.SIGIO]); os.mkdir("/wanted"); signal.pause()'"#;
+
+#[test]
+fn command_that_is_still_starting_is_not_listed_as_detached() {
+    let host = TestHost::new();
+    let upper = host.upper_dir(&id_of(&host.create("a")));
+    let holder = start(&host, "holder", HOLD_PROGRAM, 1);
+    wait_until("the lease is taken", || upper.join("held").exists());
+    let mut slow = host.command(["exec", "a", "--key", "slow", "--", "/leased"]);
+    let slow = slow.stdout(Stdio::null()).spawn();
+    wait_until("the start waits", || upper.join("wanted").exists());
+    let listed = list_commands(&host);
+    assert_eq!(
+        (&listed[0]["key"], &listed[1]),
+        (&json!("holder"), &Value::Null)
+    );
+    host.cli(["command", "kill", "a", "holder"]).json();
+    holder.wait_with_output().expect("it ends");
+    assert!(slow.expect("it runs").wait().expect("it ends").success());
+}
+
 #[test]
 fn command_that_outlived_its_daemon_is_listed_and_killed() {
     let mut host = TestHost::new();

@@ -19,17 +19,25 @@ pub(crate) async fn list_execs(host: &Host, which: &str) -> Result<Vec<ExecInfo>
     if sandbox.is_asleep() {
         return list_sleeping_execs(host, &sandbox).await;
     }
-    let list_known = || -> Vec<ExecInfo> {
+    let list_followed = || -> Vec<String> {
+        let commands = sandbox.running_commands().lock();
+        let followed = commands
+            .iter()
+            .filter(|c| c.has_new_job || c.control.is_some());
+        followed.map(|c| c.key.clone()).collect()
+    };
+    // A command may end or start while init answers.
+    let mut followed = list_followed();
+    let mut jobs = list_running_jobs(&sandbox).await?;
+    followed.extend(list_followed());
+    jobs.retain(|job| !followed.contains(&job.job));
+    let mut execs: Vec<ExecInfo> = {
         let commands = sandbox.running_commands().lock();
         // A command without `control` has not started yet.
         let started = commands.iter().filter(|c| c.control.is_some());
         started.map(|c| c.describe(&sandbox.record.name)).collect()
     };
-    // A command may end or start while init answers.
-    let before = list_known();
-    let mut jobs = list_running_jobs(&sandbox).await?;
-    let mut execs = list_known();
-    jobs.retain(|job| before.iter().chain(&execs).all(|exec| exec.key != job.job));
+    jobs.retain(|job| execs.iter().all(|exec| exec.key != job.job));
     if !jobs.is_empty() {
         execs.extend(describe_detached(&sandbox, &jobs).await?);
     }

@@ -21,6 +21,8 @@ pub(crate) struct RunningCommand {
     pub(crate) is_interactive: bool,
     /// Closed when the client is gone.
     pub(crate) client: mpsc::WeakSender<ExecEvent>,
+    /// It has asked init for a new job, which init lists before the program runs.
+    pub(crate) has_new_job: bool,
     /// Sends input. None until the program runs.
     pub(crate) control: Option<JobControl>,
     /// The command ended, and its turn is being committed.

@@ -61,6 +61,10 @@ impl OpenJobs {
         jobs.map(|(key, _)| key.clone()).take(MAX_LISTED).collect()
     }
 
+    pub(crate) fn contains(&self, key: &str) -> bool {
+        self.0.contains_key(key)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

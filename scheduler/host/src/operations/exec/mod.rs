@@ -211,6 +211,8 @@ impl Exec {
         let (sandbox, host, key) = (&self.sandbox, &self.host, &self.request.key);
         let running = sandbox.active_here(&mut state)?;
         let copy = SandboxCopy::of(running);
+        let is_new = !running.jobs.contains(key);
+        self.update_command(|command| command.has_new_job = is_new);
         let resume_key = self.derive_resume_key();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
             Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
@@ -474,6 +476,7 @@ impl Exec {
             started_ms: now_ms(),
             is_interactive: self.request.is_interactive(),
             client: self.tx.downgrade(),
+            has_new_job: false,
             control: None,
             has_ended: false,
             on_end: watch::Sender::default(),

@@ -2,17 +2,19 @@ import os
 from pathlib import Path
 
 import httpx
+import tidepool
 from e2b import Sandbox
-from hosts import E2B_KEY
+from hosts import E2B_KEY, run_hosts
 from outside import HOST
 
-from conftest import long, recover, refused, run
+from conftest import BINARIES, ROOTS, long, recover, refused, run
 
 pytestmark = long
 INSIDE = (Path(__file__).parents[1] / "egress/inside.py").read_text()
 SERVER = """import http.server as h, os
 server = h.HTTPServer(("127.0.0.1", 8000), h.SimpleHTTPRequestHandler)
 os.chdir("/root"), os.fork() or server.serve_forever()"""
+DROP = "{ type filter hook %s priority 0; policy drop; }"
 AGENT = """import json, os
 tools = [{"type": "function", "function": {"name": "bash"}}]
 for n in "123":
@@ -32,6 +34,27 @@ def test_files_and_ports_work_after_a_restore(host, client):
     recover(host, box.id)
     with box.forward_port(8000) as port:
         assert httpx.get(f"http://127.0.0.1:{port}/f", timeout=120).content == content
+
+
+def test_firewall_inside_closes_ports_but_not_commands_or_files(outside):
+    chains = (f"add chain inet t {hook} {DROP % hook}" for hook in ["input", "output"])
+    with (
+        run_hosts(BINARIES, outside, 1, ROOTS["docker"]) as [host],
+        tidepool.Client(str(host.socket)) as client,
+    ):
+        box = client.create("root", isolation="vm")
+        run_python(box, SERVER)
+        run(host, box.id, f"nft 'add table inet t; {'; '.join(chains)}'")
+        box.files.write("/root/f", "passes")
+        recover(host, box.id)
+        transport = httpx.HTTPTransport(uds=str(host.socket))
+        with httpx.Client(transport=transport, timeout=120) as api:
+            url = f"http://host/v1/sandboxes/{box.id}/ports/8000"
+            assert "a firewall has to" in api.get(url, headers={"Upgrade": "tcp"}).text
+        run(host, box.id, "nft insert rule inet t input iif lo accept")
+        run(host, box.id, "nft insert rule inet t output oif lo accept")
+        with box.forward_port(8000) as port:
+            assert httpx.get(f"http://127.0.0.1:{port}/f", timeout=120).text == "passes"
 
 
 def test_rules_hold_and_a_write_leaves_once(host, client, outside):

@@ -13,6 +13,7 @@ from hosts import wait_until
 from conftest import COUNT, COUNTER, long, recover, refused, run
 
 RANDOM = "od -An -N16 -tx1 /dev/urandom"
+POWER_OFF = "python3 -c 'import ctypes; ctypes.CDLL(None).reboot(0x4321FEDC)'"
 
 
 def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its_host(host):
@@ -30,7 +31,8 @@ def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its
     run(host, "a", COUNTER)
     assert run(host, "a", COUNT) == "1"
     run(host, "a", "echo two >>/root/note")
-    run(host, "a", "echo 17 >/proc/sys/vm/swappiness")
+    # This takes the interface down, and commands must not need it.
+    run(host, "a", "echo 17 >/proc/sys/vm/swappiness; echo 0 >/sys/class/net/lo/flags")
 
     assert recover(host, "a")["verified"]
     host.cli("fork a b")
@@ -165,7 +167,38 @@ def test_guest_that_fills_its_limits_or_crashes_loses_nothing(host):
     assert "No space" in host.exec("a", "head -c 99M /dev/zero >/full")["text"]
     assert host.exec("a", "rm /full; exec tail /dev/zero")["status"] == {"signal": signal.SIGKILL}
     assert run(host, "a", COUNT) == "1"
-    with refused("ended|died|dead"):
-        host.exec("a", "echo c >/proc/sysrq-trigger")
-    wait_until("it is restored", lambda: host.cli("restore --force a"))
+    for script, why in [
+        ("echo c >/proc/sysrq-trigger", "kernel panic: sysrq triggered crash"),
+        ("echo b >/proc/sysrq-trigger", "its kernel asked for a reboot"),
+        (POWER_OFF, "a program powered it off"),
+    ]:
+        with refused("ended|died|dead"):
+            host.exec("a", script)
+        wait_until("it is dead", lambda: host.cli("sandbox show a")["state"] == "dead")
+        wait_until("it is restored", lambda: host.cli("restore --force a"))
+        assert host.cli("sandbox show a")["last_death"]["detail"].startswith(why)
     assert run(host, "a", COUNT) == "2"
+
+
+@long
+def test_flags_of_files_come_back_without_a_machine(host):
+    look = "lsattr -d /etc/hosts /root /root/log"
+    host.cli("sandbox create a root")
+    run(host, "a", "touch /root/log")
+    flags = run(host, "a", f"chattr +i /etc/hosts /root; chattr +a /root/log; {look}")
+    host.cli("fork a b --files-only")
+    assert run(host, "b", look) == flags
+    flags = run(host, "b", f"chattr -ai /root /root/log; {look}")
+    host.cli("restore --force --files-only b")
+    assert run(host, "b", look) == flags
+    host.cli("checkpoint merge b --into a")
+    assert run(host, "a", look) == flags
+
+
+@long
+def test_idle_guest_falls_asleep_and_a_busy_one_does_not(host):
+    host.cli("sandbox create busy root --sleep-after 10s")
+    run(host, "busy", "while :; do :; done >/dev/null 2>&1 &")
+    host.cli("sandbox create idle root --sleep-after 10s")
+    wait_until("it sleeps", lambda: host.cli("sandbox show idle").get("asleep_since_ms"))
+    assert host.cli("sandbox show busy")["state"] == "running"

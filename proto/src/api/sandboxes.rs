@@ -312,6 +312,9 @@ pub struct SandboxDeath {
     /// Why a sandbox that ran out of memory was not restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_restored: Option<String>,
+    /// Why a microVM has ended by itself, such as a kernel panic. `reason` is `killed` then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
 }
 
 /// The reason of a sandbox's death.
@@ -320,7 +323,7 @@ pub struct SandboxDeath {
 pub enum DeathReason {
     /// The kernel killed it for lack of memory. The daemon restores the newest checkpoint.
     OutOfMemory,
-    /// Somebody killed it. It stays dead until it is restored.
+    /// Somebody killed it, or its guest has ended. It stays dead until it is restored.
     Killed,
 }
 

@@ -66,6 +66,11 @@ pub enum LifeEvent {
         reason: DeathReason,
         at_ms: u64,
     },
+    /// The sandbox has ended itself, as a microVM does whose kernel panics.
+    EndedItself {
+        why: String,
+        at_ms: u64,
+    },
     /// The sandbox was killed because its page server failed.
     LostMemory {
         at_ms: u64,
@@ -140,6 +145,9 @@ impl LifeCycle {
                 let cause = (reason == DeathReason::OutOfMemory).then_some("ran out of memory");
                 self.record_death(reason, cause, at_ms);
             }
+            LifeEvent::EndedItself { why, at_ms } => {
+                self.record_death(DeathReason::Killed, None, at_ms).detail = Some(why);
+            }
             LifeEvent::LostMemory { at_ms } => {
                 self.record_death(
                     DeathReason::Killed,
@@ -152,6 +160,7 @@ impl LifeCycle {
                     reason: DeathReason::Killed,
                     at_ms,
                     not_restored: None,
+                    detail: None,
                 });
                 death.not_restored = Some(why);
             }
@@ -170,7 +179,12 @@ impl LifeCycle {
 
     /// Records a death, and decides whether the sandbox is to be restored. Only a death with a
     /// `cause` calls for that.
-    fn record_death(&mut self, reason: DeathReason, cause: Option<&str>, at_ms: u64) {
+    fn record_death(
+        &mut self,
+        reason: DeathReason,
+        cause: Option<&str>,
+        at_ms: u64,
+    ) -> &mut SandboxDeath {
         self.restores_ms
             .retain(|restored| at_ms.saturating_sub(*restored) < RESTORES_WITHIN_MS);
         let may_restore = self.restores_ms.len() < MAX_RESTORES;
@@ -179,9 +193,10 @@ impl LifeCycle {
             self.restores_ms.push(at_ms);
         }
         let gave_up = cause.filter(|_| !may_restore);
-        self.last_death = Some(SandboxDeath {
+        self.last_death.insert(SandboxDeath {
             reason,
             at_ms,
+            detail: None,
             not_restored: gave_up.map(|cause| {
                 format!(
                     "it {cause} again after {MAX_RESTORES} restores within {} minutes; \
@@ -189,7 +204,7 @@ impl LifeCycle {
                     RESTORES_WITHIN_MS / 60_000
                 )
             }),
-        });
+        })
     }
 
     /// Returns, once, whether the last death calls for a restore.
@@ -265,7 +280,10 @@ fn find_next_phase(phase: Phase, event: &LifeEvent) -> Option<Phase> {
         }
         (
             Phase::Running | Phase::Paused,
-            LifeEvent::InitEnded | LifeEvent::Died { .. } | LifeEvent::LostMemory { .. },
+            LifeEvent::InitEnded
+            | LifeEvent::Died { .. }
+            | LifeEvent::EndedItself { .. }
+            | LifeEvent::LostMemory { .. },
         ) => Phase::Dying,
         // In other phases, the store's answer is older than the instance here.
         (Phase::Absent(_), LifeEvent::Located(whereabouts)) => Phase::Absent(*whereabouts),

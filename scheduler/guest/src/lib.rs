@@ -10,5 +10,7 @@ pub mod messages;
 
 /// The agent's port on its link to the host.
 pub const PORT: u16 = 7425;
+/// Begins the line on the console with which the agent says why it ends the guest.
+pub const LAST_WORDS: &str = "tidepool-guest: ";
 /// The path of init in the initrd.
 pub const INIT_PATH: &str = "/tidepool-init";

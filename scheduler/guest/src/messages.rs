@@ -43,7 +43,7 @@ pub enum Request {
     Wake(Wake),
     /// Applies a merge.
     Edit(Edits),
-    /// The connection goes on as one to this port on the sandbox's loopback.
+    /// The connection goes on as one to init, or to this port on the sandbox's loopback.
     Connect { port: u16 },
     /// Passes connections to this port on to the same port of the host.
     Listen { port: u16 },
@@ -138,6 +138,9 @@ pub struct Activity {
     pub alive: Vec<u32>,
     /// None if the observation is not known.
     pub ran: Option<Vec<u32>>,
+    /// The CPU time of the sandbox's processes. The agent of 0.4.0 does not send it.
+    #[serde(default)]
+    pub cpu_us: Option<u64>,
 }
 
 /// Bounds a guest's text, and replaces its control characters.

@@ -19,10 +19,13 @@ mod spawn;
 mod sys;
 mod users;
 
-use std::io::Read;
+use std::io::{self, Read};
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::fd::AsFd;
 use std::process::ExitCode;
 use tidepool_init::message::Setup;
 use tidepool_init::wire::Message;
+use tidepool_init::{LISTENER_VARIABLE, PORT};
 
 const EXIT_BAD_SETUP: u8 = 64;
 const EXIT_CANNOT_DETACH_STDIO: u8 = 65;
@@ -36,7 +39,7 @@ fn main() -> ExitCode {
     // The host discards standard error, so each failure has its own exit code. The host does not
     // report these codes.
     let mut input = Vec::new();
-    let read = std::io::stdin()
+    let read = io::stdin()
         .take(Setup::MAX as u64 + 1)
         .read_to_end(&mut input);
     let setup = match (read, Setup::decode(&input)) {
@@ -45,13 +48,14 @@ fn main() -> ExitCode {
     };
     // Clears a spare copy of the key. The server keeps its own, which jobs cannot read.
     input.fill(0);
+    let Ok(listener) = open_listener() else {
+        return ExitCode::from(EXIT_CANNOT_LISTEN);
+    };
     if sys::detach_stdio().is_err() {
         return ExitCode::from(EXIT_CANNOT_DETACH_STDIO);
     }
     sys::prepare_process();
-    let Ok(mut server) = server::Server::bind(setup) else {
-        return ExitCode::from(EXIT_CANNOT_LISTEN);
-    };
+    let mut server = server::Server::new(setup, listener);
     loop {
         if server.run_once().is_err() {
             // Only `ppoll` can fail: for lack of memory, or if a job lowered init's limit of open
@@ -59,4 +63,13 @@ fn main() -> ExitCode {
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     }
+}
+
+/// Returns the socket on which the host connects.
+fn open_listener() -> io::Result<TcpListener> {
+    let listener = match std::env::var_os(LISTENER_VARIABLE) {
+        Some(_) => io::stdout().as_fd().try_clone_to_owned()?.into(),
+        None => TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?,
+    };
+    listener.set_nonblocking(true).map(|()| listener)
 }

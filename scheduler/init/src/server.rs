@@ -6,12 +6,12 @@ use crate::job::{Job, MAX_INPUT_BACKLOG, MAX_READS, NeededOffsets, Phase};
 use crate::spawn::{self, Defaults, StartFailure};
 use crate::sys;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::TcpListener;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 use tidepool_init::auth::Key;
 use tidepool_init::message::{ErrorKind, Event, Request, Setup, SignalScope, SpawnRequest};
-use tidepool_init::{MAX_DATA, MAX_JOBS, PORT};
+use tidepool_init::{MAX_DATA, MAX_JOBS};
 
 /// Room for authenticated connections. They may also use the room of unauthenticated ones.
 const MAX_CONNECTIONS: usize = 256;
@@ -43,11 +43,9 @@ fn refuse(kind: ErrorKind, text: impl Into<String>) -> Reply {
 }
 
 impl Server {
-    /// Listens for the host.
-    pub(crate) fn bind(setup: Setup) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?;
-        listener.set_nonblocking(true)?;
-        Ok(Self {
+    /// `listener` must not block.
+    pub(crate) fn new(setup: Setup, listener: TcpListener) -> Self {
+        Self {
             key: setup.key,
             defaults: Defaults {
                 user: setup.user,
@@ -59,7 +57,7 @@ impl Server {
             jobs: Vec::new(),
             abandoned: Vec::new(),
             scratch: vec![0; MAX_DATA],
-        })
+        }
     }
 
     /// Does all work that is possible now, then waits for more.

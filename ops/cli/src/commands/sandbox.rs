@@ -6,7 +6,7 @@ use tidepool_host_client::{Call, calls};
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{
     Arrival, CreateSandbox, DeathReason, Fallback, Isolation, MountSpec, MoveSandbox,
-    ResultDurability, SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
+    ResultDurability, SandboxDeath, SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
 use tidepool_startup::seconds::parse_seconds;
 
@@ -385,7 +385,7 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
         notes.push("processes not saved".to_owned());
     }
     if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
-        notes.push(reason_name(death.reason).to_owned());
+        notes.push(describe_death(death));
     }
     if !s.not_covered.is_empty() {
         notes.push(format!("not covered: {}", s.not_covered.len()));
@@ -447,11 +447,7 @@ fn describe(s: &SandboxInfo) -> String {
         rows.push(("diverged", human::escape(what)));
     }
     if let Some(death) = &s.last_death {
-        let mut text = format!(
-            "{} at {}",
-            reason_name(death.reason),
-            human::time(death.at_ms)
-        );
+        let mut text = format!("{} at {}", describe_death(death), human::time(death.at_ms));
         if let Some(why) = &death.not_restored {
             text += &format!("\nnot restored: {}", human::escape(why));
         }
@@ -520,10 +516,10 @@ fn describe_arrival(a: &Arrival) -> String {
     )
 }
 
-fn reason_name(reason: DeathReason) -> &'static str {
-    match reason {
-        DeathReason::OutOfMemory => "ran out of memory",
-        DeathReason::Killed => "killed",
+fn describe_death(death: &SandboxDeath) -> String {
+    match death.reason {
+        DeathReason::OutOfMemory => "ran out of memory".into(),
+        DeathReason::Killed => human::escape(death.detail.as_deref().unwrap_or("killed")),
     }
 }
 

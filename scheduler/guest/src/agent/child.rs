@@ -2,8 +2,10 @@
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, WaitOptions, waitpid};
 
 use crate::system::check;
@@ -40,17 +42,16 @@ impl Child {
         Ok(())
     }
 
-    pub(crate) fn wait(self) -> Result<()> {
+    pub(crate) fn wait(self) -> Result<ExitStatus> {
         let ended = waitpid(Pid::from_raw(self.pid), WaitOptions::empty())?;
-        ensure!(
-            ended.is_some_and(|(_, status)| status.exit_status() == Some(0)),
-            "a process ended with {ended:?}"
-        );
-        Ok(())
+        let (_, status) = ended.context("the process has not ended")?;
+        Ok(ExitStatus::from_raw(status.as_raw()))
     }
 }
 
 pub(crate) fn run_in_child(work: impl FnOnce() -> Result<()>) -> Result<()> {
     let mut child = Child::fork(work)?;
-    child.begin().and(child.wait())
+    let status = child.begin().and(child.wait())?;
+    ensure!(status.success(), "a process ended with {status}");
+    Ok(())
 }

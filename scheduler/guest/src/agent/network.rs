@@ -1,5 +1,6 @@
-//! The guest's two network namespaces. The sandbox has the first one. The agent and its link to the
-//! host lie in another, out of reach of the sandbox's firewall, and it relays between the two.
+//! The guest's two network namespaces. The sandbox has the first one. The agent, its link to the
+//! host and init's socket lie in another, out of reach of the sandbox's firewall. The agent relays
+//! between the two.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -7,14 +8,19 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, netlink};
 use rustix::thread::{UnshareFlags, move_into_link_name_space};
+use tidepool_runtime::INIT_PORT;
 use tidepool_runtime::vm::inside::{AGENT_ADDRESS, GATEWAY, HOST_ADDRESS, INNER};
 
 use crate::system::run_busybox;
+
+/// On loopback, only a firewall or a full backlog delays a connection. This allows three retries.
+const CONNECT_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) struct Network {
     pub(crate) of_sandbox: File,
@@ -47,6 +53,7 @@ impl Network {
             .context("moving a link")??;
         run_busybox(&format!("ip addr add {AGENT_ADDRESS}/30 dev eth1"))?;
         run_busybox("ip link set eth1 arp off up")?;
+        run_busybox("ip link set lo up")?;
         Ok(this)
     }
 
@@ -65,9 +72,21 @@ impl Network {
         })
     }
 
+    /// Connects to init, or to a server on the sandbox's loopback.
     pub(crate) fn connect(&self, port: u16) -> Result<TcpStream> {
-        let by_v6 = |e| TcpStream::connect((Ipv6Addr::LOCALHOST, port)).or(Err(e));
-        self.run_inside(|| Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(by_v6)?))
+        if port == INIT_PORT {
+            return Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, port))?);
+        }
+        let connect = |to: IpAddr| TcpStream::connect_timeout(&(to, port).into(), CONNECT_TIME);
+        let by_v6 = |e| connect(Ipv6Addr::LOCALHOST.into()).or(Err(e));
+        self.run_inside(
+            || match connect(Ipv4Addr::LOCALHOST.into()).or_else(by_v6) {
+                Err(e) if e.kind() != io::ErrorKind::ConnectionRefused => {
+                    Err(e).context("lo has to be up, and a firewall has to accept loopback")
+                }
+                connected => Ok(connected?),
+            },
+        )
     }
 
     pub(crate) fn listen(&self, port: u16) -> Result<()> {
@@ -92,6 +111,11 @@ impl Network {
     }
 }
 
+/// Makes the socket that init inherits.
+pub(crate) fn listen_for_init() -> io::Result<TcpListener> {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, INIT_PORT))
+}
+
 /// Serves each connection on a thread. An error ends only that connection.
 pub(crate) fn serve_each(
     listener: &TcpListener,
@@ -101,7 +125,7 @@ pub(crate) fn serve_each(
         let serve = serve.clone();
         let spawn = |(stream, _)| thread::Builder::new().spawn(move || serve(stream));
         if listener.accept().and_then(spawn).is_err() {
-            thread::sleep(std::time::Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(10));
         }
     }
 }

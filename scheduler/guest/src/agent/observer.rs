@@ -26,7 +26,7 @@ use tidepool_proto::DomainKey;
 use tidepool_scheduler_core::capture_policy::FileChanges;
 
 use crate::sandbox::list_beside_tree;
-use crate::system::{DISK_DEVICE, UPPER};
+use crate::system::{DISK_DEVICE, UPPER, read_cpu_us};
 
 pub(crate) struct Probes {
     inspector: Inspector,
@@ -230,6 +230,7 @@ impl Observer {
         Ok(Activity {
             ran: ran.map(|ran| list_pids(ran.into_iter().map(|ran| ran.task).collect())),
             alive: list_pids(now.tasks),
+            cpu_us: Some(read_cpu_us()?),
         })
     }
 }

@@ -1,7 +1,8 @@
 //! Starts init in the surroundings that a container has, but with all privileges.
 
 use std::fs::{self, File};
-use std::os::fd::AsFd;
+use std::net::TcpListener;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -13,10 +14,10 @@ use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_
 use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use tidepool_guest::INIT_PATH;
 use tidepool_guest::messages::Start;
-use tidepool_runtime::vm::inside::{self, OVERLAY_OPTIONS};
+use tidepool_runtime::vm::inside::{self, LISTENER_VARIABLE, OVERLAY_OPTIONS};
 
 use crate::child::Child;
-use crate::network::Network;
+use crate::network::{Network, listen_for_init};
 use crate::system::{CGROUP, DISK, DISK_DEVICE, MERGED, UPPER, mount, set_priority};
 
 /// Docker's overlays cannot lie on an overlay. These directories come from the disk itself.
@@ -75,15 +76,16 @@ pub(crate) fn fork_init(start: &Start, network: &Network) -> Result<Child> {
     if let Some(pids) = start.spec.pids {
         fs::write(format!("{CGROUP}/pids.max"), pids.to_string())?;
     }
+    let listener = listen_for_init()?;
     let own = File::open("/proc/self/ns/pid")?;
     // SAFETY: the table of descriptors stays as it is.
     unsafe { unshare_unsafe(UnshareFlags::NEWPID) }?;
-    let child = Child::fork(|| become_init(start, network));
+    let child = Child::fork(|| become_init(start, network, listener));
     move_into_link_name_space(own.as_fd(), None)?;
     child
 }
 
-fn become_init(start: &Start, network: &Network) -> Result<()> {
+fn become_init(start: &Start, network: &Network, listener: TcpListener) -> Result<()> {
     let root = Path::new(MERGED);
     // The empty layer gives the image's files the inode numbers that they have in a container.
     let layers =
@@ -108,7 +110,9 @@ fn become_init(start: &Start, network: &Network) -> Result<()> {
     let setup = inside::pipe_setup(&start.spec, &start.init_key)?;
     Err(Command::new("/.tidepool/init")
         .env_clear()
+        .env(LISTENER_VARIABLE, "1")
         .stdin(setup)
+        .stdout(OwnedFd::from(listener))
         .exec())
     .context("running init")
 }

@@ -1,11 +1,11 @@
 //! Carries out the host's requests, each connection on a thread.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::net::TcpStream;
+use std::os::unix::process::ExitStatusExt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use tidepool_guest::messages::{Process, Reply, Report, Request, Start, Wake, tam
 use tidepool_runtime::vm::inside::renew_identity;
 use tidepool_runtime::{INIT_PORT, count_unread_bytes, read_age, read_process};
 
-use crate::child::run_in_child;
+use crate::child::{Child, run_in_child};
 use crate::host::Host;
 use crate::network::{Network, relay};
 use crate::observer::{Observer, Probes};
@@ -169,11 +169,9 @@ impl Agent {
         let init = child.pid;
         let mut observer = Observer::new(self.probes.clone(), init.unsigned_abs(), base)?;
         child.begin()?;
-        std::thread::Builder::new()
-            .spawn(|| end_machine(format!("init has ended: {:?}", child.wait())))?;
-        while self.network.connect(INIT_PORT).is_err() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        std::thread::Builder::new().spawn(|| end_machine(describe_end_of_init(child)))?;
+        // Init greets each connection once it is ready.
+        self.network.connect(INIT_PORT)?.read_exact(&mut [0])?;
         observer.note_start()?;
         self.sandbox
             .set(Sandbox {
@@ -205,6 +203,18 @@ impl Agent {
             let _ = run_in_child(|| Ok(renew_identity(MERGED.as_ref(), sandbox.init, name)?));
         }
         standstill.set_programs_frozen(wake.freezes_programs)
+    }
+}
+
+/// Waits for the end of init. In a pid namespace, reboot(2) ends init with one of two signals.
+fn describe_end_of_init(init: Child) -> String {
+    match init.wait() {
+        Ok(status) if status.signal() == Some(libc::SIGINT) => "a program powered it off".into(),
+        Ok(status) if status.signal() == Some(libc::SIGHUP) => {
+            "a program asked for a reboot".into()
+        }
+        Ok(status) => format!("init has ended with {status}"),
+        Err(e) => format!("cannot wait for init: {e}"),
     }
 }
 

@@ -9,6 +9,7 @@ use std::{fs, io};
 use anyhow::{Context, Result, ensure};
 use rustix::mount::MountFlags;
 use rustix::process::{Resource, Rlimit};
+use tidepool_guest::LAST_WORDS;
 
 pub(crate) const DISK_DEVICE: &str = "/dev/vda";
 pub(crate) const DISK: &str = "/disk";
@@ -105,18 +106,24 @@ pub(crate) fn set_priority(sched_priority: i32) -> io::Result<()> {
 }
 
 pub(crate) fn count_oom_kills() -> Result<u32> {
-    let events = fs::read_to_string(format!("{CGROUP}/memory.events"))?;
-    let count = events
-        .lines()
-        .find_map(|line| line.strip_prefix("oom_kill "));
-    Ok(count
-        .context("reading the kills for lack of memory")?
-        .parse()?)
+    Ok(read_cgroup_counter("memory.events", "oom_kill")?.try_into()?)
+}
+
+pub(crate) fn read_cpu_us() -> Result<u64> {
+    read_cgroup_counter("cpu.stat", "usage_usec")
+}
+
+fn read_cgroup_counter(file: &str, name: &str) -> Result<u64> {
+    let lines = fs::read_to_string(format!("{CGROUP}/{file}"))?;
+    let mut pairs = lines.lines().filter_map(|line| line.split_once(' '));
+    let found = pairs.find(|(key, _)| *key == name);
+    let (_, count) = found.with_context(|| format!("{file} has no {name}"))?;
+    Ok(count.parse()?)
 }
 
 /// QEMU ends in place of a reboot.
 pub(crate) fn end_machine(why: impl Display) -> ! {
-    eprintln!("tidepool-guest: {why}");
+    eprintln!("{LAST_WORDS}{why}");
     let _ = rustix::termios::tcdrain(io::stderr());
     let _ = fs::write("/proc/sysrq-trigger", "b");
     std::process::exit(1)

@@ -27,6 +27,11 @@ pub(crate) trait Instance: Send + Sync {
 
     async fn wait_for_end(&self);
 
+    /// Tells why it has ended, if it did so by itself.
+    fn explain_end(&self) -> Option<String> {
+        None
+    }
+
     /// Freezes all its processes, unless they are frozen.
     async fn pause(&self) -> Result<()>;
 
@@ -54,6 +59,12 @@ pub(crate) trait Instance: Send + Sync {
     async fn list_processes(&self) -> Result<Vec<ProcessInfo>>;
 
     async fn read_usage(&self) -> Result<SandboxUsage>;
+
+    /// Reads the CPU time of its programs, without the upkeep that an idle instance needs too.
+    /// Only the difference of two readings has a meaning.
+    async fn read_busy_us(&self) -> Result<u64> {
+        Ok(self.read_usage().await?.cpu_us)
+    }
 
     /// Reads how much it has exchanged with the outside.
     async fn read_traffic(&self) -> Result<Traffic>;

@@ -91,7 +91,7 @@ async fn read_counters(sandbox: &Sandbox) -> Option<Counters> {
     let instance = sandbox.instance()?;
     let traffic = instance.read_traffic().await.ok()?;
     Some(Counters {
-        cpu_us: instance.read_usage().await.ok()?.cpu_us,
+        cpu_us: instance.read_busy_us().await.ok()?,
         packets: traffic.packets,
         bytes: traffic.bytes,
     })

@@ -212,7 +212,7 @@ async fn build_context(
     let compat = read_compat(runtime.capabilities())?;
     let inspector = load_inspector(&config, warnings)?;
     prove_changed_ranges(&runtime, &inspector);
-    let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(&config) {
+    let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(&config).await {
         Ok(setup) => Ok(Box::new(MicroVms(
             VmHost::open(setup, (&config, &state), &runtime, &store, &disks)?.into(),
         ))),

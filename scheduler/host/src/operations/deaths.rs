@@ -43,7 +43,12 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
     let died = state.running.as_ref().filter(has_died);
     let just_died = died.is_some();
     if let Some(running) = died {
-        record_death(host, sandbox, &running.local);
+        record_death(
+            host,
+            sandbox,
+            &running.local,
+            running.instance.explain_end(),
+        );
         state.running = None;
         sandbox.advance(state, LifeEvent::Ended);
     }
@@ -160,8 +165,14 @@ async fn restore_if_owned(
     revive_or_keep_files(host, sandbox, state).await
 }
 
-/// Records why a sandbox died. Call [`handle_death`] afterwards.
-pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) {
+/// Records why a sandbox died. `own_end` is the instance's account, if it has ended itself. Call
+/// [`handle_death`] afterwards.
+pub(crate) fn record_death(
+    host: &Host,
+    sandbox: &Sandbox,
+    local: &LocalRecord,
+    own_end: Option<String>,
+) {
     let reason = find_death_reason(host, local);
     let name = name_instance(local.id, local.has_second_name).ok();
     let failed_disk = name
@@ -169,23 +180,30 @@ pub(crate) fn record_death(host: &Host, sandbox: &Sandbox, local: &LocalRecord) 
         .and_then(|name| host.runtime.find_disk_failure(name));
     let lost_memory = name.and_then(|name| host.runtime.find_memory_loss(&name));
     tracing::warn!(
-        sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk,
+        sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk, own_end,
         "sandbox died"
     );
     let cause = match reason {
         _ if failed_disk.is_some() => "its disk failed",
         _ if lost_memory.is_some() => "it lost memory pages",
         DeathReason::OutOfMemory => "it ran out of memory",
-        DeathReason::Killed => "it was killed",
+        DeathReason::Killed => own_end.as_deref().unwrap_or("it was killed"),
     };
     let name = &sandbox.record.name;
     let event = NewEvent::new("sandbox.died", format!("sandbox {name} died: {cause}"));
     host.events.note(event.about(name, sandbox.id));
     let at_ms = now_ms();
-    sandbox.note(match lost_memory.as_ref().or(failed_disk.as_ref()) {
-        Some(_) => LifeEvent::LostMemory { at_ms },
-        None => LifeEvent::Died { reason, at_ms },
-    });
+    sandbox.note(
+        match (
+            lost_memory.as_ref().or(failed_disk.as_ref()),
+            reason,
+            own_end,
+        ) {
+            (Some(_), ..) => LifeEvent::LostMemory { at_ms },
+            (None, DeathReason::Killed, Some(why)) => LifeEvent::EndedItself { why, at_ms },
+            (None, ..) => LifeEvent::Died { reason, at_ms },
+        },
+    );
     if failed_disk.is_some() {
         note_failed_disk(host, sandbox);
     }

@@ -131,7 +131,7 @@ async fn adopt_sandbox(host: &Host, sandbox: &Arc<Sandbox>, state: &mut TurnStat
     match adoption.await? {
         Adoption::Alive(running) => state.running = Some(running),
         Adoption::Dead => {
-            record_death(host, sandbox, &local);
+            record_death(host, sandbox, &local, None);
             host.launcher.report_death(sandbox.id);
             return Ok(false);
         }

@@ -93,6 +93,8 @@ impl Sandbox {
     pub(crate) fn explain_end(&self, copy: &SandboxCopy, since_ms: u64) -> HostError {
         let name = &self.record.name;
         let reason = self.public.lock().life.explain_end(copy.epoch, since_ms);
+        let own_end = copy.instance.explain_end();
+        let detail = own_end.map(|why| format!(" ({why})")).unwrap_or_default();
         let why = match reason {
             ErrorReason::RolledBack => {
                 // Clients repeat a command after `Unavailable`, which would undo the rollback.
@@ -103,7 +105,9 @@ impl Sandbox {
                 "{name} ran out of memory and ended while the command ran; \
                  `tidepool sandbox show {name}` tells whether its last checkpoint was restored"
             ),
-            _ => format!("{name} ended while the command ran; its last checkpoint can be restored"),
+            _ => format!(
+                "{name} ended while the command ran{detail}; its last checkpoint can be restored"
+            ),
         };
         HostError::unavailable(reason, why)
     }

@@ -342,7 +342,9 @@ impl Capturer for VmCapturer {
             .await
         {
             Ok(Activity { ran: Some(ran), .. }) if are_exempt(&ran) => ProcessActivity::Rested,
-            Ok(Activity { ran: None, alive }) if are_exempt(&alive) => ProcessActivity::NoneLeft,
+            Ok(Activity {
+                ran: None, alive, ..
+            }) if are_exempt(&alive) => ProcessActivity::NoneLeft,
             _ => ProcessActivity::MayHaveRun,
         }
     }

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidepool_guest::messages::{Request, Wake};
+use tidepool_runtime::INIT_PORT;
 use tidepool_runtime::vm::{Monitor, Note, Shape, Vm};
 use tokio::sync::Semaphore;
 
@@ -19,7 +20,7 @@ use crate::vm::link::{Chunks, Link};
 /// The time limits of requests that work on files, and of all others.
 const LONG_TIME: Duration = Duration::from_secs(300);
 const SHORT_TIME: Duration = Duration::from_secs(60);
-/// A guest that does not respond ties up so many threads of the host.
+/// A guest that does not respond ties up so many threads of the host, and as many for its ports.
 const MAX_THREADS: usize = 8;
 
 /// The facts about an instance that a later daemon needs.
@@ -44,6 +45,8 @@ pub(super) struct Guest {
     new_ports: Mutex<Vec<u16>>,
     idle: Mutex<Vec<TcpStream>>,
     threads: Arc<Semaphore>,
+    /// Connections that wait at the sandbox's firewall must not hold up commands.
+    port_threads: Arc<Semaphore>,
 }
 
 impl Guest {
@@ -58,6 +61,7 @@ impl Guest {
             new_ports: Mutex::default(),
             idle: Mutex::default(),
             threads: Semaphore::new(MAX_THREADS).into(),
+            port_threads: Semaphore::new(MAX_THREADS).into(),
         })
     }
 
@@ -73,9 +77,10 @@ impl Guest {
     /// The same for requests, which users can send in any number.
     async fn work_in_turns<T: Send + 'static>(
         self: &Arc<Self>,
+        threads: &Arc<Semaphore>,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let permit = self.threads.clone().acquire_owned().await;
+        let permit = threads.clone().acquire_owned().await;
         self.work(move |guest| (work(guest), permit).0).await
     }
 
@@ -83,8 +88,8 @@ impl Guest {
         self: &Arc<Self>,
         request: Request,
     ) -> Result<T> {
-        self.work_in_turns(move |guest| guest.call(&request, Chunks::None))
-            .await
+        let call = move |guest: &Self| guest.call(&request, Chunks::None);
+        self.work_in_turns(&self.threads, call).await
     }
 
     pub(super) fn call<T: DeserializeOwned>(
@@ -113,9 +118,13 @@ impl Guest {
         })
     }
 
-    /// Connects to a server on the sandbox's loopback.
+    /// Connects to init, or to a server on the sandbox's loopback.
     pub(super) async fn connect(self: &Arc<Self>, port: u16) -> Result<tokio::net::TcpStream> {
-        let connected = self.work_in_turns(move |guest| {
+        let threads = match port {
+            INIT_PORT => &self.threads,
+            _ => &self.port_threads,
+        };
+        let connected = self.work_in_turns(threads, move |guest| {
             let mut link = Link::open(&guest.vm, None, SHORT_TIME)?;
             link.call::<()>(&Request::Connect { port }, Chunks::None)?;
             let stream = link.stream.set_nonblocking(true).map(|()| link.stream);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidepool_runtime::Runtime;
-use tidepool_runtime::vm::{Accelerator, Origin, Shape, VmOrder, find_programs};
+use tidepool_runtime::vm::{Accelerator, Origin, Shape, VmOrder, find_kvm_defect, find_programs};
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, VmAccelerator};
@@ -57,7 +57,7 @@ pub(crate) struct VmHost {
 
 impl VmSetup {
     /// Returns the reason if this host cannot run microVMs.
-    pub(crate) fn find(config: &Config) -> Result<Self, String> {
+    pub(crate) async fn find(config: &Config) -> Result<Self, String> {
         let programs =
             find_programs().ok_or("install the package tidepool-vm, and restart the daemon")?;
         let beside_daemon = std::env::current_exe()
@@ -83,6 +83,12 @@ impl VmSetup {
             VmAccelerator::Kvm => {
                 let remedy = "`--vm-accelerator tcg` emulates, which is no security boundary";
                 open("/dev/kvm").map_err(|e| format!("/dev/kvm: {e}; {remedy}"))?;
+                match find_kvm_defect(&programs).await {
+                    Ok(None) => {}
+                    Ok(Some(defect)) => return Err(format!("{defect}; {remedy}")),
+                    // A busy host must not lose the microVMs that it is about to adopt.
+                    Err(error) => tracing::warn!(%error, "cannot try KVM, offering it untried"),
+                }
                 (Accelerator::Kvm, read_cpu_vendor())
             }
         };

@@ -3,12 +3,13 @@
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use tidepool_fs::restore::fetch_contents;
 use tidepool_fs::{ChunkSource, SourceError};
 use tidepool_guest::edits::Edits;
-use tidepool_guest::messages::{Process, Request, tame_line};
+use tidepool_guest::messages::{Activity, Process, Request, tame_line};
 use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{Router, Runtime, SandboxName, Traffic, count_unread_bytes, signs_of_life};
@@ -17,13 +18,16 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::backend::instance::{Instance, ProcessInfo};
 use crate::disks::sandbox_dir::SandboxDir;
-use crate::error::{Context, Result};
+use crate::error::{Context, HostError, Result};
 use crate::store::history::restore_error;
+use crate::vm::console::explain_end;
 use crate::vm::guest::Guest;
 use crate::vm::link::Chunks;
 
 /// Stands for the unread bytes of a guest that cannot tell.
 const UNKNOWN_BYTES: u32 = u32::MAX;
+/// One loop reads the CPU time of all sandboxes, and a guest that hangs must not stop that loop.
+const BUSY_QUERY_TIME: Duration = Duration::from_secs(5);
 
 pub(super) struct MicroVm {
     pub(super) runtime: Runtime,
@@ -57,6 +61,10 @@ impl Instance for MicroVm {
 
     async fn wait_for_end(&self) {
         signs_of_life::wait_for_end(self.guest.vm.pid()).await;
+    }
+
+    fn explain_end(&self) -> Option<String> {
+        explain_end(&self.guest.vm.read_log())
     }
 
     async fn pause(&self) -> Result<()> {
@@ -152,6 +160,17 @@ impl Instance for MicroVm {
             shared_bytes: usage.shared_bytes,
             disk_bytes: disk.context("reading the usage of a disk")?.blocks() * 512,
         })
+    }
+
+    /// QEMU and the guest's kernel use some CPU also while no program runs.
+    async fn read_busy_us(&self) -> Result<u64> {
+        let asked = self.guest.ask(Request::ReadActivity { known: None });
+        let answer = tokio::time::timeout(BUSY_QUERY_TIME, asked).await;
+        let activity: Activity = answer.map_err(HostError::caused_by)??;
+        match activity.cpu_us {
+            Some(cpu_us) => Ok(cpu_us),
+            None => Ok(self.read_usage().await?.cpu_us),
+        }
     }
 
     async fn read_traffic(&self) -> Result<Traffic> {

@@ -6,12 +6,14 @@
 //! | [`start`], [`staging`] | from an image or a checkpoint to a running guest |
 //! | [`templates`], [`trial`] | booted guests to start from; the proof of tracking |
 //! | [`instance`], [`upkeep`] | requests to a running microVM, and its supervision |
+//! | [`console`] | the reason why a guest has ended |
 //! | [`capturer`], [`files`], [`machine`] | its turns |
 //! | [`guest`], [`link`] | stopping and waking a guest; the connection to its agent |
 //! | [`host`], [`cache`] | the parts that all share |
 
 mod cache;
 mod capturer;
+mod console;
 mod files;
 mod guest;
 pub(crate) mod host;

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::PathBuf;
 
+pub(super) const BOARD: &str =
+    "pc-q35-10.0,smm=off,sata=off,smbus=off,vmport=off,i8042=off,suppress-vmdesc=on";
+pub(super) const CPU: &str =
+    "Haswell-v4,erms=off,pcid=off,invpcid=off,spec-ctrl=off,tsc-deadline=off,x2apic=off,enforce=on";
+
 /// The memory of QEMU itself, and that of an emulator's translated code.
 const OWN_BYTES: u64 = 128 << 20;
 const CODE_BYTES: u64 = 256 << 20;
@@ -84,9 +89,9 @@ pub(super) fn list_arguments(order: &VmOrder, monitor: RawFd, links: &[Tap]) -> 
         "/{PROGRAMS}/lib/ld-linux-x86-64.so.2 --library-path /{PROGRAMS}/lib
         /{PROGRAMS}/qemu-system-x86_64 -name process=qemu-tidepool -L /{PROGRAMS}/firmware -accel {accel}
         -sandbox on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny
-        -M pc-q35-10.0,smm=off,sata=off,smbus=off,vmport=off,i8042=off,suppress-vmdesc=on
+        -M {BOARD}
         -M memory-backend=ram,mem-merge=off,dump-guest-core=off -smp {cpus}
-        -cpu Haswell-v4,erms=off,pcid=off,invpcid=off,spec-ctrl=off,tsc-deadline=off,x2apic=off,enforce=on
+        -cpu {CPU}
         -nodefaults -no-user-config -display none -no-reboot -S
         -global migration.send-configuration=off -global migration.announce-rounds=0
         -chardev socket,id=monitor,fd={monitor},server=on,wait=off -mon monitor,mode=control

@@ -186,10 +186,15 @@ pub(super) fn create_log() -> io::Result<File> {
     Ok(log)
 }
 
-pub(super) fn quote_log(log: &File) -> String {
+pub(super) fn read_log(log: &File) -> Vec<u8> {
     let mut bytes = vec![0; LOG_BYTES];
     let _ = log.read_at(&mut bytes, 0);
     bytes.retain(|byte| !b"\0\r".contains(byte));
+    bytes
+}
+
+pub(super) fn quote_log(log: &File) -> String {
+    let bytes = read_log(log);
     match bytes[bytes.len().saturating_sub(QUOTED_BYTES)..].trim_ascii() {
         [] => String::new(),
         end => format!(" (its log ends with \"{}\")", end.escape_ascii()),

@@ -2,15 +2,17 @@
 //! microVMs gets a [`Vm`] from `Runtime`. See `docs/design/85-microvms.md`.
 //!
 //! `hardware` has QEMU's options, `jail` starts it, and `monitor` controls it. `memory` and `blocks`
-//! find the written ranges. All functions block.
+//! find the written ranges. `kvm` tries the host's KVM. All methods block.
 
 mod blocks;
 mod hardware;
 mod jail;
+mod kvm;
 mod memory;
 mod monitor;
 
 pub use hardware::{Accelerator, Origin, Shape, VmOrder, find_programs};
+pub use kvm::find_kvm_defect;
 pub use memory::GuestMemory;
 pub use monitor::Monitor;
 
@@ -26,6 +28,7 @@ pub mod inside {
     pub use crate::init_client::setup::pipe_setup;
     pub use crate::link_range::{GATEWAY, INNER};
     pub use crate::network::tap::{AGENT_ADDRESS, HOST_ADDRESS};
+    pub use tidepool_init::LISTENER_VARIABLE;
 }
 
 use self::jail::Jail;
@@ -143,7 +146,12 @@ impl Vm {
         self.pid
     }
 
-    /// Returns the end of the messages of QEMU and the guest's console, to append to an error.
+    /// Returns the messages of QEMU and the guest's console, also after their end.
+    pub fn read_log(&self) -> String {
+        String::from_utf8_lossy(&jail::read_log(&self.log)).into_owned()
+    }
+
+    /// Returns the end of those messages, to append to an error.
     pub fn quote_log(&self) -> String {
         jail::quote_log(&self.log)
     }

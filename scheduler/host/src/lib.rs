@@ -24,7 +24,7 @@
 //! | `events` | the event log of this host's domain, and its webhooks |
 //! | `backend` | the seam: the interface of a back end and its instances |
 //! | [`images`] | images, in the store and on this host |
-//! | `teams` | teams and tokens; their rates of requests and their stored bytes |
+//! | `teams` | teams and tokens; their grants, their rates of requests and their stored bytes |
 //! | [`store`] | chunks, turns and checkpoints in the store |
 //! | [`disks`] | the disks of sandboxes, and the free space that they share |
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |

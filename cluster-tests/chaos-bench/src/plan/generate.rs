@@ -189,6 +189,7 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_steps_of_0_4(&mut script.steps, seed);
         add_sequences(&mut script.steps, seed);
     }
+    script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;
     script
 }
 
@@ -306,6 +307,7 @@ fn draw_setup(random: &mut Random) -> Setup {
         hosts,
         store_nodes,
         has_bucket: false,
+        verifies: false,
         host_options,
         sandbox_options,
     }

@@ -44,6 +44,9 @@ pub(crate) struct Setup {
     /// Backups go to an S3 server, in place of a directory.
     #[serde(default)]
     pub(crate) has_bucket: bool,
+    /// Restores, rollbacks and forks check all contents before they start.
+    #[serde(default)]
+    pub(crate) verifies: bool,
     pub(crate) host_options: Vec<String>,
     /// The options of `sandbox create` for each place.
     pub(crate) sandbox_options: [Vec<String>; SANDBOXES],

@@ -4,7 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_proto::CheckpointId;
 use tidepool_proto::api::{CheckpointInfo, ForkRequest, MergeRequest, RestoreRequest};
 
-use super::life::{forget_sandbox, note_rollback};
+use super::life::{check_verification, forget_sandbox, note_rollback};
 use super::turns::{acknowledge_key, draw_command, run_command, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
 use crate::plan::script::Action;
@@ -63,6 +63,7 @@ pub(super) fn roll_back(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     let request = RestoreRequest {
         checkpoint: Some(id.to_string()),
         files_only: world.random.one_in(6),
+        verify: world.setup.verifies,
         key: world.make_name("rollback-"),
         ..Default::default()
     };
@@ -71,7 +72,10 @@ pub(super) fn roll_back(world: &mut World, sandbox: &mut Sandbox) -> Checked {
         .client
         .retry(|entrance| unless_gone(entrance.api.ask(call())))?
     {
-        Some(_) => note_rollback(world, sandbox, &request, state),
+        Some(restored) => {
+            check_verification(world, &restored)?;
+            note_rollback(world, sandbox, &request, state)
+        }
         None => confirm_removal(world, sandbox, id),
     }
 }
@@ -91,7 +95,10 @@ pub(super) fn fork_anywhere(world: &mut World, parent: &mut Sandbox) -> Checked<
         .client
         .retry(|entrance| unless_gone(entrance.api.ask(call())))?
     {
-        Some(_) => Ok(Some(model_fork(parent, request, state))),
+        Some(forked) => {
+            check_verification(world, &forked)?;
+            Ok(Some(model_fork(parent, request, state)))
+        }
         None => confirm_removal(world, parent, id).map(|()| None),
     }
 }
@@ -99,9 +106,10 @@ pub(super) fn fork_anywhere(world: &mut World, parent: &mut Sandbox) -> Checked<
 fn fork_present(world: &mut World, parent: &mut Sandbox) -> Checked<Sandbox> {
     save_memory(world, parent)?;
     let request = draw_fork(world);
-    world.ask_about(parent, |api| {
+    let forked = world.ask_about(parent, |api| {
         api.ask(calls::fork_sandbox(&parent.name, &request))
     })?;
+    check_verification(world, &forked)?;
     Ok(model_fork(parent, request, parent.state.clone()))
 }
 
@@ -111,6 +119,7 @@ fn draw_fork(world: &mut World) -> ForkRequest {
         key: name.clone(),
         name,
         files_only: world.random.one_in(6),
+        verify: world.setup.verifies,
         ..Default::default()
     }
 }

@@ -2,12 +2,12 @@
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::stdout_of;
-use tidepool_proto::api::{RestoreRequest, SandboxState};
+use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 
 use super::egress::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
-use crate::plan::script::Action;
+use crate::plan::script::{Action, Version};
 use crate::rig::client::unless_gone;
 use crate::rig::image::IMAGE;
 use crate::violation::{Checked, Kind};
@@ -66,13 +66,14 @@ pub(super) fn pause_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked
 
 pub(super) fn stop_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Checked {
     save_memory(world, sandbox)?;
-    if world.random.one_in(2) {
-        world.client.ask(|| calls::stop_sandbox(&sandbox.name))?;
-    } else {
-        world
-            .client
-            .ask(|| calls::remove_sandbox(&sandbox.name, false))?;
+    let (client, name) = (&world.client, &sandbox.name);
+    if !world.random.one_in(2) {
+        client.ask(|| calls::remove_sandbox(name, false))?;
         world.forgive_loss(sandbox);
+    } else if world.version >= Version::V0_5 && world.random.one_in(2) {
+        client.run_cli(&format!("sandbox stop {name}"))?;
+    } else {
+        client.ask(|| calls::stop_sandbox(name))?;
     }
     sandbox.phase = SandboxState::Dead;
     world.ticks.check(&sandbox.name, true)
@@ -109,16 +110,26 @@ pub(super) fn restore_sandbox(world: &mut World, sandbox: &mut Sandbox) -> Check
         force: true,
         files_only: world.random.one_in(6),
         salvage: world.random.one_in(4),
+        verify: world.setup.verifies,
         key: world.make_name("restore-"),
         ..Default::default()
     };
-    world
+    let restored = world
         .client
         .ask(|| calls::restore_sandbox(&sandbox.name, &request))?;
+    check_verification(world, &restored)?;
     if sandbox.phase != SandboxState::Dead {
         world.forgive_loss(sandbox);
     }
     note_restore(world, sandbox, &request, sandbox.state.clone())
+}
+
+/// A restore, rollback or fork that was asked to check all contents must say that it has.
+pub(super) fn check_verification(world: &World, restored: &RestoreInfo) -> Checked {
+    let holds = !world.setup.verifies || restored.contents_verified == Some(true);
+    Kind::WrongState.unless(holds, || {
+        format!("{} has started unverified", restored.sandbox.name)
+    })
 }
 
 /// Notes the return to an earlier checkpoint, whose state this is.

@@ -1,4 +1,4 @@
-//! The short life of a team beside the other sandboxes: its tokens, its quota, an idle sandbox, and
+//! The short life of a team beside the other sandboxes: its tokens, its quotas, an idle sandbox, and
 //! its return from a backup.
 
 use serde_json::Value;
@@ -7,10 +7,11 @@ use tidepool_proto::api::SandboxState;
 use tidepool_proto::api::backup::RestoreBackup;
 
 use super::audit::check_state;
+use super::history::{list_removable, remove_checkpoint};
 use super::life::{forget_sandbox, restore_sandbox};
 use super::store::{collect_garbage, locate_backups};
-use super::turns::take_turn;
-use crate::plan::model::{Sandbox, State};
+use super::turns::{run_command, take_turn};
+use crate::plan::model::{Command, Sandbox, State};
 use crate::plan::script::{Action, Version};
 use crate::rig::client::{Client, Failure, unless_gone};
 use crate::rig::e2b::Gateway;
@@ -18,6 +19,9 @@ use crate::rig::image::IMAGE;
 use crate::rig::machines::AUDITOR;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
+
+/// With these, `workload.c` writes files of 256 KiB.
+const LARGE_VERSIONS: [u64; 3] = [7, 15, 23];
 
 struct Token {
     id: String,
@@ -34,9 +38,9 @@ struct SavedTeam {
     revoked: Token,
 }
 
-fn create_team(world: &mut World) -> Checked<String> {
+fn create_team(world: &mut World, quota: &str) -> Checked<String> {
     let (team, client) = (world.make_name("team-"), &world.client);
-    let create = format!("team create {team} --sandboxes=1 --requests=6000 --image={IMAGE}");
+    let create = format!("team create {team} {quota} --requests=6000 --image={IMAGE}");
     client.retry(|entrance| match client.try_cli(entrance, &create) {
         Err(failure) if failure.message.contains("exists") => Ok(()),
         created => created.map(drop),
@@ -57,7 +61,10 @@ fn remove_team(client: &Client, team: &str) -> Checked {
 }
 
 pub(super) fn visit_as_team(world: &mut World) -> Checked {
-    let (team, client) = (create_team(world)?, &world.client);
+    if world.version >= Version::V0_5 && !world.has_had_rule && world.random.one_in(2) {
+        return exceed_history(world);
+    }
+    let (team, client) = (create_team(world, "--sandboxes=1")?, &world.client);
     let Token { id, secret } = &create_token(client, &team)?;
     // The second one fits only when the first sleeps.
     run_as_member(
@@ -90,6 +97,48 @@ pub(super) fn visit_as_team(world: &mut World) -> Checked {
     remove_team(client, &team)
 }
 
+/// Beyond its quota for older checkpoints, a team gets no new sandbox, and its turns go on.
+fn exceed_history(world: &mut World) -> Checked {
+    let team = create_team(world, "--history=100KiB")?;
+    let token = create_token(&world.client, &team)?.secret;
+    let [first, second] =
+        ["a", "b"].map(|name| format!("sandbox create {name} {IMAGE} --key={name}"));
+    run_as_member(&world.client, &token, &first)?;
+    let mut sandbox = Sandbox::new(format!("{team}~a"), Vec::new(), State::default());
+    for version in LARGE_VERSIONS {
+        let write = Command {
+            action: Action::Write,
+            slot: 0,
+            version,
+        };
+        run_command(world, &mut sandbox, write)?;
+    }
+    let (client, surplus) = (&world.client, format!("{team}~b"));
+    // A host may admit sandboxes by its last measurement for some seconds.
+    let refused =
+        client.retry(
+            |entrance| match client.try_cli_as(Some(&token), entrance, &second) {
+                Err(failure) if failure.message.contains("older checkpoints") => Ok(()),
+                created => {
+                    created?;
+                    entrance.api.ask(calls::remove_sandbox(&surplus, true))?;
+                    Err(Failure::not_yet(format!(
+                        "{team} passes its quota for older checkpoints"
+                    )))
+                }
+            },
+        );
+    refused.map_err(|violation| Kind::BeyondRights.with(violation.message))?;
+    take_turn(world, &mut sandbox, Action::Append)?;
+    for id in list_removable(world, &sandbox)? {
+        remove_checkpoint(world, &mut sandbox, id)?;
+    }
+    run_as_member(&world.client, &token, &second)?;
+    forget_sandbox(world, &surplus)?;
+    forget_sandbox(world, &sandbox.name)?;
+    remove_team(&world.client, &team)
+}
+
 /// Waits while a quota refuses the request.
 fn run_as_member(client: &Client, token: &str, line: &str) -> Checked<Value> {
     client.choice.set(client.choice.get() + 1);
@@ -105,7 +154,7 @@ fn run_as_member(client: &Client, token: &str, line: &str) -> Checked<Value> {
 
 /// Revokes a token after a backup, and restores that backup here or in a new cluster.
 pub(super) fn revoke_after_backup(world: &mut World) -> Checked {
-    let name = create_team(world)?;
+    let name = create_team(world, "--sandboxes=1")?;
     let mut team = SavedTeam {
         sandbox: Sandbox::new(format!("{name}~a"), Vec::new(), State::default()),
         // Apart from the backups whose sandboxes the model remembers.

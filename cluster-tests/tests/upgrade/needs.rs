@@ -12,7 +12,7 @@ use tidepool_proto::DomainKey;
 use tidepool_proto::sealed::SealedRecord;
 
 use super::operator::Operator;
-use super::{THIRD, run_line, upgrade_daemon};
+use super::{LAST, THIRD, run_line, upgrade_daemon};
 
 const CREATE: &str = "sandbox create picky small --need datasets";
 
@@ -26,7 +26,7 @@ fn assert_refused(host: &TestHost, line: &str, reason: &str) {
 fn edit_record(host: &TestHost, name: &str, edit: impl FnOnce(&mut Value)) -> Value {
     let key = std::fs::read(host.state().join("domain.key")).unwrap();
     let key = DomainKey::new(key.try_into().unwrap());
-    Operator::connect(host, &Release::find(THIRD)).use_store(async |client| {
+    Operator::connect(host, &Release::find(LAST)).use_store(async |client| {
         let stored = client.sandbox_by_name(name).await.unwrap().unwrap();
         let sealed = SealedRecord::decode(&stored.meta).unwrap();
         let mut record = serde_json::from_slice(&sealed.open(&key).unwrap()).unwrap();

@@ -12,7 +12,7 @@ use tidepool_proto::tree::{Content, Entry, Kind};
 use tidepool_proto::{ChunkName, DomainKey, TreeId};
 
 use crate::chunks::{ChunkSource, SourceError, load_node, load_recipe, load_root};
-use crate::index::join;
+use crate::index::{IndexNodes, TreeIndex, join};
 use crate::sys;
 
 struct ChunkPlace {
@@ -31,15 +31,22 @@ pub struct FileChunks {
 
 impl FileChunks {
     /// Lists the chunks of `tree`, but for those that the tree `except` has at the same path. It
-    /// skips a directory or a file whose description the source has lost, as `is_loss` tells.
+    /// takes nodes from `known` where it can. It skips a directory or a file whose description the
+    /// source has lost, as `is_loss` tells.
     pub fn list(
         source: &mut dyn ChunkSource,
         tree: TreeId,
         except: Option<TreeId>,
+        known: Option<&TreeIndex>,
         is_loss: fn(&SourceError) -> bool,
     ) -> Result<Self, SourceError> {
-        let (mut this, mut loader) = (Self::default(), Loader { source, is_loss });
-        let mut link_groups = HashSet::new();
+        let mut loader = Loader {
+            source,
+            known,
+            known_nodes: IndexNodes::new(known),
+            is_loss,
+        };
+        let (mut this, mut link_groups) = (Self::default(), HashSet::new());
         let roots = (loader.load_top(Some(tree))?, loader.load_top(except)?);
         let mut dirs = vec![(Vec::new(), roots)];
         while let Some((dir, (entries, others))) = dirs.pop() {
@@ -114,6 +121,8 @@ impl FileChunks {
 /// Loads the parts of trees. A part that is absent, lost or of another kind is empty.
 struct Loader<'a> {
     source: &'a mut dyn ChunkSource,
+    known: Option<&'a TreeIndex>,
+    known_nodes: IndexNodes<'a>,
     is_loss: fn(&SourceError) -> bool,
 }
 
@@ -129,7 +138,10 @@ impl Loader<'_> {
     }
 
     fn load_top(&mut self, tree: Option<TreeId>) -> Result<Vec<Entry>, SourceError> {
-        let root = tree.map(|tree| load_root(self.source, tree)).transpose();
+        let root = match self.known.filter(|known| Some(known.tree()) == tree) {
+            Some(known) => Ok(Some(known.root_node())),
+            None => tree.map(|tree| load_root(self.source, tree)).transpose(),
+        };
         let root = self.skip_loss(root)?.unwrap_or_default();
         self.load_dir(root.entries.first().map(|entry| &entry.kind))
     }
@@ -141,7 +153,8 @@ impl Loader<'_> {
         else {
             return Ok(Vec::new());
         };
-        let node = load_node(self.source, blob);
+        let known = self.known_nodes.find(blob);
+        let node = known.map_or_else(|| load_node(self.source, blob), Ok);
         Ok(self.skip_loss(node)?.entries)
     }
 

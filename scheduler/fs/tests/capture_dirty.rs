@@ -474,3 +474,27 @@ fn file_with_many_names_is_read_once_and_can_lose_all_but_one() {
     std::fs::remove_dir_all(links).unwrap();
     check(1);
 }
+
+#[test]
+fn chunks_are_found_in_their_directory_also_below_a_lost_node() {
+    use tidepool_fs::{FileChunks, SourceError};
+    let (scratch, chunks) = (Scratch::new("found"), &mut Chunks::default());
+    let (root, dir) = (scratch.path(), scratch.dir("dir"));
+    std::fs::write(dir.join("old"), noise(1, 3000)).unwrap();
+    let before = capture_all(root, None, chunks).tree;
+    std::fs::write(dir.join("new"), noise(2, 3000)).unwrap();
+    let index = capture_all(root, None, chunks).index;
+    let [old, new] = [1, 2].map(|seed| key().name(&noise(seed, 3000)));
+    let list = |chunks: &mut Chunks, except, known| {
+        let is_loss = |e: &SourceError| matches!(e, SourceError::Missing { .. });
+        FileChunks::list(chunks, index.tree(), except, known, is_loss).unwrap()
+    };
+    assert!(list(chunks, Some(before), None).names().eq([&new]));
+
+    let lost = &mut Chunks::default();
+    assert_eq!(list(lost, None, None).names().count(), 0);
+    let found = list(lost, None, Some(&index));
+    std::fs::write(dir.join("old"), noise(3, 3000)).unwrap();
+    assert_eq!(found.read(root, &key(), &old), None);
+    assert_eq!(found.read(root, &key(), &new), Some(noise(2, 3000)));
+}

@@ -157,7 +157,8 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
 /// An older host lacks the route of a request with `verify`, and does not say more than that.
 fn hint_at_release(failure: Failure, request: &RestoreRequest) -> Failure {
     if request.verify && failure.kind() == Some(ErrorKind::NotFound) {
-        return failure.hint("--verify needs release 0.5 or later on the hosts");
+        return failure
+            .hint("if the request is unknown, upgrade the hosts: --verify needs release 0.5");
     }
     failure
 }

@@ -8,7 +8,7 @@ pub mod free_space;
 pub(crate) mod loop_device;
 mod read_ahead;
 mod recent_trees;
-mod replaced_disk;
+pub(crate) mod replaced_disk;
 pub(crate) mod replaced_disks;
 pub mod sandbox_dir;
 pub mod sandbox_disk;

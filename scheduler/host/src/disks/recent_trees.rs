@@ -40,6 +40,10 @@ impl RecentTrees {
         tokio::task::spawn_blocking(move || drop(older));
     }
 
+    pub(crate) fn find_own(&self, sandbox: SandboxId) -> Option<Arc<TreeIndex>> {
+        Some(self.0.lock().get(&sandbox)?.index.clone())
+    }
+
     /// Finds the index of this very tree, or else that of the sandbox.
     pub(super) fn find(&self, sandbox: SandboxId, tree: TreeId) -> Option<Arc<TreeIndex>> {
         let all = self.0.lock();

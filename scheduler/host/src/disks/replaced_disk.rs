@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tidepool_fs::ext4::BaseFile;
-use tidepool_fs::{FileChunks, SourceError};
+use tidepool_fs::{FileChunks, SourceError, TreeIndex};
 use tidepool_proto::{ChunkName, SandboxId, TreeId};
 
 use crate::disks::sandbox_dir::SandboxDir;
@@ -18,10 +19,16 @@ use crate::store::transfer::{Store, is_loss};
 /// A second link to the base of a served disk, since the end of its instance removes the first.
 const KEPT_BASE: &str = "replaced.base";
 
+/// The files of an instance's last checkpoint.
+pub(crate) struct LastFiles {
+    pub(crate) sandbox: SandboxId,
+    pub(crate) tree: TreeId,
+    /// A recent index of them. A restore that builds on it does not notice lost nodes.
+    pub(crate) index: Option<Arc<TreeIndex>>,
+}
+
 pub(super) struct ReplacedDisk {
-    pub(super) sandbox: SandboxId,
-    /// The files of the instance's last checkpoint.
-    pub(super) tree: TreeId,
+    pub(super) files: LastFiles,
     pub(super) dir: SandboxDir,
     /// All chunks that it has, listed when the store first lacks a chunk.
     chunks: Mutex<Option<FileChunks>>,
@@ -37,29 +44,24 @@ impl ReplacedDisk {
     }
 
     /// Moves the directory of an ended instance into `parent`, under a name that describes it.
-    pub(super) fn move_in(
-        from: &SandboxDir,
-        parent: &Path,
-        sandbox: SandboxId,
-        tree: TreeId,
-    ) -> io::Result<Self> {
-        let dir = parent.join(format!("{sandbox}.{tree}.{:x}", rand::random::<u64>()));
-        fs::rename(&from.0, &dir)?;
-        Self::open(&dir).ok_or(io::ErrorKind::NotFound.into())
+    pub(super) fn move_in(from: &SandboxDir, parent: &Path, files: LastFiles) -> io::Result<Self> {
+        let (sandbox, tree, tag) = (files.sandbox, files.tree, rand::random::<u64>());
+        let dir = SandboxDir(parent.join(format!("{sandbox}.{tree}.{tag:x}")));
+        fs::rename(&from.0, &dir.0)?;
+        let chunks = Mutex::default();
+        Ok(Self { files, dir, chunks })
     }
 
     /// Returns `None` unless the directory has such a name and a mounted disk.
     pub(super) fn open(path: &Path) -> Option<Self> {
-        let (mut words, dir) = (
-            path.file_name()?.to_str()?.split('.'),
-            SandboxDir(path.into()),
-        );
-        dir.disk().is_mounted().then_some(Self {
+        let mut words = path.file_name()?.to_str()?.split('.');
+        let files = LastFiles {
             sandbox: words.next()?.parse().ok()?,
             tree: words.next()?.parse().ok()?,
-            dir,
-            chunks: Mutex::default(),
-        })
+            index: None,
+        };
+        let (dir, chunks) = (SandboxDir(path.into()), Mutex::default());
+        (dir.disk().is_mounted()).then_some(Self { files, dir, chunks })
     }
 
     pub(super) fn has_base(&self, base: &BaseFile) -> bool {
@@ -77,7 +79,8 @@ impl ReplacedDisk {
         store: &Store,
         except: Option<TreeId>,
     ) -> Result<FileChunks, SourceError> {
-        let mut chunks = FileChunks::list(&mut store.fetcher(), self.tree, except, is_loss)?;
+        let (tree, known) = (self.files.tree, self.files.index.as_deref());
+        let mut chunks = FileChunks::list(&mut store.fetcher(), tree, except, known, is_loss)?;
         // Nothing supplies it any more, and a read of a missing piece would end its server.
         let base = File::open(self.dir.0.join(KEPT_BASE)).and_then(BaseFile::open);
         if let Ok(absent) = base.and_then(|base| base.list_absent_chunks()) {

@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
-use crate::disks::replaced_disk::ReplacedDisk;
+use crate::disks::replaced_disk::{LastFiles, ReplacedDisk};
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::served_disk::ServedDisk;
 use crate::disks::trash::{HeldMounts, Trash};
@@ -74,22 +74,23 @@ impl ReplacedDisks {
     }
 
     /// Ends the instance in `dir` by `destroy`, and keeps its disk for as long as that may have the
-    /// only whole copy of a file. `tree` has the files of its last checkpoint.
+    /// only whole copy of a file.
     pub(crate) async fn retire_instance(
         self: &Arc<Self>,
-        (sandbox, tree): (SandboxId, TreeId),
+        files: LastFiles,
         dir: &SandboxDir,
         successor: Option<Successor>,
         destroy: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         let (mounts, linked) = (dir.hold_mounts(), ReplacedDisk::link_base(dir));
         destroy.await?;
+        let (sandbox, tree) = (files.sandbox, files.tree);
         let is_copied = |new: &Successor| new.tree == tree && new.served.is_none();
         // The host never mounts the disk of a microVM.
         if successor.as_ref().is_some_and(is_copied) || !dir.disk().is_mounted() {
             return dir.discard_held(&self.trash, mounts);
         }
-        match linked.and_then(|()| ReplacedDisk::move_in(dir, &self.dir, sandbox, tree)) {
+        match linked.and_then(|()| ReplacedDisk::move_in(dir, &self.dir, files)) {
             Ok(disk) => self.start_check(disk, mounts, successor),
             Err(e) => {
                 // A full disk may refuse the new names.
@@ -105,7 +106,7 @@ impl ReplacedDisks {
 
     /// Discards the disks of a sandbox that is deleted.
     pub(crate) fn discard_of_sandbox(&self, sandbox: SandboxId) {
-        self.discard_if(|disk| disk.sandbox == sandbox);
+        self.discard_if(|disk| disk.files.sandbox == sandbox);
     }
 
     /// Discards all disks, because the machine shuts down.
@@ -115,7 +116,9 @@ impl ReplacedDisks {
 
     fn count_disks(&self, sandbox: SandboxId) -> usize {
         let kept = self.kept.lock();
-        kept.iter().filter(|k| k.disk.sandbox == sandbox).count()
+        kept.iter()
+            .filter(|k| k.disk.files.sandbox == sandbox)
+            .count()
     }
 
     fn discard_if(&self, is_due: impl Fn(&ReplacedDisk) -> bool) {
@@ -129,7 +132,8 @@ impl ReplacedDisks {
         {
             check.abort();
             if let Err(e) = disk.dir.discard_held(&self.trash, mounts) {
-                tracing::warn!(sandbox = %disk.sandbox, error = %e, "cannot remove a replaced disk");
+                let sandbox = disk.files.sandbox;
+                tracing::warn!(%sandbox, error = %e, "cannot remove a replaced disk");
             }
         }
     }
@@ -146,7 +150,7 @@ impl ReplacedDisks {
         let task = tokio::spawn(async move {
             let copied = wait_for_copy(&checked, successor).await;
             while let Err(e) = this.check_chunks(&checked, copied).await {
-                let sandbox = checked.sandbox;
+                let sandbox = checked.files.sandbox;
                 tracing::warn!(%sandbox, error = %e, "cannot check the files of a replaced disk");
                 sleep(RETRY_PAUSE).await;
             }

@@ -4,11 +4,14 @@
 //!
 //! A daemon that starts in between finds no `local.json` for it, and removes it.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tidepool_fs::TreeIndex;
 use tidepool_proto::TreeId;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::disks::replaced_disk::LastFiles;
 use crate::disks::replaced_disks::Successor;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::disks::served_disk::ServedDisk;
@@ -22,8 +25,7 @@ pub(crate) struct Predecessor<'a> {
     running: RunningSandbox,
     /// Its directory while the successor has the sandbox's own.
     dir: SandboxDir,
-    /// The files of its last checkpoint.
-    tree: Option<TreeId>,
+    files: Option<LastFiles>,
 }
 
 fn find_last_tree(state: &TurnState) -> Option<TreeId> {
@@ -32,12 +34,18 @@ fn find_last_tree(state: &TurnState) -> Option<TreeId> {
 
 impl<'a> Predecessor<'a> {
     /// Freezes the running instance and frees its place. Returns `None` after ending one that
-    /// could not go on anyway.
+    /// could not go on anyway. `index` is a recent one of its files.
     pub(crate) async fn set_aside(
         host: &'a Host,
         sandbox: &'a Sandbox,
         state: &mut TurnState,
+        index: Option<Arc<TreeIndex>>,
     ) -> Result<Option<Self>> {
+        let files = find_last_tree(state).map(|tree| LastFiles {
+            sandbox: sandbox.id,
+            tree,
+            index,
+        });
         let mut is_frozen = false;
         if let Ok(running) = sandbox.running_here(state)
             && !running.local.lacks_user_namespace
@@ -46,6 +54,16 @@ impl<'a> Predecessor<'a> {
             is_frozen = running.instance.pause().await.is_ok();
         }
         let Some(running) = state.running.take_if(|_| is_frozen) else {
+            if let Some(files) = files {
+                state.running = None;
+                let destroy = async {
+                    let (_instance, name) =
+                        (sandbox.lock_instance().await, sandbox.instance_name()?);
+                    host.runtime.destroy(&name).await
+                };
+                let replaced = &host.disks.replaced;
+                (replaced.retire_instance(files, &sandbox.dir, None, destroy)).await?;
+            }
             host.launcher.tear_down(sandbox, state).await?;
             return Ok(None);
         };
@@ -55,7 +73,7 @@ impl<'a> Predecessor<'a> {
             sandbox,
             running,
             dir: SandboxDir(sandbox.dir.0.with_extension(tag)),
-            tree: find_last_tree(state),
+            files,
         };
         sandbox.advance(state, LifeEvent::BeginStart);
         if let Err(e) = this.move_files(&sandbox.dir, &this.dir) {
@@ -77,16 +95,15 @@ impl<'a> Predecessor<'a> {
     /// Ends the instance, whose successor runs as `state` describes. Only logs a failure.
     #[tracing::instrument(level = "debug", skip_all)]
     pub(crate) async fn give_way(self, state: &TurnState) {
-        let Some(tree) = self.tree else {
+        let Some(files) = self.files else {
             return self.end().await;
         };
-        let (host, sandbox) = (self.host, self.sandbox);
-        let name = self.running.instance.name().clone();
+        let (host, name) = (self.host, self.running.instance.name().clone());
         drop(self.running);
-        let successor = find_last_tree(state).zip(ServedDisk::open(&sandbox.dir.0).ok());
+        let successor = find_last_tree(state).zip(ServedDisk::open(&self.sandbox.dir.0).ok());
         let successor = successor.map(|(tree, served)| Successor { tree, served });
         let (replaced, destroy) = (&host.disks.replaced, host.runtime.destroy(&name));
-        let ended = replaced.retire_instance((sandbox.id, tree), &self.dir, successor, destroy);
+        let ended = replaced.retire_instance(files, &self.dir, successor, destroy);
         if let Err(e) = ended.await {
             tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
         }

@@ -202,6 +202,8 @@ impl<'a> Restore<'a> {
     async fn replace_running(&self, request: &RestoreRequest) -> Result<RestoreInfo> {
         let (host, sandbox) = (self.host, self.sandbox);
         let target = self.find_target(request).await?;
+        // Staging replaces it.
+        let old_index = host.disks.computed.recent.find_own(sandbox.id);
         let staged = self
             .stage(&target, None)
             .await
@@ -218,7 +220,7 @@ impl<'a> Restore<'a> {
         // If another host has taken the sandbox over meanwhile, the claim fails.
         self.claim_sandbox().await?;
         let (rolls_back, epoch) = (!target.is_newest, state.epoch);
-        let old = Predecessor::set_aside(host, sandbox, &mut state).await?;
+        let old = Predecessor::set_aside(host, sandbox, &mut state, old_index).await?;
         if rolls_back {
             sandbox.note(LifeEvent::BeginRollback(epoch));
         }

@@ -104,7 +104,8 @@ impl<'a> Gateway<'a> {
     fn ask_envd(&self, access: &Access, request: &str, kind: &str, body: &[u8]) -> Tried<Vec<u8>> {
         let Access { id, token } = access;
         let headers = format!(
-            "E2b-Sandbox-Id: {id}\r\nX-Access-Token: {token}\r\nContent-Type: application/{kind}\r\n"
+            "E2b-Sandbox-Id: {id}\r\nX-Access-Token: {token}\r\n\
+             Content-Type: application/{kind}\r\n"
         );
         check_status(request, self.exchange(request, &headers, body)?)
     }

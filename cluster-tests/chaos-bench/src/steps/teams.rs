@@ -1,5 +1,5 @@
-//! The short life of a team beside the other sandboxes: its tokens, its quotas, an idle sandbox, and
-//! its return from a backup.
+//! The short life of a team beside the other sandboxes: its tokens, its quotas, an idle sandbox,
+//! and its return from a backup.
 
 use serde_json::Value;
 use tidepool_cluster_tests::api::{Api, calls};

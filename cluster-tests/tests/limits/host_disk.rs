@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
+use std::process::Stdio;
 
 use rustix::fs::{FallocateFlags, fallocate, syncfs};
-use tidepool_cluster_tests::output::{id_of, stdout_of};
+use tidepool_cluster_tests::output::{CommandOutput, EXIT_UNAVAILABLE, id_of, stdout_of};
 use tidepool_cluster_tests::{TestHost, wait_until};
 
 use super::{create_with, run};
@@ -66,7 +67,30 @@ fn sandbox_whose_disk_has_lost_writes_is_restored_once_the_host_has_space() {
 }
 
 #[test]
-fn forks_are_charged_neither_for_shared_files_nor_for_holes() {
+fn build_whose_disk_has_lost_writes_fails() {
+    let host = TestHost::with_disk(700);
+    let context = tempfile::tempdir().expect("a directory");
+    let steps = "FROM small\nRUN seq 200000 >/notes; : >/go; until [ -s /go ]; do sleep 0.1; done";
+    fs::write(context.path().join("Dockerfile"), steps).expect("written");
+    let mut build = host.command(["image", "build", "built"]);
+    let build = build.arg(context.path()).stdout(Stdio::piped()).spawn();
+    let find_signal = || {
+        let dirs = fs::read_dir(host.state().join("sandboxes")).unwrap();
+        let mut signals = dirs.flatten().map(|dir| dir.path().join("disk/upper-0/go"));
+        signals.find(|signal| signal.exists())
+    };
+    wait_until("the command waits", || find_signal().is_some());
+    let (signal, fillers) = (find_signal().unwrap(), fill_disk(&host));
+    syncfs(File::open(&signal).unwrap()).expect_err("the host is full");
+    fs::remove_dir_all(fillers).expect("removed");
+    fs::write(signal, "go").expect("written");
+    let built = CommandOutput::wait_for(build.expect("the command line runs"));
+    assert_eq!(built.code, EXIT_UNAVAILABLE, "{built:?}");
+    assert!(built.stdout.contains("disk of the build"), "{built:?}");
+}
+
+#[test]
+fn forks_are_charged_for_reserved_space_but_not_for_shared_files_or_holes() {
     let mut host = TestHost::prepare();
     host.use_own_disk(700);
     host.add_option("--keep-disk", "128MiB");
@@ -92,4 +116,20 @@ fn forks_are_charged_neither_for_shared_files_nor_for_holes() {
             "cd /root; head -c 10M data >new; tail -c4 holes | grep end",
         );
     }
+
+    host.cli(["sandbox", "rm", "a", "c", "d", "e", "f"]).json();
+    // Its forks then need no new base.
+    run(&host, "b", "rm /root/data /root/new");
+    let reserve = "until fallocate -l 80M /root/reserved; do sleep 0.1; done";
+    run(&host, "b", &format!("timeout 120 sh -c '{reserve}'"));
+    // The space of the removed sandboxes comes back meanwhile.
+    let (mut tried, mut admitted) = (0, 0);
+    wait_until("a fork is refused, and a condition tells why", || {
+        tried += 1;
+        let forked = host.cli(["fork", "b", &format!("b{tried}")]);
+        admitted += u32::from(forked.code == 0);
+        assert!(admitted < 8, "the same space is reserved for all");
+        let status = host.cli(["status"]).stdout;
+        forked.stdout.contains("checkpoint needs") && status.contains("sandboxes have reserved")
+    });
 }

@@ -88,6 +88,7 @@ impl OwnConditions {
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }
         conditions.extend(self.describe_disk(name));
+        conditions.extend(self.describe_reserved_space(name));
         conditions.extend(self.describe_failed_disks(name));
         conditions.extend(self.describe_certificate(name));
         if let Some(membership) = &host.membership {
@@ -126,6 +127,21 @@ impl OwnConditions {
         let free_mib = free_bytes >> 20;
         let message = format!("the disk of host {name} is {trouble}: {free_mib} MiB are free");
         Some(kind.raise(name, message, "move or remove sandboxes, or add space"))
+    }
+
+    /// Sandboxes can run out of room although much of the disk looks free.
+    fn describe_reserved_space(&self, name: &str) -> Option<Condition> {
+        let (space, kept) = (&self.host.disks.space, self.host.limits.kept_disk_bytes);
+        let (free, reserved) = (space.read_free_bytes().ok()?, space.count_unwritten());
+        let message = format!(
+            "the disk of host {name} is nearly full: {} MiB are free, but files of sandboxes have \
+             reserved {} MiB",
+            free >> 20,
+            reserved >> 20
+        );
+        let is_hidden = reserved >= kept / 2 && free.saturating_sub(reserved) < kept + kept / 2;
+        let remedy = "move or remove sandboxes, or add space";
+        is_hidden.then(|| ConditionKind::DiskFilling.raise(name, message, remedy))
     }
 
     fn describe_failed_disks(&self, name: &str) -> Option<Condition> {

@@ -169,8 +169,7 @@ impl ComputedDisks {
             Form::Plain(layout, _) => count_contents(layout),
             Form::Served(_) => 0,
         };
-        self.space
-            .promise(contents + plan.reserved_bytes, "the checkpoint")
+        self.space.promise_disk(contents, plan.reserved_bytes)
     }
 
     fn write_plain(

@@ -1,5 +1,5 @@
-//! Tells whether a mounted disk still holds all that was written to it. Containers, builds and large
-//! dumps ask here before anything that was read from a disk counts.
+//! Tells whether a mounted disk still holds all that was written to it. Containers, builds and
+//! large dumps ask here before anything that was read from a disk counts.
 //!
 //! A loop device fails a write if the host's disk is full. The kernel then drops the bytes, and
 //! later reads give errors, zeros or old contents. See `docs/design/46-sandbox-disks.md`.
@@ -74,7 +74,7 @@ impl DiskMonitor {
         Ok(false)
     }
 
-    /// Looks for failed writes of tables, which ext4 itself notices only at its next change. Blocks.
+    /// Looks for failed writes of tables, which ext4 notices only at its next change. Blocks.
     pub(crate) fn search_lost_tables(&self) -> io::Result<()> {
         let _asking = self.asking.lock();
         // While it is open, no other disk gets it. The counters prove that none has got it so far.

@@ -39,8 +39,10 @@ pub struct DiskSpace {
     /// Bytes that sandboxes leave to the store.
     kept: u64,
     promised: Mutex<Promised>,
-    /// Held while rooms are read and set.
-    sharing: Mutex<()>,
+    /// The disks of the last [`Self::share`]. Locked while rooms are read and set.
+    disks: Mutex<Vec<Disk>>,
+    /// The bytes that those disks had taken, and that the host's disk did not have yet.
+    unwritten: AtomicU64,
 }
 
 /// The bytes of live [`Promise`]s, whether they are written yet or not.
@@ -86,7 +88,8 @@ impl DiskSpace {
             dir: dir.to_owned(),
             kept,
             promised: Mutex::default(),
-            sharing: Mutex::default(),
+            disks: Mutex::default(),
+            unwritten: AtomicU64::new(0),
         }
     }
 
@@ -117,6 +120,11 @@ impl DiskSpace {
         Ok(self.read_free_bytes()? < self.kept / 2)
     }
 
+    /// Returns the part of the free space that sandboxes have reserved or are about to write.
+    pub(crate) fn count_unwritten(&self) -> u64 {
+        self.unwritten.load(Relaxed)
+    }
+
     fn is_small(&self, bytes: u64) -> bool {
         bytes <= self.kept / SMALL_PROMISE
     }
@@ -124,7 +132,24 @@ impl DiskSpace {
     /// Sets space aside for `what`. Large promises may take half of the space kept for the store.
     /// Small ones have a part of the other half, so that large ones cannot crowd them out.
     pub fn promise(self: &Arc<Self>, bytes: u64, what: &str) -> Result<Promise> {
-        let (free, is_small) = (self.read_free_bytes()?, self.is_small(bytes));
+        self.promise_from(self.read_free_bytes()?, bytes, what)
+    }
+
+    /// Sets space aside for a disk with contents to write, and with space that its files have
+    /// `reserved`. Blocks.
+    pub(crate) fn promise_disk(self: &Arc<Self>, contents: u64, reserved: u64) -> Result<Promise> {
+        let mut free = self.read_free_bytes()?;
+        // Reserved space stays free on the host, so it would be promised to any number of forks.
+        if !self.is_small(reserved) {
+            let disks = self.disks.lock().clone();
+            let usages = disks.iter().filter_map(read_usage);
+            free = free.saturating_sub(usages.map(|usage| usage.count_unwritten()).sum());
+        }
+        self.promise_from(free, contents + reserved, "the checkpoint")
+    }
+
+    fn promise_from(self: &Arc<Self>, free: u64, bytes: u64, what: &str) -> Result<Promise> {
+        let is_small = self.is_small(bytes);
         let mut promised = self.promised.lock();
         let mut left = free.saturating_sub(promised.total() + self.kept / 2);
         if is_small {
@@ -184,11 +209,14 @@ impl DiskSpace {
 
     /// Gives each sandbox's disk room up to its limit, or a fair share if there is less.
     pub fn share(&self, disks: &[Disk]) -> Result<()> {
-        let _sharing = self.sharing.lock();
+        let mut known = self.disks.lock();
+        disks.clone_into(&mut known);
         let (free, shared) = self.read_together(disks)?;
         let promised = self.promised.lock().total();
         let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
-        let taken = self.kept + promised + unwritten.sum::<u64>();
+        let unwritten = unwritten.sum();
+        self.unwritten.store(unwritten, Relaxed);
+        let taken = self.kept + promised + unwritten;
         let uses = shared.iter().map(|(_, usage)| usage.count_charge());
         let uses: Vec<(u64, u64)> = uses.collect();
         let free = free.saturating_sub(taken);
@@ -208,7 +236,7 @@ impl DiskSpace {
 }
 
 impl DiskUsage {
-    /// Bytes that programs have written and the host's disk does not have yet.
+    /// Bytes that programs have written or reserved, and that the host's disk does not have yet.
     fn count_unwritten(&self) -> u64 {
         // The difference is too low once programs have deleted or overwritten files of the base.
         let missing = self.used.saturating_sub(self.allocated + self.base);

@@ -15,7 +15,7 @@ EXEMPT = ("container/", "vm/", "daemon/startup.rs", "main.rs")
 SHARED = re.compile(
     r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|TotalLimits|Shortcuts?"
     r"|InitClient|INIT_PORT|Key|Job\w*|Finished|ExitStatus|ErrorKind|SignalScope"
-    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|join_helper_cgroup"
+    r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 

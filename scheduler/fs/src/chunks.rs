@@ -285,15 +285,13 @@ pub fn walk_chunks(
                     content: Content::Recipe(recipe),
                     ..
                 } => names.extend(recipe.chunks()),
+                // The names of a hard-linked file share one recipe.
                 Kind::File {
                     content: Content::Stored { len, recipe },
                     ..
-                } => {
-                    // The names of a hard-linked file share one recipe.
-                    if recipes.insert(recipe.clone()) {
-                        names.extend(&recipe.chunks);
-                        names.extend(load_recipe(source, &recipe, len)?.chunks());
-                    }
+                } if recipes.insert(recipe.clone()) => {
+                    names.extend(&recipe.chunks);
+                    names.extend(load_recipe(source, &recipe, len)?.chunks());
                 }
                 _ => {}
             }

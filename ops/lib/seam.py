@@ -34,6 +34,8 @@ RULES = {
         "state/pod.rs",
     ),
     r'\.merged\(\)|(join|push)\("(upper|merged)\b': ("disks/sandbox_dir.rs", "images/trial.rs"),
+    # Computed disks are made with that directory, and replaced ones are read through it.
+    r"dir\.upper\(\)": ("disks/",),
 }
 
 

@@ -50,7 +50,7 @@ fn each_kind_of_break_is_named_and_an_addition_is_only_stale() {
     let text = json!({"type": "string"});
     let added = check_changed(&[
         ("#HostInfo/properties", "rack", text.clone()),
-        ("#ImportImage/properties", "platform", text.clone()),
+        ("#ImportImage/properties", "mirror", text.clone()),
     ]);
     assert!(!added.contains("breaks"), "{added}");
 

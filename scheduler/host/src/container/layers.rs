@@ -1,7 +1,5 @@
 //! The overlay of a container: its image below, and its upper on its own disk.
 
-use std::path::PathBuf;
-
 use tidepool_proto::TreeId;
 use tidepool_runtime::{Layers, SandboxSpec};
 
@@ -10,12 +8,6 @@ use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{Context, Result};
 use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
-
-impl SandboxDir {
-    pub(super) fn upper(&self) -> PathBuf {
-        self.disk().root().join("upper")
-    }
-}
 
 /// Fetches a container's image and makes the directories of its overlay. Keep the returned image
 /// until the overlay is mounted.

@@ -99,7 +99,7 @@ impl ReplacedDisk {
         if listed.is_none() {
             *listed = Some(self.list_chunks(store, None)?);
         }
-        let upper = self.dir.disk().root().join("upper");
+        let upper = self.dir.upper();
         Ok((listed.as_ref()).and_then(|chunks| chunks.read(&upper, &store.key, name)))
     }
 }

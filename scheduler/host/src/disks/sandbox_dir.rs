@@ -19,6 +19,11 @@ impl SandboxDir {
         Disk::new(&self.0)
     }
 
+    /// The directory on that disk with the sandbox's own files.
+    pub(crate) fn upper(&self) -> PathBuf {
+        self.disk().root().join("upper")
+    }
+
     /// The place at which a back end may mount the sandbox's root.
     pub fn merged(&self) -> PathBuf {
         self.0.join("merged")

@@ -66,7 +66,7 @@ def test_background_command_sleeps_unless_a_client_waits_for_it(hosts, operator,
     waiter = sandbox.start("echo before; mkfifo /root/go; cat /root/go")
     victim = sandbox.start("sleep 1d")
     wait_until("it sleeps", lambda: is_asleep(hosts[1], name))
-    assert {job["key"] for job in member.cli("command list web")} == {waiter.key, victim.key}
+    assert {job["key"] for job in member.cli("command list")} == {waiter.key, victim.key}
     assert is_asleep(hosts[1], name)
     member.cli("command kill web", victim.key)
     assert victim.wait().code == 143
@@ -78,6 +78,18 @@ def test_background_command_sleeps_unless_a_client_waits_for_it(hosts, operator,
         assert not is_asleep(hosts[1], name)
         sandbox.exec("echo after >/root/go")
     assert waiting.result().text == "before\nafter\n"
+
+
+def test_command_whose_client_has_left_lets_its_sandbox_sleep(hosts, operator):
+    operator("sandbox create web root --sleep-after 1s")
+    request = {"argv": ["sleep", "1d"], "key": "left"}
+    with (
+        httpx.Client(transport=httpx.HTTPTransport(uds=str(hosts[0].socket))) as client,
+        client.stream("POST", "http://host/v1/sandboxes/web/exec", json=request, timeout=120) as r,
+    ):
+        assert "started" in next(r.iter_lines())
+    wait_until("it sleeps", lambda: is_asleep(hosts[1], "web"))
+    assert [job["key"] for job in operator("command list web")] == ["left"]
 
 
 def test_agent_that_asks_its_model_stays_awake(hosts, operator, outside):

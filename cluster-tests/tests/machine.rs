@@ -1,7 +1,7 @@
 //! A host as a machine: its check, its shutdown and its reboot. `guests/` does the same with real
 //! reboots of stock kernels.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 use tidepool_cluster_tests::counter::{ask_counter, start_counter};
@@ -109,9 +109,19 @@ fn sandbox_of_a_host_that_shuts_down_goes_on_elsewhere_with_its_last_changes() {
     let id = id_of(&fleet.host(0).create("a"));
     start_counter(fleet.host(0), "a");
     fleet.host(0).touch_inside(&id, "/root/late");
+    let wait = "touch /root/waits; until [ -e /root/go ]; do sleep 0.1; done; echo ended";
+    let mut waiting = fleet.host(1).command(["exec", "a", "--", "sh", "-c", wait]);
+    let waiting = waiting.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let waiting = waiting.spawn().unwrap();
+    let waits = fleet.host(0).upper_dir(&id).join("root/waits");
+    wait_until("the command waits", || waits.exists());
     fleet.host_mut(0).shut_down();
     assert_eq!(fleet.host(0).processes(&id), [0u32; 0]);
     assert_eq!(ask_counter(fleet.host(1), "a"), Some(2));
-    let found = fleet.host(1).exec("a", "test -e /root/late");
+    let found = fleet
+        .host(1)
+        .exec("a", "touch /root/go; test -e /root/late");
     assert_eq!(exit_code_of(&found), Some(0));
+    let ended = CommandOutput::wait_for(waiting).json();
+    assert_eq!(stdout_of(&ended), "ended\n");
 }

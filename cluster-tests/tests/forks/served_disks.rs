@@ -338,3 +338,18 @@ fn replaced_disk_with_a_server_outlives_its_daemon_and_gives_lost_chunks_back() 
     wait_for_end_of_replaced_disks(&host);
     host.cli(["fork", "--verify", "a", "b"]).json();
 }
+
+#[test]
+fn stop_gives_the_store_the_files_back_that_it_has_found_damaged() {
+    let host = TestHost::new();
+    host.create("a");
+    let spared = measure_segments(&host);
+    let write = "head -c 2M /dev/urandom >/root/f; sha1sum /root/f";
+    let sum = stdout_of(&host.exec("a", write));
+    damage_contents(&host, &spared);
+    assert_ne!(host.cli(["fork", "a", "b", "--verify"]).code, 0);
+    host.wait_for_condition("damage_found");
+    host.cli(["sandbox", "stop", "a"]).json();
+    host.cli(["restore", "a", "--verify"]).json();
+    assert_eq!(stdout_of(&host.exec("a", "sha1sum /root/f")), sum);
+}

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use tidepool_host_client::calls;
-use tidepool_proto::api::{ExecInfo, ExecState, SandboxState};
+use tidepool_proto::api::{ExecInfo, ExecState, SandboxInfo, SandboxState};
 use tidepool_proto::error::ErrorKind;
 
 use crate::args::{SandboxArg, parse_not_empty};
@@ -87,7 +87,9 @@ pub(crate) async fn list_in_sandbox(
 async fn list_in_all_sandboxes(client: &Client) -> Result<Vec<ExecInfo>, Failure> {
     let sandboxes = client.ask(&calls::list_sandboxes()).await?;
     let mut all = Vec::new();
-    for sandbox in sandboxes.iter().filter(|s| s.state != SandboxState::Dead) {
+    let may_have_commands =
+        |s: &&SandboxInfo| s.state != SandboxState::Dead || s.asleep_since_ms.is_some();
+    for sandbox in sandboxes.iter().filter(may_have_commands) {
         match list_in_sandbox(&sandbox.id.to_string(), client).await {
             Ok(commands) => all.extend(commands),
             // It was removed meanwhile.

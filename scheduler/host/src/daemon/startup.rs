@@ -250,6 +250,7 @@ async fn build_context(
         roots: Default::default(),
         futile_wait: Default::default(),
         refuses_large_turns: Default::default(),
+        has_store_found_damage: Default::default(),
         lease: None,
         store,
         engine,

@@ -3,6 +3,7 @@
 //! `docs/design/86-planned-stops.md`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
@@ -15,6 +16,8 @@ use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::key::generate_key;
+use crate::operations::verification::{reveal_damage, verify_checkpoint};
+use crate::progress::Reporter;
 use crate::sandbox::{Sandbox, TurnState};
 use crate::turn::command::FinishedCommand;
 use crate::turn::record::build_host_record;
@@ -43,12 +46,19 @@ pub(crate) async fn save_instance(
 ) -> Result<()> {
     sandbox.announce_pause(host, state).await?;
     let is_pause_saved = sandbox.running_here(state)?.local.is_pause_saved;
-    // A second dump has nothing to add, and lets the processes run for a moment if it fails.
-    if is_pause_saved
+    // The instance may have the only whole copy of a file. A machine that will be taken away has no
+    // time to offer everything again.
+    let is_hurried = (host.membership.as_ref()).is_some_and(|m| m.last_call.is_announced());
+    let must_heal = host.has_store_found_damage.load(Relaxed) && !is_hurried;
+    if must_heal && let Some((_, manifest)) = &state.previous {
+        reveal_damage(&host.store, manifest).await?;
+        state.forget_observations();
+    } else if is_pause_saved
         && state.has_process_image()
         && sandbox.info().lacks_processes.is_none()
         && processes != Processes::Dropped
     {
+        // A second dump has nothing to add, and lets the processes run for a moment if it fails.
         return Ok(());
     }
     let key = generate_key(occasion.split(' ').next().unwrap_or(occasion));
@@ -59,11 +69,19 @@ pub(crate) async fn save_instance(
         drops_memory: processes == Processes::Dropped,
         ..FinishedCommand::new(key, format!("({occasion})"))
     };
-    let saved = sandbox.end_turn(host, state, turn, None).await;
+    let mut saved = sandbox.end_turn(host, state, turn, None).await.map(drop);
+    if (saved.is_ok() && must_heal && processes == Processes::Required)
+        && let Some((_, manifest)) = &state.previous
+    {
+        let report = Reporter::silent();
+        saved = verify_checkpoint(&host.store, manifest, &report)
+            .await
+            .map(drop);
+    }
     if saved.is_err() {
         keep_instance(host, sandbox, state).await;
     }
-    saved.map(drop)
+    saved
 }
 
 /// Thaws an instance that [`save_instance`] has frozen. A user's pause stays.

@@ -1,4 +1,5 @@
-//! Reads a whole checkpoint in the store, for restores and forks that ask to verify it.
+//! Reads a whole checkpoint in the store, for restores and forks that ask to verify it, and for
+//! planned stops while the store reports damage.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -9,7 +10,7 @@ use tidepool_proto::manifest::Manifest;
 use crate::backend::{offer_files_only, offer_salvage};
 use crate::error::{Context, Result};
 use crate::progress::Reporter;
-use crate::store::transfer::{Store, source_error};
+use crate::store::transfer::{Store, is_loss, source_error};
 
 /// The chunks of one read. A chunk of files has up to 64 KiB, and one of memory 1 MiB.
 const FILE_CHUNKS: usize = 512;
@@ -33,6 +34,25 @@ pub(crate) async fn verify_checkpoint(
             .context("verifying processes")?;
     }
     Ok(bytes)
+}
+
+/// Reads all readable chunks of a checkpoint. A node takes a chunk again only after a read has
+/// found its own copy damaged.
+pub(crate) async fn reveal_damage(store: &Store, manifest: &Manifest) -> Result<()> {
+    let memory = (manifest.processes.as_ref()).map(|image| (image.tree, MEMORY_CHUNKS));
+    let trees = [(manifest.upper, FILE_CHUNKS)].into_iter().chain(memory);
+    let mut source = store.fetcher().skip_cache();
+    let read = move || {
+        for (tree, batch_chunks) in trees {
+            let names = Vec::from_iter(walk_chunks(&mut source, tree).unwrap_or_default());
+            for batch in names.chunks(batch_chunks) {
+                if source.get(batch).is_err_and(|e| is_loss(&e)) {
+                    batch.chunks(1).for_each(|name| drop(source.get(name)));
+                }
+            }
+        }
+    };
+    Ok(tokio::task::spawn_blocking(read).await?)
 }
 
 async fn verify_tree(store: &Store, tree: TreeId, batch_chunks: usize) -> Result<u64> {

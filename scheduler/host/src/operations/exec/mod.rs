@@ -86,10 +86,21 @@ pub(crate) async fn run_exec(
     let last = match done.map_err(HostError::from).and_then(|done| done) {
         Ok(last) => last,
         Err(e) => ExecEvent::Error {
-            error: host.locator().explain_error(&sandbox, e).await.to_api(),
+            error: explain_failure(&host, &sandbox, e).await.to_api(),
         },
     };
     let _ = tx.send(last).await;
+}
+
+/// Tells the entry host whether another host will go on with a command that has failed here.
+async fn explain_failure(host: &Host, sandbox: &Sandbox, error: HostError) -> HostError {
+    let error = host.locator().explain_error(sandbox, error).await;
+    // The sandboxes of a machine that shuts down stay assigned to it until its lease ends.
+    let is_leaving = host.membership.is_some() && host.launcher.is_closed();
+    if is_leaving && error.reason == Some(ErrorReason::Interrupted) {
+        return error.because(ErrorReason::HostUnavailable);
+    }
+    error
 }
 
 /// One exec request under way.
@@ -152,13 +163,11 @@ impl Exec {
         })
     }
 
-    /// Lets the sandbox sleep once no client waits for a background command. Its job goes on after
-    /// the wake, and a request with its key finds the job there.
+    /// Lets the sandbox sleep once no client waits for the command. Its job goes on after the
+    /// wake, and a request with its key finds the job there.
     async fn allow_sleep_without_client(&self, using: &mut Option<Use>) -> Infallible {
-        if self.request.background {
-            self.tx.closed().await;
-            *using = None;
-        }
+        self.tx.closed().await;
+        *using = None;
         std::future::pending().await
     }
 

@@ -25,8 +25,7 @@ class AsyncSandbox:
     """A sandbox on any host. The end of a `with` block removes it."""
 
     def __init__(self, api: Api, info: Json, *, contents_verified: bool = False) -> None:
-        # Whether the last fork, rollback or restore through this object has checked all files.
-        self.contents_verified = contents_verified
+        self._contents_verified = contents_verified
         self.id: str = info["id"]
         self.name: str = info["name"]
         self.files = AsyncFiles(api, self.id)
@@ -39,6 +38,11 @@ class AsyncSandbox:
 
     async def __aexit__(self, *_: object) -> None:
         await self.remove()
+
+    @property
+    def contents_verified(self) -> bool:
+        """Whether the last fork, rollback or restore through this object has checked all files."""
+        return self._contents_verified
 
     async def describe(self) -> SandboxInfo:
         """Fetches the present state."""
@@ -150,7 +154,7 @@ class AsyncSandbox:
         Returns the recorded writes to the outside that this cannot undo. `verify` is as in `fork`.
         """
         restored = await self._post("rollback", verify=verify, checkpoint=checkpoint)
-        self.contents_verified = restored.get("contents_verified", False)
+        self._contents_verified = restored.get("contents_verified", False)
         return parse_writes(restored.get("writes_not_undone", []))
 
     async def restore(self, *, verify: bool = False) -> None:
@@ -160,7 +164,7 @@ class AsyncSandbox:
         """
         try:
             restored = await self._post("restore", verify=verify)
-            self.contents_verified = restored.get("contents_verified", False)
+            self._contents_verified = restored.get("contents_verified", False)
         except ConflictError:
             if verify or (await self.describe()).needs_restore:
                 raise

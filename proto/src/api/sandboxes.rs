@@ -312,7 +312,7 @@ pub struct SandboxDeath {
     /// Why a sandbox that ran out of memory was not restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_restored: Option<String>,
-    /// Why a microVM has ended by itself, such as a kernel panic. `reason` is `killed` then.
+    /// A known cause if `reason` is `killed`, such as lost writes or the kernel panic of a microVM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

@@ -7,7 +7,7 @@
 //! | `Started` | starting | running |
 //! | `Adopted` | absent | running or paused |
 //! | `SetPaused` | running, paused | paused, running |
-//! | `InitEnded`, `Died`, `LostMemory` | running, paused | dying |
+//! | `InitEnded`, `Died`, `LostMemory`, `LostWrites` | running, paused | dying |
 //! | `Ended` | any | absent |
 
 use tidepool_proto::api::{DeathReason, SandboxDeath, SandboxState};
@@ -16,6 +16,8 @@ use tidepool_proto::{Epoch, ErrorReason};
 /// The most restores within `RESTORES_WITHIN_MS`. A sandbox that runs out of memory more often
 /// stays dead.
 const MAX_RESTORES: usize = 3;
+/// The same after lost writes, for which a full disk of the host is to blame as a rule.
+const MAX_DISK_RESTORES: usize = 30;
 const RESTORES_WITHIN_MS: u64 = 10 * 60 * 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +77,10 @@ pub enum LifeEvent {
     LostMemory {
         at_ms: u64,
     },
+    /// The sandbox was killed because its disk has lost writes.
+    LostWrites {
+        at_ms: u64,
+    },
     /// A restore that no user watches has failed.
     RestoreFailed {
         why: String,
@@ -107,6 +113,8 @@ pub struct LifeCycle {
     last_death: Option<SandboxDeath>,
     /// The times of restores after lack of memory.
     restores_ms: Vec<u64>,
+    /// The times of restores after lost writes.
+    disk_restores_ms: Vec<u64>,
     is_restore_due: bool,
     /// The epochs of the last two instances that were rolled back.
     rolled_back: Option<Epoch>,
@@ -122,6 +130,7 @@ impl LifeCycle {
             assignment: 0,
             last_death: None,
             restores_ms: Vec::new(),
+            disk_restores_ms: Vec::new(),
             is_restore_due: false,
             rolled_back: None,
             rolled_back_before: None,
@@ -148,6 +157,7 @@ impl LifeCycle {
             LifeEvent::EndedItself { why, at_ms } => {
                 self.record_death(DeathReason::Killed, None, at_ms).detail = Some(why);
             }
+            LifeEvent::LostWrites { at_ms } => self.record_lost_writes(at_ms),
             LifeEvent::LostMemory { at_ms } => {
                 self.record_death(
                     DeathReason::Killed,
@@ -167,6 +177,7 @@ impl LifeCycle {
             LifeEvent::Dismissed => {
                 (self.last_death, self.is_restore_due) = (None, false);
                 self.restores_ms.clear();
+                self.disk_restores_ms.clear();
             }
             LifeEvent::BeginRollback(epoch) => {
                 self.rolled_back_before = self.rolled_back.replace(epoch);
@@ -185,13 +196,9 @@ impl LifeCycle {
         cause: Option<&str>,
         at_ms: u64,
     ) -> &mut SandboxDeath {
-        self.restores_ms
-            .retain(|restored| at_ms.saturating_sub(*restored) < RESTORES_WITHIN_MS);
-        let may_restore = self.restores_ms.len() < MAX_RESTORES;
-        self.is_restore_due = cause.is_some() && may_restore;
-        if self.is_restore_due {
-            self.restores_ms.push(at_ms);
-        }
+        let may_restore =
+            cause.is_some() && admit_restore(&mut self.restores_ms, MAX_RESTORES, at_ms);
+        self.is_restore_due = may_restore;
         let gave_up = cause.filter(|_| !may_restore);
         self.last_death.insert(SandboxDeath {
             reason,
@@ -205,6 +212,21 @@ impl LifeCycle {
                 )
             }),
         })
+    }
+
+    fn record_lost_writes(&mut self, at_ms: u64) {
+        self.is_restore_due = admit_restore(&mut self.disk_restores_ms, MAX_DISK_RESTORES, at_ms);
+        let gave_up = format!(
+            "its disk lost writes again after {MAX_DISK_RESTORES} restores within {} minutes; \
+             free space on its host, and restore it",
+            RESTORES_WITHIN_MS / 60_000
+        );
+        self.last_death = Some(SandboxDeath {
+            reason: DeathReason::Killed,
+            at_ms,
+            detail: Some("its disk has lost writes".into()),
+            not_restored: (!self.is_restore_due).then_some(gave_up),
+        });
     }
 
     /// Returns, once, whether the last death calls for a restore.
@@ -258,6 +280,14 @@ impl LifeCycle {
     }
 }
 
+/// Adds a restore to the recent ones in `times_ms`, unless there are `limit` already.
+fn admit_restore(times_ms: &mut Vec<u64>, limit: usize, at_ms: u64) -> bool {
+    times_ms.retain(|restored| at_ms.saturating_sub(*restored) < RESTORES_WITHIN_MS);
+    let is_admitted = times_ms.len() < limit;
+    times_ms.extend(is_admitted.then_some(at_ms));
+    is_admitted
+}
+
 /// Returns `None` if the event cannot happen in this phase.
 fn find_next_phase(phase: Phase, event: &LifeEvent) -> Option<Phase> {
     let living = |paused| {
@@ -283,7 +313,8 @@ fn find_next_phase(phase: Phase, event: &LifeEvent) -> Option<Phase> {
             LifeEvent::InitEnded
             | LifeEvent::Died { .. }
             | LifeEvent::EndedItself { .. }
-            | LifeEvent::LostMemory { .. },
+            | LifeEvent::LostMemory { .. }
+            | LifeEvent::LostWrites { .. },
         ) => Phase::Dying,
         // In other phases, the store's answer is older than the instance here.
         (Phase::Absent(_), LifeEvent::Located(whereabouts)) => Phase::Absent(*whereabouts),
@@ -374,6 +405,18 @@ mod tests {
         assert_eq!(die(4), (false, false, true));
         // The first restore is long ago by now.
         assert_eq!(die(11), (true, false, false));
+    }
+
+    #[test]
+    fn lost_writes_have_a_higher_limit_of_restores_and_leave_the_other_alone() {
+        let mut life = live(false, &[]);
+        let mut is_restored = |event| {
+            life.handle(event).unwrap();
+            life.take_due_restore()
+        };
+        assert!((0..30).all(|at_ms| is_restored(LostWrites { at_ms })));
+        assert!(!is_restored(LostWrites { at_ms: 30 }));
+        assert!(is_restored(out_of_memory(31)));
     }
 
     #[test]

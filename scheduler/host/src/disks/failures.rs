@@ -20,7 +20,8 @@ use crate::error::{Context, HostError, Result};
 
 /// ext4 counts a failed write of a file as a warning, and one of its own tables as an error.
 const COUNTERS: [&str; 2] = ["warning_count", "errors_count"];
-const LOST_WRITES: &str = "it has lost writes, most likely because the host's disk was full";
+pub(crate) const LOST_WRITES: &str =
+    "it has lost writes, most likely because the host's disk was full";
 
 /// The signs of failure of one disk. The kernel keeps them, so a later daemon finds them too.
 pub(crate) struct DiskMonitor {

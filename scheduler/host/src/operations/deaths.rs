@@ -10,6 +10,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::clock::now_ms;
+use crate::disks::failures::LOST_WRITES;
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
@@ -199,6 +200,7 @@ pub(crate) fn record_death(
             reason,
             own_end,
         ) {
+            (Some(why), ..) if why == LOST_WRITES => LifeEvent::LostWrites { at_ms },
             (Some(_), ..) => LifeEvent::LostMemory { at_ms },
             (None, DeathReason::Killed, Some(why)) => LifeEvent::EndedItself { why, at_ms },
             (None, ..) => LifeEvent::Died { reason, at_ms },

@@ -20,8 +20,11 @@ use crate::rig::machines::AUDITOR;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
 
-/// With these, `workload.c` writes files of 256 KiB.
-const LARGE_VERSIONS: [u64; 3] = [7, 15, 23];
+/// Draws a version with which `workload.c` writes a file of 256 KiB. Its content is new, since the
+/// quota for older checkpoints does not count chunks that the store had already.
+fn draw_large_version(world: &mut World) -> u64 {
+    7 + 8 * (1000 + world.random.below(1 << 24))
+}
 
 struct Token {
     id: String,
@@ -105,11 +108,11 @@ fn exceed_history(world: &mut World) -> Checked {
         ["a", "b"].map(|name| format!("sandbox create {name} {IMAGE} --key={name}"));
     run_as_member(&world.client, &token, &first)?;
     let mut sandbox = Sandbox::new(format!("{team}~a"), Vec::new(), State::default());
-    for version in LARGE_VERSIONS {
+    for _ in 0..3 {
         let write = Command {
             action: Action::Write,
             slot: 0,
-            version,
+            version: draw_large_version(world),
         };
         run_command(world, &mut sandbox, write)?;
     }

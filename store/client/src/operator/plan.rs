@@ -17,6 +17,10 @@ use super::retention::fetch_rules;
 use crate::client::Client;
 use crate::error::ClientError;
 
+/// An automatic rule or another operator may edit a history between its reading and the removal.
+/// The store then refuses the removal, and the history is read again.
+const MAX_ATTEMPTS: usize = 4;
+
 /// Reads the histories of all sandboxes, and the number of turns of each.
 async fn fetch_histories(store: &Client) -> Result<(Vec<SandboxHistory>, Vec<u64>)> {
     let (mut histories, mut turns) = (Vec::new(), Vec::new());
@@ -109,17 +113,35 @@ pub async fn apply_plan(store: &Client, plan: &RetentionPlan) -> Result<AppliedP
     if planned.is_empty() {
         return Ok(AppliedPlan::default());
     }
-    let (histories, turns) = fetch_histories(store).await?;
-    let present = decide_all(store, &rules, &histories, plan.made_ms).await?;
-    let mut done = AppliedPlan::default();
-    for ((history, turns), mut present) in histories.iter().zip(turns).zip(present) {
-        if let Some(removals) = planned.get(&history.id) {
-            present
-                .decisions
-                .retain(|d| removals.contains(&d.checkpoint));
-            apply_decisions(store, history, turns, present.decisions, &mut done).await?;
+    let mut outcomes: BTreeMap<SandboxId, Outcome> = BTreeMap::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let (histories, turns) = fetch_histories(store).await?;
+        let present = decide_all(store, &rules, &histories, plan.made_ms).await?;
+        // A sandbox that is gone by now keeps nothing.
+        let mut pending = std::mem::take(&mut planned);
+        for (_, outcome) in outcomes
+            .iter_mut()
+            .filter(|(id, _)| pending.contains_key(id))
+        {
+            outcome.spared.clear();
+        }
+        for ((history, turns), present) in histories.iter().zip(turns).zip(present) {
+            let Some(removals) = pending.remove(&history.id) else {
+                continue;
+            };
+            let mut decisions = present.decisions;
+            decisions.retain(|d| removals.contains(&d.checkpoint));
+            let outcome = outcomes.entry(history.id).or_default();
+            apply_decisions(store, history, turns, decisions, outcome).await?;
+            if outcome.was_refused() {
+                planned.insert(history.id, removals);
+            }
+        }
+        if planned.is_empty() {
+            break;
         }
     }
+    let done = sum_outcomes(outcomes.into_values());
     if done.removed == 0 {
         return Err(conflict(
             "sandboxes have changed since the plan was made: its checkpoints are gone, or are kept",
@@ -128,26 +150,48 @@ pub async fn apply_plan(store: &Client, plan: &RetentionPlan) -> Result<AppliedP
     Ok(done)
 }
 
+/// The effect of a plan on one sandbox so far.
+#[derive(Default)]
+struct Outcome {
+    removed: u64,
+    spared: Vec<SparedCheckpoint>,
+}
+
+impl Outcome {
+    /// Whether the store refused a removal that the rules still ask for.
+    fn was_refused(&self) -> bool {
+        self.spared.iter().any(|spared| spared.reason.is_none())
+    }
+}
+
+fn sum_outcomes(outcomes: impl Iterator<Item = Outcome>) -> AppliedPlan {
+    let mut done = AppliedPlan::default();
+    for outcome in outcomes {
+        done.removed += outcome.removed;
+        done.sandboxes += u64::from(outcome.removed > 0);
+        let first = outcome.spared.first();
+        done.changed.extend(first.map(|s| s.sandbox.clone()));
+        done.spared.extend(outcome.spared);
+    }
+    done
+}
+
 /// Carries out the present decisions on the checkpoints that a plan removes from one sandbox.
 async fn apply_decisions(
     store: &Client,
     history: &SandboxHistory,
     turns: u64,
     decisions: Vec<Decision>,
-    done: &mut AppliedPlan,
+    outcome: &mut Outcome,
 ) -> Result<()> {
     let (due, kept): (Vec<_>, Vec<_>) = decisions.into_iter().partition(|d| d.remove);
     let due: Vec<CheckpointId> = due.iter().map(|d| d.checkpoint).collect();
     let removed = remove_while_unedited(store, history, turns, &due).await?;
-    done.removed += removed as u64;
-    done.sandboxes += u64::from(removed > 0);
-    if removed < due.len() || !kept.is_empty() {
-        done.changed.push(history.name.clone());
-    }
+    outcome.removed += removed as u64;
     let kept = kept.into_iter().map(|d| (d.checkpoint, Some(d.reason)));
     let refused = due[removed..].iter().map(|checkpoint| (*checkpoint, None));
     for (checkpoint, reason) in kept.chain(refused) {
-        done.spared.push(SparedCheckpoint {
+        outcome.spared.push(SparedCheckpoint {
             sandbox: history.name.clone(),
             checkpoint,
             reason,

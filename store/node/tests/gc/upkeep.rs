@@ -219,6 +219,37 @@ async fn stopped_sandbox_its_tombstone_and_an_unused_image_expire_and_others_sta
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn plans_that_remove_from_one_sandbox_at_once_both_finish() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let (client, operator) = (client(&node).await, common::operator(&node).await);
+    let (id, _) = create_with_turns(&client, 1, 5).await;
+    retention::set_rule(&operator, &keep_last(1, false))
+        .await
+        .unwrap();
+    let whole = plan::make_plan(&operator).await.unwrap();
+    let select_half = |parity: usize| {
+        let mut half = whole.clone();
+        let decisions = half.sandboxes[0].decisions.iter_mut().filter(|d| d.remove);
+        for decision in decisions.skip(parity).step_by(2) {
+            decision.remove = false;
+        }
+        half
+    };
+    let (even, odd) = (select_half(0), select_half(1));
+    let (first, second) = tokio::join!(
+        plan::apply_plan(&operator, &even),
+        plan::apply_plan(&operator, &odd)
+    );
+    for applied in [first.unwrap(), second.unwrap()] {
+        assert_eq!((applied.removed, applied.sandboxes), (2, 1));
+        assert!(applied.changed.is_empty() && applied.spared.is_empty());
+    }
+    assert_eq!(list_turns_of_checkpoints(&client, id).await, [5]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn plan_is_applied_beside_turns_and_spares_a_checkpoint_that_is_kept_by_now() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;

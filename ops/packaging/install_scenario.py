@@ -108,7 +108,8 @@ def use_package() -> dict[str, float]:
         expect("the restored server counts on", run_python(CLIENT), "2")
         note_step("restored")
 
-        session = Path("README.md").read_text().split("## A first session")[1].split("```")[1]
+        section = Path("README.md").read_text().split("## A first session")[1]
+        session = section.split("```")[1].removeprefix("sh")
         expect("the README's server answers", "b'hello\\n'" in run(session), True)
         run("tidepool sandbox rm web copy")
     return seconds

@@ -52,6 +52,17 @@ def check_target(root: Path, base: str, target: str) -> str | None:
     return None
 
 
+def find_unlisted_designs(root: Path) -> Iterator[str]:
+    """Each design page has a number of its own, and a link in the index."""
+    index = (root / "docs/design/README.md").read_text()
+    numbers: dict[str, str] = {}
+    for name in sorted(page.name for page in (root / "docs/design").glob("[0-9]*.md")):
+        if f"({name})" not in index:
+            yield f"docs/design/README.md: the index lacks {name}"
+        if (other := numbers.setdefault(name.partition("-")[0], name)) != name:
+            yield f"docs/design: {name} has the number of {other}"
+
+
 def find_upward_imports(root: Path) -> Iterator[str]:
     """Compares the crates' dependencies with the order in which the architecture lists them."""
     table = (root / "ARCHITECTURE.md").read_text().split("## Crates")[1].split("\n## ")[0]

@@ -36,7 +36,7 @@ def wait_until(event: str, has_happened: Callable[[], bool]) -> None:
 
 
 class Machine:
-    def __init__(self, binaries: Path, directory: Path) -> None:
+    def __init__(self, binaries: Path, directory: Path, name: str) -> None:
         self.directory = directory
         self.home = directory / "home"
         self.state = directory / "state"
@@ -45,14 +45,16 @@ class Machine:
         self.home.mkdir()
         # A user's variables could lead the commands to a real cluster.
         self.variables = {n: v for n, v in os.environ.items() if not n.startswith("TIDEPOOL_")}
-        for name in {"TIDEPOOL_CACHE", "TIDEPOOL_CRIU", "TIDEPOOL_RUNC"} & os.environ.keys():
-            self.variables[name] = os.environ[name]
+        for kept in {"TIDEPOOL_CACHE", "TIDEPOOL_CRIU", "TIDEPOOL_RUNC"} & os.environ.keys():
+            self.variables[kept] = os.environ[kept]
         self.variables |= {
             "PATH": f"{binaries}:{os.environ['PATH']}",
-            "TIDEPOOL_HOST_NAME": directory.name,
+            "TIDEPOOL_HOST_NAME": name,
             "TIDEPOOL_SOCKET": str(directory / "host.sock"),
             "TIDEPOOL_STATE_DIR": str(self.state),
         }
+        self.shell = self.variables
+        """The variables of the reader's shell, which keeps them from one command to the next."""
 
     def start(self) -> None:
         with (self.directory / "log").open("ab") as log:
@@ -72,46 +74,63 @@ class Machine:
             self.daemon = None
 
     def responds(self) -> bool:
-        return self.try_command("tidepool status").returncode == 0
+        argv = ["tidepool", "status"]
+        return subprocess.run(argv, env=self.variables, capture_output=True).returncode == 0
 
-    def try_command(self, command: str) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", command],
+    def try_command(self, command: str) -> tuple[int, str]:
+        """Returns the exit code, and both streams as a terminal would show them."""
+        paths = {
+            "/etc/tidepool/host.toml": self.config,
+            "/var/lib/tidepool": self.state,
+            "/run/tidepool/host.sock": self.directory / "host.sock",
+        }
+        for packaged, own in paths.items():
+            command = command.replace(packaged, str(own))
+        saved = self.directory / "variables"
+        done = subprocess.run(
+            ["bash", "-aeo", "pipefail", "-c", f"trap 'env -0 -u SHLVL >{saved}' EXIT; {command}"],
             cwd=self.home,
-            env=self.variables,
+            env=self.shell,
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
             text=True,
             timeout=WAIT_S,
         )
+        self.shell = dict(pair.split("=", 1) for pair in saved.read_text().split("\0") if pair)
+        output = done.stdout.replace(str(self.home), "/root")
+        for packaged, own in paths.items():
+            output = output.replace(str(own), packaged)
+        return done.returncode, output
 
     def run(self, command: str) -> str:
-        """Runs a command of the manual, and returns its output. Checks a `# prints: TEXT`."""
+        """Runs a command of the manual, and returns its output. Checks its comment."""
         if service := re.match(r"systemctl (start|stop|restart) tidepool-host\b", command):
             if service[1] != "start":
                 self.stop()
             if service[1] != "stop":
                 self.start()
             return ""
-        local = command.replace("/etc/tidepool/host.toml", str(self.config))
-        done = self.try_command(local.replace("/var/lib/tidepool", str(self.state)))
-        expected = re.search(r"# prints: (.*)", command)
-        if done.returncode != 0 or (expected and expected[1] not in done.stdout):
-            output = done.stdout + done.stderr
-            raise ManualError(f"{command}\nended with {done.returncode}, and printed:\n{output}")
-        return done.stdout
+        code, output = self.try_command(command)
+        text = re.search(r"# prints: (.*)", command)
+        failure = re.search(r"# exit code (\d+)", command)
+        if code != (int(failure[1]) if failure else 0) or (text and text[1] not in output):
+            raise ManualError(f"{command}\nended with {code}, and printed:\n{output}")
+        return output
 
     def remove_sandboxes(self) -> None:
+        self.shell = self.variables
         if not self.daemon:
             self.start()
-        for sandbox in json.loads(self.run("tidepool sandbox list --json")):
+        for sandbox in json.loads(self.run("tidepool sandbox list --json 2>/dev/null")):
             self.run(f"tidepool sandbox rm --forget {sandbox['id']}")
 
 
 @contextmanager
-def start_machine(binaries: Path, config: str = "") -> Iterator[Machine]:
+def start_machine(binaries: Path, config: str = "", name: str = "host-1") -> Iterator[Machine]:
     """Yields a running host. The caller removes its sandboxes."""
-    machine = Machine(binaries, Path(tempfile.mkdtemp(prefix="tp-manual-", dir="/var/tmp")))
+    directory = Path(tempfile.mkdtemp(prefix="tp-manual-", dir="/var/tmp"))
+    machine = Machine(binaries, directory, name)
     try:
         machine.config.write_text(config)
         machine.start()

@@ -2,9 +2,11 @@
 
 generate     writes docs/reference from the binaries; needs root
 references   fails if docs/reference is stale, or an example has an unknown command or option
-sessions     runs the commands of the README, the first steps, retention and backups
+sessions     runs the commands of all chapters, or of the named ones, and compares their output
+outputs      runs them too, and writes the real output into each chapter where it differs
 figures      puts the result of `ops/bench NAME --json`, from stdin, into docs/benchmarks.md
-links        fails if a link or the name of a page leads nowhere; needs no root and no build
+links        fails if a link leads nowhere, or a command is neither run nor has a reason why not;
+             needs no root and no build
 """
 
 import argparse
@@ -17,8 +19,9 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 from benchmarks import fill_in_figures
+from examples import find_unchecked_commands, list_chapters
 from help_text import Help, read_help
-from links import find_broken_links, find_upward_imports
+from links import find_broken_links, find_unlisted_designs, find_upward_imports
 from machines import isolate_network, start_machine
 from markdown import ROOT, ManualError, Page
 from references import build_cli_page, build_configuration_page, build_metrics_page
@@ -81,18 +84,20 @@ def find_wrong_examples(helps: dict[str, Help]) -> Iterator[str]:
                 yield f"{file}: {fault}"
 
 
-def run_task(task: str, binaries: Path | None) -> list[str]:
+def run_task(task: str, binaries: Path | None, pages: list[str]) -> list[str]:
     """Returns the faults that the task found."""
     if task == "figures":
         fill_in_figures(sys.stdin.read())
         return []
     if task == "links":
-        return [*find_broken_links(ROOT, list_files()), *find_upward_imports(ROOT)]
+        faults = [*find_broken_links(ROOT, list_files()), *find_upward_imports(ROOT)]
+        for chapter in list_chapters():
+            faults += find_unchecked_commands(chapter, (ROOT / chapter).read_text())
+        return [*faults, *find_unlisted_designs(ROOT)]
     binaries = binaries.resolve() if binaries else build_binaries()
-    if task == "sessions":
-        rootfs = subprocess.check_output([ROOT / "ops/rootfs", "small"], text=True)
-        run_sessions(binaries, Path(rootfs.strip()))
-        return []
+    if task in ("sessions", "outputs"):
+        rootfs = subprocess.check_output([ROOT / "ops/rootfs", "lean"], text=True)
+        return run_sessions(binaries, Path(rootfs.strip()), pages, updates=task == "outputs")
     helps = {name: read_help(binaries, name) for name in BINARIES}
     references = build_references(binaries, helps)
     if task == "generate":
@@ -107,12 +112,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         "ops/manual", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("task", choices=["generate", "references", "sessions", "figures", "links"])
+    tasks = ["generate", "references", "sessions", "outputs", "figures", "links"]
+    parser.add_argument("task", choices=tasks)
+    parser.add_argument("pages", nargs="*", metavar="PAGE", help="chapters for sessions or outputs")
     text = "a directory with built binaries [default: builds them]"
     parser.add_argument("--binaries", type=Path, metavar="DIR", help=text)
-    options = parser.parse_args()
+    options = parser.parse_intermixed_args()
     try:
-        faults = run_task(options.task, options.binaries)
+        faults = run_task(options.task, options.binaries, options.pages)
     except (ManualError, OSError, subprocess.SubprocessError) as error:
         faults = [str(error)]
     for fault in faults:

@@ -2,10 +2,11 @@
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
+NOTE = re.compile(r"<!-- ([a-z ]+): (.*) -->")
 
 
 class ManualError(Exception):
@@ -16,7 +17,19 @@ class ManualError(Exception):
 class Block:
     heading: str
     language: str
+    start: int
+    """The index of the line with the opening fence."""
+    notes: list[tuple[str, str]] = field(default_factory=list)
+    """The kind and the text of each comment `<!-- KIND: TEXT -->` right above the block."""
     text: str = ""
+
+    @property
+    def end(self) -> int:
+        """The index of the line after the closing fence."""
+        return self.start + self.text.count("\n") + 2
+
+    def find_note(self, kind: str) -> str | None:
+        return dict(self.notes).get(kind)
 
 
 class Page:
@@ -26,10 +39,12 @@ class Page:
         self.prose = ""
         """The text outside of code blocks, with the page's line numbers."""
         block = None
-        for line in text.splitlines():
+        notes: list[tuple[str, str]] = []
+        for number, line in enumerate(text.splitlines()):
             is_fence = line.lstrip().startswith("```")
             if is_fence and block is None:
-                block = Block(self.headings[-1] if self.headings else "", line.strip("` "))
+                title = self.headings[-1] if self.headings else ""
+                block = Block(title, line.strip("` "), number, notes)
                 self.blocks.append(block)
             elif is_fence:
                 block = None
@@ -39,6 +54,8 @@ class Page:
                 self.prose += line
                 if heading := re.match(r"#+ (.*)", line):
                     self.headings.append(heading[1])
+            note = NOTE.fullmatch(line)
+            notes = [*notes, (note[1], note[2])] if note else []
             self.prose += "\n"
 
     def list_anchors(self) -> set[str]:

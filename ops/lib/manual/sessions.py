@@ -1,67 +1,146 @@
-"""Runs the commands of the README and of the first chapters, as they stand there."""
+"""Runs the commands of the chapters as they stand there, and compares the output that they show."""
 
+import re
+import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from examples import Example, find_missing_line, list_chapters, list_examples, put_outputs
 from machines import Machine, isolate_network, start_machine, wait_until
-from markdown import ROOT, ManualError, Page
+from markdown import ROOT, Block, ManualError
 from usage import split_commands
 
-ADDRESSES = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-ASK_SERVER = "tidepool exec web -- bash -c 'cat </dev/tcp/127.0.0.1/8000'  # prints: request 2"
+FIRST_HOST = "host-1"
+ADDRESSES = {f"host-{number}": f"10.0.0.{number}" for number in range(1, 6)}
+# These chapters show how to import the image that all others find.
+IMPORTING = ["README.md", "docs/first-steps.md"]
+# These chapters run last. Each goes on with the cluster that the one before has left.
+CLUSTERED = ["docs/cluster.md", "docs/growth.md", "docs/disaster.md"]
+# Words that the reader replaces with a part of an earlier command's output.
+PLACEHOLDERS = {
+    "JOIN_TOKEN": re.compile(r"^(tph1\.\S+)$", re.MULTILINE),
+    "CODE": re.compile(r"--confirm (\w+)"),
+}
 
 
-def read_script(page: str, heading: str | None = None) -> str:
-    """Returns the blocks below a heading, or else all that are marked as `sh`."""
-    blocks = Page((ROOT / page).read_text()).blocks
-    chosen = [b.text for b in blocks if (b.heading == heading if heading else b.language == "sh")]
-    if not chosen:
-        raise ManualError(f"{page} has no commands to run below {heading or 'its title'!r}")
-    return "".join(chosen)
+class Session:
+    """The machines of the reader. Each starts when a chapter first names it."""
+
+    def __init__(self, binaries: Path, stack: ExitStack) -> None:
+        self.binaries = binaries
+        self.stack = stack
+        self.machines: dict[str, Machine] = {}
+        self.values: dict[str, str] = {}
+
+    def find_machine(self, name: str) -> Machine:
+        if name not in self.machines:
+            machine = self.stack.enter_context(start_machine(self.binaries, name=name))
+            # One home directory saves the chapters the copying of files between machines.
+            machine.home = self.machines.get(FIRST_HOST, machine).home
+            self.machines[name] = machine
+        return self.machines[name]
+
+    def run_command(self, machine: Machine, command: str) -> str:
+        for word, value in self.values.items():
+            command = re.sub(rf"\b{word}\b", value, command)
+        output = machine.run(command)
+        for word, pattern in PLACEHOLDERS.items():
+            if found := pattern.search(output):
+                self.values[word] = found[1]
+        return output
+
+    def run_notes(self, block: Block) -> list[str]:
+        """Does what the notes above a block say. Returns the hosts that run the block."""
+        names = [FIRST_HOST]
+        for kind, text in block.notes:
+            if kind == "on":
+                names = text.split()
+            elif kind == "setup":
+                self.run_command(self.find_machine(names[0]), text)
+            elif kind == "wait":
+                wait_for_command(self.find_machine(names[0]), text)
+        return names
+
+    def run_block(self, block: Block) -> str:
+        """Returns the output on the block's first host."""
+        names = self.run_notes(block)
+        outputs = []
+        for name in names:
+            script = block.text
+            if name != names[0]:
+                script = script.replace(ADDRESSES[names[0]], ADDRESSES[name])
+            commands = filter(None, split_commands(script))
+            outputs.append("".join(self.run_command(self.find_machine(name), c) for c in commands))
+        return outputs[0]
+
+    def clean_up(self) -> None:
+        """Removes what would change the output of the next chapter, or outlive the daemons."""
+        running = [machine for machine in self.machines.values() if machine.daemon]
+        for machine in running or [self.machines[FIRST_HOST]]:
+            machine.remove_sandboxes()
+        self.machines[FIRST_HOST].try_command("tidepool retention set --clear")
 
 
-def run_script(machine: Machine, script: str) -> str:
-    """Returns the output of the last command."""
-    return [machine.run(command) for command in split_commands(script) if command][-1]
+def wait_for_command(machine: Machine, command: str) -> None:
+    wait_until(f"`{command}` succeeds", lambda: machine.try_command(command)[0] == 0)
 
 
-def run_sessions(binaries: Path, rootfs: Path) -> None:
-    isolate_network(ADDRESSES)
-    with start_machine(binaries) as machine:
+def describe_difference(example: Example, real: str) -> str | None:
+    if not example.output:
+        return "the page does not show the output" if real.strip() else None
+    line = find_missing_line(example.output.text, real, example.commands.find_note("varies"))
+    return f"the output lacks the line {line!r}" if line else None
+
+
+def run_chapter(session: Session, name: str, updates: bool) -> list[str]:
+    """Returns the faults. A command that fails ends the chapter."""
+    text = (ROOT / name).read_text()
+    faults, outputs = [], []
+    for example in list_examples(name, text):
+        place = f"{name}:{example.commands.start + 1}"
         try:
-            # In place of the reader's debootstrap.
-            (machine.home / "debian").symlink_to(rootfs)
-            run_script(machine, read_script("README.md", "A first session"))
-            machine.remove_sandboxes()
-            run_script(machine, read_script("docs/first-steps.md"))
-            run_script(machine, read_script("docs/teams.md"))
-            # The chapter on retention needs a history.
-            machine.run("tidepool sandbox create web debian")
-            run_script(machine, read_script("docs/first-steps.md", "Start a server"))
-            run_script(machine, read_script("docs/retention.md"))
-            run_script(machine, read_script("docs/backup.md"))
-        finally:
-            machine.remove_sandboxes()
-        recover_backup(binaries, machine.home)
-        found_cluster(binaries, machine)
+            real = session.run_block(example.commands)
+        except ManualError as error:
+            faults.append(f"{place}: {error}")
+            break
+        difference = describe_difference(example, real)
+        if difference and updates:
+            outputs.append((example, real))
+        elif difference:
+            faults.append(f"{place}: {difference}; see `ops/manual outputs {name}`:\n{real}")
+    if outputs:
+        (ROOT / name).write_text(put_outputs(text, outputs))
+    return faults
 
 
-def recover_backup(binaries: Path, old_home: Path) -> None:
-    with start_machine(binaries) as machine:
-        try:
-            for name in ["backups", "tidepool-key.json", "passphrase"]:
-                (machine.home / name).symlink_to(old_home / name)
-            run_script(machine, read_script("docs/backup.md", "Restore a cluster"))
-            machine.run(ASK_SERVER)
-        finally:
-            machine.remove_sandboxes()
+def order_chapters(wanted: list[str]) -> list[str]:
+    runnable = [name for name in list_chapters() if list_examples(name, (ROOT / name).read_text())]
+    if unknown := set(wanted) - set(runnable):
+        raise ManualError(f"no commands to run in {', '.join(sorted(unknown))}")
+    chosen = wanted or runnable
+    last = max((CLUSTERED.index(name) for name in chosen if name in CLUSTERED), default=-1)
+    others = [name for name in chosen if name not in IMPORTING + CLUSTERED]
+    return [name for name in IMPORTING if name in chosen] + others + CLUSTERED[: last + 1]
 
 
-def found_cluster(binaries: Path, first: Machine) -> None:
-    founding, joining = read_script("README.md", "Three machines").split("\n\n")
-    token = run_script(first, founding).strip()
+def run_sessions(binaries: Path, rootfs: Path, wanted: list[str], updates: bool) -> list[str]:
+    """Returns the faults. With `updates`, other output is no fault, and goes into the chapter."""
+    chapters = order_chapters(wanted)
+    isolate_network(list(ADDRESSES.values()))
+    faults = []
     with ExitStack() as stack:
-        for address in ADDRESSES[1:]:
-            other = stack.enter_context(start_machine(binaries))
-            run_script(other, joining.replace(ADDRESSES[1], address).replace("TOKEN", token))
-        wait_until("all have joined", lambda: "each on 3 nodes" in first.run("tidepool status"))
+        session = Session(binaries, stack)
+        first = session.find_machine(FIRST_HOST)
+        # In place of the root file system that the reader has made, which is larger.
+        (first.home / "debian").symlink_to(rootfs)
+        for name in chapters:
+            began = time.monotonic()
+            if name not in IMPORTING and first.try_command("tidepool image show debian")[0]:
+                first.run("tidepool image import debian ./debian")
+            try:
+                faults += run_chapter(session, name, updates)
+            finally:
+                session.clean_up()
+            print(f"{name}: {time.monotonic() - began:.1f} s", file=sys.stderr)
+    return faults

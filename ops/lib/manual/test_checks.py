@@ -5,8 +5,9 @@ import unittest
 from pathlib import Path
 
 from benchmarks import find_measured_rows
+from examples import find_missing_line, find_unchecked_commands, list_examples, put_outputs
 from help_text import parse_help
-from links import find_broken_links
+from links import find_broken_links, find_unlisted_designs
 from markdown import Page
 from usage import find_wrong_usage
 
@@ -57,6 +58,51 @@ class Links(unittest.TestCase):
     def test_page_in_a_comment_is_checked(self):
         faults = list_link_faults("main.rs", f"//! See `{GUIDE}#twice` and {GUIDE}#gone.")
         self.assertEqual(faults, [f"{GUIDE}#gone: no such heading"])
+
+    def test_design_page_needs_a_link_and_its_own_number(self):
+        with tempfile.TemporaryDirectory() as directory:
+            designs = Path(directory) / "docs/design"
+            designs.mkdir(parents=True)
+            for name in ["README.md", "01-a.md", "01-b.md", "02-c.md"]:
+                (designs / name).write_text("[a](01-a.md) [b](01-b.md)")
+            faults = [fault.split(": ")[1] for fault in find_unlisted_designs(Path(directory))]
+        self.assertEqual(faults, ["01-b.md has the number of 01-a.md", "the index lacks 02-c.md"])
+
+
+class Examples(unittest.TestCase):
+    def test_ids_sizes_times_and_further_lines_may_differ(self):
+        shown = "web (e17f3b1e): 1 process, 1.7 MiB, 980 ms\n...\nat  2026-12-28T06:48:34Z"
+        real = "note\nweb (abcdefab): 2 processes, 12 B, 1.1 s\nat 2027-01-02T03:04:05Z\n"
+        self.assertIsNone(find_missing_line(shown, real))
+
+    def test_other_word_order_or_count_of_lines_is_found(self):
+        self.assertEqual(find_missing_line("web running", "web dead"), "web running")
+        self.assertEqual(find_missing_line("one\ntwo", "two\none"), "two")
+        self.assertEqual(find_missing_line("one\none", "one"), "one")
+        self.assertEqual(find_missing_line("host-1", "host-2"), "host-1")
+
+    def test_tokens_and_lines_that_vary_are_not_compared(self):
+        shown, real = "tph1.Av...\nprobes ctime\nready", "tph1.Bx9\nprobes walk\nready"
+        self.assertIsNone(find_missing_line(shown, real, "^probes"))
+        self.assertEqual(find_missing_line(shown, real, "^ready"), "probes ctime")
+
+    def test_command_is_run_or_has_a_reason_that_names_a_test(self):
+        def count_faults(text):
+            return len(list(find_unchecked_commands("page.md", text)))
+
+        self.assertEqual(count_faults("```sh\nls\n```\n```toml\na = 1\n```"), 0)
+        self.assertEqual(count_faults("```\nls\n```\n```bash\nls\n```"), 2)
+        self.assertEqual(count_faults("<!-- not run: too hard -->\n```sh\nls\n```"), 1)
+        self.assertEqual(count_faults("<!-- not run: see `ops/test` -->\n```sh\nls\n```"), 0)
+        self.assertEqual(count_faults("<!-- set up: true -->\n```sh\nls\n```"), 1)
+        self.assertEqual(count_faults("<!-- setup: true -->\n\n```sh\nls\n```"), 1)
+        self.assertEqual(count_faults("<!-- page not run: no test can -->\n\n```\nls\n```"), 0)
+
+    def test_output_is_replaced_or_put_right_below_its_commands(self):
+        text = "```sh\na\n```\n```text\nold\n```\n```sh\nb\n```\nProse\n```text\nother\n```\n"
+        first, second = list_examples("page.md", text)
+        expected = text.replace("old", "A").replace("Prose", "```text\nB\n```\nProse")
+        self.assertEqual(put_outputs(text, [(first, "A\n"), (second, "B")]), expected)
 
 
 class Usage(unittest.TestCase):

@@ -1,5 +1,5 @@
 //! File requests, from `api/inside.rs`. A tool inside the sandbox carries them out: see
-//! `docs/design/64-files.md`.
+//! `docs/design/96-files.md`.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Lets sandboxes with short commands overtake those that compute all the time.
 //!
 //! The host daemon calls [`ProcessorShares::update`] several times a second. See
-//! `docs/design/47-processor-shares.md`.
+//! `docs/design/35-processor-shares.md`.
 
 use super::Runtime;
 use crate::config::SandboxName;

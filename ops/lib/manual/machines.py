@@ -16,6 +16,7 @@ from markdown import ManualError
 
 CLONE_NEWNET = 0x40000000
 WAIT_S = 180
+SERVICE = re.compile(r"systemctl (\w+) (?:--now )?tidepool-(host|store)\b")
 
 
 def isolate_network(addresses: list[str]) -> None:
@@ -40,9 +41,10 @@ class Machine:
         self.directory = directory
         self.home = directory / "home"
         self.state = directory / "state"
-        self.config = directory / "host.toml"
+        self.config = directory / "etc/host.toml"
         self.daemon: subprocess.Popen[bytes] | None = None
         self.home.mkdir()
+        self.config.parent.mkdir()
         # A user's variables could lead the commands to a real cluster.
         self.variables = {n: v for n, v in os.environ.items() if not n.startswith("TIDEPOOL_")}
         for kept in {"TIDEPOOL_CACHE", "TIDEPOOL_CRIU", "TIDEPOOL_RUNC"} & os.environ.keys():
@@ -56,13 +58,21 @@ class Machine:
         self.shell = self.variables
         """The variables of the reader's shell, which keeps them from one command to the next."""
 
-    def start(self) -> None:
+    def launch(self, *argv: str) -> subprocess.Popen[bytes]:
         with (self.directory / "log").open("ab") as log:
-            argv = ["tidepool-host", "--config", str(self.config)]
             # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
-            daemon = self.daemon = subprocess.Popen(
+            self.daemon = subprocess.Popen(
                 argv, env=self.variables, stdout=log, stderr=log, start_new_session=True
             )
+        return self.daemon
+
+    def start_store(self) -> None:
+        """Does not wait: the clients of a store retry until it responds."""
+        config = str(self.config.with_name("store.toml"))
+        self.launch("tidepool-store", "run", "--config", config, "--data", f"{self.state}-store")
+
+    def start(self) -> None:
+        daemon = self.launch("tidepool-host", "--config", str(self.config))
         wait_until("the host responds", lambda: daemon.poll() is not None or self.responds())
         if daemon.poll() is not None:
             raise ManualError(f"the daemon ended: {(self.directory / 'log').read_text()}")
@@ -80,7 +90,7 @@ class Machine:
     def try_command(self, command: str) -> tuple[int, str]:
         """Returns the exit code, and both streams as a terminal would show them."""
         paths = {
-            "/etc/tidepool/host.toml": self.config,
+            "/etc/tidepool": self.config.parent,
             "/var/lib/tidepool": self.state,
             "/run/tidepool/host.sock": self.directory / "host.sock",
         }
@@ -105,11 +115,10 @@ class Machine:
 
     def run(self, command: str) -> str:
         """Runs a command of the manual, and returns its output. Checks its comment."""
-        if service := re.match(r"systemctl (start|stop|restart) tidepool-host\b", command):
-            if service[1] != "start":
-                self.stop()
-            if service[1] != "stop":
-                self.start()
+        if service := SERVICE.match(command):
+            self.stop()
+            if service[1] in ("start", "restart", "enable"):
+                (self.start if service[2] == "host" else self.start_store)()
             return ""
         code, output = self.try_command(command)
         text = re.search(r"# prints: (.*)", command)
@@ -119,7 +128,6 @@ class Machine:
         return output
 
     def remove_sandboxes(self) -> None:
-        self.shell = self.variables
         if not self.daemon:
             self.start()
         for sandbox in json.loads(self.run("tidepool sandbox list --json 2>/dev/null")):
@@ -128,12 +136,13 @@ class Machine:
 
 @contextmanager
 def start_machine(binaries: Path, config: str = "", name: str = "host-1") -> Iterator[Machine]:
-    """Yields a running host. The caller removes its sandboxes."""
+    """Yields a running host, whose sandboxes the caller removes, or an idle machine `store-N`."""
     directory = Path(tempfile.mkdtemp(prefix="tp-manual-", dir="/var/tmp"))
     machine = Machine(binaries, directory, name)
     try:
         machine.config.write_text(config)
-        machine.start()
+        if name.startswith("host-"):
+            machine.start()
         yield machine
     finally:
         machine.stop()

@@ -12,14 +12,15 @@ from markdown import ROOT, Block, ManualError
 from usage import split_commands
 
 FIRST_HOST = "host-1"
-ADDRESSES = {f"host-{number}": f"10.0.0.{number}" for number in range(1, 6)}
+ADDRESSES = {f"host-{number}": f"10.0.0.{number}" for number in range(1, 7)}
+ADDRESSES |= {f"store-{number}": f"10.0.1.{number}" for number in range(1, 4)}
 # These chapters show how to import the image that all others find.
 IMPORTING = ["README.md", "docs/first-steps.md"]
 # These chapters run last. Each goes on with the cluster that the one before has left.
 CLUSTERED = ["docs/cluster.md", "docs/growth.md", "docs/disaster.md"]
 # Words that the reader replaces with a part of an earlier command's output.
 PLACEHOLDERS = {
-    "JOIN_TOKEN": re.compile(r"^(tph1\.\S+)$", re.MULTILINE),
+    "JOIN_TOKEN": re.compile(r"^(tp[hj]1\.\S+)$", re.MULTILINE),
     "CODE": re.compile(r"--confirm (\w+)"),
 }
 
@@ -74,11 +75,14 @@ class Session:
             outputs.append("".join(self.run_command(self.find_machine(name), c) for c in commands))
         return outputs[0]
 
-    def clean_up(self) -> None:
+    def clean_up(self, keeps_cluster: bool) -> None:
         """Removes what would change the output of the next chapter, or outlive the daemons."""
-        running = [machine for machine in self.machines.values() if machine.daemon]
-        for machine in running or [self.machines[FIRST_HOST]]:
-            machine.remove_sandboxes()
+        for name, machine in self.machines.items():
+            machine.shell = machine.variables
+            if name == FIRST_HOST or (name.startswith("host-") and machine.daemon):
+                machine.remove_sandboxes()
+            if name != FIRST_HOST and not keeps_cluster:
+                machine.stop()
         self.machines[FIRST_HOST].try_command("tidepool retention set --clear")
 
 
@@ -141,6 +145,6 @@ def run_sessions(binaries: Path, rootfs: Path, wanted: list[str], updates: bool)
             try:
                 faults += run_chapter(session, name, updates)
             finally:
-                session.clean_up()
+                session.clean_up(keeps_cluster=name in CLUSTERED)
             print(f"{name}: {time.monotonic() - began:.1f} s", file=sys.stderr)
     return faults

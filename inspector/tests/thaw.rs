@@ -50,7 +50,12 @@ impl Watched {
         let inspector = Inspector::load(&InspectorOptions::default()).expect("loaded");
         let target = Target {
             pid_ns_inode: created.pid_ns_inode,
-            upper_dir: host.runtime.layers(&name).expect("layers").upper,
+            upper_dir: host
+                .runtime
+                .resources()
+                .layers(&name)
+                .expect("layers")
+                .upper,
         };
         let slot = inspector.register(&target).expect("registered");
         Self {
@@ -65,7 +70,12 @@ impl Watched {
 
     /// A file of the sandbox.
     fn file(&self, path: &str) -> PathBuf {
-        let layers = self.host.runtime.layers(&self.name).expect("layers");
+        let layers = self
+            .host
+            .runtime
+            .resources()
+            .layers(&self.name)
+            .expect("layers");
         layers.merged.join(path)
     }
 

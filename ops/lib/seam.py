@@ -1,15 +1,35 @@
-"""Finds code of the host that goes around the seam: see docs/design/59-back-ends.md.
+"""Finds code that goes around the seam: see docs/design/59-back-ends.md.
 
-`ops/lint seam` runs it on the host's sources. Comments may name anything.
+`ops/lint seam` runs it on the sources of the host and of the runtime. Comments may name anything.
 """
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-# The back ends, and the two files that put the daemon together.
-EXEMPT = ("container/", "vm/", "daemon/startup.rs", "main.rs")
+Leaks = Iterator[tuple[int, str]]
+
+# The two files that put the daemon together.
+EXEMPT = ("daemon/startup.rs", "main.rs")
+
+# The modules, types and programs of each back end, in both crates.
+CONTAINER = (
+    r"\bcontainer::|::container\b|\bcontainer as\b|\bContainers\b|\binit_pid\b"
+    r"|(?i:criu)|(?<![A-Za-z])runc(?![a-z])|Runc"
+)
+VM = r"\bvm::|::vm\b|\bvm as\b|\bVms\b|\btidepool_guest\b|(?i:qemu)"
+
+# The names that each folder of the runtime must not have.
+RUNTIME_RULES = {
+    "container/": VM,
+    "checkpoint/": VM,
+    "vm/": CONTAINER,
+    "resources/": rf"{CONTAINER}|{VM}|\bcheckpoint::",
+    "root/": rf"\bcontainer::|::container\b|\bContainers\b|{VM}",
+}
+# Stored records have this field.
+RECORD_FIELD = "criu_timeout"
 
 # The names of `tidepool_runtime` that hold for every back end.
 SHARED = re.compile(
@@ -19,13 +39,14 @@ SHARED = re.compile(
 )
 RUNTIME_PATH = re.compile(r"\btidepool_runtime\b(?:::(\{[^}]*\}|\w+))?")
 
-# Forbidden patterns, each with the places that may have it all the same.
+# Patterns that the host has only in a back end, each with the places that may have it all the same.
 RULES = {
-    r"\bcontainer::|::container\b|\bcontainer as\b|\binit_pid\b": (),
-    r"\bvm::|::vm\b|\btidepool_guest\b|(?i:qemu)": (),
+    VM: (),
     # Options and errors keep their released names.
     r"\btidepool_inspector\b": ("config.rs",),
-    r"(?i:criu)|(?<![A-Za-z])runc(?![a-z])|Runc": ("config.rs", "error.rs"),
+    CONTAINER: ("config.rs", "error.rs"),
+    # These choose a back end. All others ask the chosen one.
+    r"\bis_container\(": ("operations/", "builds/"),
     # These look at helpers of the host, its own pod, and the callers of its own file system.
     r'/proc(/\{|/?")': (
         "membership/lease_guard/",
@@ -39,48 +60,82 @@ RULES = {
 }
 
 
-def find_leaks(file: str, source: str) -> Iterator[tuple[int, str]]:
-    """Yields the line and the text of each forbidden name.
+def search(pattern: str, code: str) -> list[tuple[int, str]]:
+    return [(match.start(), match[0]) for match in re.finditer(pattern, code)]
 
-    >>> def names(source, file="turn/mod.rs"):
-    ...     return [name for _, name in find_leaks(file, source)]
-    >>> names("use tidepool_runtime::{\\n Job, ErrorKind as Kind,\\n Runtime as Key,\\n};")
-    ['Runtime']
-    >>> names("use tidepool_runtime::*; use tidepool_runtime as r; tidepool_runtime::read_age(1)")
-    ['tidepool_runtime', 'tidepool_runtime', 'read_age']
-    >>> names("use crate::container; use tidepool_inspector::Target; compat.criu; find_runc()")
-    ['::container', 'tidepool_inspector', 'criu', 'runc']
-    >>> names('format!("/proc/{pid}/stat"); dir.merged(); root.join("upper")')
-    ['/proc/{', '.merged()', 'join("upper']
-    >>> names('// CRIU\\n manifest.upper; truncate("/proc/self/exe")')
-    []
-    >>> names("use tidepool_runtime::Runtime;", "container/host.rs")
-    []
-    """
-    if file.startswith(EXEMPT):
-        return
-    code = re.sub(r"(?m)^ *//.*", "", source)
-    found: list[tuple[int, str]] = []
-    for path in RUNTIME_PATH.finditer(code):
-        names = re.findall(r"([\w*]+)(?: as \w+)?", path[1] or path[0])
-        found += [(path.start(), name) for name in names if not SHARED.fullmatch(name)]
-    for pattern, allowed in RULES.items():
-        if not file.startswith(allowed):
-            found += [(match.start(), match[0]) for match in re.finditer(pattern, code)]
+
+def strip_comments(source: str) -> str:
+    return re.sub(r"(?m)^ *//.*", "", source)
+
+
+def number_lines(code: str, found: list[tuple[int, str]]) -> Leaks:
     for offset, name in sorted(found):
         yield code.count("\n", 0, offset) + 1, name
 
 
-def check_sources(root: Path) -> str | None:
-    if not (root / "backend").is_dir():
-        return f"{root} has no backend/: name the sources of the host"
-    leaks = [
-        f"{path}:{line}: `{name}` belongs to a back end; go through backend/"
+def find_host_leaks(file: str, source: str) -> Leaks:
+    """Yields the line and the text of each forbidden name in a file of the host.
+
+    >>> def names(source, file="turn/mod.rs"):
+    ...     return [name for _, name in find_host_leaks(file, source)]
+    >>> names("use tidepool_runtime::{\\n Job, ErrorKind as Kind,\\n Resources as Key,\\n};")
+    ['Resources']
+    >>> names("use tidepool_runtime::*; use tidepool_runtime as r; tidepool_runtime::read_age(1)")
+    ['tidepool_runtime', 'tidepool_runtime', 'read_age']
+    >>> names("use crate::container; use tidepool_inspector::Target; compat.criu; find_runc()")
+    ['::container', 'tidepool_inspector', 'criu', 'runc']
+    >>> names('format!("/proc/{pid}/stat"); dir.merged(); root.join("upper"); is_container()')
+    ['/proc/{', '.merged()', 'join("upper', 'is_container(']
+    >>> names('// CRIU\\n manifest.upper; truncate("/proc/self/exe")')
+    []
+    >>> both = "use tidepool_runtime::{Containers, Resources, vm::Vms};"
+    >>> names(both, "container/host.rs"), names(both, "vm/host.rs")
+    (['vm::', 'Vms'], ['Containers'])
+    """
+    code = strip_comments(source)
+    found: list[tuple[int, str]] = []
+    if file.startswith("container/"):
+        found = search(VM, code)
+    elif file.startswith("vm/"):
+        found = search(CONTAINER, code)
+    elif file not in EXEMPT:
+        owned = ("Resources", "ProcessorShares") if file == "backend/backends.rs" else ()
+        for path in RUNTIME_PATH.finditer(code):
+            names = re.findall(r"([\w*]+)(?: as \w+)?", path[1] or path[0])
+            found += [(path.start(), n) for n in names if not (SHARED.fullmatch(n) or n in owned)]
+        for pattern, allowed in RULES.items():
+            if not file.startswith(allowed):
+                found += search(pattern, code)
+    return number_lines(code, found)
+
+
+def find_runtime_leaks(file: str, source: str) -> Leaks:
+    """Does the same for a file of the runtime.
+
+    >>> def names(file):
+    ...     source = "use crate::{container::runc, vm::Note}; record.criu_timeout"
+    ...     return [name for _, name in find_runtime_leaks(file, source)]
+    >>> names("container/dumps.rs"), names("vm/jail.rs"), names("lib.rs")
+    (['vm::'], ['container::', 'runc'], [])
+    >>> names("resources/destroy.rs")
+    ['container::', 'runc', 'vm::']
+    """
+    code = strip_comments(source).replace(RECORD_FIELD, "")
+    patterns = [pattern for folder, pattern in RUNTIME_RULES.items() if file.startswith(folder)]
+    return number_lines(code, [leak for pattern in patterns for leak in search(pattern, code)])
+
+
+def check_sources(root: Path, shared: str, find_leaks: Callable[[str, str], Leaks]) -> list[str]:
+    if not (root / shared).is_dir():
+        return [f"{root} has no {shared}: name the sources of the host and of the runtime"]
+    return [
+        f"{path}:{line}: `{name}` belongs to a back end that this file must not know; use {shared}"
         for path in sorted(root.rglob("*.rs"))
         for line, name in find_leaks(str(path.relative_to(root)), path.read_text())
     ]
-    return "\n".join(leaks) or None
 
 
 if __name__ == "__main__":
-    sys.exit(check_sources(Path(sys.argv[1])))
+    leaks = check_sources(Path(sys.argv[1]), "backend/", find_host_leaks)
+    leaks += check_sources(Path(sys.argv[2]), "resources/", find_runtime_leaks)
+    sys.exit("\n".join(leaks) or None)

@@ -149,11 +149,14 @@ impl Manifest {
 
     /// Returns the root chunks. Their links reach every chunk of the checkpoint.
     pub fn links(&self) -> impl Iterator<Item = ChunkName> {
+        std::iter::once(ChunkName(self.image.0)).chain(self.own_roots())
+    }
+
+    /// Returns the root chunks without that of the image, which all checkpoints of a sandbox share.
+    pub fn own_roots(&self) -> impl Iterator<Item = ChunkName> + use<> {
         let processes = self.processes.as_ref().map(|p| p.tree);
-        [Some(self.image), Some(self.upper), processes]
-            .into_iter()
-            .flatten()
-            .map(|tree| ChunkName(tree.0))
+        let trees = std::iter::once(self.upper).chain(processes);
+        trees.map(|tree| ChunkName(tree.0))
     }
 
     /// Returns the size of the checkpoint without its image.

@@ -123,6 +123,53 @@ pub struct CapturePlan {
     pub reasons: Vec<String>,
 }
 
+/// How much a turn needs its processes in the checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProcessDemand {
+    /// The capture fails if they cannot be saved.
+    Required,
+    /// The capture goes on with the files then.
+    IfPossible,
+    /// The agent can resume from its files.
+    Unneeded,
+    /// They are lost, for this reason.
+    Dropped(&'static str),
+}
+
+/// The state of a sandbox that only its process image can hold.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LiveState {
+    /// Processes live besides init, or a command has no committed turn.
+    pub has_processes: bool,
+    /// Its own kernel has state that no agent can rebuild from its files, such as mounts.
+    pub has_kernel_state: bool,
+}
+
+impl CapturePlan {
+    /// Drops the process image if the demand asks for that or allows it. Returns whether it did.
+    pub fn apply_demand(&mut self, demand: ProcessDemand, live: LiveState) -> bool {
+        match demand {
+            ProcessDemand::Dropped(_) => {}
+            ProcessDemand::Unneeded if !live.has_kernel_state => {
+                self.reasons = vec!["the agent can resume from its files".into()];
+            }
+            _ => return false,
+        }
+        self.processes = ProcessPlan::Drop;
+        true
+    }
+}
+
+impl ProcessDemand {
+    /// Returns the reason that a checkpoint has to give for the state that this demand loses.
+    pub fn explain_loss(self, live: LiveState) -> Option<&'static str> {
+        match self {
+            Self::Dropped(why) if live.has_processes || live.has_kernel_state => Some(why),
+            _ => None,
+        }
+    }
+}
+
 /// Decides which parts of a sandbox to capture after a turn with these effects.
 pub fn decide(effects: &TurnEffects) -> CapturePlan {
     let mut reasons = Vec::new();

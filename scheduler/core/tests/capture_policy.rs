@@ -2,8 +2,8 @@
 
 use tidepool_proto::turn::Verdict;
 use tidepool_scheduler_core::capture_policy::{
-    CapturePlan, FileChanges, PreviousCheckpoint, ProcessChanges, ProcessPlan, Tristate,
-    TurnEffects, decide, verdict_after_capture,
+    CapturePlan, FileChanges, LiveState, PreviousCheckpoint, ProcessChanges, ProcessDemand,
+    ProcessPlan, Tristate, TurnEffects, decide, verdict_after_capture,
 };
 
 /// Effects of a turn that changed nothing, with `alive` processes in the last checkpoint.
@@ -424,6 +424,40 @@ fn worse_observation_never_captures_less() {
                 covers(&after, &before),
                 "{what}: {seen:?}\n{before:?}\n{after:?}"
             );
+        }
+    }
+}
+
+#[test]
+fn demand_drops_processes_and_names_each_loss() {
+    use ProcessDemand::{Dropped, IfPossible, Required, Unneeded};
+    // Each row: demand, processes, kernel state; then whether the image goes, and the loss.
+    for (demand, has_processes, has_kernel_state, drops, loss) in [
+        (Required, true, true, false, None),
+        (IfPossible, true, false, false, None),
+        (Unneeded, true, false, true, None),
+        (Unneeded, true, true, false, None),
+        (Dropped("why"), true, false, true, Some("why")),
+        (Dropped("why"), false, true, true, Some("why")),
+        (Dropped("why"), false, false, true, None),
+    ] {
+        let live = LiveState {
+            has_processes,
+            has_kernel_state,
+        };
+        let before = decide(&TurnEffects::default());
+        let mut plan = before.clone();
+        assert_eq!(
+            plan.apply_demand(demand, live),
+            drops,
+            "{demand:?} {live:?}"
+        );
+        assert_eq!(demand.explain_loss(live), loss, "{demand:?} {live:?}");
+        if drops {
+            assert_eq!(plan.processes, ProcessPlan::Drop);
+            assert!(plan.verdict.files(), "the files are still captured");
+        } else {
+            assert_eq!(plan, before);
         }
     }
 }

@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tidepool_outbound::Outbound;
-use tidepool_proto::api::Isolation;
 use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{ErrorReason, SandboxId};
-use tidepool_runtime::SandboxSpec;
 
-use crate::backend::{Backend, HostRuntime, Staged};
+use crate::backend::Staged;
+use crate::backend::backends::Backends;
 use crate::config::Config;
 use crate::disks::Disks;
 use crate::engine::Engine;
@@ -41,14 +40,9 @@ pub struct HostContext {
     pub(crate) store: Store,
     pub(crate) teams: Arc<Teams>,
     pub(crate) events: Arc<EventLog>,
-    pub(crate) runtime: Box<dyn HostRuntime>,
-    pub(crate) containers: Box<dyn Backend>,
-    /// Or the reason why this host runs no microVMs.
-    pub(crate) vms: Result<Box<dyn Backend>, String>,
+    pub(crate) backends: Backends,
     /// The properties of this machine that decide which process images it can restore.
     pub(crate) compat: Compat,
-    /// The size of a thread's registers, on CPUs on which it varies.
-    pub(crate) xsave_bytes: Option<u32>,
     pub(crate) comebacks: Comebacks,
     pub(crate) limits: Limits,
     pub(crate) disks: Arc<Disks>,
@@ -64,24 +58,9 @@ pub struct HostContext {
 }
 
 impl HostContext {
-    pub(crate) fn choose_backend(&self, spec: &SandboxSpec) -> Result<&dyn Backend> {
-        match spec.isolation {
-            Isolation::Container => Ok(&*self.containers),
-            Isolation::Vm => self
-                .vms
-                .as_deref()
-                .map_err(|why| HostError::invalid(format!("this host runs no microVMs: {why}"))),
-        }
-    }
-
     pub(crate) fn list_features(&self) -> Vec<String> {
         let mut features = self.config.list_features();
-        features.extend(
-            self.vms
-                .iter()
-                .filter_map(|vms| vms.feature())
-                .map(String::from),
-        );
+        features.extend(self.backends.list_features());
         features
     }
 
@@ -96,7 +75,8 @@ impl HostContext {
         match earlier {
             Some(earlier) => earlier.restage(manifest, report).await,
             None => {
-                self.choose_backend(&self.store.open_spec(manifest)?)?
+                self.backends
+                    .choose(&self.store.open_spec(manifest)?)?
                     .stage(id, manifest, report)
                     .await
             }

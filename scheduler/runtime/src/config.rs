@@ -1,6 +1,6 @@
 //! The specification of a sandbox and the configuration of its host, with all their limits.
 //!
-//! The host daemon fills them in and passes them to [`crate::Runtime`].
+//! The host daemon fills them in and passes them to [`crate::Resources`].
 
 use crate::error::{Result, SandboxError};
 use crate::link_range::LinkRange;
@@ -46,7 +46,7 @@ pub struct RuntimeConfig {
 }
 
 /// The limits of all sandboxes of a host together, even if their own limits add up to more.
-/// `Runtime` also uses this type for the cgroup of a single sandbox.
+/// `Resources` also uses this type for the cgroup of a single sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TotalLimits {
     /// Memory in bytes.
@@ -197,7 +197,7 @@ pub struct SandboxSpec {
     pub isolation: Isolation,
     /// The time limit of CRIU in seconds; 120 if absent.
     pub criu_timeout_s: Option<u64>,
-    /// The digest of its init program ([`crate::Runtime::init_digest`]); if absent, this host's
+    /// The digest of its init program ([`crate::Resources::init_digest`]); if absent, this host's
     /// own. A restore needs the program that the sandbox was created with.
     pub init: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The builds of `tidepool-init` that a host has, by digest. `Runtime` mounts one in each sandbox.
+//! The builds of `tidepool-init` that a host has, by digest. Each container mounts one of them.
 //!
 //! Restored processes need the very build that they were dumped with. So every dump includes it,
 //! and a restore installs it from there.

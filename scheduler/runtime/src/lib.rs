@@ -1,21 +1,20 @@
-//! The sandboxes of a host: OCI containers on an overlay, with CRIU checkpoints.
+//! The sandboxes of a host: OCI containers with CRIU checkpoints, and microVMs.
 //!
-//! [`Runtime`] creates, freezes, checkpoints, restores and destroys sandboxes. PID 1 of each is
-//! `tidepool-init` ([`INIT_BINARY`]), which runs jobs for an [`InitClient`]. Every process belongs
-//! to its tree, so CRIU dumps and restores all of them.
+//! [`Resources`] owns the records, ids, cgroups and networks of all sandboxes. On those,
+//! [`Containers`] creates, checkpoints and restores containers, and [`vm::Vms`] starts microVMs.
+//! PID 1 of a container is `tidepool-init` ([`INIT_BINARY`]), which runs jobs for an
+//! [`InitClient`]. Every process belongs to its tree, so CRIU dumps and restores all of them.
 //!
-//! Layers, each of which imports only lower ones:
-//! - `runtime`: [`Runtime`], the life cycle of a sandbox; `sandbox_freezer`
-//! - [`vm`]: a QEMU in place of a container
-//! - `checkpoint`: process images; `init_client`: jobs
-//! - `network`, `container`, `page_server`: the parts of a sandbox
-//! - `record`, `inits`, `programs`, `processes`: records on disk, the host's programs, `/proc`
-//! - `id_range`, `claims`: numbers that only one sandbox of a machine can have
+//! Layers, from top to bottom:
+//! - `container`, [`vm`]: the two back ends, neither of which names the other; `sandbox_freezer`
+//! - `checkpoint`: process images; `init_client`: jobs; `page_server`: restored memory
+//! - `resources`, `network`, `root`: the parts of every sandbox, which name no back end
+//! - `inits`, `programs`, `processes`: the host's programs, `/proc`
 //! - `command`, `files`, `mount_table`, `config`, `link_range`, `shortcuts`, `program_paths`,
 //!   `userfault`, `error`
 //!
 //! Invariants:
-//! - The record of a sandbox is written first and removed last, so [`Runtime::destroy`] finds
+//! - The record of a sandbox is written first and removed last, so [`Resources::destroy`] finds
 //!   everything after any crash.
 //! - Every program runs with a time limit.
 //! - A failed checkpoint leaves the sandbox as it was.
@@ -24,11 +23,12 @@
 //!
 //! ```no_run
 //! use std::path::Path;
-//! use tidepool_runtime::{JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec};
+//! use tidepool_runtime::{Containers, JobRequest, Layers, Resources, RuntimeConfig};
+//! use tidepool_runtime::{SandboxName, SandboxSpec};
 //!
 //! # async fn example() -> tidepool_runtime::Result<()> {
 //! let config = RuntimeConfig::new("/run/example".into(), "/var/lib/example".into());
-//! let runtime = Runtime::new(config).await?;
+//! let runtime = Containers::new(Resources::open(config).await?).await?;
 //! let layers = Layers {
 //!     lower: vec!["/srv/debian".into()],
 //!     contents: Vec::new(),
@@ -55,14 +55,11 @@
 //! ```
 
 mod checkpoint;
-mod claims;
 mod command;
 mod config;
 mod container;
 mod error;
 mod files;
-mod helper_cgroup;
-mod id_range;
 mod init_client;
 mod inits;
 mod link_range;
@@ -72,8 +69,8 @@ mod page_server;
 mod processes;
 mod program_paths;
 mod programs;
-mod record;
-mod runtime;
+mod resources;
+mod root;
 mod sandbox_freezer;
 mod shortcuts;
 pub mod signs_of_life;
@@ -86,12 +83,13 @@ pub use checkpoint::{LazyPlan, LazyRestore, PageServerState, StoredImages};
 pub use config::{
     HostMount, Layers, Network, RuntimeConfig, SandboxName, SandboxSpec, TotalLimits,
 };
+pub use container::builds::{MemoryMount, MemorySource};
 pub use container::call_watch::CallWatch;
-pub use container::cgroup::Usage;
-pub use container::device_number::update_library;
-pub use container::new_files::update_git_config;
+pub use container::containers::{Capabilities, Containers, Created, State};
+pub use container::dumps::Dump;
+pub use container::restores::RestoreWarnings;
+pub use container::spares::SpareContainer;
 pub use error::{Result, SandboxError};
-pub use helper_cgroup::join_helper_cgroup;
 pub use init_client::refusals::find_refusal_reason;
 pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobRequest};
 pub use inits::Inits;
@@ -104,11 +102,12 @@ pub use page_server::job::LazyMemory;
 pub use page_server::packs::PackDir;
 pub use page_server::process::{ARGUMENT as PAGE_SERVER_ARGUMENT, run as run_page_server};
 pub use processes::{HeldFile, Hold, Process, open_files, read_age, read_process};
-pub use runtime::builds::{MemoryMount, MemorySource};
-pub use runtime::dumps::Dump;
-pub use runtime::processors::ProcessorShares;
-pub use runtime::spares::SpareContainer;
-pub use runtime::{Capabilities, Created, Runtime, State};
+pub use resources::Resources;
+pub use resources::cgroup::Usage;
+pub use resources::helper_cgroup::join_helper_cgroup;
+pub use resources::processors::ProcessorShares;
+pub use root::device_number::update_library;
+pub use root::new_files::update_git_config;
 pub use sandbox_freezer::SandboxFreezer;
 pub use shortcuts::{Shortcut, Shortcuts};
 pub use tidepool_init::PORT as INIT_PORT;

@@ -2,7 +2,7 @@
 //!
 //! Paths are as the processes themselves see them. Processes that end meanwhile are left out.
 //!
-//! `Runtime` and `checkpoint` use this module, and the host daemon calls [`open_files`].
+//! `Containers` and `checkpoint` use this module, and the host daemon calls [`open_files`].
 
 use std::ffi::OsStr;
 use std::fs;

@@ -1,6 +1,6 @@
 //! The programs that a host needs besides init: the OCI runtime and CRIU.
 //!
-//! `Runtime::new` installs the CRIU plugin, and checks the versions of the others.
+//! `Containers::new` installs the CRIU plugin, and checks the versions of the others.
 
 use crate::CRIU_PLUGIN;
 use crate::command::run_ok;

@@ -3,9 +3,9 @@
 use std::fs;
 
 use crate::checkpoint::thaw_sandbox;
-use crate::container::cgroup::Cgroups;
 use crate::error::Result;
 use crate::processes::{find_field, read_lossy};
+use crate::resources::cgroup::Cgroups;
 
 /// Freezes and thaws the sandboxes below one cgroup. A freeze uses no disk, and does not wait.
 #[derive(Debug, Clone)]

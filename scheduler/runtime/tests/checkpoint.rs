@@ -1,8 +1,8 @@
 //! Checkpoints and restores of processes.
 
 use tidepool_runtime::{
-    ExitStatus, HostMount, InitClient, Job, JobEvent, JobRequest, Runtime, RuntimeConfig,
-    SandboxError, State,
+    ExitStatus, HostMount, InitClient, Job, JobEvent, JobRequest, RuntimeConfig, SandboxError,
+    State,
 };
 
 use crate::common::{self, Host, KEY, eventually, exec, output, script, unique};
@@ -53,7 +53,15 @@ async fn restored_process_keeps_its_memory_under_another_name() {
         "paused before, paused after"
     );
     let copy = unique("copy");
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     host.runtime.resume(&name).await.expect("resumed");
     // The original goes on and keeps its connections.
     let next: u32 = output(&client, ASK).await.parse().expect("a number");
@@ -124,7 +132,15 @@ async fn run_through_restore(
         .await
         .unwrap_or_else(|e| panic!("{what}: {e:?}"));
     let copy = unique(what);
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     host.runtime.destroy(&name).await.expect("destroyed");
     host.runtime
         .restore(&copy, &common::spec(), &layers, &images)
@@ -256,7 +272,15 @@ assert os.listdir('/proc/self/fd') == before and not os.get_inheritable(tty)";
     let dumped = host.runtime.checkpoint(&name, &images).await;
     dumped.expect("checkpointed");
     let copy = unique("dev-tty");
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     let restored = host
         .runtime
         .restore(&copy, &common::spec(), &layers, &images)
@@ -309,7 +333,7 @@ async fn restored_terminal_stays_open_and_tcp_connection_to_the_host_closes() {
         .await
         .expect("typed");
     eventually(&client, "test -e /tmp/ready").await;
-    let server = host.runtime.listen_inside(&name, 9001).await;
+    let server = host.runtime.resources().listen_inside(&name, 9001).await;
     let _server = server.expect("listening");
     exec(
         &client,
@@ -343,7 +367,15 @@ print(\"got\", client.recv(10), flush=True)
         seen.extend_from_slice(&data);
     }
     let copy = unique("terminal");
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     host.runtime.destroy(&name).await.expect("destroyed");
     host.runtime
         .restore(&copy, &common::spec(), &layers, &images)
@@ -432,7 +464,12 @@ open(\"/tmp/traced\", \"w\").close(); time.sleep(1000)' &";
         .checkpoint(&good, &images)
         .await
         .expect("checkpointed");
-    let upper = host.runtime.layers(&good).expect("layers").upper;
+    let upper = host
+        .runtime
+        .resources()
+        .layers(&good)
+        .expect("layers")
+        .upper;
     host.runtime.destroy(&good).await.expect("destroyed");
     assert!(matches!(
         host.runtime.checkpoint(&good, &images).await,
@@ -467,7 +504,7 @@ open(\"/tmp/traced\", \"w\").close(); time.sleep(1000)' &";
         "{failed:?}"
     );
     host.runtime.destroy(&name).await.expect("destroyed");
-    assert_eq!(host.runtime.list().await.expect("a list"), vec![]);
+    assert_eq!(common::list_states(&host.runtime).await, vec![]);
     assert_eq!(host.leftovers(), Vec::<String>::new());
 }
 
@@ -477,7 +514,9 @@ async fn host_without_criu_runs_sandboxes_without_checkpoints() {
     let mut cfg = RuntimeConfig::new(host.dir.path().join("run"), host.dir.path().join("state"));
     cfg.cgroup_parent = host.cgroup_parent.clone();
     cfg.criu = "/nowhere/criu".into();
-    let runtime = Runtime::new(cfg.clone()).await.expect("CRIU is optional");
+    let runtime = common::open_containers(cfg.clone())
+        .await
+        .expect("CRIU is optional");
     assert!(runtime.capabilities().criu.is_err());
     let (name, client) = host.sandbox("plain").await;
     let images = host.dir.path().join("images");
@@ -500,12 +539,12 @@ async fn host_without_criu_runs_sandboxes_without_checkpoints() {
     );
     assert_eq!(output(&client, "echo alive").await, "alive");
     // Another daemon with the same directories finds and removes the sandboxes of this one.
-    assert_eq!(runtime.list().await.expect("a list").len(), 1);
+    assert_eq!(common::list_states(&runtime).await.len(), 1);
     runtime.destroy(&name).await.expect("destroyed");
     assert_eq!(host.leftovers(), Vec::<String>::new());
     cfg.runc = "/nowhere/runc".into();
     assert!(matches!(
-        Runtime::new(cfg).await,
+        common::open_containers(cfg).await,
         Err(SandboxError::MissingRuntime { .. })
     ));
 }
@@ -545,7 +584,15 @@ async fn restored_process_in_signal_stop_stays_stopped() {
         eventually(&client, &as_before).await;
     }
     let copy = unique("stopped");
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     exec(&client, "kill -CONT $(cat /tmp/threads)").await;
     let moves = "n=$(cat /tmp/count); for i in $(seq 200); do m=$(cat /tmp/count); [ \"$m\" ] && [ \"$m\" != $n ] && exit 0; sleep 0.02; done; exit 1";
     eventually(&client, moves).await;

@@ -40,7 +40,10 @@ async fn fork(host: &Host, name: &SandboxName) -> (SandboxName, InitClient) {
     let (runtime, images, copy) = (&host.runtime, make_images_path(host), unique("fork"));
     runtime.pause(name).await.expect("paused");
     runtime.checkpoint(name, &images).await.expect("dumped");
-    let layers = host.layers_with(&copy, &runtime.layers(name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &runtime.resources().layers(name).expect("layers").upper,
+    );
     runtime.resume(name).await.expect("resumed");
     let restored = runtime
         .restore(&copy, &common::spec(), &layers, &images)

@@ -41,7 +41,12 @@ cat /proc/self/oom_score_adj"#;
 
 /// Returns the host's id of root inside: the owner of init.
 async fn find_root_id(host: &Host, name: &SandboxName) -> u32 {
-    let processes = host.runtime.processes(name).await.expect("processes");
+    let processes = host
+        .runtime
+        .resources()
+        .processes(name)
+        .await
+        .expect("processes");
     let init = processes.iter().find(|p| p.inside_pid == 1).expect("init");
     let status = fs::read_to_string(format!("/proc/{}/status", init.pid)).expect("its status");
     let ids = status.lines().find_map(|l| l.strip_prefix("Uid:"));
@@ -71,7 +76,12 @@ async fn restored_fork_has_other_host_ids_and_the_same_inside() {
     for image in fs::read_dir(&images).expect("images").flatten() {
         assert_eq!(image.metadata().expect("there").uid(), 0, "{image:?}");
     }
-    let upper = host.runtime.layers(&parent).expect("layers").upper;
+    let upper = host
+        .runtime
+        .resources()
+        .layers(&parent)
+        .expect("layers")
+        .upper;
     let stored = fs::metadata(upper.join("home/ann/file")).expect("on disk");
     assert_eq!((stored.uid(), stored.gid()), (1000, 100), "ids as inside");
     let fork = unique("ids");
@@ -136,7 +146,15 @@ async fn inotify_instances_of_sandboxes_do_not_count_for_root_outside() {
     // Restored sandboxes must not count either, although CRIU creates their user namespaces.
     for _ in 0..2 {
         let copy = unique("watches");
-        let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+        let layers = host.layers_with(
+            &copy,
+            &host
+                .runtime
+                .resources()
+                .layers(&name)
+                .expect("layers")
+                .upper,
+        );
         host.runtime
             .restore(&copy, &common::spec(), &layers, &images)
             .await

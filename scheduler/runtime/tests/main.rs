@@ -5,5 +5,6 @@ mod checkpoint_repairs;
 mod common;
 mod id_ranges;
 mod jobs;
+mod members;
 mod network;
 mod safety;

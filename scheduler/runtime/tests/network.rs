@@ -4,7 +4,7 @@
 mod changing_host;
 
 use std::process::{Child, Command, Stdio};
-use tidepool_runtime::{ExitStatus, Network, Runtime, RuntimeConfig, SandboxSpec};
+use tidepool_runtime::{ExitStatus, Network, RuntimeConfig, SandboxSpec};
 
 use crate::common::{self, Host, KEY, exec, output, unique};
 
@@ -117,7 +117,10 @@ async fn sandbox_with_nat_reaches_only_the_outside() {
         .await
         .expect("checkpointed");
     let copy = unique("nat");
-    let layers = host.layers_with(&copy, &host.runtime.layers(&one).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host.runtime.resources().layers(&one).expect("layers").upper,
+    );
     host.runtime.destroy(&one).await.expect("destroyed");
     host.runtime
         .restore(&copy, &spec, &layers, &images)
@@ -165,6 +168,7 @@ async fn sandbox_reaches_a_service_that_the_host_offers() {
     let (name, client) = host.sandbox("service").await;
     let listener = host
         .runtime
+        .resources()
         .listen_inside(&name, 9000)
         .await
         .expect("listening");
@@ -241,7 +245,9 @@ async fn last_sandbox_with_nat_restores_forwarding_of_the_host() {
         cgroup_parent: two.cgroup_parent.clone(),
         ..RuntimeConfig::new(two.dir.path().join("run"), two.dir.path().join("state"))
     };
-    let restarted = Runtime::new(config).await.expect("started again");
+    let restarted = common::open_containers(config)
+        .await
+        .expect("started again");
     restarted.destroy(&second).await.expect("destroyed");
     assert_eq!(read_settings(), before);
     assert_eq!(common::sh("ls -A /run/tidepool-nat"), "");

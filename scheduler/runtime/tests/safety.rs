@@ -169,6 +169,7 @@ async fn runtime_reports_states_processes_and_open_files() {
     assert!(
         !host
             .runtime
+            .resources()
             .processes(&name)
             .await
             .expect("processes")
@@ -181,7 +182,7 @@ async fn runtime_reports_states_processes_and_open_files() {
         State::Running(created)
     );
     assert_eq!(
-        host.runtime.list().await.expect("a list"),
+        common::list_states(&host.runtime).await,
         vec![(name.clone(), State::Running(created))]
     );
     let client = host.runtime.connect(&name, &KEY).await.expect("connected");
@@ -199,7 +200,12 @@ async fn runtime_reports_states_processes_and_open_files() {
     ));
     let held = held.await.expect("spawned");
     common::eventually(&client, "[[ $(cat /proc/[0-9]*/stat) = *'(sleep) S '* ]]").await;
-    let processes = host.runtime.processes(&name).await.expect("processes");
+    let processes = host
+        .runtime
+        .resources()
+        .processes(&name)
+        .await
+        .expect("processes");
     let sleeper = processes.iter().find(|p| p.comm == "sleep").expect("found");
     assert_eq!(
         (
@@ -337,11 +343,16 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         "setsid sleep 1000 >/dev/null 2>&1 & setsid sleep 1001 > /tmp/x 2>&1 &",
     )
     .await;
-    let processes = host.runtime.processes(&name).await.expect("processes");
+    let processes = host
+        .runtime
+        .resources()
+        .processes(&name)
+        .await
+        .expect("processes");
     assert_eq!(processes.len(), 3, "init and two sleepers: {processes:?}");
     let (State::Running(created), layers) = (
         host.runtime.state(&name).await.expect("a state"),
-        host.runtime.layers(&name).expect("layers"),
+        host.runtime.resources().layers(&name).expect("layers"),
     ) else {
         panic!("it runs")
     };
@@ -354,7 +365,7 @@ async fn failed_or_killed_sandbox_leaves_nothing_behind() {
         tokio::time::sleep(std::time::Duration::from_millis(25)).await;
     }
     assert_eq!(
-        host.runtime.list().await.expect("a list"),
+        common::list_states(&host.runtime).await,
         vec![(name.clone(), State::Stopped)]
     );
     assert!(client.ping().await.is_err());

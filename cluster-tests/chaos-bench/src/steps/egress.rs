@@ -1,26 +1,21 @@
 //! The way to the outside: transactions, changes of rules, and a secret.
 
 use tidepool_cluster_tests::api::calls;
-use tidepool_cluster_tests::network::ip;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::api::egress::TransactionWrites::{Allow, Defer, Reject};
-use tidepool_proto::api::egress::{BeginTransaction, EgressPolicy, SetSecret, WriteState};
+use tidepool_proto::api::egress::{BeginTransaction, EgressPolicy, WriteState};
 
 use super::history::roll_back;
 use super::life::note_rollback;
+use super::secret::{SECRET, set_secret};
 use super::turns::{
     acknowledge_turn, confirm_writes, save_memory, take_checkpoint, take_turn, take_withheld_turn,
 };
 use crate::plan::model::Sandbox;
 use crate::plan::script::Action;
 use crate::rig::client::unless_gone;
-use crate::rig::machines::CLIENT;
-use crate::rig::payments::SECRET_VALUE;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
-
-/// `workload.c` sends the variable of this name.
-const SECRET: &str = "TOKEN";
 
 /// Runs one command in a transaction, and commits or aborts that.
 pub(super) fn run_transaction(world: &mut World, sandbox: &mut Sandbox) -> Checked {
@@ -114,15 +109,4 @@ pub(super) fn change_secret(world: &mut World) -> Checked {
     let removed =
         client.retry(|entrance| unless_gone(entrance.api.ask(calls::remove_secret(SECRET))));
     removed.map(drop)
-}
-
-pub(super) fn set_secret(world: &mut World) -> Checked {
-    let request = SetSecret {
-        value: SECRET_VALUE.into(),
-        hosts: vec![ip(CLIENT).to_string(), world.make_name("host-") + ".test"],
-        metadata: Default::default(),
-    };
-    let stored = world.client.ask(|| calls::set_secret(SECRET, &request))?;
-    world.secret_hosts = Some(stored.hosts);
-    Ok(())
 }

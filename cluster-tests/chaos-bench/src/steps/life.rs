@@ -4,7 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::stdout_of;
 use tidepool_proto::api::{RestoreInfo, RestoreRequest, SandboxState};
 
-use super::egress::set_secret;
+use super::secret::set_secret;
 use super::turns::{acknowledge_key, save_memory, take_turn};
 use crate::plan::model::{Sandbox, State};
 use crate::plan::script::{Action, Version};

@@ -7,6 +7,7 @@ mod history;
 pub(crate) mod hosts;
 mod images;
 mod life;
+mod secret;
 pub(crate) mod store;
 mod teams;
 mod terminal;

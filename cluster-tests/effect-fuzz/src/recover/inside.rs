@@ -21,7 +21,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::child::reap;
 use crate::ops::{Held, noise};
 use crate::recover::script::SLOTS;
-use crate::recover::snapshot::Snapshot;
+use crate::recover::snapshot::{LAUNCHER, Snapshot};
 
 /// First argument of the binary when it is to be a turn's program.
 pub const FLAG: &str = "--tp-turn";
@@ -29,8 +29,6 @@ pub const FLAG: &str = "--tp-turn";
 pub const SNAPSHOT_FLAG: &str = "--tp-snapshot";
 /// The prefix of outcomes that show a fault of the sandbox, not a failed operation.
 pub(crate) const BROKEN: &str = "BROKEN: ";
-/// Names of processes that start programs without end begin with this.
-pub(crate) const LAUNCHER: &str = "launcher-";
 
 /// How long one operation may take; only to end a hang.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);

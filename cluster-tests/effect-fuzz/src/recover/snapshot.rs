@@ -16,8 +16,10 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use tidepool_inspector::pid_ns_inode;
 
-use crate::recover::inside::LAUNCHER;
 use crate::truth::{Digest, Times, differing, entry_digest, hash_files, parse_range, used_pages};
+
+/// Names of processes that start programs without end begin with this.
+pub(crate) const LAUNCHER: &str = "launcher-";
 
 /// All operations of a script work below these.
 const CHANGING_DIRS: [&str; 8] = [

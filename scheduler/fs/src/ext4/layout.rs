@@ -20,7 +20,7 @@ use super::contents::{ContentMap, assemble};
 use super::directories::{DirEntry, encode_dir};
 use super::groups::{Geometry, LOST_AND_FOUND, ROOT, UsedInode};
 use super::inodes::{Body, Extent, Inode, InodeStamps, InodeWriter};
-use super::loader::refuse_size;
+use super::nodes::refuse_size;
 use crate::block_set::BlockSet;
 use crate::capture::display_path;
 use crate::chunks::{ChunkSource, LoadedChunks, load_recipe};

@@ -10,7 +10,7 @@ use tidepool_proto::tree::{Identity, InodeTimes, Kind, Meta};
 use super::groups::{Geometry, LOST_AND_FOUND};
 use super::inodes::{GENERATION, MAX_LINKS};
 use super::kept_dirs::keep_places;
-use super::nodes::{Node, load_nodes};
+use super::nodes::{Node, load_nodes, refuse_size};
 use crate::chunks::ChunkSource;
 use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
 use crate::restore::RestoreError;
@@ -93,13 +93,6 @@ pub fn load_tree(
         lacks_numbers,
         renumbered,
     })
-}
-
-pub(super) fn refuse_size(limit: String) -> RestoreError {
-    RestoreError::Unsupported {
-        path: "the files".into(),
-        why: format!("they exceed the {limit} of their disk"),
-    }
 }
 
 struct IndexBuilder {

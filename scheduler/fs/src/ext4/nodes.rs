@@ -8,7 +8,6 @@ use tidepool_proto::recipe::BlobRef;
 use tidepool_proto::tree::{Entry, Kind, TreeNode};
 
 use super::groups::Geometry;
-use super::loader::refuse_size;
 use crate::chunks::{ChunkSource, LoadedChunks, SourceError, load_node, load_root};
 use crate::index::{Child, Dir, DirId, Leaf, Name, TreeIndex};
 use crate::restore::RestoreError;
@@ -135,4 +134,11 @@ fn share_node<'a>(index: &TreeIndex, (id, dir): (DirId, &'a Dir)) -> Option<Node
         entries.push((name.clone(), leaf));
     }
     Some(Node { entries, kept })
+}
+
+pub(super) fn refuse_size(limit: String) -> RestoreError {
+    RestoreError::Unsupported {
+        path: "the files".into(),
+        why: format!("they exceed the {limit} of their disk"),
+    }
 }

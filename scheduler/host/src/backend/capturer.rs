@@ -9,7 +9,7 @@ use tidepool_fs::{IgnorableChanges, TreeIndex};
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::{CheckpointId, ChunkName, TreeId};
-use tidepool_scheduler_core::capture_policy::{CapturePlan, TurnEffects};
+use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
 use crate::engine::Priority;
@@ -91,19 +91,6 @@ impl CaptureRequest<'_> {
     pub(crate) fn choose_rules(&self) -> Option<IgnoreRules> {
         (!self.is_whole).then(|| self.rules.cloned().unwrap_or_default())
     }
-}
-
-/// How much a turn needs its processes in the checkpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProcessDemand {
-    /// The capture fails if they cannot be saved.
-    Required,
-    /// The capture goes on with the files then.
-    IfPossible,
-    /// The agent can resume from its files.
-    Unneeded,
-    /// They are lost, for this reason.
-    Dropped(&'static str),
 }
 
 /// The state at the end of a turn, captured and uploaded but not committed.

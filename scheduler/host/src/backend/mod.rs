@@ -3,6 +3,7 @@
 //! A [`Backend`] starts or adopts an [`Instance`], which comes with a [`Capturer`] for its turns.
 //! `container/` and `vm/` implement them, and `ops/lint seam` keeps their names out of other code.
 
+pub(crate) mod backends;
 pub(crate) mod capturer;
 pub(crate) mod instance;
 
@@ -11,9 +12,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tidepool_builder::Executor;
 use tidepool_proto::api::{BuildEvent, HostStatus};
-use tidepool_proto::manifest::Manifest;
+use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
-use tidepool_runtime::{InitClient, Key, NetworkProblem, SandboxName, SandboxSpec};
+use tidepool_runtime::{InitClient, Key, SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
 use crate::backend::capturer::Capturer;
@@ -21,6 +22,7 @@ use crate::backend::instance::Instance;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::progress::Reporter;
+use crate::store::checkpoint_notes::CheckpointNotes;
 
 /// Begins the names of the instances in which builds run, and of others without a sandbox.
 pub(crate) const BUILD_PREFIX: &str = "build-";
@@ -52,56 +54,58 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Fills in its programs, probes and shortcuts.
     fn complete_status(&self, status: &mut HostStatus);
-}
 
-/// The records, cgroups and networks that the instances of all back ends have, and the builds.
-/// Instances outlive the daemon, so it finds them by name.
-#[async_trait]
-pub(crate) trait HostRuntime: Send + Sync {
+    fn can_save_processes(&self) -> bool;
+
+    /// Returns the size of a thread's registers, if its saved processes depend on that size.
+    fn xsave_bytes(&self) -> Option<u32> {
+        None
+    }
+
+    /// Lists the reasons why saved processes cannot run on this host.
+    fn list_misfits(&self, needed: &Compat, notes: &CheckpointNotes) -> Vec<String>;
+
     /// Prepares for the commands of one build. They end when `client` closes.
     fn open_executor(
         &self,
         spec: SandboxSpec,
         client: mpsc::Sender<BuildEvent>,
-    ) -> Box<dyn Executor>;
+    ) -> Result<Box<dyn Executor>>;
 
-    /// Lists all instances on this host, including dead and damaged ones.
-    fn list_instances(&self) -> Result<Vec<SandboxName>>;
+    /// Returns its own reasons for the end of an instance. Another back end's instance has none.
+    fn explain_end(&self, name: &SandboxName) -> EndCauses;
 
-    /// Ends the processes of an instance, and leaves the rest to [`Self::destroy`].
-    async fn kill(&self, name: &SandboxName) -> Result<()>;
+    /// Counts the kills for lack of memory that the host's kernel cannot see.
+    fn count_inner_oom_kills(&self, _name: &SandboxName) -> u64 {
+        0
+    }
 
-    /// Removes everything of an instance but its directory. Succeeds also if it is absent.
-    async fn destroy(&self, name: &SandboxName) -> Result<()>;
+    /// Lets go of all that could keep the processes of an instance from dying. A kill follows.
+    async fn release(&self, _name: &SandboxName) {}
 
-    /// Ends the instances of an earlier state directory at the same path.
-    async fn destroy_orphans(&self) -> Result<()>;
+    /// Removes its own parts of an instance whose processes were killed.
+    async fn forget(&self, _name: &SandboxName) -> Result<()> {
+        Ok(())
+    }
 
-    /// Counts the processes of an instance, even a dead one, that were killed for lack of memory.
-    fn count_oom_kills(&self, name: &SandboxName) -> u64;
-
-    /// Returns why an instance had to end because its stored memory could not be supplied.
-    fn find_memory_loss(&self, name: &SandboxName) -> Option<String>;
-
-    /// Returns why an instance had to end because its disk has failed.
-    fn find_disk_failure(&self, name: &SandboxName) -> Option<String>;
-
-    fn can_save_processes(&self) -> bool;
-
-    /// Returns the digest of the init that new instances get.
-    fn init_digest(&self) -> &str;
-
-    /// Lists the causes that keep instances from their network.
-    fn list_network_problems(&self) -> Vec<NetworkProblem>;
-
-    /// Puts the inits that older releases left on this host into the store.
-    async fn share_old_inits(&self) -> Result<()>;
+    /// Brings the files that older releases left for it up to date.
+    async fn upgrade_state(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Starts its background work, once its instances are adopted.
-    fn start_maintenance(&self);
+    fn start_maintenance(&self) {}
 
     /// Cleans up at the daemon's end. Instances run on.
-    async fn close(&self);
+    async fn close(&self) {}
+}
+
+/// The failures for which a back end had to end an instance.
+#[derive(Default)]
+pub(crate) struct EndCauses {
+    pub(crate) failed_disk: Option<String>,
+    /// Why its stored memory could not be supplied.
+    pub(crate) lost_memory: Option<String>,
 }
 
 /// A checkpoint that is ready to start. Dropping it frees its space.

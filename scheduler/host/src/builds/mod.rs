@@ -157,9 +157,11 @@ async fn run_builder(
             let _ = progress.try_send(BuildEvent::Progress(now));
         });
         let store = HostBuildStore::new(&host, team.as_deref(), report);
-        let mut executor = host.runtime.open_executor(spec, events.clone());
-        let built = tidepool_builder::build_image(&request, &store, &mut *executor, &events);
-        drop(executor);
+        let backend = host.backends.choose(&spec);
+        let executor = backend.and_then(|backend| backend.open_executor(spec, events.clone()));
+        let built = executor.map_err(BuildError::from).and_then(|mut executor| {
+            tidepool_builder::build_image(&request, &store, &mut *executor, &events)
+        });
         let _ = done.send(built);
     };
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
@@ -184,9 +186,9 @@ fn build_spec(request: &BuildImage) -> SandboxSpec {
 
 /// Ends the commands of all builds when the daemon stops, since no later one adopts them.
 pub(crate) async fn end_commands(host: &Host) {
-    for name in host.runtime.list_instances().unwrap_or_default() {
+    for name in host.backends.list_instances().unwrap_or_default() {
         if name.as_str().starts_with(BUILD_PREFIX)
-            && let Err(error) = host.runtime.destroy(&name).await
+            && let Err(error) = host.backends.destroy(&name).await
         {
             tracing::warn!(%name, %error, "cannot end the command of a build");
         }

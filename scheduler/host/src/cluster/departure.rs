@@ -147,7 +147,7 @@ impl Departure<'_> {
             // Unlocked as soon as this copy has ended, also if the new host takes longer.
             let mut state = state;
             state.running = None;
-            host.runtime.kill(&sandbox.instance_name()?).await?;
+            host.backends.kill(&sandbox.instance_name()?).await?;
             self.report_left(reason).await;
             host.launcher.tear_down(sandbox, &mut state).await
         };

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 
 use tidepool_inspector::observation::Observation;
 use tidepool_proto::manifest::ProcessImage;
-use tidepool_scheduler_core::capture_policy::ProcessPlan;
+use tidepool_scheduler_core::capture_policy::{LiveState, ProcessPlan};
 
-use crate::backend::capturer::ProcessDemand;
 use crate::container::files::{CaptureContext, CapturedFiles, UnfrozenFiles};
 use crate::container::frozen::Settling;
 use crate::container::observe::summarize_effects;
@@ -45,17 +44,15 @@ impl CaptureContext<'_> {
     pub(crate) async fn capture(&self, observation: Observation) -> Result<ContainerCapture> {
         let (turn, previous) = (self.request.turn, self.request.previous);
         let mut plan = turn.decide(summarize_effects(&observation, self.running, self.request));
+        let live = LiveState {
+            has_processes: observation.processes.alive > 0 || turn.has_open_jobs(),
+            has_kernel_state: false,
+        };
+        let is_dropped = plan.apply_demand(self.request.processes, live);
+        let lacks_processes = self.request.processes.explain_loss(live).map(String::from);
         let (needs_files, mut process_plan) = (plan.verdict.files(), plan.processes);
         let (mut files, mut reasons) = (None, Vec::new());
-        let mut lacks_processes = None;
-        if let ProcessDemand::Dropped(why) = self.request.processes {
-            process_plan = ProcessPlan::Drop;
-            let has_processes = observation.processes.alive > 0 || turn.has_open_jobs();
-            lacks_processes = has_processes.then(|| why.to_owned());
-        } else if self.request.processes == ProcessDemand::Unneeded {
-            process_plan = ProcessPlan::Drop;
-            plan.reasons = vec!["the agent can resume from its files".into()];
-        } else if needs_files && process_plan != ProcessPlan::Dump {
+        if !is_dropped && needs_files && process_plan != ProcessPlan::Dump {
             match self.read_unfrozen(&observation).await? {
                 UnfrozenFiles::Consistent(read) => files = Some(*read),
                 UnfrozenFiles::Held => {

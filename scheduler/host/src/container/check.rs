@@ -5,11 +5,11 @@ use std::path::Path;
 use tidepool_inspector::{Inspector, Target};
 use tidepool_proto::ErrorKind;
 use tidepool_runtime::{
-    ExitStatus, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec,
+    Containers, ExitStatus, JobRequest, Layers, RuntimeConfig, SandboxName, SandboxSpec,
     check_firewall,
 };
 
-use super::setup::{check_runc, load_inspector, runtime_config};
+use super::setup::{check_runc, load_inspector, open_runtime, runtime_config};
 use crate::config::Config;
 use crate::container::memory::dumps::Dumps;
 use crate::disks::free_space::DiskSpace;
@@ -83,7 +83,7 @@ async fn try_runtime(
     let disk = Disk::new(dir.path());
     disk.create(DISK_BYTES)?;
     let root = disk.root();
-    let runtime = Runtime::new(RuntimeConfig {
+    let runtime = open_runtime(RuntimeConfig {
         cgroup_parent: name.to_string_lossy().into_owned(),
         ..runtime_config(config, root.join("run"), root.join("runtime"))
     });
@@ -104,7 +104,7 @@ async fn try_runtime(
     };
     let tried = trial.run(inspector, &dumps).await;
     let removed = runtime.destroy(&trial.name).await;
-    runtime.close();
+    runtime.resources().close();
     dumps.close();
     tried.and(removed.map_err(HostError::from))
 }
@@ -125,7 +125,7 @@ fn make_layers(root: &Path) -> Result<Layers> {
 
 /// A sandbox without an image, with one process that waits for input.
 struct Trial<'a> {
-    runtime: &'a Runtime,
+    runtime: &'a Containers,
     name: SandboxName,
     layers: Layers,
 }

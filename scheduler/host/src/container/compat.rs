@@ -1,5 +1,5 @@
 //! Reads the properties that decide where this machine's processes can be restored. `startup.rs`
-//! puts them into the host's context, and turns put them into checkpoints.
+//! gives them to the back end, and turns put them into checkpoints.
 
 use tidepool_proto::hosts::MAX_CPU_FLAGS;
 use tidepool_proto::manifest::Compat;

@@ -102,7 +102,12 @@ impl CaptureContext<'_> {
 
     /// Lists the processes besides init.
     async fn list_other_pids(&self) -> Result<Vec<i32>> {
-        let processes = self.host.runtime.processes(&self.running.name).await;
+        let processes = self
+            .host
+            .runtime
+            .resources()
+            .processes(&self.running.name)
+            .await;
         let pids = processes
             .map_err(HostError::from)?
             .into_iter()

@@ -15,8 +15,8 @@ use tidepool_proto::manifest::ProcessImage;
 use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_runtime::signs_of_life::is_killed;
 use tidepool_runtime::{Dump, Reuse, SandboxError};
+use tidepool_scheduler_core::capture_policy::ProcessDemand;
 
-use crate::backend::capturer::ProcessDemand;
 use crate::container::files::{CaptureContext, CapturedFiles};
 use crate::container::memory::dumps::DumpDir;
 use crate::container::memory::packs::PackClaim;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use tidepool_inspector::Inspector;
 use tidepool_outbound::Outbound;
 use tidepool_proto::manifest::Compat;
-use tidepool_runtime::Runtime;
+use tidepool_runtime::Containers;
 
 use crate::container::memory::ProcessMemory;
-use crate::container::spares::SpareContainers;
+use crate::container::spare_list::SpareContainers;
 use crate::container::watched_disks::WatchedDisks;
 use crate::disks::Disks;
 use crate::images::Images;
@@ -17,10 +17,12 @@ use crate::state::limits::Limits;
 use crate::store::transfer::Store;
 
 pub(crate) struct ContainerHost {
-    pub(crate) runtime: Runtime,
+    pub(crate) runtime: Containers,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) memory: ProcessMemory,
     pub(crate) compat: Compat,
+    /// The size of a thread's registers, on CPUs on which it varies.
+    pub(crate) xsave_bytes: Option<u32>,
     pub(crate) store: Store,
     pub(crate) images: Arc<Images>,
     pub(crate) disks: Arc<Disks>,

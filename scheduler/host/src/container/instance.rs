@@ -11,7 +11,7 @@ use tidepool_fs::ChunkSource;
 use tidepool_fs::restore::apply_edits;
 use tidepool_proto::api::SandboxUsage;
 use tidepool_runtime::{
-    Process, Router, Runtime, SandboxName, Traffic, count_unread_bytes, read_age, signs_of_life,
+    Containers, Process, Router, SandboxName, Traffic, count_unread_bytes, read_age, signs_of_life,
 };
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
@@ -22,7 +22,7 @@ use crate::error::{Context, Result};
 use crate::store::history::restore_error;
 
 pub(super) struct Container {
-    pub(super) runtime: Runtime,
+    pub(super) runtime: Containers,
     pub(super) name: SandboxName,
     pub(super) init_pid: u32,
     pub(super) dir: SandboxDir,
@@ -57,15 +57,23 @@ impl Instance for Container {
     }
 
     async fn connect(&self, port: u16) -> Result<TcpStream> {
-        Ok(self.runtime.connect_inside(&self.name, port).await?)
+        Ok(self
+            .runtime
+            .resources()
+            .connect_inside(&self.name, port)
+            .await?)
     }
 
     async fn listen(&self, port: u16) -> Result<TcpListener> {
-        Ok(self.runtime.listen_inside(&self.name, port).await?)
+        Ok(self
+            .runtime
+            .resources()
+            .listen_inside(&self.name, port)
+            .await?)
     }
 
     async fn find_router(&self) -> Option<Arc<Router>> {
-        self.runtime.find_router(&self.name).await
+        self.runtime.resources().find_router(&self.name).await
     }
 
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {
@@ -88,12 +96,16 @@ impl Instance for Container {
     ) -> Result<Merge> {
         let edit =
             move |root: &Path, ids| apply_edits(root, &ids, &merge, &mut *chunks).map(|()| merge);
-        let edited = self.runtime.edit_files(&self.name, edit).await?;
+        let edited = self
+            .runtime
+            .resources()
+            .edit_files(&self.name, edit)
+            .await?;
         edited.map_err(|e| restore_error(&e))
     }
 
     async fn list_processes(&self) -> Result<Vec<ProcessInfo>> {
-        let processes = self.runtime.processes(&self.name).await?;
+        let processes = self.runtime.resources().processes(&self.name).await?;
         let describe = |process: Process| {
             Some(ProcessInfo {
                 pid: process.inside_pid.unsigned_abs(),
@@ -106,7 +118,7 @@ impl Instance for Container {
     }
 
     async fn read_usage(&self) -> Result<SandboxUsage> {
-        let usage = self.runtime.read_usage(&self.name)?;
+        let usage = self.runtime.resources().read_usage(&self.name)?;
         let disk = self.dir.disk().read_usage();
         let disk = disk.context("reading the usage of a disk")?;
         Ok(SandboxUsage {
@@ -119,7 +131,7 @@ impl Instance for Container {
     }
 
     async fn read_traffic(&self) -> Result<Traffic> {
-        Ok(self.runtime.read_traffic(&self.name).await?)
+        Ok(self.runtime.resources().read_traffic(&self.name).await?)
     }
 
     async fn read_free_bytes(&self) -> Result<u64> {
@@ -141,7 +153,12 @@ impl Instance for Container {
             return;
         };
         let sandbox = &self.name;
-        match self.runtime.lower_memory_limit(sandbox, limit).await {
+        match self
+            .runtime
+            .resources()
+            .lower_memory_limit(sandbox, limit)
+            .await
+        {
             Ok(true) => *self.due_memory_limit.lock() = None,
             Ok(false) => {}
             Err(error) => tracing::warn!(%sandbox, %error, "cannot lower a memory limit"),
@@ -149,6 +166,9 @@ impl Instance for Container {
     }
 
     fn note_moved_dir(&self, from: &SandboxDir, to: &SandboxDir) -> Result<()> {
-        Ok(self.runtime.note_moved_layers(&self.name, &from.0, &to.0)?)
+        Ok(self
+            .runtime
+            .resources()
+            .note_moved_layers(&self.name, &from.0, &to.0)?)
     }
 }

@@ -34,7 +34,12 @@ pub(super) async fn watch_large_files(
     upper: PathBuf,
     restored: Option<Arc<TreeIndex>>,
 ) -> Option<Arc<Mutex<LargeFiles>>> {
-    if !host.runtime.shortcuts().is_on(Shortcut::ChangedRanges) {
+    if !host
+        .runtime
+        .resources()
+        .shortcuts()
+        .is_on(Shortcut::ChangedRanges)
+    {
         return None;
     }
     let inspector = host.inspector.clone();

@@ -4,11 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tidepool_inspector::Inspector;
-use tidepool_runtime::ProcessorShares;
 
 use crate::container::host::ContainerHost;
 
-/// How often servers and disks are checked, the CPUs are shared, and the inspector is drained.
+/// How often servers and disks are checked, and the inspector is drained.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How often disks are searched for lost tables. Each commit does that too.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -16,9 +15,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) fn start_maintenance(host: &Arc<ContainerHost>) {
     tokio::spawn(keep_checking_servers(host.clone()));
     tokio::spawn(keep_searching_disks(host.clone()));
-    // These two block, so each has a thread. Threads outlive the tasks, so they hold weak handles.
-    let (weak, runtime) = (Arc::downgrade(host), host.runtime.clone());
-    std::thread::spawn(move || keep_sharing_processors(&weak, ProcessorShares::new(runtime)));
+    // Draining blocks, so it has a thread. Threads outlive the tasks, so it holds a weak handle.
     let inspector = Arc::downgrade(&host.inspector);
     std::thread::spawn(move || keep_draining_logs(&inspector));
 }
@@ -38,15 +35,6 @@ async fn keep_searching_disks(host: Arc<ContainerHost>) {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         let own = host.clone();
         let _ = tokio::task::spawn_blocking(move || own.watched_disks.search_lost_tables()).await;
-    }
-}
-
-fn keep_sharing_processors(host: &Weak<ContainerHost>, mut shares: ProcessorShares) {
-    while host.strong_count() > 0 {
-        if let Err(e) = shares.update() {
-            tracing::debug!(error = %e, "cannot share the processors");
-        }
-        std::thread::sleep(INTERVAL);
     }
 }
 

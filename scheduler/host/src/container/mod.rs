@@ -1,9 +1,10 @@
 //! The back end of containers. In this crate, only it knows runc, CRIU, the inspector, a sandbox's
-//! `/proc` and its upper directory. `daemon/startup.rs` makes it a [`Backend`] and the runtime.
+//! `/proc` and its upper directory. `daemon/startup.rs` makes it a [`Backend`].
 //!
 //! | files | responsibility |
 //! |---|---|
-//! | [`start`], [`staging`], [`layers`], [`spares`] | from an image or a checkpoint to a container |
+//! | [`start`], [`staging`], [`layers`] | from an image or a checkpoint to a container |
+//! | [`spares`], [`spare_list`] | containers that are made ahead |
 //! | [`early_changes`], [`watched_disks`] | its disk |
 //! | [`instance`] | requests to a running container |
 //! | [`capturer`]: [`observe`], [`capture`], [`files`], [`frozen`], [`remember`] | its turns |
@@ -31,6 +32,7 @@ mod observe;
 mod observed;
 mod remember;
 pub(crate) mod setup;
+mod spare_list;
 mod spares;
 mod staging;
 mod start;
@@ -40,10 +42,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use tidepool_builder::Executor;
-use tidepool_proto::api::{BuildEvent, HostStatus, ShortcutStatus};
-use tidepool_proto::manifest::Manifest;
+use tidepool_proto::api::{BuildEvent, HostStatus};
+use tidepool_proto::hosts::HostProfile;
+use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, TreeId};
-use tidepool_runtime::{NetworkProblem, SandboxName, SandboxSpec};
+use tidepool_runtime::{SandboxName, SandboxSpec};
 use tokio::sync::mpsc;
 
 use self::builds::ContainerExecutor;
@@ -51,14 +54,15 @@ use self::host::ContainerHost;
 use self::memory::old_inits::share_old_inits;
 use self::staging::StagedCheckpoint;
 use self::start::Starter;
-use crate::backend::{Adoption, Backend, HostRuntime, Launch, Staged, Started};
+use crate::backend::{Adoption, Backend, EndCauses, Launch, Staged, Started};
 use crate::error::Result;
 use crate::progress::Reporter;
+use crate::store::checkpoint_notes::CheckpointNotes;
 
-pub(crate) struct Containers(pub(crate) Arc<ContainerHost>);
+pub(crate) struct ContainerBackend(pub(crate) Arc<ContainerHost>);
 
 #[async_trait]
-impl Backend for Containers {
+impl Backend for ContainerBackend {
     fn reserve_spare(&self, image: TreeId, spec: &SandboxSpec) -> Option<SandboxId> {
         self.0.spares.reserve(image, spec)
     }
@@ -88,77 +92,62 @@ impl Backend for Containers {
 
     fn complete_status(&self, status: &mut HostStatus) {
         let (runtime, inspector) = (&self.0.runtime, &self.0.inspector);
-        let shortcuts = runtime.shortcuts().list().into_iter();
-        let shortcuts = shortcuts.map(|(shortcut, trial)| ShortcutStatus {
-            name: shortcut.to_string(),
-            on: trial.is_ok(),
-            reason: trial.err(),
-        });
-        status.shortcuts.extend(shortcuts);
         status.probe_set = inspector.probe_set().to_owned();
         status.probe_fallbacks = inspector.fallbacks();
         status.runc = Some(runtime.capabilities().runc.clone());
         status.criu = runtime.capabilities().criu.clone().ok();
-    }
-}
-
-#[async_trait]
-impl HostRuntime for Containers {
-    fn open_executor(
-        &self,
-        spec: SandboxSpec,
-        client: mpsc::Sender<BuildEvent>,
-    ) -> Box<dyn Executor> {
-        Box::new(ContainerExecutor::new(self.0.clone(), spec, client))
-    }
-
-    fn list_instances(&self) -> Result<Vec<SandboxName>> {
-        Ok(self.0.runtime.names()?)
-    }
-
-    async fn kill(&self, name: &SandboxName) -> Result<()> {
-        self.0.watched_disks.abandon(name).await;
-        Ok(self.0.runtime.kill(name).await?)
-    }
-
-    async fn destroy(&self, name: &SandboxName) -> Result<()> {
-        self.0.watched_disks.abandon(name).await;
-        Ok(self.0.runtime.destroy(name).await?)
-    }
-
-    async fn destroy_orphans(&self) -> Result<()> {
-        Ok(self.0.runtime.destroy_orphans().await?)
-    }
-
-    fn count_oom_kills(&self, name: &SandboxName) -> u64 {
-        self.0.runtime.count_oom_kills(name).unwrap_or_default()
-    }
-
-    fn find_memory_loss(&self, name: &SandboxName) -> Option<String> {
-        self.0.memory.page_servers.find_failure(name)
-    }
-
-    fn find_disk_failure(&self, name: &SandboxName) -> Option<String> {
-        self.0
-            .watched_disks
-            .find_failure(name)
-            .or_else(|| self.0.runtime.find_vm_disk_failure(name))
     }
 
     fn can_save_processes(&self) -> bool {
         self.0.runtime.capabilities().criu.is_ok()
     }
 
-    fn init_digest(&self) -> &str {
-        self.0.runtime.init_digest()
+    fn xsave_bytes(&self) -> Option<u32> {
+        self.0.xsave_bytes
     }
 
-    fn list_network_problems(&self) -> Vec<NetworkProblem> {
-        self.0.runtime.list_network_problems()
+    fn list_misfits(&self, needed: &Compat, notes: &CheckpointNotes) -> Vec<String> {
+        let mut misfits = HostProfile::from(needed).list_misfits(&(&self.0.compat).into());
+        if let Some((dumped, here)) = notes.xsave_bytes.zip(self.0.xsave_bytes)
+            && dumped != here
+        {
+            misfits.push(format!(
+                "a CPU with {here} bytes of registers (xsave), not {dumped}"
+            ));
+        }
+        misfits
     }
 
-    async fn share_old_inits(&self) -> Result<()> {
-        share_old_inits(&self.0.images, &self.0.store.key, self.0.runtime.inits()).await
+    fn open_executor(
+        &self,
+        spec: SandboxSpec,
+        client: mpsc::Sender<BuildEvent>,
+    ) -> Result<Box<dyn Executor>> {
+        Ok(Box::new(ContainerExecutor::new(
+            self.0.clone(),
+            spec,
+            client,
+        )))
+    }
+
+    fn explain_end(&self, name: &SandboxName) -> EndCauses {
+        EndCauses {
+            failed_disk: self.0.watched_disks.find_failure(name),
+            lost_memory: self.0.memory.page_servers.find_failure(name),
+        }
+    }
+
+    async fn release(&self, name: &SandboxName) {
+        self.0.watched_disks.abandon(name).await;
+    }
+
+    async fn forget(&self, name: &SandboxName) -> Result<()> {
+        Ok(self.0.runtime.forget(name).await?)
+    }
+
+    async fn upgrade_state(&self) -> Result<()> {
+        let inits = self.0.runtime.resources().inits();
+        share_old_inits(&self.0.images, &self.0.store.key, inits).await
     }
 
     fn start_maintenance(&self) {
@@ -167,7 +156,6 @@ impl HostRuntime for Containers {
 
     async fn close(&self) {
         self.0.close_spares().await;
-        self.0.runtime.close();
         self.0.memory.dumps.close();
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tidepool_inspector::{Inspector, InspectorOptions, ProbeSet};
 use tidepool_proto::ErrorKind;
-use tidepool_runtime::{Capabilities, Runtime, RuntimeConfig, Shortcut, Shortcuts};
+use tidepool_runtime::{Capabilities, Containers, Resources, RuntimeConfig, Shortcut, Shortcuts};
 
 use crate::config::Config;
 use crate::error::{HostError, Result, chain};
@@ -19,18 +19,19 @@ pub(crate) async fn start_runtime(
     limits: &Limits,
     cgroup_parent: String,
     warnings: &mut Vec<String>,
-) -> Result<Runtime> {
+) -> Result<Containers> {
     let wanted = RuntimeConfig {
         cgroup_parent,
         total_limits: Some(limits.total),
         ..runtime_config(config, state.run(), state.root().join("runtime"))
     };
     let criu = wanted.criu.clone();
-    let runtime = Runtime::new(wanted).await;
+    let runtime = open_runtime(wanted).await;
     let runtime =
         runtime.map_err(|e| HostError::from(e).context("preparing the container runtime"))?;
     runtime.finish_interrupted().await?;
     runtime
+        .resources()
         .shortcuts()
         .prove(Shortcut::SpareContainers, || Ok(()));
     let found = runtime.capabilities();
@@ -42,6 +43,10 @@ pub(crate) async fn start_runtime(
         ));
     }
     Ok(runtime)
+}
+
+pub(super) async fn open_runtime(config: RuntimeConfig) -> tidepool_runtime::Result<Containers> {
+    Containers::new(Resources::open(config).await?).await
 }
 
 pub(super) fn runtime_config(config: &Config, run: PathBuf, kept: PathBuf) -> RuntimeConfig {
@@ -110,7 +115,10 @@ pub(crate) fn load_inspector(
 }
 
 /// Switches the shortcut on if the inspector can watch disks.
-pub(crate) fn prove_changed_ranges(runtime: &Runtime, inspector: &Inspector) {
+pub(crate) fn prove_changed_ranges(runtime: &Containers, inspector: &Inspector) {
     let trial = || inspector.check_disk_watch();
-    runtime.shortcuts().prove(Shortcut::ChangedRanges, trial);
+    runtime
+        .resources()
+        .shortcuts()
+        .prove(Shortcut::ChangedRanges, trial);
 }

@@ -1,111 +1,34 @@
 //! Containers that are made ahead during a series of like creations. `start.rs` takes them. See
 //! `docs/design/36-spare-containers.md`.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use tidepool_proto::{SandboxId, TreeId};
-use tidepool_runtime::{Created, SandboxName, SandboxSpec, Shortcut, SpareContainer};
+use tidepool_proto::SandboxId;
+use tidepool_runtime::{Created, SandboxName, Shortcut, SpareContainer};
 
 use crate::backend::Launch;
 use crate::container::host::ContainerHost;
 use crate::container::layers::prepare_layers;
+use crate::container::spare_list::{Kind, LIFETIME, Slot, Spare};
 use crate::disks::failures::probe_disk;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::Result;
 use crate::images::local::ImageInUse;
 use crate::progress::Reporter;
 
-/// A spare waits for this long, and a creation counts for this long.
-const LIFETIME: Duration = Duration::from_secs(20);
-/// So many like creations are a series.
-const SERIES: usize = 3;
-const MAX_RECENT: usize = 64;
-const MAX_SPARES: usize = 4;
 /// The sandbox that has just started gets the CPUs for so long.
 const HEAD_START: Duration = Duration::from_millis(100);
-
-/// All that a sandbox must have in common with its spare.
-#[derive(Clone, PartialEq)]
-struct Kind {
-    image: TreeId,
-    spec: SandboxSpec,
-}
-
-impl Kind {
-    fn of(image: TreeId, spec: &SandboxSpec) -> Option<Self> {
-        spec.for_spare().map(|spec| Self { image, spec })
-    }
-}
-
-#[derive(Default)]
-struct RecentCreations(VecDeque<(Kind, Instant)>);
-
-impl RecentCreations {
-    /// Returns whether the creation belongs to a series.
-    fn add(&mut self, kind: &Kind, now: Instant) -> bool {
-        self.0.retain(|(_, at)| now - *at < LIFETIME);
-        self.0.push_front((kind.clone(), now));
-        self.0.truncate(MAX_RECENT);
-        self.0.iter().filter(|(other, _)| other == kind).count() >= SERIES
-    }
-}
-
-/// Locked while its container is made or removed, since a sandbox may get the same names.
-type Slot = Arc<tokio::sync::Mutex<Option<(SpareContainer, ImageInUse)>>>;
-
-#[derive(Clone)]
-struct Spare {
-    kind: Kind,
-    /// A creation has its id. No other gets it, even if that one fails.
-    is_reserved: bool,
-    slot: Slot,
-}
-
-#[derive(Default)]
-pub(crate) struct SpareContainers {
-    recent: Mutex<RecentCreations>,
-    by_id: Mutex<HashMap<SandboxId, Spare>>,
-    is_closed: AtomicBool,
-}
-
-impl SpareContainers {
-    pub(super) fn reserve(&self, image: TreeId, spec: &SandboxSpec) -> Option<SandboxId> {
-        let (kind, mut spares) = (Kind::of(image, spec)?, self.by_id.lock());
-        let mut free = spares.iter_mut().filter(|(_, spare)| !spare.is_reserved);
-        let (id, spare) = free.find(|(_, spare)| spare.kind == kind)?;
-        spare.is_reserved = true;
-        Some(*id)
-    }
-
-    /// Lists a new spare, unless there are enough.
-    fn admit(&self, kind: &Kind, slot: &Slot) -> Option<SandboxId> {
-        let mut spares = self.by_id.lock();
-        let has_one = spares.values().any(|s| !s.is_reserved && s.kind == *kind);
-        if has_one || spares.len() >= MAX_SPARES || self.is_closed.load(SeqCst) {
-            return None;
-        }
-        let (id, kind, slot) = (SandboxId(rand::random()), kind.clone(), slot.clone());
-        let is_reserved = false;
-        spares.insert(
-            id,
-            Spare {
-                kind,
-                is_reserved,
-                slot,
-            },
-        );
-        Some(id)
-    }
-}
 
 impl ContainerHost {
     /// Notes a new sandbox, and makes a spare for the next one if that is likely to come.
     pub(super) fn expect_more(self: &Arc<Self>, launch: &Launch<'_>) {
-        if self.runtime.shortcuts().is_on(Shortcut::SpareContainers)
+        if self
+            .runtime
+            .resources()
+            .shortcuts()
+            .is_on(Shortcut::SpareContainers)
             && let Some(kind) = Kind::of(launch.image, launch.spec)
             && self.spares.recent.lock().add(&kind, Instant::now())
         {

@@ -61,8 +61,10 @@ impl<'a> Starter<'a> {
             None => self.start_init(report).await?,
         };
         running.large_files = large_files;
-        let lost = runtime.describe_lost_identities(&launch.name);
-        let lost = lost.or_else(|| staged.files.lost_numbers.clone());
+        let warnings = runtime.read_restore_warnings(&launch.name);
+        let lost = warnings
+            .lost_identities
+            .or_else(|| staged.files.lost_numbers.clone());
         running.committed_index = Some(staged.files.index.clone());
         running.index = Some(staged.files.index.clone());
         let fork = launch.sandbox;
@@ -78,7 +80,7 @@ impl<'a> Starter<'a> {
         running.early_changes = Some(EarlyChanges::search(&launch.dir.disk(), stamps));
         Ok(Started {
             identity_lost: lost.filter(|_| staged.images.is_some()),
-            programs_at_risk: runtime.describe_programs_at_risk(&launch.name),
+            programs_at_risk: warnings.programs_at_risk,
             ..self.hand_over(running)?
         })
     }
@@ -206,7 +208,7 @@ impl<'a> Starter<'a> {
     /// Updates the files that an earlier release has written into the sandbox.
     async fn update_released_files(&self) {
         let (runtime, launch) = (&self.host.runtime, self.launch);
-        let updated = runtime.edit_files(&launch.name, |root, _| {
+        let updated = runtime.resources().edit_files(&launch.name, |root, _| {
             update_git_config(root).and(update_library(root))
         });
         if let failed @ (Err(_) | Ok(Err(_))) = updated.await {
@@ -229,7 +231,10 @@ impl<'a> Starter<'a> {
             identity_lost: None,
             programs_at_risk: None,
             instance: Arc::new(Container {
-                due_memory_limit: runtime.read_due_memory_limit(&launch.name).into(),
+                due_memory_limit: runtime
+                    .resources()
+                    .read_due_memory_limit(&launch.name)
+                    .into(),
                 runtime: runtime.clone(),
                 name: launch.name.clone(),
                 init_pid: running.init_pid,

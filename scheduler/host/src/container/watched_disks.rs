@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tidepool_runtime::{Runtime, SandboxName};
+use tidepool_runtime::{Containers, SandboxName};
 
 use crate::disks::failures::DiskMonitor;
 use crate::disks::sandbox_dir::SandboxDir;
@@ -56,7 +56,7 @@ impl WatchedDisks {
         }
     }
 
-    pub(super) async fn kill_failed(&self, runtime: &Runtime) {
+    pub(super) async fn kill_failed(&self, runtime: &Containers) {
         let names = Vec::from_iter(self.disks.lock().keys().cloned());
         for name in names {
             let _killing = self.killing.lock().await;

@@ -23,7 +23,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(keep_removing_layers(host.clone()));
     tokio::spawn(return_freed_memory());
-    host.runtime.start_maintenance();
+    host.backends.start_maintenance();
 }
 
 async fn keep_sharing_disk_space(host: Arc<Host>) {

@@ -87,7 +87,7 @@ impl Daemon {
         if let Some(node) = node {
             node.shutdown().await;
         }
-        self.host.runtime.close().await;
+        self.host.backends.close().await;
     }
 
     /// Returns the hosts of the cluster, for an operator's request. Fails if this host is alone.
@@ -130,11 +130,7 @@ impl Daemon {
             sandboxes_total: all.len() as u64,
             ..HostStatus::default()
         };
-        host.containers.complete_status(&mut status);
-        match &host.vms {
-            Ok(vms) => vms.complete_status(&mut status),
-            Err(why) => status.microvms = Some(format!("none: {why}")),
-        }
+        host.backends.complete_status(&mut status);
         Ok(status)
     }
 

@@ -83,7 +83,7 @@ impl OwnConditions {
             let remedy = "check the API server of Kubernetes, and the pod's service account";
             conditions.push(ConditionKind::HostDegraded.raise(name, message, remedy));
         }
-        for problem in host.runtime.list_network_problems() {
+        for problem in host.backends.resources.list_network_problems() {
             let message = format!("host {name}: {}", problem.cause);
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }

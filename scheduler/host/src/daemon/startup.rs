@@ -22,6 +22,7 @@ use super::store_connection::StoreConnection;
 use super::succession::Succession;
 use super::upgrade::upgrade_state;
 use crate::backend::Backend;
+use crate::backend::backends::Backends;
 use crate::backup::Backups;
 use crate::backup::schedule::keep_making_backups;
 use crate::cluster::founding::claim_lone_sandboxes;
@@ -31,7 +32,7 @@ use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
 use crate::config::Config;
-use crate::container::Containers;
+use crate::container::ContainerBackend;
 use crate::container::compat::{read_compat, read_xsave_bytes};
 use crate::container::host::ContainerHost;
 use crate::container::memory::ProcessMemory;
@@ -64,7 +65,7 @@ use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
 use crate::teams::Teams;
-use crate::vm::MicroVms;
+use crate::vm::VmBackend;
 use crate::vm::host::{VmHost, VmSetup};
 
 /// Starts the daemon and takes over the sandboxes that run on this host. With `--listen`, also
@@ -198,9 +199,13 @@ async fn build_context(
     // First: the processes that the runtime has to end may be waiting for their disks.
     let disks = Arc::new(Disks::open(&state, &limits, &store)?);
     let runtime = start_runtime(&config, &state, &limits, cgroup_parent(&state), warnings).await?;
-    let lazy_files_from = prove_lazy_files(runtime.shortcuts()).then_some(config.lazy_files_from);
+    let resources = runtime.resources().clone();
+    let lazy_files_from = prove_lazy_files(resources.shortcuts()).then_some(config.lazy_files_from);
     let memory = ProcessMemory::open(&state, &limits, &disks, &store, &runtime).await?;
-    let (registries, shortcuts) = (config.registries.to_settings(outbound), runtime.shortcuts());
+    let (registries, shortcuts) = (
+        config.registries.to_settings(outbound),
+        resources.shortcuts(),
+    );
     let teams = Teams::start(&store);
     let images = Arc::new(open_images(
         registries,
@@ -213,8 +218,8 @@ async fn build_context(
     let inspector = load_inspector(&config, warnings)?;
     prove_changed_ranges(&runtime, &inspector);
     let vms: Result<Box<dyn Backend>, String> = match VmSetup::find(&config).await {
-        Ok(setup) => Ok(Box::new(MicroVms(
-            VmHost::open(setup, (&config, &state), &runtime, &store, &disks)?.into(),
+        Ok(setup) => Ok(Box::new(VmBackend(
+            VmHost::open(setup, (&config, &state), &resources, &store, &disks)?.into(),
         ))),
         Err(why) if config.isolation.is_container() => Err(why),
         Err(why) => return Err(HostError::invalid(format!("--isolation vm: {why}"))),
@@ -224,6 +229,7 @@ async fn build_context(
         runtime,
         memory,
         compat: compat.clone(),
+        xsave_bytes: read_xsave_bytes(),
         store: store.clone(),
         images: images.clone(),
         disks: disks.clone(),
@@ -236,12 +242,9 @@ async fn build_context(
         spares: Default::default(),
     });
     Ok(HostContext {
-        runtime: Box::new(Containers(containers.clone())),
-        containers: Box::new(Containers(containers)),
-        vms,
+        backends: Backends::new(resources, Box::new(ContainerBackend(containers)), vms),
         events: EventLog::start(store.clone(), config.choose_host_name()),
         compat,
-        xsave_bytes: read_xsave_bytes(),
         comebacks: Comebacks::open(state.root().join("comebacks"))?,
         images,
         models,

@@ -80,11 +80,11 @@ impl Succession {
     /// ends the earlier guards, which would freeze all its sandboxes.
     pub(super) async fn clear_remains(&self, host: &Host) -> Result<()> {
         if host.membership.is_some() {
-            return host.runtime.destroy_orphans().await;
+            return host.backends.destroy_orphans().await;
         }
         if self.guard.has_earlier_guards() {
             require_no_rivals(host).await?;
-            host.runtime.destroy_orphans().await?;
+            host.backends.destroy_orphans().await?;
         }
         self.guard.end_earlier_guards()
     }
@@ -109,7 +109,7 @@ async fn renew_earlier_run(client: Client, id: HostId) -> Option<()> {
 async fn require_no_rivals(host: &Host) -> Result<()> {
     let mut hosts = host.store.client.hosts().await?;
     hosts.retain(|record| record.state != HostState::Removed.code());
-    if hosts.len() < 2 || host.runtime.list_instances()?.is_empty() {
+    if hosts.len() < 2 || host.backends.list_instances()?.is_empty() {
         return Ok(());
     }
     Err(HostError::conflict(

@@ -69,7 +69,8 @@ impl Launcher {
         let launch = self.describe_launch(sandbox, &local)?;
         let started = self
             .context
-            .choose_backend(launch.spec)?
+            .backends
+            .choose(launch.spec)?
             .start(&launch, report)
             .await?;
         let running = self
@@ -157,7 +158,8 @@ impl Launcher {
         let launch = self.describe_launch(sandbox, local)?;
         let started = match self
             .context
-            .choose_backend(launch.spec)?
+            .backends
+            .choose(launch.spec)?
             .adopt(&launch, local.paused)
             .await?
         {
@@ -196,7 +198,7 @@ impl Launcher {
         let _instance = sandbox.lock_instance().await;
         let name = sandbox.instance_name()?;
         let mounts = sandbox.dir.hold_mounts();
-        self.context.runtime.destroy(&name).await?;
+        self.context.backends.destroy(&name).await?;
         sandbox
             .dir
             .discard_held(&self.context.disks.trash, mounts)?;
@@ -215,7 +217,7 @@ impl Launcher {
     fn build_fresh_record(&self, sandbox: &Sandbox, epoch: Epoch) -> LocalRecord {
         // No restored process needs an older init, so use that of this build.
         let spec = SandboxSpec {
-            init: Some(self.context.runtime.init_digest().to_owned()),
+            init: Some(self.context.backends.resources.init_digest().to_owned()),
             ..sandbox.record.spec.clone()
         };
         self.build_local_record(sandbox, epoch, sandbox.record.init_nonce, spec)

@@ -59,7 +59,7 @@ impl<'a> Predecessor<'a> {
                 let destroy = async {
                     let (_instance, name) =
                         (sandbox.lock_instance().await, sandbox.instance_name()?);
-                    host.runtime.destroy(&name).await
+                    host.backends.destroy(&name).await
                 };
                 let replaced = &host.disks.replaced;
                 (replaced.retire_instance(files, &sandbox.dir, None, destroy)).await?;
@@ -102,7 +102,7 @@ impl<'a> Predecessor<'a> {
         drop(self.running);
         let successor = find_last_tree(state).zip(ServedDisk::open(&self.sandbox.dir.0).ok());
         let successor = successor.map(|(tree, served)| Successor { tree, served });
-        let (replaced, destroy) = (&host.disks.replaced, host.runtime.destroy(&name));
+        let (replaced, destroy) = (&host.disks.replaced, host.backends.destroy(&name));
         let ended = replaced.retire_instance(files, &self.dir, successor, destroy);
         if let Err(e) = ended.await {
             tracing::warn!(%name, error = %e, "cannot remove a sandbox that was replaced");
@@ -115,7 +115,7 @@ impl<'a> Predecessor<'a> {
         drop(self.running);
         let ended = async {
             let mounts = self.dir.hold_mounts();
-            host.runtime.destroy(&name).await?;
+            host.backends.destroy(&name).await?;
             self.dir.discard_held(&host.disks.trash, mounts)
         };
         if let Err(e) = ended.await {

@@ -61,7 +61,7 @@ pub(crate) async fn create_sandbox(
         apply_policy(host, &mut record, policy).await?;
     }
     let (name, origin) = (record.name.clone(), record.origin.clone());
-    let backend = host.choose_backend(&record.spec).ok();
+    let backend = host.backends.choose(&record.spec).ok();
     let spare = backend.and_then(|backend| backend.reserve_spare(record.image, &record.spec));
     let id = spare.unwrap_or_else(|| SandboxId(rand::random()));
     let sandbox = match register_sandbox(host, id, record).await {

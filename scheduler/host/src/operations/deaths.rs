@@ -9,6 +9,7 @@ use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tokio::sync::mpsc::UnboundedReceiver;
 
+use crate::backend::EndCauses;
 use crate::clock::now_ms;
 use crate::disks::failures::LOST_WRITES;
 use crate::error::{HostError, Result};
@@ -176,10 +177,11 @@ pub(crate) fn record_death(
 ) {
     let reason = find_death_reason(host, local);
     let name = name_instance(local.id, local.has_second_name).ok();
-    let failed_disk = name
-        .as_ref()
-        .and_then(|name| host.runtime.find_disk_failure(name));
-    let lost_memory = name.and_then(|name| host.runtime.find_memory_loss(&name));
+    let causes = name.map(|name| host.backends.explain_end(&name));
+    let EndCauses {
+        failed_disk,
+        lost_memory,
+    } = causes.unwrap_or_default();
     tracing::warn!(
         sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk, own_end,
         "sandbox died"

@@ -239,7 +239,7 @@ impl Files {
     async fn has_flags(&self) -> FileResult<bool> {
         let mut state = self.sandbox.lock_turn_state().await;
         let init = &self.sandbox.active_here(&mut state)?.local.spec.init;
-        if init.as_deref() == Some(self.host.runtime.init_digest()) {
+        if init.as_deref() == Some(self.host.backends.resources.init_digest()) {
             return Ok(true);
         }
         drop(state);

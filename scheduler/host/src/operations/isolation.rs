@@ -36,7 +36,7 @@ pub(super) fn choose_memory(host: &Host, isolation: Isolation) -> Option<u64> {
 
 /// Keeps a new sandbox on hosts that isolate it as this one does.
 pub(super) fn add_need(host: &Host, record: &mut SandboxRecord) -> Result<()> {
-    let feature = host.choose_backend(&record.spec)?.feature();
+    let feature = host.backends.choose(&record.spec)?.feature();
     record.needs.retain(|need| !needs::is_of_vms(need));
     record.needs.extend(feature.map(String::from));
     Ok(())

@@ -59,7 +59,7 @@ async fn end_sandbox(host: &Host, sandbox: &Sandbox) -> Result<()> {
     if let Ok(ended) = ended.await {
         return ended;
     }
-    host.runtime.kill(&sandbox.instance_name()?).await?;
+    host.backends.kill(&sandbox.instance_name()?).await?;
     Err(HostError::failed("its last checkpoint took too long"))
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn recover_sandboxes(
     host: &Arc<Host>,
     sandboxes: Vec<Arc<Sandbox>>,
 ) -> Result<()> {
-    let instances: HashSet<SandboxName> = host.runtime.list_instances()?.into_iter().collect();
+    let instances: HashSet<SandboxName> = host.backends.list_instances()?.into_iter().collect();
     let (mut running, mut result) = (JoinSet::new(), Ok(()));
     let mut waiting = sandboxes.into_iter();
     loop {
@@ -154,10 +154,10 @@ pub(crate) async fn remove_unknown_sandboxes(host: &Host) -> Result<()> {
         known.insert(OsString::from(sandbox.id.to_string()));
         instances.insert(sandbox.instance_name()?);
     }
-    for name in host.runtime.list_instances()? {
+    for name in host.backends.list_instances()? {
         if !instances.contains(&name) {
             tracing::warn!(%name, "removing a sandbox that the store does not know");
-            host.runtime.destroy(&name).await?;
+            host.backends.destroy(&name).await?;
         }
     }
     let dir = host.state.sandboxes();

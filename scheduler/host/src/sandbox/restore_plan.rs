@@ -1,8 +1,7 @@
 //! Decides which parts of a checkpoint this host restores, before anything changes. Restores, forks
 //! and moves call [`HostContext::plan_restore`].
 
-use tidepool_proto::hosts::HostProfile;
-use tidepool_proto::manifest::{Compat, Manifest};
+use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{ErrorKind, needs};
 
 use crate::backend::offer_files_only;
@@ -63,32 +62,22 @@ impl HostContext {
             // A store node could have written that specification, but not the record's.
             manifest.spec = self.store.seal_spec(&record.spec, &notes);
         }
-        // A microVM brings its kernel and the model of its CPU.
-        if let Some(processes) = &manifest.processes
-            && record.spec.isolation.is_container()
-        {
-            self.check_fit(&processes.compat, &notes)?;
+        if let Some(processes) = &manifest.processes {
+            let backend = self.backends.choose(&record.spec)?;
+            refuse_misfits(&backend.list_misfits(&processes.compat, &notes))?;
         }
         Ok(RestorePlan { manifest, notes })
     }
+}
 
-    fn check_fit(&self, needed: &Compat, notes: &CheckpointNotes) -> Result<()> {
-        let mut misfits = HostProfile::from(needed).list_misfits(&(&self.compat).into());
-        if let Some((dumped, here)) = notes.xsave_bytes.zip(self.xsave_bytes)
-            && dumped != here
-        {
-            misfits.push(format!(
-                "a CPU with {here} bytes of registers (xsave), not {dumped}"
-            ));
-        }
-        if misfits.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "this host cannot restore the checkpoint's processes: {}",
-            misfits.join("; ")
-        );
-        let misfit = HostError::new(ErrorKind::Unavailable, text);
-        Err(offer_files_only(misfit.about_processes()))
+fn refuse_misfits(misfits: &[String]) -> Result<()> {
+    if misfits.is_empty() {
+        return Ok(());
     }
+    let text = format!(
+        "this host cannot restore the checkpoint's processes: {}",
+        misfits.join("; ")
+    );
+    let misfit = HostError::new(ErrorKind::Unavailable, text);
+    Err(offer_files_only(misfit.about_processes()))
 }

@@ -3,9 +3,9 @@
 
 use async_trait::async_trait;
 use tidepool_proto::api::SandboxState;
-use tidepool_scheduler_core::capture_policy::{CapturePlan, TurnEffects, decide};
+use tidepool_scheduler_core::capture_policy::{CapturePlan, ProcessDemand, TurnEffects, decide};
 
-use crate::backend::capturer::{ProcessDemand, TurnControl};
+use crate::backend::capturer::TurnControl;
 use crate::context::HostContext;
 use crate::error::Result;
 use crate::sandbox::Sandbox;

@@ -10,7 +10,7 @@ use crate::sandbox::{RunningSandbox, Sandbox};
 /// left of the sandbox.
 pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
     let name = name_instance(local.id, local.has_second_name).ok();
-    name.map_or(0, |name| host.runtime.count_oom_kills(&name))
+    name.map_or(0, |name| host.backends.count_oom_kills(&name))
 }
 
 /// Notes processes that the kernel killed since the last turn for lack of memory, while init

@@ -190,12 +190,10 @@ impl NewTurn<'_> {
 
     fn build_notes(&self, host: &HostContext) -> CheckpointNotes {
         let capture = self.capture;
+        let backend = host.backends.choose(&self.running.local.spec).ok();
+        let xsave_bytes = backend.and_then(|backend| backend.xsave_bytes());
         CheckpointNotes {
-            xsave_bytes: capture
-                .processes
-                .as_ref()
-                .and(host.xsave_bytes)
-                .filter(|_| self.running.local.spec.isolation.is_container()),
+            xsave_bytes: capture.processes.as_ref().and(xsave_bytes),
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),

@@ -11,11 +11,11 @@ use tidepool_guest::messages::{Activity, Report, Request, Serial};
 use tidepool_proto::manifest::{Compat, ProcessImage};
 use tidepool_proto::{ChunkName, ErrorKind};
 use tidepool_runtime::vm::Note;
-use tidepool_scheduler_core::capture_policy::{CapturePlan, PreviousCheckpoint, ProcessPlan};
-
-use crate::backend::capturer::{
-    Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity, ProcessDemand,
+use tidepool_scheduler_core::capture_policy::{
+    CapturePlan, LiveState, PreviousCheckpoint, ProcessDemand, ProcessPlan,
 };
+
+use crate::backend::capturer::{Capture, CaptureRequest, Capturer, FileSummary, ProcessActivity};
 use crate::engine::Stage;
 use crate::error::{HostError, Result};
 use crate::vm::files::{Base, read_files};
@@ -183,21 +183,12 @@ impl VmCapturer {
             effects.files.add_ignored();
         }
         let mut plan = request.turn.decide(effects);
-        match request.processes {
-            ProcessDemand::Dropped(why) => {
-                let has_state =
-                    report.alive > 0 || report.has_kernel_state || request.turn.has_open_jobs();
-                (plan.processes, capture.lacks_processes) =
-                    (ProcessPlan::Drop, has_state.then(|| why.to_owned()));
-            }
-            ProcessDemand::Unneeded if !report.has_kernel_state => {
-                (plan.processes, plan.reasons) = (
-                    ProcessPlan::Drop,
-                    vec!["the agent can resume from its files".into()],
-                );
-            }
-            _ => {}
-        }
+        let live = LiveState {
+            has_processes: report.alive > 0 || request.turn.has_open_jobs(),
+            has_kernel_state: report.has_kernel_state,
+        };
+        plan.apply_demand(request.processes, live);
+        capture.lacks_processes = request.processes.explain_loss(live).map(String::from);
         capture
             .processes
             .take_if(|_| plan.processes == ProcessPlan::Drop);

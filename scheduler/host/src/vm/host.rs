@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use tidepool_runtime::Runtime;
-use tidepool_runtime::vm::{Accelerator, Origin, Shape, VmOrder, find_kvm_defect, find_programs};
+use tidepool_runtime::Resources;
+use tidepool_runtime::vm::{
+    Accelerator, Origin, Shape, VmOrder, Vms, find_kvm_defect, find_programs,
+};
 use tokio::sync::OnceCell;
 
 use crate::config::{Config, VmAccelerator};
@@ -46,7 +48,7 @@ pub(super) struct Proof {
 
 pub(crate) struct VmHost {
     pub(super) setup: VmSetup,
-    pub(super) runtime: Runtime,
+    pub(super) vms: Vms,
     pub(super) store: Store,
     pub(super) disks: Arc<Disks>,
     pub(super) cache: Arc<FileCache>,
@@ -115,12 +117,16 @@ impl VmHost {
     pub(crate) fn open(
         setup: VmSetup,
         (config, state): (&Config, &StateDir),
-        runtime: &Runtime,
+        resources: &Resources,
         store: &Store,
         disks: &Arc<Disks>,
     ) -> Result<Self> {
-        let edition =
-            blake3::hash([&setup.edition, runtime.init_digest()].concat().as_bytes()).to_hex();
+        let edition = blake3::hash(
+            [&setup.edition, resources.init_digest()]
+                .concat()
+                .as_bytes(),
+        )
+        .to_hex();
         let cache = FileCache::start(
             &state.root().join("vm"),
             &edition[..16],
@@ -130,7 +136,7 @@ impl VmHost {
         Ok(Self {
             proof: OnceCell::new_with(cache.read_note()),
             setup,
-            runtime: runtime.clone(),
+            vms: Vms::new(resources.clone()),
             store: store.clone(),
             disks: disks.clone(),
             cache,

@@ -12,7 +12,9 @@ use tidepool_guest::edits::Edits;
 use tidepool_guest::messages::{Activity, Process, Request, tame_line};
 use tidepool_proto::ChunkName;
 use tidepool_proto::api::SandboxUsage;
-use tidepool_runtime::{Router, Runtime, SandboxName, Traffic, count_unread_bytes, signs_of_life};
+use tidepool_runtime::{
+    Resources, Router, SandboxName, Traffic, count_unread_bytes, signs_of_life,
+};
 use tidepool_scheduler_core::merge::Merge;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -30,7 +32,7 @@ const UNKNOWN_BYTES: u32 = u32::MAX;
 const BUSY_QUERY_TIME: Duration = Duration::from_secs(5);
 
 pub(super) struct MicroVm {
-    pub(super) runtime: Runtime,
+    pub(super) resources: Resources,
     pub(super) name: SandboxName,
     pub(super) guest: Arc<Guest>,
 }
@@ -89,7 +91,7 @@ impl Instance for MicroVm {
     }
 
     async fn find_router(&self) -> Option<Arc<Router>> {
-        self.runtime.find_router(&self.name).await
+        self.resources.find_router(&self.name).await
     }
 
     async fn count_unread_bytes(&self, listener_port: u16, client_port: u16) -> u64 {
@@ -151,7 +153,7 @@ impl Instance for MicroVm {
     }
 
     async fn read_usage(&self) -> Result<SandboxUsage> {
-        let usage = self.runtime.read_usage(&self.name)?;
+        let usage = self.resources.read_usage(&self.name)?;
         let disk = self.guest.vm.open_disk().and_then(|disk| disk.metadata());
         Ok(SandboxUsage {
             cpu_us: usage.cpu_us,
@@ -174,7 +176,7 @@ impl Instance for MicroVm {
     }
 
     async fn read_traffic(&self) -> Result<Traffic> {
-        Ok(self.runtime.read_traffic(&self.name).await?)
+        Ok(self.resources.read_traffic(&self.name).await?)
     }
 
     async fn read_free_bytes(&self) -> Result<u64> {

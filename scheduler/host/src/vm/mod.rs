@@ -29,21 +29,25 @@ mod upkeep;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tidepool_proto::api::HostStatus;
-use tidepool_proto::manifest::Manifest;
+use tidepool_builder::Executor;
+use tidepool_proto::api::{BuildEvent, HostStatus};
+use tidepool_proto::manifest::{Compat, Manifest};
 use tidepool_proto::{SandboxId, needs};
-use tidepool_runtime::vm::Accelerator;
+use tidepool_runtime::vm::{Accelerator, Note};
+use tidepool_runtime::{SandboxName, SandboxSpec};
+use tokio::sync::mpsc;
 
 use self::host::VmHost;
 use self::staging::StagedVm;
-use crate::backend::{Adoption, Backend, Launch, Staged, Started};
-use crate::error::Result;
+use crate::backend::{Adoption, Backend, EndCauses, Launch, Staged, Started};
+use crate::error::{HostError, Result};
 use crate::progress::Reporter;
+use crate::store::checkpoint_notes::CheckpointNotes;
 
-pub(crate) struct MicroVms(pub(crate) Arc<VmHost>);
+pub(crate) struct VmBackend(pub(crate) Arc<VmHost>);
 
 #[async_trait]
-impl Backend for MicroVms {
+impl Backend for VmBackend {
     async fn start(&self, launch: &Launch<'_>, report: &Reporter) -> Result<Started> {
         let staged = StagedVm::of_image(&self.0, launch, report).await?;
         start::start_staged(&staged, launch, report).await
@@ -84,6 +88,38 @@ impl Backend for MicroVms {
         };
         status.microvms = Some(format!("{accelerator}; {tracking}"));
     }
+
+    fn can_save_processes(&self) -> bool {
+        true
+    }
+
+    /// A machine brings its kernel and the model of its CPU. Staging checks the rest.
+    fn list_misfits(&self, _needed: &Compat, _notes: &CheckpointNotes) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn open_executor(
+        &self,
+        _spec: SandboxSpec,
+        _client: mpsc::Sender<BuildEvent>,
+    ) -> Result<Box<dyn Executor>> {
+        let text = "the commands of a build cannot run in a microVM";
+        Err(HostError::invalid(text))
+    }
+
+    fn explain_end(&self, name: &SandboxName) -> EndCauses {
+        EndCauses {
+            failed_disk: self.0.vms.read_note(name, Note::DiskFailure),
+            lost_memory: None,
+        }
+    }
+
+    fn count_inner_oom_kills(&self, name: &SandboxName) -> u64 {
+        let kills = self.0.vms.read_note(name, Note::OomKills);
+        kills
+            .and_then(|kills| kills.parse::<u32>().ok())
+            .map_or(0, u64::from)
+    }
 }
 
 #[async_trait]
@@ -117,7 +153,7 @@ impl Staged for StagedVm {
             self.fetched_bytes = 0;
             return Ok(self);
         }
-        let backend = MicroVms(self.host.clone());
+        let backend = VmBackend(self.host.clone());
         drop(self);
         backend.stage(manifest.sandbox, manifest, report).await
     }

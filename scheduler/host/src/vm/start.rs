@@ -78,7 +78,7 @@ async fn start_qemu(staged: &StagedVm, launch: &Launch<'_>) -> Result<Arc<Guest>
         .build_order(staged.shape, &launch.dir.0.join(FILES));
     let vm = staged
         .host
-        .runtime
+        .vms
         .start_vm(&launch.name, launch.spec, order)
         .await?;
     let fork_name = launch
@@ -141,7 +141,7 @@ pub(super) async fn adopt(
     launch: &Launch<'_>,
     paused: bool,
 ) -> Result<Adoption> {
-    let vm = match host.runtime.find_vm(&launch.name) {
+    let vm = match host.vms.find_vm(&launch.name) {
         Ok(Some(vm)) => vm,
         Ok(None) => return Ok(Adoption::Dead),
         Err(SandboxError::NotFound(_)) => return Ok(Adoption::Absent),
@@ -206,7 +206,7 @@ fn hand_over(
         init: InitClient::new(dial, launch.init_key),
         capturer: Box::new(VmCapturer::new(host.clone(), guest.clone(), known, pages)),
         instance: Arc::new(MicroVm {
-            runtime: host.runtime.clone(),
+            resources: host.vms.resources().clone(),
             name: launch.name.clone(),
             guest,
         }),

@@ -58,7 +58,7 @@ pub(super) async fn with_scratch_guest<T: Send + 'static>(
     order: VmOrder,
     work: impl FnOnce(&Guest) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let (runtime, instance) = (host.runtime.clone(), rand::random());
+    let (vms, instance) = (host.vms.clone(), rand::random());
     let name = SandboxName::new(&format!("{BUILD_PREFIX}vm-{instance:x}"))?;
     let run = async move {
         let spec = SandboxSpec {
@@ -71,10 +71,10 @@ pub(super) async fn with_scratch_guest<T: Send + 'static>(
             fork_name: None,
             image_digest: String::new(),
         };
-        let result = Guest::new(runtime.start_vm(&name, &spec, order).await?, identity)
+        let result = Guest::new(vms.start_vm(&name, &spec, order).await?, identity)
             .work(work)
             .await;
-        runtime.destroy(&name).await?;
+        vms.resources().destroy(&name).await?;
         result
     };
     tokio::spawn(run).await?

@@ -1,4 +1,4 @@
-//! Dumps the processes of a frozen sandbox with CRIU, for [`crate::Runtime::checkpoint`].
+//! Dumps the processes of a frozen sandbox with CRIU, for [`crate::Containers::checkpoint`].
 
 use super::criu::external_mounts::ContainerMounts;
 use super::criu::freezer::CriuFreezer;
@@ -17,11 +17,11 @@ use super::repairs::processes::{calls, vfork};
 use super::repairs::sockets::tcp;
 use super::repairs::sockets::unix_sockets::find_outside_connection;
 use super::repairs::survey::{Survey, refuse, with_stopped_threads};
-use crate::container::cgroup::Cgroups;
-use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::recreate_dir;
 use crate::processes::{find_field, find_tracer, list_threads, read_lossy};
+use crate::resources::cgroup::Cgroups;
+use crate::root::stage::Stage;
 use crate::shortcuts::Shortcut;
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,4 @@
-//! Restores processes from their images with CRIU, for [`crate::Runtime::restore`].
+//! Restores processes from their images with CRIU, for [`crate::Containers::restore`].
 
 use super::criu::direct_restore::DirectRestore;
 use super::criu::target::{CriuTarget, explain_command};

@@ -1,9 +1,9 @@
 //! Answers the system calls of a build's container that a user namespace would refuse, and notes
-//! them for the user. `runtime/builds.rs` starts it.
+//! them for the user. `builds.rs` starts it.
 //!
 //! It grants nothing: a call either goes on to the kernel, or succeeds without any effect.
 
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};

@@ -1,8 +1,8 @@
 //! The sandbox's own cgroup at `/sys/fs/cgroup`, where language runtimes look for their limits: see
-//! `docs/design/47-visible-limits.md`. `Runtime` prepares it for `oci_config`.
+//! `docs/design/47-visible-limits.md`. `Containers` prepares it for `oci_config`.
 
-use super::cgroup::Cgroups;
-use super::stage::Stage;
+use crate::resources::cgroup::Cgroups;
+use crate::root::stage::Stage;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,7 +1,7 @@
 //! The devices that a restored sandbox may open: an eBPF program for version 2 of cgroups, and a
 //! list for version 1. It is the second fence: no mount of a sandbox allows other devices.
 
-use super::cgroup::Cgroups;
+use crate::resources::cgroup::Cgroups;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};

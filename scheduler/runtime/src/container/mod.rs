@@ -1,19 +1,19 @@
-//! The container of a sandbox: its root file system, cgroup, OCI configuration and the OCI runtime.
+//! Sandboxes as containers: [`containers::Containers`] runs them with runc and CRIU.
+//!
+//! `containers`, `builds`, `spares`, `dumps`, `restores` and `interrupted` have its methods. The
+//! other files prepare the OCI configuration and run the OCI runtime.
 
-pub(crate) mod boot_id;
+pub(crate) mod builds;
 pub(crate) mod call_watch;
-pub(crate) mod cgroup;
-pub(crate) mod cgroup_move;
 pub(crate) mod cgroup_view;
+pub(crate) mod containers;
 pub(crate) mod descriptor_limit;
-pub(crate) mod device_number;
-pub(crate) mod device_rules;
-pub(crate) mod first_files;
-pub(crate) mod identity;
-pub(crate) mod new_files;
-pub(crate) mod oci_config;
-pub(crate) mod overlay;
+mod device_rules;
+pub(crate) mod dumps;
+mod interrupted;
+mod oci_config;
+mod restore_limits;
+pub(crate) mod restores;
 pub(crate) mod runc;
 mod seccomp;
-pub(crate) mod stage;
-pub(crate) mod user_namespace;
+pub(crate) mod spares;

@@ -1,14 +1,14 @@
-//! The OCI configuration of a sandbox, which `Runtime` writes into its bundle as `config.json`.
+//! The OCI configuration of a sandbox, which `Containers` writes into its bundle as `config.json`.
 //!
 //! It follows the defaults of container engines.
 
 use super::cgroup_view::CgroupMount;
-use super::device_number::DEVICE_PATH;
 use super::seccomp;
-use super::stage::Stage;
 use crate::config::SandboxSpec;
-use crate::id_range::IdRange;
-use crate::record::Record;
+use crate::resources::id_range::IdRange;
+use crate::resources::record::Record;
+use crate::root::device_number::DEVICE_PATH;
+use crate::root::stage::Stage;
 use serde_json::{Value, json};
 use std::path::Path;
 

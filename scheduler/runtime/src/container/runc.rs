@@ -1,4 +1,4 @@
-//! Runs the commands of the OCI runtime, runc, for `Runtime` and `checkpoint`.
+//! Runs the commands of the OCI runtime, runc, for `Containers` and `checkpoint`.
 //!
 //! A container's bundle is its directory on this host. It also holds the logs of these commands.
 
@@ -9,7 +9,7 @@ use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
 use crate::network::netns;
 use crate::processes::has_ended;
-use crate::record::Record;
+use crate::resources::record::Record;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
 use std::fs;
@@ -39,10 +39,11 @@ pub(crate) struct ContainerState {
 }
 
 impl Runc {
-    /// Keeps the OCI runtime's own state in `root`.
-    pub(crate) fn new(config: &RuntimeConfig, root: PathBuf) -> Self {
-        let program = config.runc.clone();
-        Self { program, root }
+    /// Makes the directory for the OCI runtime's own state.
+    pub(crate) fn open(config: &RuntimeConfig) -> Result<Self> {
+        let (program, root) = (config.runc.clone(), config.run_dir.join("runc"));
+        fs::create_dir_all(&root).context(|| format!("cannot create {}", root.display()))?;
+        Ok(Self { program, root })
     }
 
     /// Creates a container. Its init reads `setup` from standard input and waits for

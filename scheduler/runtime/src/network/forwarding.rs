@@ -5,9 +5,9 @@
 //!
 //! `upkeep` is the only caller. A claim is the file by which `nat` reserves a sandbox's addresses.
 
-use crate::claims;
 use crate::error::{Context, Result};
 use crate::files::write_atomically;
+use crate::resources::claims;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use std::fs;
 use std::io;

@@ -9,12 +9,12 @@
 use super::host_routes::{HostRoutes, list_sandbox_links};
 use super::tools::{run_line, run_with_input};
 use super::{netns, rules};
-use crate::claims;
 use crate::config::Network;
 use crate::error::{Context, Result, SandboxError};
-use crate::id_range::IdRange;
 use crate::link_range::{AddressPair, GATEWAY, INNER, LINK_PREFIX, LinkRange};
-use crate::record::Record;
+use crate::resources::claims;
+use crate::resources::id_range::IdRange;
+use crate::resources::record::Record;
 use std::fs;
 use std::path::{Path, PathBuf};
 

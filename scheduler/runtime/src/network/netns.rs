@@ -2,7 +2,7 @@
 //!
 //! Work inside a namespace runs on a thread of its own, so that no pooled thread stays there.
 //!
-//! `Runtime` and `nat` create namespaces; `init_client` connects to init through one.
+//! `Resources` and `nat` create namespaces; `init_client` connects to init through one.
 
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::mount_table::is_mounted;

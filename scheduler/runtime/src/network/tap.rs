@@ -6,7 +6,7 @@ use super::netns;
 use super::tools::run_with_input;
 use crate::config::Network;
 use crate::error::{Context, Result, blocking};
-use crate::record::Record;
+use crate::resources::record::Record;
 use rustix::net::Shutdown;
 use std::fs::{self, File};
 use std::io;

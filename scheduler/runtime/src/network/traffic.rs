@@ -4,7 +4,7 @@ use super::nat::Route;
 use super::netns;
 use crate::config::Network;
 use crate::error::{Context, Result};
-use crate::record::Record;
+use crate::resources::record::Record;
 
 /// The packets of both directions, and their bytes with all headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! The routes of all sandboxes of a host. A task keeps them working while others reload the
 //! firewall, or change the host's addresses and name servers.
 //!
-//! `Runtime` connects a sandbox before its processes start, and disconnects it in `destroy`.
+//! `Resources` connects a sandbox before its processes start, and disconnects it in `destroy`.
 
 use super::changes::Changes;
 use super::firewall::nftables::Ruleset;
@@ -15,7 +15,7 @@ use super::{forwarding, resolv_conf};
 use crate::config::{Network, SandboxName};
 use crate::error::{Result, SandboxError};
 use crate::link_range::LinkRange;
-use crate::record::{Record, Records};
+use crate::resources::record::{Record, Records};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;

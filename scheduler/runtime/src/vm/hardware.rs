@@ -1,12 +1,18 @@
 //! The machine that QEMU shows a guest. Stored machines have the state of exactly these devices, so
 //! a change here needs a new version of their format.
 
-use super::jail::{DISK, IMAGE, INITRD, MEMORY, PROGRAMS};
 use crate::network::tap::Tap;
 use crate::program_paths::find_program;
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::PathBuf;
+
+// The names of the machine's files in the jail's root.
+pub(super) const PROGRAMS: &str = "programs";
+pub(super) const MEMORY: &str = "memory";
+pub(super) const IMAGE: &str = "image";
+pub(super) const DISK: &str = "disk";
+pub(super) const INITRD: &str = "initrd";
 
 pub(super) const BOARD: &str =
     "pc-q35-10.0,smm=off,sata=off,smbus=off,vmport=off,i8042=off,suppress-vmdesc=on";

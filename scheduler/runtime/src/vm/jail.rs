@@ -1,12 +1,14 @@
 //! Starts QEMU with nothing but its own files: as a user of its own, without capabilities, in a
 //! changed root, and in the sandbox's cgroup and network namespace.
 
-use super::hardware::{Accelerator, Origin, VmOrder, list_arguments};
-use crate::container::cgroup::Cgroups;
-use crate::container::stage::{MountCopy, Stage};
+use super::hardware::{
+    Accelerator, DISK, IMAGE, INITRD, MEMORY, Origin, PROGRAMS, VmOrder, list_arguments,
+};
 use crate::error::{Context, Result};
 use crate::network::tap::Tap;
-use crate::record::Record;
+use crate::resources::cgroup::Cgroups;
+use crate::resources::record::Record;
+use crate::root::stage::{MountCopy, Stage};
 use crate::signs_of_life::wait_for_end;
 use rustix::fs::{CWD, FileType, MemfdFlags, Mode, SealFlags};
 use rustix::io::FdFlags;
@@ -22,12 +24,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-// The names in the jail's root.
-pub(super) const PROGRAMS: &str = "programs";
-pub(super) const MEMORY: &str = "memory";
-pub(super) const IMAGE: &str = "image";
-pub(super) const DISK: &str = "disk";
-pub(super) const INITRD: &str = "initrd";
+// Further names in the jail's root.
 pub(super) const DEVICES: &str = "devices";
 pub(super) const BLOCKS: &str = "blocks";
 

@@ -1,5 +1,5 @@
 //! A microVM as its host sees it: a confined QEMU, its memory and its disk. The daemon's back end of
-//! microVMs gets a [`Vm`] from `Runtime`. See `docs/design/85-microvms.md`.
+//! microVMs gets a [`Vm`] from `Vms`. See `docs/design/85-microvms.md`.
 //!
 //! `hardware` has QEMU's options, `jail` starts it, and `monitor` controls it. `memory` and `blocks`
 //! find the written ranges. `kvm` tries the host's KVM. All methods block.
@@ -10,33 +10,33 @@ mod jail;
 mod kvm;
 mod memory;
 mod monitor;
+mod vms;
 
 pub use hardware::{Accelerator, Origin, Shape, VmOrder, find_programs};
 pub use kvm::find_kvm_defect;
 pub use memory::GuestMemory;
 pub use monitor::Monitor;
+pub use vms::Vms;
 
 /// The parts of a container's start that the guest's agent does inside.
 pub mod inside {
-    pub use crate::container::boot_id::{
-        create_file as create_boot_id, mount_file as mount_boot_id,
-    };
-    pub use crate::container::device_number::write_real_number;
-    pub use crate::container::first_files::FirstFiles;
-    pub use crate::container::identity::{renew as renew_identity, renew_random_numbers};
-    pub use crate::container::overlay::OPTIONS as OVERLAY_OPTIONS;
     pub use crate::init_client::setup::pipe_setup;
     pub use crate::link_range::{GATEWAY, INNER};
     pub use crate::network::tap::{AGENT_ADDRESS, HOST_ADDRESS};
+    pub use crate::root::boot_id::{create_file as create_boot_id, mount_file as mount_boot_id};
+    pub use crate::root::device_number::write_real_number;
+    pub use crate::root::first_files::FirstFiles;
+    pub use crate::root::identity::{renew as renew_identity, renew_random_numbers};
+    pub use crate::root::overlay::OPTIONS as OVERLAY_OPTIONS;
     pub use tidepool_init::LISTENER_VARIABLE;
 }
 
 use self::jail::Jail;
-use crate::container::cgroup::Cgroups;
 use crate::error::{Context, Result};
 use crate::network::netns;
 use crate::network::tap::{HOST_ADDRESS, Tap, end_connections, read_namespace_cookie};
-use crate::record::Record;
+use crate::resources::cgroup::Cgroups;
+use crate::resources::record::Record;
 use crate::signs_of_life::wait_for_end;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use std::fs::{self, File};
@@ -66,7 +66,7 @@ impl Note {
         })
     }
 
-    pub(crate) fn read(self, record: &Record) -> Option<String> {
+    fn read(self, record: &Record) -> Option<String> {
         fs::read_to_string(self.locate(record)).ok()
     }
 }
@@ -80,7 +80,7 @@ pub struct Vm {
 }
 
 impl Vm {
-    pub(crate) fn start(
+    fn start(
         record: Record,
         cgroups: Cgroups,
         order: &VmOrder,
@@ -118,7 +118,7 @@ impl Vm {
         monitor.begin_tracking_blocks()
     }
 
-    pub(crate) fn open(record: Record, cgroups: Cgroups, pid: u32) -> Result<Self> {
+    fn open(record: Record, cgroups: Cgroups, pid: u32) -> Result<Self> {
         let log =
             File::open(format!("/proc/{pid}/fd/2")).context(|| "cannot open QEMU's log".into())?;
         Self {
@@ -162,11 +162,11 @@ impl Vm {
     }
 
     pub fn open_memory(&self) -> io::Result<GuestMemory> {
-        GuestMemory::open(self.pid, &Jail(&self.record).root().join(jail::MEMORY))
+        GuestMemory::open(self.pid, &Jail(&self.record).root().join(hardware::MEMORY))
     }
 
     pub fn open_disk(&self) -> io::Result<File> {
-        File::open(Jail(&self.record).root().join(jail::DISK))
+        File::open(Jail(&self.record).root().join(hardware::DISK))
     }
 
     /// Makes an unconnected socket on the link to the guest's agent.

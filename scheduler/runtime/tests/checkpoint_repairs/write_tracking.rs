@@ -1,13 +1,12 @@
 //! Dumps that read only written pages equal those that CRIU writes whole.
 
 use super::{make_images_path, start_program};
-use crate::common::{Host, KEY, output, unique};
+use crate::common::{self, Host, KEY, output, unique};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use tidepool_runtime::{
-    DumpedPages, InitClient, PagePart, PageSource, Reuse, Runtime, RuntimeConfig, Shortcut,
-    Shortcuts, State,
+    DumpedPages, InitClient, PagePart, PageSource, Reuse, RuntimeConfig, Shortcut, Shortcuts, State,
 };
 
 const PAGE: usize = 4096;
@@ -66,10 +65,14 @@ fn assert_same_pages(images: &PageImages, of_criu: &Path, step: usize) {
 
 async fn check_steps(steps: usize) {
     let host = Host::new().await;
-    let tracks = host.runtime.shortcuts().is_on(Shortcut::WriteTracking);
+    let tracks = host
+        .runtime
+        .resources()
+        .shortcuts()
+        .is_on(Shortcut::WriteTracking);
     let mut config = RuntimeConfig::new(host.dir.path().join("run"), host.dir.path().join("state"));
     config.shortcuts = Shortcuts::without(&[Shortcut::WriteTracking, Shortcut::TmpfsArchives]);
-    let plain = Runtime::new(config).await.expect("a runtime");
+    let plain = common::open_containers(config).await.expect("a runtime");
     let program = include_str!("../programs/changing_memory.py");
     let (name, client) = start_program(&host, program).await;
     let (mut last, mut serial) = (PageImages::new(), None);
@@ -106,7 +109,15 @@ async fn check_steps(steps: usize) {
         (last, serial) = (whole, Some(dump.pages.serial));
     }
     let (copy, spec) = (unique("copy"), crate::common::spec());
-    let layers = host.layers_with(&copy, &host.runtime.layers(&name).expect("layers").upper);
+    let layers = host.layers_with(
+        &copy,
+        &host
+            .runtime
+            .resources()
+            .layers(&name)
+            .expect("layers")
+            .upper,
+    );
     let restored = host.runtime.restore(&copy, &spec, &layers, &images).await;
     restored.expect("restored");
     let restored = host.runtime.connect(&copy, &KEY).await.expect("connected");

@@ -15,7 +15,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tidepool_runtime::{
-    Finished, InitClient, JobRequest, Layers, Runtime, RuntimeConfig, SandboxName, SandboxSpec,
+    Containers, Finished, InitClient, JobRequest, Layers, Resources, RuntimeConfig, SandboxName,
+    SandboxSpec, State,
 };
 
 pub const KEY: [u8; 32] = [7; 32];
@@ -177,9 +178,23 @@ pub fn rootfs() -> PathBuf {
     root
 }
 
+pub async fn open_containers(config: RuntimeConfig) -> tidepool_runtime::Result<Containers> {
+    Containers::new(Resources::open(config).await?).await
+}
+
+/// Lists all sandboxes, including partly created and partly destroyed ones.
+pub async fn list_states(runtime: &Containers) -> Vec<(SandboxName, State)> {
+    let mut all = Vec::new();
+    for name in runtime.resources().names().expect("a list") {
+        let state = runtime.state(&name).await.expect("a state");
+        all.push((name, state));
+    }
+    all
+}
+
 /// A host with its own directories and cgroup, whose sandboxes are destroyed at the end.
 pub struct Host {
-    pub runtime: Runtime,
+    pub runtime: Containers,
     pub dir: tempfile::TempDir,
     pub cgroup_parent: String,
 }
@@ -213,7 +228,7 @@ impl Host {
             NEXT.fetch_add(1, Ordering::Relaxed)
         );
         let cgroup_parent = cfg.cgroup_parent.clone();
-        let runtime = Runtime::new(cfg).await.expect("runc is there");
+        let runtime = open_containers(cfg).await.expect("runc is there");
         if let Err(e) = &runtime.capabilities().criu {
             panic!("these tests need CRIU: {e}");
         }
@@ -317,7 +332,7 @@ impl Drop for Host {
                 .build()
                 .expect("a runtime");
             tokio.block_on(async {
-                for (name, _) in runtime.list().await.unwrap_or_default() {
+                for name in runtime.resources().names().unwrap_or_default() {
                     if let Err(e) = runtime.destroy(&name).await {
                         eprintln!("cannot remove {name}: {e}");
                     }

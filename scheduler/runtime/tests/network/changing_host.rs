@@ -6,9 +6,7 @@ use crate::common::{self, Host, eventually, output, sh};
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tidepool_runtime::{
-    LinkRange, Network, Runtime, RuntimeConfig, SandboxSpec, State, check_firewall,
-};
+use tidepool_runtime::{LinkRange, Network, RuntimeConfig, SandboxSpec, State, check_firewall};
 
 /// Answers each query, by UDP and by TCP, with its own address.
 const NAME_SERVER: &str = r#"
@@ -92,7 +90,7 @@ async fn restart(host: &mut Host, run_dir: &str, link_range: LinkRange) {
         link_range,
         ..RuntimeConfig::new(dir.join(run_dir), dir.join("state"))
     };
-    host.runtime = Runtime::new(config).await.expect("started");
+    host.runtime = common::open_containers(config).await.expect("started");
 }
 
 async fn wait_until(what: &str, is_done: impl Fn() -> bool) {
@@ -148,10 +146,10 @@ async fn flushed_firewall_leaves_the_host_closed_and_the_way_out_comes_back() {
 
     sh("iptables-nft -P FORWARD DROP; iptables-legacy -F; echo 0 >/proc/sys/net/ipv4/ip_forward");
     eventually(&client, CONNECT).await;
-    assert_eq!(host.runtime.list_network_problems(), []);
+    assert_eq!(host.runtime.resources().list_network_problems(), []);
     sh("iptables-nft -I FORWARD -j REJECT");
     wait_until("the operator's rule is reported", || {
-        !host.runtime.list_network_problems().is_empty()
+        !host.runtime.resources().list_network_problems().is_empty()
     })
     .await;
     host.runtime.destroy(&name).await.expect("destroyed");

@@ -12,7 +12,7 @@ use tidepool_proto::wire::{MAX_RECORD, array, request};
 use tidepool_proto::{CheckpointId, Epoch, ErrorKind, GcRound, SandboxId, TurnNo};
 
 use super::gc::{check_fence, load_gc_state};
-use super::sandboxes::{load_owned_sandbox, load_sandbox, save_sandbox};
+use super::sandboxes::{load_owned_sandbox, load_sandbox, remove_rows, save_sandbox};
 use super::{
     HandlerResult, accept, accept_unchanged, check_len, check_name, parse_sandbox_id, refuse,
 };
@@ -78,7 +78,7 @@ pub(crate) fn import_sandbox(
     let mut writes = Vec::from(HISTORY.map(|table| Write::DeletePrefix {
         prefix: keys::of_sandbox(table, &id),
     }));
-    writes.extend(super::rows::remove_rows(state, &id)?);
+    writes.extend(remove_rows(state, &id)?);
     let stale = [keys::tombstone(&id), keys::labels(&id)];
     writes.extend(stale.map(|key| Write::Delete { key }));
     writes.push(save_sandbox(&id, &sandbox));

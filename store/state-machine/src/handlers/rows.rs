@@ -49,12 +49,6 @@ pub(crate) fn write_sandbox_row(
     accept(Reply::Done, writes)
 }
 
-/// Deletes all rows of a sandbox, if it has any.
-pub(super) fn remove_rows(state: &dyn KvRead, id: &SandboxId) -> Result<Option<Write>, Refusal> {
-    let prefix = keys::of_sandbox(Table::SandboxRow, id);
-    Ok(state.get(&prefix)?.map(|_| Write::DeletePrefix { prefix }))
-}
-
 fn put(key: Vec<u8>, value: Vec<u8>) -> Write {
     Write::Put { key, value }
 }

@@ -250,7 +250,7 @@ pub(crate) fn remove_sandbox(
             prefix: keys::of_sandbox(table, &id),
         });
     }
-    writes.extend(super::rows::remove_rows(state, &id)?);
+    writes.extend(remove_rows(state, &id)?);
     accept(Reply::Removed { name }, writes)
 }
 
@@ -448,4 +448,10 @@ fn save_manifest(
         value: row.encode(),
     };
     Ok(vec![Write::Put { key, value }, manifest])
+}
+
+/// Deletes all rows of a sandbox, if it has any.
+pub(super) fn remove_rows(state: &dyn KvRead, id: &SandboxId) -> Result<Option<Write>, Refusal> {
+    let prefix = keys::of_sandbox(Table::SandboxRow, id);
+    Ok(state.get(&prefix)?.map(|_| Write::DeletePrefix { prefix }))
 }

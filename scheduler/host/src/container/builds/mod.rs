@@ -137,7 +137,10 @@ impl ContainerExecutor {
             ended = self.follow_job(name, command, output) => ended,
             () = self.client.closed() => Err(BuildError::cancelled()),
         };
-        let oom_kills = runtime.count_oom_kills(name).unwrap_or_default();
+        let oom_kills = runtime
+            .resources()
+            .count_oom_kills(name)
+            .unwrap_or_default();
         runtime.destroy(name).await.map_err(HostError::from)?;
         let (exit_code, mut notes) = (exit_code?, watch.finish());
         if oom_kills > 0 {
@@ -239,7 +242,7 @@ impl ContainerExecutor {
             runtime.create_for_build(name, &self.spec, &layers, &self.init_key, Vec::new());
         let (_watch, file, client) = (created.await?, dir.join(ONLY_ENTRY), &self.client);
         let outbound = &self.host.outbound;
-        let fetched = runtime.run_in_network(name, || {
+        let fetched = runtime.resources().run_in_network(name, || {
             let own = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build();

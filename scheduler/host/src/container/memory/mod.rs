@@ -12,7 +12,7 @@ pub(super) mod pages;
 pub(super) mod shared_images;
 mod staged_images;
 
-use tidepool_runtime::Runtime;
+use tidepool_runtime::Containers;
 
 use self::dumps::Dumps;
 use self::packs::PackCache;
@@ -39,7 +39,7 @@ impl ProcessMemory {
         limits: &Limits,
         disks: &Disks,
         store: &Store,
-        runtime: &Runtime,
+        runtime: &Containers,
     ) -> Result<Self> {
         let space = disks.space.clone();
         let dumps = Dumps::new(state.dumps(), limits.dump_bytes, state.sandboxes(), space);

@@ -5,22 +5,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tidepool_runtime::{PageServerState, Runtime, SandboxError, SandboxName};
+use tidepool_runtime::{Containers, PageServerState, SandboxError, SandboxName};
 
 use crate::container::memory::packs::{PackCache, PackClaim};
 use crate::error::{Context, Result};
 
 pub(crate) struct PageServers {
     pub(crate) packs: Arc<PackCache>,
-    runtime: Runtime,
+    runtime: Containers,
     claims: Mutex<HashMap<SandboxName, Arc<PackClaim>>>,
 }
 
 impl PageServers {
     /// Takes over the servers of an earlier daemon. Their processes may be waiting for a pack.
-    pub(crate) async fn adopt(packs: Arc<PackCache>, runtime: Runtime) -> Result<Self> {
+    pub(crate) async fn adopt(packs: Arc<PackCache>, runtime: Containers) -> Result<Self> {
         let mut claims = HashMap::new();
-        for name in runtime.names()? {
+        for name in runtime.resources().names()? {
             match runtime.read_page_server_state(&name)? {
                 PageServerState::Unneeded => {}
                 PageServerState::Failed(_) => runtime.kill(&name).await?,

@@ -107,7 +107,11 @@ impl ContainerHost {
         // Lazy processes share no pages, neither with each other nor with their next child.
         let limit = spec.memory_bytes.unwrap_or(u64::MAX);
         let fits_twice = processes.bytes <= (limit - MAX_LAZY_MARGIN.min(limit / 4)) / 2;
-        Ok(self.runtime.shortcuts().is_on(Shortcut::LazyMemory)
+        Ok(self
+            .runtime
+            .resources()
+            .shortcuts()
+            .is_on(Shortcut::LazyMemory)
             && processes.bytes >= self.lazy_memory_from
             && fits_twice)
     }
@@ -158,7 +162,7 @@ impl ContainerHost {
         let Some(digest) = self.store.open_spec(manifest)?.init else {
             return Ok(());
         };
-        let inits = self.runtime.inits();
+        let inits = self.runtime.resources().inits();
         if let Err(missing) = inits.install_from(&images.dir.path(), &digest)
             && !fetch_old_init(&self.images, &self.store.key, inits, &digest).await?
         {

@@ -21,7 +21,7 @@ pub(super) async fn upgrade_state(host: &HostContext) -> Result<()> {
         return Ok(());
     }
     old_sandboxes::link_old_sandboxes(&host.state, &host.disks.trash)?;
-    if let Err(e) = host.runtime.share_old_inits().await {
+    if let Err(e) = host.backends.upgrade_state().await {
         // A full store must not keep the daemon from starting: only a daemon can free space.
         tracing::warn!(error = %e, "cannot share older init programs, the next start tries again");
         return Ok(());

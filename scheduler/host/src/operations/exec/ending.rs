@@ -97,7 +97,7 @@ impl EndedCommand {
         // After a failed commit, open the job again. Later checkpoints then keep its result for a
         // retry, if this host can dump init.
         if ended.is_err()
-            && host.runtime.can_save_processes()
+            && (host.backends.choose(&sandbox.record.spec)).is_ok_and(|b| b.can_save_processes())
             && let Some(running) = &mut state.running
         {
             running.jobs.insert(key.clone(), None);

@@ -7,10 +7,10 @@ use super::rpc::{
     CriuOptions, CriuWorker, Notification, Operation, Watch, WorkerKind, encode_path,
 };
 use super::target::CriuTarget;
-use crate::container::cgroup_move::ExpectedMove;
-use crate::container::stage::Stage;
-use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, SandboxError};
+use crate::resources::cgroup_move::ExpectedMove;
+use crate::root::stage::Stage;
+use crate::root::user_namespace::run_as_root_inside;
 use crate::shortcuts::Shortcut;
 use std::fs::File;
 use std::path::Path;

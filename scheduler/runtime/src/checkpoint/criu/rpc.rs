@@ -9,7 +9,7 @@ use crate::error::{Context, Result, SandboxError};
 use crate::network::netns;
 use crate::processes::read_lossy;
 use crate::programs;
-use crate::record::Record;
+use crate::resources::record::Record;
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;

@@ -8,7 +8,7 @@ use super::external_mounts::ContainerMounts;
 use super::rpc::ExternalMount;
 use crate::checkpoint::frozen::sandbox::kernel_device;
 use crate::checkpoint::images::edits::Images;
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::collections::HashMap;

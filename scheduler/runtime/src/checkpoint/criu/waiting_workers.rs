@@ -1,11 +1,11 @@
 //! CRIU workers that are started ahead, one for each sandbox that was dumped a moment ago.
 //!
-//! `Runtime` starts them while the sandbox runs, and `dump` takes them.
+//! `Containers` starts them while the sandbox runs, and `dump` takes them.
 
 use super::rpc::{Criu, CriuWorker, WorkerKind};
 use crate::config::SandboxName;
 use crate::error::Result;
-use crate::record::Record;
+use crate::resources::record::Record;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs;

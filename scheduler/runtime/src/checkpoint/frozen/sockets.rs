@@ -4,7 +4,7 @@
 //! None of them blocks: a duplicate shares its flags with the sandbox, which may have set any.
 
 use crate::checkpoint::repairs::files::file_metadata::Owner;
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;

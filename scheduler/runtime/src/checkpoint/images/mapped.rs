@@ -5,12 +5,12 @@
 //! `docs/design/45-user-namespaces.md`.
 
 use super::edits::Edit;
-use crate::container::stage::{MountCopy, Stage};
-use crate::container::user_namespace;
 use crate::error::{Context, Result, SandboxError};
-use crate::id_range::IdRange;
 use crate::mount_table::{create_scratch, remove_scratch};
-use crate::record::Record;
+use crate::resources::id_range::IdRange;
+use crate::resources::record::Record;
+use crate::root::stage::{MountCopy, Stage};
+use crate::root::user_namespace;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;

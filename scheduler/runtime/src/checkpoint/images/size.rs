@@ -1,13 +1,13 @@
-//! Estimates the size of process images before a dump, for [`crate::Runtime::estimate_images`].
+//! Estimates the size of process images before a dump, for [`crate::Containers::estimate_images`].
 //!
 //! CRIU writes the pages of each process, even those that processes share after a fork. So the
 //! images of a sandbox can be much larger than its memory.
 
 use crate::checkpoint::frozen::sandbox::FrozenSandbox;
 use crate::checkpoint::repairs::sockets::tcp::count_queued_bytes;
-use crate::container::cgroup::Cgroups;
 use crate::error::Result;
 use crate::processes::{find_deleted_files, find_field, find_living_thread, read_lossy};
+use crate::resources::cgroup::Cgroups;
 use std::collections::BTreeMap;
 
 /// Room for the descriptions of a process: its mappings, descriptors and threads.

@@ -12,9 +12,9 @@ use crate::checkpoint::criu::target::CriuTarget;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::{FrozenSandbox, open_path};
 use crate::checkpoint::images::edits::Images;
-use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Result, SandboxError};
 use crate::network::netns;
+use crate::root::user_namespace::run_as_root_inside;
 use std::io;
 use std::path::PathBuf;
 

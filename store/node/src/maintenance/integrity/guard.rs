@@ -82,7 +82,7 @@ impl CheckpointGuard {
         let mut roots = header
             .map_err(|e| RequestError::invalid(e.to_string()))?
             .links;
-        roots.extend(manifest.into_iter().flat_map(list_own_roots));
+        roots.extend(manifest.into_iter().flat_map(Manifest::own_roots));
         if roots.is_empty() {
             return unchanged;
         }
@@ -165,13 +165,6 @@ impl CheckpointGuard {
     }
 }
 
-/// Leaves the image out. It is the same in all checkpoints, and the first one rests on its record.
-fn list_own_roots(manifest: &Manifest) -> Vec<ChunkName> {
-    let processes = manifest.processes.as_ref().map(|p| p.tree);
-    let trees = processes.into_iter().chain([manifest.upper]);
-    trees.map(|tree| ChunkName(tree.0)).collect()
-}
-
 fn parse_base(commit: &request::Commit) -> Option<CheckpointId> {
     commit.base[..].try_into().ok().map(CheckpointId)
 }
@@ -192,7 +185,7 @@ fn load_roots(
     };
     let manifest = Manifest::decode(ManifestRow::decode(&row)?.manifest);
     let manifest = manifest.map_err(|e| RequestError::corruption(e.to_string()))?;
-    Ok(Some(list_own_roots(&manifest)))
+    Ok(Some(manifest.own_roots().collect()))
 }
 
 /// Returns `None` for a commit that the shard has applied before, or refuses anyway.

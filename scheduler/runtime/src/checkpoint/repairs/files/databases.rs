@@ -5,9 +5,9 @@
 
 use super::open_files::{FileId, OpenFile, is_go, read_header};
 use crate::checkpoint::frozen::memory_scan::ProcessMemory;
-use crate::container::device_number::{DEVICE_PATH, ReportedDevices, SPARE_DEVICE};
 use crate::error::{Context, Result};
 use crate::processes::{read_lossy, read_process};
+use crate::root::device_number::{DEVICE_PATH, ReportedDevices, SPARE_DEVICE};
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Read};

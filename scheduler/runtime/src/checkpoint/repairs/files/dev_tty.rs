@@ -4,9 +4,9 @@
 //! `dump` makes their holders open the same terminal as `/dev/pts/N`, and dumps again.
 
 use crate::checkpoint::frozen::ptrace::{OpenDescriptor, StoppedThreads};
-use crate::container::cgroup::Cgroups;
 use crate::error::{Context, Result};
 use crate::processes::{find_field, read_lossy};
+use crate::resources::cgroup::Cgroups;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, major, makedev, minor, openat2};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::cell::LazyCell;

@@ -1,7 +1,7 @@
 //! Owners, modes and times of the files that `removed_dirs` and `socket_files` make in a sandbox.
 
 use crate::checkpoint::frozen::sandbox::{open_inside, own_link};
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;

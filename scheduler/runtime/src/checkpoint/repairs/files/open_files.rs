@@ -5,10 +5,10 @@
 //! `docs/design/49-file-identity.md`.
 
 use crate::checkpoint::frozen::sandbox::open_path;
-use crate::container::device_number::LIBRARY_NAME;
 use crate::error::{Context, Result};
 use crate::files::{read_json, write_atomically};
 use crate::processes::{Process, find_living_thread, read_lossy, read_process};
+use crate::root::device_number::LIBRARY_NAME;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

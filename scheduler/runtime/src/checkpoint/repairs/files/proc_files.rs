@@ -10,7 +10,7 @@ use crate::checkpoint::frozen::sandbox::{Descriptor, FrozenSandbox, is_same_file
 use crate::checkpoint::images::edits::{Images, file, regular, remap};
 use crate::checkpoint::images::format::Message;
 use crate::checkpoint::repairs::processes::stand_ins::read_threads;
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use rustix::fs::{fstat, stat};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

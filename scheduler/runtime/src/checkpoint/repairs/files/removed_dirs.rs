@@ -10,7 +10,7 @@ use crate::checkpoint::frozen::sandbox::{
     FrozenSandbox, kernel_device, open_inside, open_path, strip_deleted,
 };
 use crate::checkpoint::images::edits::{Images, file, ghost, regular, remap};
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, StatxFlags, fstat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

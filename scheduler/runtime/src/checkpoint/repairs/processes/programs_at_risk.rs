@@ -1,6 +1,6 @@
 //! Names the restored programs that depend on state which Linux lets nobody restore or renew.
 //!
-//! `survey` notes the CPU times at a dump, and `Runtime` asks for the warning after a restore. See
+//! `survey` notes the CPU times at a dump, and `Containers` reads the warning after a restore. See
 //! `docs/design/38-programs-at-risk.md`.
 
 use crate::checkpoint::frozen::sandbox::{FrozenSandbox, INIT_PID};

@@ -3,14 +3,14 @@
 //! Such a thread sleeps in the kernel until its child calls `exec` or ends. If the child is frozen
 //! before that, CRIU cannot seize the parent: it tries for ten seconds and the dump fails.
 //!
-//! So `Runtime` and `dump` freeze sandboxes with [`freeze_for_dump`], which avoids such moments.
+//! So `Containers` and `dump` freeze sandboxes with [`freeze_for_dump`], which avoids such moments.
 
 use std::time::{Duration, Instant};
 
 use super::calls::thaw_sandbox;
-use crate::container::cgroup::Cgroups;
 use crate::error::{Result, SandboxError};
 use crate::processes::{is_sleeping_in, list_threads};
+use crate::resources::cgroup::Cgroups;
 
 /// Kernel functions in which a parent waits for its `vfork` child, as `wchan` names them.
 const WAIT_FUNCTIONS: [&str; 4] = ["kernel_clone", "wait_for_vfork_done", "_do_fork", "do_fork"];

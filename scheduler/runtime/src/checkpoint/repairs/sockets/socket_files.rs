@@ -14,8 +14,8 @@ use crate::checkpoint::images::edits::{Images, file};
 use crate::checkpoint::repairs::files::file_metadata::{
     FileMetadata, edit_dir, make_temporary_name,
 };
-use crate::id_range::IdRange;
-use crate::record::Record;
+use crate::resources::id_range::IdRange;
+use crate::resources::record::Record;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, fstat};
 use rustix::net::{SocketAddrUnix, SocketType, sockopt};
 use rustix::thread::UnshareFlags;

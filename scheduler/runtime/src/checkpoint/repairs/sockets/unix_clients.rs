@@ -14,8 +14,8 @@ use crate::checkpoint::frozen::sockets::{
     without_blocking,
 };
 use crate::checkpoint::repairs::files::file_metadata::Owner;
-use crate::id_range::IdRange;
 use crate::processes::find_field;
+use crate::resources::id_range::IdRange;
 use rustix::event::PollFlags;
 use rustix::fs::{fcntl_getfl, fcntl_setfl, fstat};
 use rustix::net::{AddressFamily, RecvFlags, Shutdown, SocketFlags, sockopt};

@@ -3,8 +3,8 @@
 use super::saved::SavedCall;
 use super::shared::report_cut_call;
 use crate::checkpoint::frozen::ptrace::StoppedThreads;
-use crate::container::cgroup::Cgroups;
 use crate::error::Result;
+use crate::resources::cgroup::Cgroups;
 
 pub(crate) fn thaw_sandbox(cgroups: &Cgroups, cgroup: &str) -> Result<()> {
     cgroups.set_frozen(cgroup, false)

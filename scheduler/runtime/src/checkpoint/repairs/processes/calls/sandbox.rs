@@ -10,9 +10,9 @@ use crate::checkpoint::frozen::ptrace::StoppedThreads;
 use crate::checkpoint::frozen::sandbox::INIT_PID;
 use crate::checkpoint::frozen::sockets::run_on_own_thread;
 use crate::checkpoint::frozen::tracee::CODE_64;
-use crate::container::cgroup::Cgroups;
 use crate::error::{Context, Result};
 use crate::processes::{find_tracer, list_threads, read_lossy, read_task_state};
+use crate::resources::cgroup::Cgroups;
 use std::collections::HashMap;
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! A boot id of a sandbox's own, in place of the host's. `Runtime::mount_boot_id` calls this.
+//! A boot id of a sandbox's own, in place of the host's. `Containers::mount_boot_id` calls this.
 //!
 //! The id is a file of the sandbox, so checkpoints keep it. Its mount begins and ends inside the
 //! container, so CRIU restores it without help. The OCI runtime refuses mounts at that place.

@@ -1,8 +1,8 @@
 //! The cgroup of the processes that outlive their daemon. The end of a pod or a container kills all
 //! that stay in its own cgroup, but not the sandboxes that they serve.
 
-use crate::container::cgroup::Cgroups;
 use crate::error::Result;
+use crate::resources::cgroup::Cgroups;
 
 /// All daemons of a machine share it, and it stays.
 const CGROUP: &str = "tidepool-helpers";

@@ -1,4 +1,4 @@
-//! Lets other work overlap the kernel's wait before a process moves into a cgroup. `Runtime` and
+//! Lets other work overlap the kernel's wait before a process moves into a cgroup. `Containers` and
 //! `direct_restore` use this.
 //!
 //! A move waits about 10 ms for a grace period of RCU, unless another one was asked for just before.

@@ -4,14 +4,14 @@
 //! directories, and it owns only files that are mounted with mapped ids. So the host mounts
 //! everything here first: see `docs/design/45-user-namespaces.md`.
 //!
-//! `Runtime` fills the stage, and `oci_config` names its paths.
+//! `Containers` fills the stage, and `oci_config` names its paths.
 
 use super::device_number;
 use crate::config::HostMount;
 use crate::error::{Context, Result, SandboxError};
-use crate::id_range::IdRange;
 use crate::mount_table::remove_tree;
 use crate::network::netns;
+use crate::resources::id_range::IdRange;
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
 use rustix::mount::{
@@ -48,7 +48,7 @@ impl Stage<'_> {
     }
 
     /// The mount points for the hierarchies of cgroup version 1.
-    pub(super) fn cgroups(self) -> PathBuf {
+    pub(crate) fn cgroups(self) -> PathBuf {
         self.0.join("cgroups")
     }
 

@@ -2,10 +2,10 @@
 //!
 //! Root inside a sandbox is the first id of its range: see `docs/design/45-user-namespaces.md`.
 //!
-//! `Runtime` claims a range when it creates or restores a sandbox, and releases it in `destroy`.
+//! `Resources` claims a range when it creates or restores a sandbox, and releases it in `destroy`.
 
-use crate::claims;
 use crate::error::{Result, SandboxError};
+use crate::resources::claims;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::path::Path;

@@ -1,11 +1,11 @@
-//! The methods of [`Runtime`] that dump the processes of a sandbox.
+//! The methods of [`Containers`] that dump the processes of a sandbox.
 
-use super::Runtime;
+use super::containers::Containers;
 use crate::checkpoint::{self, DumpedPages, Reuse};
 use crate::config::SandboxName;
-use crate::container::stage::Stage;
 use crate::error::{Context, Result, SandboxError, blocking};
 use crate::inits;
+use crate::root::stage::Stage;
 use crate::shortcuts::Shortcut;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ impl Dump {
     }
 }
 
-impl Runtime {
+impl Containers {
     /// Writes images of all processes into `images`, which must be empty or absent.
     ///
     /// Afterwards the sandbox is running or paused as before, even after a [`SandboxError::Dump`].
@@ -45,12 +45,16 @@ impl Runtime {
     /// out the pages that `reuse` allows.
     pub async fn dump(&self, name: &SandboxName, images: &Path, reuse: Reuse) -> Result<Dump> {
         self.require_criu()?;
-        let record = match self.load_running(name) {
-            Ok(r) if !self.cgroups.is_empty(&r.cgroup) && !self.runc.awaits_start(name) => r,
+        let record = match self.resources.load_running(name) {
+            Ok(r)
+                if !self.resources.cgroups.is_empty(&r.cgroup) && !self.runc.awaits_start(name) =>
+            {
+                r
+            }
             Ok(_) => return Err(SandboxError::NotRunning(name.to_string())),
             Err(e) => return Err(e),
         };
-        let was_frozen = self.cgroups.is_frozen(&record.cgroup)?;
+        let was_frozen = self.resources.cgroups.is_frozen(&record.cgroup)?;
         fs::create_dir_all(images).context(|| format!("cannot create {}", images.display()))?;
         let init = Stage(&record.stage).init();
         let init = File::open(&init).context(|| format!("cannot open {}", init.display()))?;
@@ -70,12 +74,15 @@ impl Runtime {
     /// Makes sure that a CRIU worker waits for a sandbox, so that its start is no part of a freeze.
     /// A dump that finds none starts its own, and reports the errors.
     pub async fn prepare_dump(&self, name: &SandboxName) {
-        if !self.shortcuts().is_on(Shortcut::WaitingCriu) {
+        if !self.resources.shortcuts().is_on(Shortcut::WaitingCriu) {
             return;
         }
         let (this, own_name) = (self.clone(), name.clone());
         let start = blocking(move || {
-            let (record, bundle) = (this.load_running(&own_name)?, this.records.dir(&own_name));
+            let (record, bundle) = (
+                this.resources.load_running(&own_name)?,
+                this.resources.records.dir(&own_name),
+            );
             this.waiting_workers.start(&this.criu, &record, &bundle)
         });
         match start.await {
@@ -93,7 +100,8 @@ impl Runtime {
 
     /// Describes the system calls that were cut short since the last call, if there are any.
     pub fn take_cut_calls(&self, name: &SandboxName) -> Option<String> {
-        let calls = checkpoint::take_cut_calls(|| Some(self.records.get(name).ok()?.cgroup));
+        let calls =
+            checkpoint::take_cut_calls(|| Some(self.resources.records.get(name).ok()?.cgroup));
         (!calls.is_empty()).then(|| Vec::from_iter(calls).join("; "))
     }
 
@@ -101,17 +109,17 @@ impl Runtime {
     pub async fn estimate_images(&self, name: &SandboxName) -> Result<u64> {
         let (this, name) = (self.clone(), name.clone());
         blocking(move || {
-            let cgroup = this.load_running(&name)?.cgroup;
-            Ok(checkpoint::estimate_images(&this.cgroups, &cgroup)? + INIT_BYTES)
+            let cgroup = this.resources.load_running(&name)?.cgroup;
+            Ok(checkpoint::estimate_images(&this.resources.cgroups, &cgroup)? + INIT_BYTES)
         })
         .await
     }
 
     pub(super) fn prove_dump_shortcuts(&self) {
         let tried = self.require_criu();
-        let tried = tried.and_then(|()| self.criu.try_worker(&self.config.run_dir));
+        let tried = tried.and_then(|()| self.criu.try_worker(&self.resources.config.run_dir));
         let tried = tried.map_err(|e| e.to_string());
-        let shortcuts = self.shortcuts();
+        let shortcuts = self.resources.shortcuts();
         shortcuts.prove(Shortcut::WaitingCriu, || tried.clone().map(drop));
         shortcuts.prove(Shortcut::TmpfsArchives, || tried.clone().map(drop));
         shortcuts.prove(Shortcut::WriteTracking, || {

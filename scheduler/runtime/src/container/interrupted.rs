@@ -1,12 +1,13 @@
 //! Dumps and restores that an earlier daemon began and did not finish.
 //!
-//! The host daemon calls [`Runtime::finish_interrupted`] when it starts.
+//! The host daemon calls [`Containers::finish_interrupted`] when it starts.
 
-use super::Runtime;
+use super::containers::Containers;
 use crate::checkpoint::{CALL_NOTE, WORKER_LOG};
-use crate::container::stage::Stage;
 use crate::error::{Result, SandboxError, blocking};
 use crate::mount_table::remove_tree;
+use crate::resources::Resources;
+use crate::root::stage::Stage;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,24 +16,24 @@ use std::time::{Duration, Instant};
 /// A little more than the default time limit of CRIU.
 const WAIT_TIME: Duration = Duration::from_secs(150);
 
-impl Runtime {
+impl Containers {
     /// Waits for dumps and restores of an earlier daemon, and unmounts their process images.
     ///
     /// Call it before anything else is done with sandboxes, and before old images are removed.
     pub async fn finish_interrupted(&self) -> Result<()> {
         let this = self.clone();
         blocking(move || {
-            this.wait_for_or_kill_programs();
-            for name in this.records.names()? {
-                match this.records.get(&name) {
+            wait_for_or_kill_programs(&this.resources);
+            for name in this.resources.records.names()? {
+                match this.resources.records.get(&name) {
                     Ok(record) => {
                         remove_tree(&Stage(&record.stage).images())?;
-                        if this.records.dir(&name).join(CALL_NOTE).exists() {
+                        if this.resources.records.dir(&name).join(CALL_NOTE).exists() {
                             tracing::warn!(
                                 sandbox = %name,
                                 "a daemon died during a call in a process, ending the sandbox"
                             );
-                            this.kill_processes(&record)?;
+                            this.resources.kill_processes(&record)?;
                         }
                     }
                     Err(SandboxError::NotFound(_)) => {}
@@ -48,38 +49,38 @@ impl Runtime {
         })
         .await
     }
+}
 
-    /// Waits until neither CRIU nor the OCI runtime works for a sandbox, at most [`WAIT_TIME`].
-    ///
-    /// CRIU puts its own code into a sandbox's processes, so killing CRIU or resuming the sandbox
-    /// would break them. If they are dead, CRIU may never end, so this function kills it.
-    fn wait_for_or_kill_programs(&self) {
-        let until = Instant::now() + WAIT_TIME;
-        let mut logged = false;
-        while let Some(pid) = find_program(&self.config.run_dir) {
-            if Instant::now() > until {
-                tracing::warn!(pid, "a dump or restore of an earlier daemon does not end");
-                return;
-            }
-            if !logged {
-                tracing::info!(pid, "waiting for a dump or restore of an earlier daemon");
-                logged = true;
-            }
-            self.end_programs_of_dead_sandboxes();
-            std::thread::sleep(Duration::from_millis(20));
+/// Waits until neither CRIU nor the OCI runtime works for a sandbox, at most [`WAIT_TIME`].
+///
+/// CRIU puts its own code into a sandbox's processes, so killing CRIU or resuming the sandbox
+/// would break them. If they are dead, CRIU may never end, so this function kills it.
+fn wait_for_or_kill_programs(resources: &Resources) {
+    let until = Instant::now() + WAIT_TIME;
+    let mut logged = false;
+    while let Some(pid) = find_program(&resources.config.run_dir) {
+        if Instant::now() > until {
+            tracing::warn!(pid, "a dump or restore of an earlier daemon does not end");
+            return;
         }
+        if !logged {
+            tracing::info!(pid, "waiting for a dump or restore of an earlier daemon");
+            logged = true;
+        }
+        end_programs_of_dead_sandboxes(resources);
+        std::thread::sleep(Duration::from_millis(20));
     }
+}
 
-    fn end_programs_of_dead_sandboxes(&self) {
-        for name in self.records.names().unwrap_or_default() {
-            let record = self.records.get(&name);
-            if record.is_ok_and(|record| self.cgroups.is_empty(&record.cgroup))
-                && let Some(pid) = find_program(&self.records.dir(&name))
-            {
-                tracing::info!(sandbox = %name, pid, "ending a program of a dead sandbox");
-                // SAFETY: no pointers. CRIU leads a process group, or is in that of its runc.
-                unsafe { libc::kill(-(pid as i32), libc::SIGKILL) };
-            }
+fn end_programs_of_dead_sandboxes(resources: &Resources) {
+    for name in resources.records.names().unwrap_or_default() {
+        let record = resources.records.get(&name);
+        if record.is_ok_and(|record| resources.cgroups.is_empty(&record.cgroup))
+            && let Some(pid) = find_program(&resources.records.dir(&name))
+        {
+            tracing::info!(sandbox = %name, pid, "ending a program of a dead sandbox");
+            // SAFETY: no pointers. CRIU leads a process group, or is in that of its runc.
+            unsafe { libc::kill(-(pid as i32), libc::SIGKILL) };
         }
     }
 }

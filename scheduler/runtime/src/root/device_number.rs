@@ -1,5 +1,5 @@
 //! Gives programs a constant device number for the sandbox's files, by a preloaded library: see
-//! `docs/design/49-file-identity.md`. `Runtime` installs it into each new sandbox, and the host
+//! `docs/design/49-file-identity.md`. `Containers` installs it into each new sandbox, and the host
 //! updates it in older ones.
 //!
 //! The library lies among the sandbox's own files, so a checkpoint has the one that its processes

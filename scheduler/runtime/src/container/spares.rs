@@ -1,14 +1,14 @@
-//! The methods of [`Runtime`] that create a container before its sandbox is known.
+//! The methods of [`Containers`] that create a container before its sandbox is known.
 
-use super::{Created, Runtime};
+use super::containers::{Containers, Created};
 use crate::config::{Layers, SandboxName, SandboxSpec};
-use crate::container::first_files::FirstFiles;
-use crate::container::identity;
 use crate::container::oci_config::UserNamespace;
-use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Result, SandboxError, blocking};
 use crate::init_client::setup::{open_setup_pipe, write_setup};
-use crate::record::Record;
+use crate::resources::record::Record;
+use crate::root::first_files::FirstFiles;
+use crate::root::identity;
+use crate::root::user_namespace::run_as_root_inside;
 use std::io::PipeWriter;
 use tidepool_init::auth::Key;
 
@@ -34,7 +34,7 @@ impl SandboxSpec {
     }
 }
 
-impl Runtime {
+impl Containers {
     /// Does the slow part of [`Self::create`], on an empty upper and with this host's own init.
     pub async fn create_spare(
         &self,
@@ -71,8 +71,8 @@ impl Runtime {
             setup,
         } = spare;
         // While it waited, its process may have been killed, or frozen by a lease guard.
-        if self.cgroups.list_processes(&record.cgroup)? != [created.init_pid]
-            || self.cgroups.is_frozen(&record.cgroup)?
+        if self.resources.cgroups.list_processes(&record.cgroup)? != [created.init_pid]
+            || self.resources.cgroups.is_frozen(&record.cgroup)?
         {
             return Err(SandboxError::NotRunning(record.name.to_string()));
         }

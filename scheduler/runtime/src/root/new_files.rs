@@ -1,5 +1,5 @@
 //! The files with which a new sandbox hides restores from its programs: see
-//! `docs/design/49-file-identity.md`. `Runtime` calls this.
+//! `docs/design/49-file-identity.md`. `Containers` calls this.
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::fs::{File, Permissions};

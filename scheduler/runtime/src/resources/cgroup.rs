@@ -3,7 +3,7 @@
 //! Freezing writes to the cgroup directly instead of running the OCI runtime: that takes a
 //! millisecond, and every turn waits for it.
 //!
-//! `Runtime`, `checkpoint` and `SandboxFreezer` use [`Cgroups`].
+//! `Resources`, the back ends and `SandboxFreezer` use [`Cgroups`].
 
 use crate::config::TotalLimits;
 use crate::error::{Context, Result, SandboxError};

@@ -1,10 +1,10 @@
 //! User namespaces of sandboxes, and work on files in the name of a sandbox's root.
 //!
-//! `Runtime` and `mapped_images` create namespaces here. The host writes into a sandbox's overlay
+//! `Containers` and `checkpoint` create namespaces here. The host writes into a sandbox's overlay
 //! through [`run_as_root_inside`].
 
 use crate::error::{Context, Result, SandboxError};
-use crate::id_range::IdRange;
+use crate::resources::id_range::IdRange;
 use std::fs;
 use std::io::{self, PipeReader, PipeWriter, Read};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};

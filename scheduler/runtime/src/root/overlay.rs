@@ -3,14 +3,14 @@
 //! The layers are mounted with mapped ids. So their files keep the ids that the sandbox sees, and
 //! every sandbox can have another id range: see `docs/design/45-user-namespaces.md`.
 //!
-//! `Runtime` mounts the overlay before it creates or restores a container.
+//! `Containers` mounts the overlay before it creates or restores a container.
 
 use super::stage::{MountCopy, Stage, make_private};
 use super::user_namespace::run_as_root_inside;
 use crate::config::Layers;
 use crate::error::{Context, Result, SandboxError};
-use crate::id_range::IdRange;
 use crate::mount_table::{create_scratch, remove_scratch};
+use crate::resources::id_range::IdRange;
 use rustix::fs::StatVfsMountFlags;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;

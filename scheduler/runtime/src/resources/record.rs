@@ -1,4 +1,4 @@
-//! The records that `Runtime` keeps on disk, one for each sandbox of the host.
+//! The records that `Resources` keeps on disk, one for each sandbox of the host.
 //!
 //! A record is written before its sandbox's kernel objects are created, and removed last. So a
 //! restarted daemon knows its sandboxes, and a clean-up after a crash finds everything.
@@ -6,8 +6,8 @@
 use crate::config::{Layers, Network, RuntimeConfig, SandboxName, SandboxSpec};
 use crate::error::{Context, Result, SandboxError};
 use crate::files::{read_json, write_atomically};
-use crate::id_range::IdRange;
 use crate::mount_table::remove_tree;
+use crate::resources::id_range::IdRange;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
@@ -105,15 +105,9 @@ impl Records {
         let this = Self {
             run_dir: run_dir.to_owned(),
         };
-        for dir in [this.runc_root(), this.sandboxes()] {
-            fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
-        }
+        let dir = this.sandboxes();
+        fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
         Ok(this)
-    }
-
-    /// Returns the directory in which the OCI runtime keeps its own state.
-    pub(crate) fn runc_root(&self) -> PathBuf {
-        self.run_dir.join("runc")
     }
 
     fn sandboxes(&self) -> PathBuf {
@@ -172,12 +166,9 @@ impl Records {
         Ok(names)
     }
 
-    /// Removes the directories of a sandbox, its record included.
+    /// Removes the directory of a sandbox, its record included.
     pub(crate) fn remove(&self, name: &SandboxName) -> Result<()> {
-        for dir in [self.runc_root().join(name.as_str()), self.dir(name)] {
-            remove_tree(&dir)?;
-        }
-        Ok(())
+        remove_tree(&self.dir(name))
     }
 }
 

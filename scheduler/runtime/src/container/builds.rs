@@ -1,16 +1,15 @@
-//! The methods of [`Runtime`] for the container of a build's command, which is never dumped.
+//! The methods of [`Containers`] for the container of a build's command, which is never dumped.
 
-use super::Runtime;
+use super::containers::Containers;
 use crate::config::{Layers, SandboxName, SandboxSpec};
 use crate::container::call_watch::CallWatch;
-use crate::container::first_files::FirstFiles;
 use crate::container::oci_config::UserNamespace;
-use crate::container::user_namespace::run_as_root_inside;
 use crate::error::{Context, Result, blocking};
 use crate::files::{read_json, write_unsynced};
 use crate::init_client::setup::pipe_setup;
-use crate::network::netns;
-use crate::record::Record;
+use crate::resources::record::Record;
+use crate::root::first_files::FirstFiles;
+use crate::root::user_namespace::run_as_root_inside;
 use rustix::mount::MountFlags;
 use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -40,7 +39,7 @@ pub enum MemorySource {
     },
 }
 
-impl Runtime {
+impl Containers {
     /// Like [`Self::create`], but adds only the network's files to the root.
     pub async fn create_for_build(
         &self,
@@ -54,8 +53,11 @@ impl Runtime {
             let record = self
                 .create_resources(name, spec, layers, UserNamespace::Host)
                 .await?;
-            let (own_record, own_spec, bundle) =
-                (record.clone(), spec.clone(), self.records.dir(name));
+            let (own_record, own_spec, bundle) = (
+                record.clone(),
+                spec.clone(),
+                self.resources.records.dir(name),
+            );
             let watch =
                 blocking(move || prepare_bundle(&own_record, &own_spec, &mounts, &bundle)).await?;
             self.create_container(&record, spec, pipe_setup(spec, key)?)
@@ -64,15 +66,6 @@ impl Runtime {
         };
         let created = create.await;
         self.clean_up_failure(name, created).await
-    }
-
-    /// Runs work on a new thread, whose sockets reach only as far as the container's. It blocks.
-    pub fn run_in_network<T: Send>(
-        &self,
-        name: &SandboxName,
-        work: impl FnOnce() -> T + Send,
-    ) -> Result<T> {
-        netns::run_inside(&self.records.get(name)?.netns, || Ok(work()))
     }
 }
 

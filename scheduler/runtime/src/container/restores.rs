@@ -1,22 +1,27 @@
-//! The methods of [`Runtime`] that create a sandbox from process images.
+//! The methods of [`Containers`] that create a sandbox from process images.
 
-use super::restore_limits::widen_limits;
-use super::{Created, Runtime, find_created};
+use super::containers::{Containers, Created, find_created};
+use super::restore_limits::{narrow_limits, widen_limits};
 use crate::checkpoint::{self, DirectRestore, LazyRestore, PageServerState};
 use crate::config::{Layers, SandboxName, SandboxSpec, TotalLimits};
-use crate::container::identity;
 use crate::container::oci_config::{DEFAULT_PIDS, UserNamespace};
-use crate::container::runc::ContainerState;
 use crate::error::{Context, Result, SandboxError, blocking};
-use crate::processes::has_ended;
-use crate::record::Record;
-use crate::shortcuts::Shortcut;
+use crate::resources::record::Record;
+use crate::root::identity;
 use std::path::Path;
 
 /// Both versions of cgroups take this for no limit.
 const ALL_MEMORY: u64 = i64::MAX as u64;
 
-impl Runtime {
+/// The ways in which restored processes may differ from the dumped ones.
+pub struct RestoreWarnings {
+    /// The open files whose numbers the restore could not keep.
+    pub lost_identities: Option<String>,
+    /// The programs that may go wrong, with the reasons.
+    pub programs_at_risk: Option<String>,
+}
+
+impl Containers {
     /// Creates a sandbox from process images and the layers that belong to them. It runs at once.
     ///
     /// Its name may differ from the original's. Its init must be installed: see
@@ -56,7 +61,7 @@ impl Runtime {
         spec.validate()?;
         let restore = async {
             let widened = widen_limits(spec);
-            let record = self.claim_resources(name, &widened, layers).await?;
+            let record = self.resources.claim(name, &widened, Some(layers)).await?;
             let target = self.criu_target(record, images);
             let (this, own, limits) = (self.clone(), target.clone(), widened.clone());
             let start_criu = blocking(move || {
@@ -76,10 +81,13 @@ impl Runtime {
             let init_pid = checkpoint::restore_processes(&target, direct, lazy).await?;
             let (this, spec) = (self.clone(), spec.clone());
             blocking(move || {
-                let pids = this.cgroups.list_processes(&target.record.cgroup)?;
+                let pids = this
+                    .resources
+                    .cgroups
+                    .list_processes(&target.record.cgroup)?;
                 checkpoint::note_risks(&pids, &target.images, &target.bundle)
                     .context(|| "cannot note the programs at risk".into())?;
-                this.narrow_limits(&target.record, &spec)
+                narrow_limits(&this.resources, &target.record, &spec)
             })
             .await?;
             find_created(init_pid)
@@ -88,48 +96,30 @@ impl Runtime {
         self.clean_up_failure(name, restored).await
     }
 
-    /// Names the open files whose numbers the restore of this sandbox could not keep.
-    pub fn describe_lost_identities(&self, name: &SandboxName) -> Option<String> {
-        checkpoint::read_identity_warning(&self.records.dir(name))
-    }
-
-    /// Names the restored programs that may go wrong, with the reasons.
-    pub fn describe_programs_at_risk(&self, name: &SandboxName) -> Option<String> {
-        checkpoint::read_risks(&self.records.dir(name))
+    /// Reads the warnings of the restore that created this sandbox.
+    pub fn read_restore_warnings(&self, name: &SandboxName) -> RestoreWarnings {
+        let bundle = self.resources.records.dir(name);
+        RestoreWarnings {
+            lost_identities: checkpoint::read_identity_warning(&bundle),
+            programs_at_risk: checkpoint::read_risks(&bundle),
+        }
     }
 
     /// Returns whether a sandbox depends on a page server. One that is absent does not.
     pub fn read_page_server_state(&self, name: &SandboxName) -> Result<PageServerState> {
-        checkpoint::read_page_server_state(&self.records.dir(name))
+        checkpoint::read_page_server_state(&self.resources.records.dir(name))
     }
 
     /// Restricts the cgroups for a restore, as the OCI runtime does for a new container.
     fn restrict_cgroups(&self, record: &Record, spec: &SandboxSpec) -> Result<()> {
-        let attached = self.device_rules.apply(&self.cgroups, &record.cgroup);
+        let attached = self
+            .device_rules
+            .apply(&self.resources.cgroups, &record.cgroup);
         attached.context(|| "cannot restrict the devices of the sandbox".into())?;
         let limits = TotalLimits {
             memory_bytes: spec.memory_bytes.unwrap_or(ALL_MEMORY),
             pids: spec.pids.unwrap_or(DEFAULT_PIDS),
         };
-        self.cgroups.set_limits(&record.cgroup, limits)
-    }
-
-    /// Returns nothing for a container that has no running init, whoever has created it.
-    pub(super) async fn find_container(&self, record: &Record) -> Result<Option<ContainerState>> {
-        let Some(init_pid) = self.runc.read_foreign_init(&self.records.dir(&record.name)) else {
-            return self.runc.query_state(&record.name).await;
-        };
-        // Another process may have its pid by now, but not in this cgroup.
-        let pids = self.cgroups.list_processes(&record.cgroup);
-        let runs = pids.is_ok_and(|pids| pids.contains(&init_pid)) && !has_ended(init_pid);
-        let status = "running".into();
-        Ok(runs.then_some(ContainerState { status, init_pid }))
-    }
-
-    pub(super) fn prove_restore_shortcuts(&self) {
-        let has_criu = || self.require_criu().map_err(|e| e.to_string());
-        let shortcuts = self.shortcuts();
-        shortcuts.prove(Shortcut::DirectRestore, has_criu);
-        shortcuts.prove(Shortcut::LazyMemory, checkpoint::try_lazy_memory);
+        self.resources.cgroups.set_limits(&record.cgroup, limits)
     }
 }

@@ -3,7 +3,7 @@
 //! The host daemon calls [`ProcessorShares::update`] several times a second. See
 //! `docs/design/35-processor-shares.md`.
 
-use super::Runtime;
+use super::Resources;
 use crate::config::SandboxName;
 use crate::error::Result;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ const BUSY_WEIGHT: u32 = 6;
 
 /// The recent processor use of all sandboxes of a host.
 pub struct ProcessorShares {
-    runtime: Runtime,
+    resources: Resources,
     shares: BTreeMap<SandboxName, Share>,
     updated: Instant,
 }
@@ -37,9 +37,9 @@ struct Share {
 
 impl ProcessorShares {
     /// Starts with no sandbox busy.
-    pub fn new(runtime: Runtime) -> Self {
+    pub fn new(resources: Resources) -> Self {
         Self {
-            runtime,
+            resources,
             shares: BTreeMap::new(),
             updated: Instant::now(),
         }
@@ -49,8 +49,8 @@ impl ProcessorShares {
     pub fn update(&mut self) -> Result<()> {
         let elapsed = std::mem::replace(&mut self.updated, Instant::now()).elapsed();
         let mut known = std::mem::take(&mut self.shares);
-        let cgroups = &self.runtime.cgroups;
-        for name in self.runtime.names()? {
+        let cgroups = &self.resources.cgroups;
+        for name in self.resources.names()? {
             let Some(mut share) = known.remove(&name).or_else(|| self.load_share(&name)) else {
                 continue;
             };
@@ -67,7 +67,7 @@ impl ProcessorShares {
 
     /// Returns nothing for a sandbox that is just being created or destroyed.
     fn load_share(&self, name: &SandboxName) -> Option<Share> {
-        let cgroup = self.runtime.records.get(name).ok()?.cgroup;
+        let cgroup = self.resources.records.get(name).ok()?.cgroup;
         Some(Share {
             cgroup,
             ..Share::default()

@@ -1,4 +1,4 @@
-//! The files that the host writes into a sandbox before a fresh init starts. `Runtime` writes them
+//! The files that a sandbox gets before a fresh init starts. `Containers` writes them
 //! for a container, and the agent of a microVM inside.
 
 use super::device_number::install_library;

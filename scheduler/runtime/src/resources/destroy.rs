@@ -1,35 +1,46 @@
-//! The methods of [`Runtime`] that kill and remove a sandbox, even a partly created one.
+//! The methods of [`Resources`] that kill and remove a sandbox, even a partly created one.
 
-use super::Runtime;
+use super::Resources;
 use crate::config::{Network, SandboxName};
-use crate::container::stage::Stage;
 use crate::error::{Result, SandboxError, blocking};
-use crate::id_range::IdRange;
 use crate::mount_table::unmount_all;
 use crate::network::netns;
 use crate::processes::has_ended;
-use crate::record::Record;
+use crate::resources::id_range::IdRange;
+use crate::resources::record::Record;
+use crate::root::stage::Stage;
 use std::fs;
 use std::time::{Duration, Instant};
 
 /// Time to wait for killed processes to end.
 const EXIT_TIME: Duration = Duration::from_secs(2);
 
-impl Runtime {
-    /// Kills all processes of a sandbox. [`Self::destroy`] removes the rest, which takes longer.
-    /// Succeeds if the sandbox is absent.
-    pub async fn kill(&self, name: &SandboxName) -> Result<()> {
-        let record = match self.records.get(name) {
-            Err(SandboxError::NotFound(_)) => return Ok(()),
-            record => record?,
-        };
-        let this = self.clone();
-        blocking(move || this.kill_processes(&record)).await
+impl Resources {
+    /// Kills all processes of a claim. [`Self::destroy`] removes the rest, which takes longer.
+    /// Succeeds if the claim is absent.
+    pub async fn kill(&self, claim: &SandboxName) -> Result<()> {
+        for name in self.list_members(claim)? {
+            let record = match self.records.get(&name) {
+                Err(SandboxError::NotFound(_)) => continue,
+                record => record.unwrap_or_else(|_| Record::of_name(&self.config, &name)),
+            };
+            let this = self.clone();
+            blocking(move || this.kill_processes(&record)).await?;
+        }
+        Ok(())
     }
 
-    /// Kills a sandbox and removes everything of it except its layers. Succeeds if it is absent.
+    /// Kills a claim and removes everything of it except its layers. Succeeds if it is absent.
     #[tracing::instrument(level = "debug", skip_all)]
-    pub async fn destroy(&self, name: &SandboxName) -> Result<()> {
+    pub async fn destroy(&self, claim: &SandboxName) -> Result<()> {
+        self.kill(claim).await?;
+        for name in self.list_members(claim)? {
+            self.remove_member(&name).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_member(&self, name: &SandboxName) -> Result<()> {
         let record = match self.records.get(name) {
             Ok(record) => Some(record),
             Err(SandboxError::NotFound(_)) => None,
@@ -38,16 +49,9 @@ impl Runtime {
                     sandbox = %name, error = %e,
                     "cannot read the sandbox's record, removing only its processes and directories"
                 );
-                let (this, named) = (self.clone(), Record::of_name(&self.config, name));
-                blocking(move || this.kill_processes(&named)).await?;
                 None
             }
         };
-        if let Some(record) = record.clone() {
-            let this = self.clone();
-            blocking(move || this.kill_processes(&record)).await?;
-        }
-        self.runc.forget(name)?;
         if let Some(record) = record.as_ref().filter(|r| r.network != Network::None) {
             self.networks.disconnect(record).await?;
         }
@@ -96,21 +100,18 @@ impl Runtime {
 
     /// Kills every process in the cgroup, and removes the cgroup.
     #[tracing::instrument(level = "debug", skip_all)]
-    pub(super) fn kill_processes(&self, record: &Record) -> Result<()> {
+    pub(crate) fn kill_processes(&self, record: &Record) -> Result<()> {
         let pids = self
             .cgroups
             .list_processes(&record.cgroup)
             .unwrap_or_default();
         self.cgroups.kill_and_remove(&record.cgroup)?;
-        self.waiting_workers.end(&record.name, None);
-        self.memory.forget(&record.name);
-        crate::checkpoint::take_cut_calls(|| Some(record.cgroup.clone()));
         wait_until_ended(&pids);
         Ok(())
     }
 
     fn remove_resources(&self, record: &Record) -> Result<()> {
-        // An interrupted runc may have created the cgroup again.
+        // An interrupted start may have created the cgroup again.
         self.cgroups.kill_and_remove(&record.cgroup)?;
         Stage(&record.stage).remove()?;
         if !record.is_vm {
@@ -127,6 +128,20 @@ impl Runtime {
         }
         Ok(())
     }
+}
+
+/// Awaits `destroy` if a start has failed, unless the failure is that the sandbox already existed.
+pub(crate) async fn clean_up_failure<T>(
+    name: &SandboxName,
+    result: Result<T>,
+    destroy: impl Future<Output = Result<()>>,
+) -> Result<T> {
+    if matches!(&result, Err(e) if !matches!(e, SandboxError::Exists(_)))
+        && let Err(e) = destroy.await
+    {
+        tracing::warn!(sandbox = %name, error = %e, "cannot remove a sandbox that failed to start");
+    }
+    result
 }
 
 /// Waits for killed processes, which leave their cgroup a moment before they end.

@@ -1,6 +1,6 @@
 //! Gives a fork its own host name and machine id, and restored processes new random numbers.
 //!
-//! `Runtime::restore` renews the random numbers, and `Runtime::renew_identity` the rest.
+//! `Containers::restore` renews the random numbers, and `Containers::renew_identity` the rest.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,8 +11,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::io::Errno;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::container::overlay::write_network_files;
 use crate::error::{Context, Result};
+use crate::root::overlay::write_network_files;
 
 /// `RNDRESEEDCRNG`.
 const RESEED: u32 = 0x5207;

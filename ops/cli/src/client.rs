@@ -5,9 +5,10 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
-use tidepool_host_client::{Call, Certificate, ClientError, Endpoint, HostClient, TEAM, calls};
+use tidepool_host_client::{
+    Call, Certificate, ClientError, Endpoint, HostClient, Notice, TEAM, calls,
+};
 use tidepool_proto::ErrorKind;
 use tidepool_proto::teams::Token;
 
@@ -17,9 +18,6 @@ use crate::human;
 use crate::progress::ProgressLine;
 use crate::ui::Ui;
 
-/// How often a request with a key is sent again if its daemon is lost, and how soon.
-pub(crate) const MAX_REPEATS: u32 = 20;
-pub(crate) const REPEAT_PAUSE: Duration = Duration::from_millis(100);
 /// The directory of the client certificate if `TIDEPOOL_IDENTITY` is unset.
 const DEFAULT_IDENTITY: &str = "/etc/tidepool/user";
 
@@ -87,39 +85,42 @@ impl Client {
         self.has_named_hosts
     }
 
-    /// Returns whether another daemon can take over a request.
-    pub(crate) fn has_others(&self) -> bool {
-        self.host.endpoints().len() > 1
-    }
-
     /// Sends a call, shows its progress if it has any, and returns its result.
     pub(crate) async fn ask<T>(&self, call: &Call<T>) -> Result<T, Failure> {
         let mut line = None;
-        let result = self.host.follow(call, |progress| {
-            line.get_or_insert_with(|| ProgressLine::new(self.ui))
-                .show(&progress)
-        });
-        let result = result.await;
-        result.map_err(|e| match e {
-            ClientError::Lost(why) => describe_loss(&why, line.as_ref().and_then(|l| l.stage())),
-            e => e.into(),
-        })
+        let show = |progress| self.show_notice(&mut line, Notice::Progress(progress));
+        let result = self.host.follow(call, show).await;
+        result.map_err(|e| describe_error(e, line))
     }
 
     /// Like [`Self::ask`], for a request with an idempotency key. If its daemon is lost, another
     /// one is asked.
     pub(crate) async fn ask_keyed<T>(&self, call: &Call<T>) -> Result<T, Failure> {
-        let mut tries = if self.has_others() { MAX_REPEATS } else { 0 };
-        loop {
-            match self.ask(call).await {
-                Err(f) if f.outcome_unknown && tries > 0 => {
-                    tries -= 1;
-                    self.ui.note(&format!("{}; asking another host", f.message));
-                    tokio::time::sleep(REPEAT_PAUSE).await;
-                }
-                done => return done,
+        let mut line = None;
+        let show = |notice| self.show_notice(&mut line, notice);
+        let result = self.host.follow_keyed(call, show).await;
+        result.map_err(|e| describe_error(e, line))
+    }
+
+    fn show_notice(&self, line: &mut Option<ProgressLine>, notice: Notice) {
+        match notice {
+            Notice::Progress(progress) => line
+                .get_or_insert_with(|| ProgressLine::new(self.ui))
+                .show(&progress),
+            Notice::Repeated(why) => {
+                let lost = describe_error(ClientError::Lost(why), line.take());
+                self.ui
+                    .note(&format!("{}; asking another host", lost.message));
             }
         }
+    }
+}
+
+/// Ends the progress line, and names its last stage if the connection was lost.
+fn describe_error(error: ClientError, line: Option<ProgressLine>) -> Failure {
+    match error {
+        ClientError::Lost(why) => describe_loss(&why, line.as_ref().and_then(|l| l.stage())),
+        error => error.into(),
     }
 }
 

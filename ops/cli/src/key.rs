@@ -5,7 +5,6 @@ use clap::Args;
 use tidepool_proto::turn::MAX_KEY;
 
 use crate::client::Client;
-use crate::failure::Failure;
 
 /// The option of commands that make or restore a sandbox.
 #[derive(Debug, Args)]
@@ -16,14 +15,8 @@ pub(crate) struct KeyArg {
 }
 
 impl KeyArg {
-    /// Returns the key, or a random one if the client may repeat the request by itself.
-    /// Otherwise returns the empty string, which means no key.
-    pub(crate) fn choose(self, client: &Client) -> Result<String, Failure> {
-        match self.key {
-            Some(key) => Ok(key),
-            None if client.has_others() => generate_key(),
-            None => Ok(String::new()),
-        }
+    pub(crate) fn choose(self, client: &Client) -> String {
+        client.host.choose_key(self.key)
     }
 }
 
@@ -47,26 +40,6 @@ pub(crate) fn shell_quote(key: &str) -> String {
     }
 }
 
-/// Returns 16 random bytes in hex.
-pub(crate) fn generate_key() -> Result<String, Failure> {
-    let mut bytes = [0u8; 16];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        let rest = bytes.get_mut(filled..).unwrap_or_default();
-        match rustix::rand::getrandom(rest, rustix::rand::GetRandomFlags::empty()) {
-            Ok(n) => filled += n,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(e) => {
-                let e = std::io::Error::from(e);
-                return Err(Failure::failed(format!(
-                    "cannot get random bytes for a key: {e}"
-                )));
-            }
-        }
-    }
-    Ok(bytes.iter().map(|b| format!("{b:02x}")).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,11 +51,8 @@ mod tests {
     }
 
     #[test]
-    fn generated_key_is_random_hex_and_needs_no_quotes() {
-        let (a, b) = (generate_key().unwrap(), generate_key().unwrap());
-        assert_ne!(a, b);
-        assert_eq!(a.len(), 32);
-        assert!(a.bytes().all(|b| b.is_ascii_hexdigit()));
+    fn generated_key_needs_no_quotes() {
+        let a = tidepool_host_client::generate_key();
         assert_eq!(shell_quote(&a), a);
         assert_eq!(shell_quote("it's $x"), r"'it'\''s $x'");
     }

@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tidepool_host_client::{Events, calls};
+use tidepool_host_client::{Events, Retry, calls};
 use tidepool_proto::api::{ExecEvent, ExecRequest, JobInfo, OutputStream, SendInput};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 
 use crate::error::{Code, Result, allow};
-use crate::host::Retry;
 use crate::sandbox::Sandbox;
 
 /// The most bytes of input in one request to the host.
@@ -77,13 +76,13 @@ impl Command {
     }
 
     pub(crate) async fn next_event(&mut self) -> Result<CommandEvent> {
-        let mut retry = Retry::new();
+        let mut retry = Retry::until_available();
         loop {
             match self.read_event().await {
                 Ok(Some(event)) => return Ok(event),
                 // A repeated event shows that the connection works. Reset the retries, since a
                 // command without output may see many failovers.
-                Ok(None) => retry = Retry::new(),
+                Ok(None) => retry = Retry::until_available(),
                 Err(e) => {
                     self.events = None;
                     self.sandbox.recover(&mut retry, e).await?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tidepool_host_client::{Call, calls};
+use tidepool_host_client::{Call, Retry, calls};
 use tidepool_proto::api::files::FileQuery;
 use tidepool_proto::api::{Annotation, JobInfo, RestoreRequest, SandboxInfo, SandboxState};
 use tidepool_proto::ids::valid_label;
@@ -16,7 +16,7 @@ use tidepool_proto::teams::split_team;
 
 use crate::error::{Code, Error, Result, allow};
 use crate::gateway::Gateway;
-use crate::host::{Retry, generate_id};
+use crate::host::generate_id;
 use crate::record::{Phase, Record, compute_end_ms, digest_token, now_ms};
 use crate::signers::Signer;
 
@@ -137,7 +137,7 @@ impl Sandbox {
 
     /// Returns the result of a call that needs the sandbox running.
     pub(crate) async fn ask<T>(&self, call: Call<T>) -> Result<T> {
-        let mut retry = Retry::new();
+        let mut retry = Retry::until_available();
         loop {
             let error = match self.gateway.host.ask_once(&call).await {
                 Ok(result) => return Ok(result),
@@ -162,7 +162,9 @@ impl Sandbox {
 
     /// Prepares the next try of a request. Restores the sandbox if it shall run and is dead.
     pub(crate) async fn recover(&self, retry: &mut Retry, error: Error) -> Result<()> {
-        retry.pause_after(error).await?;
+        if error.code != Code::Unavailable || !retry.wait_for_next().await {
+            return Err(error);
+        }
         let info = allow(Code::NotFound, self.read_info().await)?;
         // Read second: a pause changes the record before it ends the sandbox.
         let record = allow(Code::NotFound, self.read_record().await)?;

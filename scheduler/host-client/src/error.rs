@@ -50,6 +50,12 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns whether the same request may succeed later, for example after a failover.
+    pub fn may_pass(&self) -> bool {
+        let is_of_file = matches!(self, Self::Api { errno: Some(_), .. });
+        !is_of_file && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Fenced)
+    }
+
     /// Returns the kind, which tells the caller how to react.
     pub fn kind(&self) -> ErrorKind {
         match self {

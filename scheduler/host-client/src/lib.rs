@@ -1,8 +1,8 @@
 //! The client of a host's API. The command line, the E2B gateway, other hosts and the tests use it.
 //!
 //! A function of [`calls`] describes a request and the type of its result. [`HostClient`] sends it,
-//! on a connection of its own. The client never repeats a request: only its caller knows whether
-//! that is safe.
+//! on a connection of its own. [`HostClient::ask`] sends a request once. A caller that knows a
+//! repetition to be safe takes [`HostClient::follow_keyed`] or [`HostClient::ask_patiently`].
 //!
 //! ```no_run
 //! use tidepool_host_client::{HostClient, calls};
@@ -18,6 +18,7 @@
 //! ```
 //!
 //! Layers, from top to bottom; imports go down:
+//! - `retry`: idempotency keys and repetitions
 //! - `client`: chooses a host, and sends calls
 //! - [`calls`]: one function for each request; `call`: their parts
 //! - `endpoint`, `authority`, `connection`: sockets, TLS and the exchange of one request
@@ -32,6 +33,7 @@ mod connection;
 mod endpoint;
 mod error;
 mod response;
+mod retry;
 
 pub use call::Call;
 pub use client::{ACTOR, FORWARDED, HostClient, TEAM, TOKEN, TOKEN_ID};
@@ -39,3 +41,4 @@ pub use connection::{Connection, Tunnel};
 pub use endpoint::{Certificate, Detour, Endpoint};
 pub use error::ClientError;
 pub use response::{Download, Events, MAX_DOCUMENT};
+pub use retry::{Notice, Retry, generate_key};

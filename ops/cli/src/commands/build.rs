@@ -186,7 +186,7 @@ async fn upload_context(
     // A read error aborts the request, so that half a context does not pass for a whole one.
     let end = futures::stream::once(async { packing.await? }).map_ok(|()| Default::default());
     let content = ReaderStream::with_capacity(reader, BUFFER_BYTES).chain(end);
-    let key = crate::key::generate_key()?;
+    let key = tidepool_host_client::generate_key();
     let call = calls::upload_context(&key);
     client.host.upload(&call, content).await?;
     Ok(key)

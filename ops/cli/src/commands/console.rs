@@ -17,7 +17,6 @@ use tokio::net::TcpListener;
 
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::key::generate_key;
 use crate::ui::Ui;
 
 /// How long the first request may wait for a store without a majority.
@@ -62,7 +61,7 @@ pub(crate) async fn run(args: ConsoleArgs, client: &Client, ui: Ui) -> Result<()
     };
     let listener = TcpListener::bind(addr).await.map_err(failed)?;
     let addr = listener.local_addr().map_err(failed)?;
-    let token = generate_key()?;
+    let token = tidepool_host_client::generate_key();
     // Browsers send a fragment to no server.
     let url = format!("http://{addr}{PAGE_PATH}#token={token}");
     ui.print_result(&json!({"listen": addr, "url": url}), || url.clone())?;

@@ -116,7 +116,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
         salvage: args.salvage,
         files_only: args.parts.files_only,
         verify: args.parts.verify,
-        key: args.key.choose(client)?,
+        key: args.key.choose(client),
     };
     let sandbox = &args.sandbox.name;
     if args.dry_run {
@@ -139,7 +139,7 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
         salvage: false,
         files_only: args.parts.files_only,
         verify: args.parts.verify,
-        key: args.key.choose(client)?,
+        key: args.key.choose(client),
     };
     let sandbox = &args.sandbox.name;
     if args.dry_run {
@@ -174,7 +174,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
         checkpoint: args.checkpoint,
         files_only: args.parts.files_only,
         verify: args.parts.verify,
-        key: args.key.choose(client)?,
+        key: args.key.choose(client),
         ..ForkRequest::default()
     };
     let call = calls::fork_sandbox(&args.sandbox.name, &request);
@@ -192,7 +192,7 @@ async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Resul
         files_only: args.parts.files_only,
         verify: args.parts.verify,
         checkpoint: args.checkpoint,
-        key: args.key.choose(client)?,
+        key: args.key.choose(client),
     };
     let call = calls::fork_many(&args.sandbox.name, &request);
     let forks = client.ask_keyed(&call).await?;

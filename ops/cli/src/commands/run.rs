@@ -11,7 +11,7 @@ use crate::commands::sandbox::SandboxOptions;
 use crate::commands::warn_about_gaps;
 use crate::exec::{self, ExecArgs, ExecOptions};
 use crate::failure::Failure;
-use crate::key::{generate_key, shell_quote};
+use crate::key::shell_quote;
 use crate::ui::Ui;
 
 #[derive(Debug, Args)]
@@ -35,7 +35,7 @@ pub(crate) struct RunArgs {
 
 /// Runs the agent and returns its exit code.
 pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Failure> {
-    let (mut options, random) = (args.exec, generate_key()?);
+    let (mut options, random) = (args.exec, tidepool_host_client::generate_key());
     // The name is set below, once the agent is known.
     let mut request = args.sandbox.into_request(String::new(), args.image);
     let agent = request.agent.get_or_insert("other".into());

@@ -334,7 +334,7 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
         cwd: args.workdir,
         user: args.user,
         run_entrypoint: args.run_entrypoint,
-        key: args.key.choose(client)?,
+        key: args.key.choose(client),
         ..args.options.into_request(args.name, image)
     };
     let info = create_with_login(&request, client, ui).await?;

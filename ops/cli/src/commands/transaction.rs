@@ -59,7 +59,7 @@ pub(crate) async fn run(
                 WritesOption::Reject => TransactionWrites::Reject,
                 WritesOption::Defer => TransactionWrites::Defer,
             };
-            let key = key.choose(client)?;
+            let key = key.choose(client);
             calls::begin_transaction(&sandbox.name, &BeginTransaction { writes, key })
         }
         TransactionCommand::Commit(sandbox) => calls::commit_transaction(&sandbox.name),

@@ -16,7 +16,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
 use futures::StreamExt;
 use serde::Serialize;
-use tidepool_host_client::{ClientError, Events, calls};
+use tidepool_host_client::{ClientError, Events, Retry, calls, generate_key};
 use tidepool_proto::api::{ExecEvent, ExecRequest, TurnInfo};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
@@ -24,10 +24,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
 use crate::args::{SandboxArg, parse_variable};
-use crate::client::{Client, MAX_REPEATS, REPEAT_PAUSE};
+use crate::client::Client;
 use crate::failure::{Cause, Failure};
 use crate::human;
-use crate::key::{generate_key, parse_key, shell_quote};
+use crate::key::{parse_key, shell_quote};
 use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
@@ -169,7 +169,7 @@ impl Exec {
         let (sandbox, args) = (args.sandbox.name, args.options);
         let key = match args.key {
             Some(key) => key,
-            None => generate_key()?,
+            None => generate_key(),
         };
         let mut env = args.env;
         if args.tty
@@ -285,16 +285,13 @@ impl Exec {
         started: oneshot::Sender<Started>,
     ) -> Result<FinishedCommand, Failure> {
         // Input that was sent is not kept, so an interactive command is not repeated.
-        let may_repeat =
-            self.client.has_others() && !self.request.stdin && self.request.tty.is_none();
+        let may_repeat = !self.request.stdin && self.request.tty.is_none();
         let (mut started, mut reader) = (Some(started), OutputReader::default());
-        let mut tries = if may_repeat { MAX_REPEATS } else { 0 };
+        let mut retry = Retry::with_other_hosts(&self.client.host);
         loop {
             match self.handle_answer(sink, &mut started, &mut reader).await {
-                Err(f) if f.outcome_unknown && tries > 0 => {
-                    tries -= 1;
+                Err(f) if f.outcome_unknown && may_repeat && retry.wait_for_next().await => {
                     self.ui.note(&format!("{}; asking another host", f.message));
-                    tokio::time::sleep(REPEAT_PAUSE).await;
                 }
                 ended => return ended,
             }

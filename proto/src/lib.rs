@@ -3,7 +3,7 @@
 //!
 //! Nothing here does IO or reads a clock. The modules from bottom to top:
 //!
-//! - [`ids`], [`error`], [`features`], [`needs`], [`size`] and [`teams`];
+//! - [`ids`], [`addresses`], [`error`], [`features`], [`needs`], [`size`] and [`teams`];
 //! - [`codec`], the byte codec of stored formats;
 //! - the stored formats: [`body`], [`recipe`], [`tree`], [`turn`], [`manifest`], [`sealed`], each
 //!   with a version byte, bounds checked before any allocation, and golden files in
@@ -29,6 +29,7 @@
 //! # Ok::<(), tidepool_proto::FormatError>(())
 //! ```
 
+pub mod addresses;
 pub mod api;
 pub mod body;
 pub mod certificates;

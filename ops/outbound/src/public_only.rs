@@ -1,10 +1,11 @@
 //! Keeps a client from private addresses, also after a redirect. It is for URLs that a team chooses.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Proxy, Url};
+use tidepool_proto::addresses::is_public;
 
 use crate::proxies::Proxies;
 
@@ -12,16 +13,6 @@ use crate::proxies::Proxies;
 /// which the resolver refuses.
 const REFUSED: &str = "refused.invalid";
 const REFUSAL: &str = "its address is not public; an operator can grant the team private networks";
-
-fn is_public(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => {
-            let is_special = matches!(ip.octets(), [0 | 127 | 224.., ..] | [100, 64..128, ..]);
-            !is_special && !ip.is_private() && !ip.is_link_local()
-        }
-        IpAddr::V6(ip) => matches!(ip.segments()[0], 0x2000..0x4000),
-    }
-}
 
 struct PublicResolver(Arc<Proxies>);
 

@@ -26,7 +26,7 @@ impl CommitGroup {
     /// Joins the group until the returned value is dropped.
     pub(crate) fn join(sandbox: &Sandbox, kind: &str) -> Self {
         Self {
-            last_turn: (sandbox.gateway.turns).share(qualify(
+            last_turn: (sandbox.gateway.turns).share(&qualify(
                 sandbox.gateway.team(),
                 &format!("{} {kind}", sandbox.id),
             )),

@@ -1,19 +1,19 @@
 //! The parts that all requests share, and the secrets that admit them.
 
-use std::collections::HashMap;
 use std::ops::Deref;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
 use futures::future::BoxFuture;
+use tidepool_basics::keyed_locks::KeyedLocks;
 use tidepool_host_client::{ACTOR, HostClient, TEAM, TOKEN_ID, calls};
 use tidepool_proto::Epoch;
 use tidepool_proto::api::teams::TokenInfo;
 use tidepool_proto::api::{Annotation, ApiError};
 use tidepool_proto::teams::{SEPARATOR, Token, find_team, qualify};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::OwnedMutexGuard;
 
 use crate::durable_ports::DurablePorts;
 use crate::error::{Code, Result};
@@ -63,23 +63,9 @@ pub(crate) struct Common {
     pub(crate) config: GatewayConfig,
     pub(crate) signers: Signers,
     /// The last turns of [`crate::commit::CommitGroup`]s.
-    pub(crate) turns: NamedLocks<Option<(Instant, Epoch)>>,
+    pub(crate) turns: KeyedLocks<Option<(Instant, Epoch)>>,
     /// The locks of [`Gateway::lock_input`], by process.
-    inputs: NamedLocks<()>,
-}
-
-/// Locks that exist while anybody uses them.
-#[derive(Default)]
-pub(crate) struct NamedLocks<T>(parking_lot::Mutex<HashMap<String, Weak<Mutex<T>>>>);
-
-impl<T: Default> NamedLocks<T> {
-    pub(crate) fn share(&self, name: String) -> Arc<Mutex<T>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&name).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(name, Arc::downgrade(&lock));
-        lock
-    }
+    inputs: KeyedLocks,
 }
 
 impl Deref for Gateway {
@@ -100,8 +86,8 @@ impl Gateway {
             common: Arc::new(Common {
                 config,
                 signers: Signers::default(),
-                turns: NamedLocks::default(),
-                inputs: NamedLocks::default(),
+                turns: KeyedLocks::default(),
+                inputs: KeyedLocks::default(),
             }),
         }
     }
@@ -227,7 +213,7 @@ impl Gateway {
     /// gateways init finds such a collision, unless both send the same bytes.
     pub(crate) async fn lock_input(&self, process: String) -> OwnedMutexGuard<()> {
         self.inputs
-            .share(qualify(self.team(), &process))
+            .share(&qualify(self.team(), &process))
             .lock_owned()
             .await
     }

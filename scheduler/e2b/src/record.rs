@@ -2,9 +2,10 @@
 //! `sandbox.rs` reads and updates it.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+pub(crate) use tidepool_basics::clock::now_ms;
 
 use crate::network::Network;
 
@@ -149,11 +150,6 @@ impl Record {
 
 pub(crate) fn digest_token(token: &str) -> String {
     blake3::hash(token.as_bytes()).to_string()
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_millis() as u64
 }
 
 /// Returns the end of a time-out that begins now. E2B's default is five minutes.

@@ -30,7 +30,7 @@
 //! | [`state`] | the state directory, the lease, and limits on disk, memory and processes |
 //! | `models` | the URLs and keys of model services, and the connections to them |
 //! | `engine` | the order of checkpoints of all sandboxes |
-//! | `clock`, `key`, `keyed_locks`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
+//! | `fuse`, `key`, `metrics`, [`progress`], [`error`], [`config`] | used by all |
 //!
 //! Invariants:
 //! - The exit of a command is sent only after its turn is committed.
@@ -46,7 +46,6 @@ pub mod api;
 mod backend;
 mod backup;
 mod builds;
-mod clock;
 mod cluster;
 pub mod config;
 pub mod container;
@@ -57,10 +56,10 @@ mod egress;
 mod engine;
 pub mod error;
 mod events;
+mod fuse;
 pub mod host;
 pub mod images;
 mod key;
-mod keyed_locks;
 mod kubernetes;
 pub mod membership;
 mod metrics;
@@ -73,3 +72,5 @@ pub mod store;
 mod teams;
 pub mod turn;
 mod vm;
+
+use tidepool_basics::{clock, keyed_locks};

@@ -1,8 +1,9 @@
 //! Tells the user of `exec` why the command has not started: an earlier request with the same key
 //! still runs, or a checkpoint is being committed.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use tidepool_basics::clock::now_ms;
 use tidepool_proto::api::{ExecInfo, ExecState};
 use tokio::task::AbortHandle;
 
@@ -48,11 +49,6 @@ impl Drop for WaitNotes {
     fn drop(&mut self) {
         self.0.abort();
     }
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0, |now| u64::try_from(now.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Describes the blocking command and, if it still runs, its age and how to end it.

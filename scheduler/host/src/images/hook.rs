@@ -21,8 +21,9 @@ use tidepool_fs::erofs::ContentName;
 
 use crate::disks::detached_mount::DetachedMount;
 use crate::error::{Context, Result};
+use crate::fuse::ROOT;
 use crate::images::dirs::{ImageDir, Mark};
-use crate::images::fuse::{Found, FuseDevice, Lookup, ROOT};
+use crate::images::fuse::{Found, FuseDevice, Lookup};
 
 /// The only argument of a `tidepool-host` that is a hook. It runs in the image's directory.
 pub const ARGUMENT: &str = "image-hook";

@@ -9,11 +9,8 @@ use crate::config::Network;
 use crate::link_range::{GATEWAY, LINK_PREFIX, LinkRange};
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
+use tidepool_proto::addresses::{PRIVATE_NETWORKS, UNREACHABLE};
 
-/// Addresses that never belong to the outside: this host, link-local, multicast, reserved.
-const UNREACHABLE: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/3";
-/// Networks inside organisations and clouds.
-const PRIVATE_NETWORKS: &str = "10.0.0.0/8, 100.64.0.0/10, 172.16.0.0/12, 192.168.0.0/16";
 const DNS: &str = "meta l4proto { tcp, udp } th dport 53";
 /// Keeps TCP segments within the MTU of the host's route, also where ICMP is lost.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
@@ -46,10 +43,12 @@ pub(super) fn build_removal(table: &str) -> String {
 }
 
 fn list_forbidden(network: Network) -> String {
-    match network {
-        Network::PrivateNat => UNREACHABLE.to_owned(),
-        Network::Nat | Network::None => format!("{UNREACHABLE}, {PRIVATE_NETWORKS}"),
-    }
+    let private = match network {
+        Network::PrivateNat => &[],
+        Network::Nat | Network::None => PRIVATE_NETWORKS,
+    };
+    let ranges = UNREACHABLE.iter().chain(private);
+    Vec::from_iter(ranges.map(|(first, prefix)| format!("{first}/{prefix}"))).join(", ")
 }
 
 /// Translates the inner address to the router's, and refuses forbidden destinations.

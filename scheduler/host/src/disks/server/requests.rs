@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::fuse::{MAX_BYTES, OPCODE_BYTE, Request, decode_request, encode_written, respond};
+use super::fuse::{MAX_BYTES, Request, decode_request, encode_written};
 use super::sectors::Sectors;
 use super::shared_memory::{SharedMemory, Slot};
 use crate::disks::sandbox_disk::{BASE, Disk};
+use crate::fuse::{OPCODE_BYTE, respond};
 
 /// The daemon's socket. The server sends the numbers of pieces as a line of JSON.
 pub(in crate::disks) const SOCKET: &str = "disk.sock";

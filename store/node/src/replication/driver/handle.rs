@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+pub(crate) use tidepool_basics::clock::now_ms;
 use tidepool_proto::{ChunkName, GroupId, NodeId};
 use tidepool_store_raft::{
     Envelope, FetchId, GroupStatus, Input as RaftInput, Order, Page, PageRequest, Rejection,
@@ -241,11 +242,4 @@ pub(crate) async fn await_reply<T>(
     result
         .await
         .unwrap_or(Err(DriverError::Again("the node is stopping")))
-}
-
-/// Returns the milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| d.as_millis() as u64)
 }

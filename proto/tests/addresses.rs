@@ -1,0 +1,17 @@
+//! The borders of the addresses that are not public.
+
+use tidepool_proto::addresses::is_public;
+
+#[test]
+fn address_is_public_only_outside_all_ranges() {
+    let refused = "0.255.255.255 10.0.0.0 10.255.255.255 100.64.0.0 100.127.255.255 127.0.0.1 \
+        169.254.0.0 172.16.0.0 172.31.255.255 192.168.255.255 224.0.0.0 255.255.255.255 \
+        ::1 fd00::1 fe80::1 ::ffff:10.0.0.1";
+    let public = "1.0.0.0 9.255.255.255 11.0.0.0 100.63.255.255 100.128.0.0 169.255.0.0 \
+        172.15.255.255 172.32.0.0 192.169.0.0 223.255.255.255 2001:db8::1 ::ffff:11.0.0.1";
+    for (list, expected) in [(refused, false), (public, true)] {
+        for ip in list.split(' ') {
+            assert_eq!(is_public(ip.parse().unwrap()), expected, "{ip}");
+        }
+    }
+}

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use tidepool_scheduler_core::mountinfo::{self, Mount, unescape};
+
 use super::entries::{MAX_ENTRIES, shorten};
-use crate::processes::procfs::unescape_mount_field;
 
 /// Parses a `mountinfo` table. Drops the numbers that differ between readings, and also the
 /// propagation tags and superblock options.
 pub(super) fn parse_mounts(table: &[u8]) -> io::Result<BTreeSet<String>> {
-    let lines = table.split(|b| *b == b'\n').filter(|l| !l.is_empty());
     let mut counts = BTreeMap::new();
-    for mount in lines.filter_map(parse_mount).map(shorten) {
+    for mount in mountinfo::parse(table).map(describe_mount).map(shorten) {
         *counts.entry(mount).or_insert(0u32) += 1;
     }
     // Two equal entries are two mounts, one above the other.
@@ -33,20 +33,17 @@ pub(super) fn parse_mounts(table: &[u8]) -> io::Result<BTreeSet<String>> {
     }
 }
 
-fn parse_mount(line: &[u8]) -> Option<String> {
-    let text = |field: &[u8]| String::from_utf8_lossy(&unescape_mount_field(field)).into_owned();
-    let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
-    let dash = fields.iter().position(|f| *f == b"-")?;
-    let (root, point, options) = (fields.get(3)?, fields.get(4)?, fields.get(5)?);
-    let (kind, source) = (fields.get(dash + 1)?, fields.get(dash + 2)?);
-    Some(format!(
-        "{} ({} of {} {}, {})",
-        text(point),
-        text(root),
-        text(kind),
-        text(source),
-        text(options)
-    ))
+fn describe_mount(mount: Mount<'_>) -> String {
+    let fields = [
+        mount.point,
+        mount.root,
+        mount.kind,
+        mount.source,
+        mount.options,
+    ];
+    let [point, root, kind, source, options] =
+        fields.map(|field| String::from_utf8_lossy(&unescape(field)).into_owned());
+    format!("{point} ({root} of {kind} {source}, {options})")
 }
 
 #[cfg(test)]
@@ -55,6 +52,7 @@ mod tests {
 
     #[test]
     fn mount_is_parsed_without_its_numbers() {
+        let parse_mount = |line: &[u8]| mountinfo::parse(line).next().map(describe_mount);
         let line = br"36 35 98:0 /mnt1 /a\040b rw,noatime master:1 - ext3 /dev/root rw";
         let renumbered = br"99 12 98:0 /mnt1 /a\040b rw,noatime - ext3 /dev/root rw";
         assert_eq!(parse_mount(line), parse_mount(renumbered));

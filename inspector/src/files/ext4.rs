@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use tidepool_scheduler_core::mountinfo;
+
 /// Checks that the `ctime` and `ext4` probe sets see changes in this directory.
 ///
 /// # Errors
@@ -14,9 +16,9 @@ pub fn check_ext4(upper_dir: &Path) -> Result<(), String> {
     let dev = fs::metadata(upper_dir)
         .map_err(|e| format!("cannot read {}: {e}", upper_dir.display()))?
         .dev();
-    let mounts = fs::read_to_string("/proc/self/mountinfo")
+    let mounts = fs::read("/proc/self/mountinfo")
         .map_err(|e| format!("cannot read /proc/self/mountinfo: {e}"))?;
-    match find_filesystem(&mounts, dev) {
+    match find_filesystem(&mounts, dev).as_deref() {
         Some("ext4") => Ok(()),
         Some(other) => Err(format!(
             "{} is on {other}, not on ext4, the only file system that this probe set sees",
@@ -30,12 +32,10 @@ pub fn check_ext4(upper_dir: &Path) -> Result<(), String> {
 }
 
 /// Finds the file system type of a device in a mount table.
-fn find_filesystem(mountinfo: &str, dev: u64) -> Option<&str> {
+fn find_filesystem(table: &[u8], dev: u64) -> Option<String> {
     let wanted = format!("{}:{}", libc::major(dev), libc::minor(dev));
-    mountinfo.lines().find_map(|line| {
-        let (before, after) = line.split_once(" - ")?;
-        (before.split(' ').nth(2)? == wanted).then(|| after.split(' ').next())?
-    })
+    let mount = mountinfo::parse(table).find(|mount| mount.device == wanted.as_bytes())?;
+    Some(String::from_utf8_lossy(mount.kind).into_owned())
 }
 
 #[cfg(test)]
@@ -44,12 +44,18 @@ mod tests {
 
     #[test]
     fn filesystem_is_found_by_device_number() {
-        let text = "22 1 0:20 / /proc rw shared:5 - proc proc rw\n\
+        let text = b"22 1 0:20 / /proc rw shared:5 - proc proc rw\n\
                     24 1 254:0 / / rw,relatime shared:1 master:2 - ext4 /dev/vda rw\n\
-                    25 24 254:16 /a /b rw - ext2 /dev/vdb rw\n\
+                    25 24 254:16 /a /\xff rw - ext2 /dev/vdb rw\n\
                     garbage\n";
-        assert_eq!(find_filesystem(text, libc::makedev(254, 0)), Some("ext4"));
-        assert_eq!(find_filesystem(text, libc::makedev(254, 16)), Some("ext2"));
+        assert_eq!(
+            find_filesystem(text, libc::makedev(254, 0)),
+            Some("ext4".into())
+        );
+        assert_eq!(
+            find_filesystem(text, libc::makedev(254, 16)),
+            Some("ext2".into())
+        );
         assert_eq!(find_filesystem(text, libc::makedev(1, 1)), None);
     }
 

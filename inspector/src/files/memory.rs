@@ -16,7 +16,9 @@ use std::path::PathBuf;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, openat, statat};
 use serde::{Deserialize, Serialize};
 
-use crate::processes::procfs::{read_mount_table, unescape_mount_field};
+use tidepool_scheduler_core::mountinfo;
+
+use crate::processes::procfs::read_mount_table;
 
 /// Most entries that are read in one sandbox.
 const MAX_ENTRIES: u64 = 50_000;
@@ -246,20 +248,12 @@ struct MemoryMount {
 }
 
 fn find_memory_mounts(mount_table: &[u8]) -> Vec<MemoryMount> {
-    let mut mounts = Vec::new();
-    for line in mount_table.split(|b| *b == b'\n').filter(|l| !l.is_empty()) {
-        let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
-        let dash = fields.iter().position(|f| *f == b"-");
-        let kind = dash.and_then(|at| fields.get(at + 1));
-        if let (Some(kind), Some(point)) = (kind, fields.get(4))
-            && matches!(*kind, b"tmpfs" | b"mqueue")
-        {
-            mounts.push(MemoryMount {
-                point: PathBuf::from(OsStr::from_bytes(&unescape_mount_field(point))),
-                has_queues: *kind == b"mqueue",
-            });
-        }
-    }
+    let all = mountinfo::parse(mount_table);
+    let in_memory = all.filter(|mount| matches!(mount.kind, b"tmpfs" | b"mqueue"));
+    let mut mounts = Vec::from_iter(in_memory.map(|mount| MemoryMount {
+        point: mount.path(),
+        has_queues: mount.kind == b"mqueue",
+    }));
     mounts.sort();
     mounts
 }

@@ -94,38 +94,3 @@ pub(crate) fn list_other_threads(pid: u32) -> io::Result<Vec<u32>> {
 pub(crate) fn read_mount_table(pid: u32) -> io::Result<Vec<u8>> {
     read_file(format!("/proc/{pid}/mountinfo"))
 }
-
-/// Decodes the octal escapes of a mount table.
-pub(crate) fn unescape_mount_field(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut at = 0;
-    while at < field.len() {
-        let octal = field
-            .get(at + 1..at + 4)
-            .filter(|_| field[at] == b'\\')
-            .filter(|digits| digits.iter().all(|b| (b'0'..=b'7').contains(b)));
-        match octal {
-            Some(digits) => {
-                let value = |v: u8, b: &u8| v.wrapping_mul(8).wrapping_add(b - b'0');
-                out.push(digits.iter().fold(0u8, value));
-                at += 4;
-            }
-            None => {
-                out.push(field[at]);
-                at += 1;
-            }
-        }
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn octal_escapes_of_mount_points_are_decoded() {
-        assert_eq!(unescape_mount_field(br"/a\040b\134c"), br"/a b\c");
-        assert_eq!(unescape_mount_field(br"/a\04"), br"/a\04");
-    }
-}

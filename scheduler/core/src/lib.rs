@@ -9,6 +9,7 @@
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`].
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
 //!   (three), [`pages`] (memory images) and [`rechunking`] (changed files) over [`chunking`].
+//! - Parsers: [`mountinfo`].
 //!
 //! ```
 //! use tidepool_scheduler_core::capture_policy::{
@@ -43,6 +44,7 @@ pub mod ignore;
 pub mod journal;
 pub mod life_cycle;
 pub mod merge;
+pub mod mountinfo;
 mod overlay;
 pub mod pages;
 pub mod quotas;

@@ -5,6 +5,7 @@ mod chunking;
 mod common;
 mod diff;
 mod engine;
+mod mountinfo;
 mod pages;
 mod rechunking;
 mod three_way_merge;

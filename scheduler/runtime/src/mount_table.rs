@@ -6,26 +6,25 @@ use crate::error::{Context, Result, SandboxError};
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat2, unlinkat};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use tidepool_scheduler_core::mountinfo;
 
 /// Limit of unmounts at one path. Each removes one of the mounts that are stacked there.
 const MAX_UNMOUNTS: usize = 16;
 
+pub(crate) fn read_mount_table() -> Result<Vec<u8>> {
+    fs::read("/proc/self/mountinfo").context(|| "cannot read the mount table".into())
+}
+
 /// Lists all mount points, oldest first.
 fn read_mount_points() -> Result<Vec<PathBuf>> {
-    let table =
-        fs::read("/proc/self/mountinfo").context(|| "cannot read the mount table".into())?;
-    let points = table
-        .split(|b| *b == b'\n')
-        .filter_map(|line| line.split(|b| *b == b' ').nth(4));
-    Ok(points
-        .map(|p| PathBuf::from(OsString::from_vec(unescape(p))))
-        .collect())
+    let table = read_mount_table()?;
+    Ok(mountinfo::parse(&table).map(|mount| mount.path()).collect())
 }
 
 /// Returns whether something is mounted at exactly this path.
@@ -117,37 +116,4 @@ pub(crate) fn remove_scratch(dir: &Path) -> Result<()> {
 pub(crate) fn recreate_dir(dir: &Path) -> Result<()> {
     remove_tree(dir)?;
     fs::create_dir(dir).context(|| format!("cannot create {}", dir.display()))
-}
-
-/// Decodes the kernel's octal escapes (`\040` for a space).
-pub(crate) fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&b, tail)) = rest.split_first() {
-        let digits = tail
-            .get(..3)
-            .filter(|d| b == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
-        match digits {
-            Some(d) => {
-                let value = d.iter().fold(0u32, |v, c| v * 8 + u32::from(c - b'0'));
-                out.push(value as u8);
-                rest = &tail[3..];
-            }
-            None => {
-                out.push(b);
-                rest = tail;
-            }
-        }
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn octal_escapes_are_decoded() {
-        assert_eq!(unescape(br"/a\040b\134c\1"), b"/a b\\c\\1");
-    }
 }

@@ -5,6 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use tidepool_scheduler_core::mountinfo;
+
 /// The kernel gives the machine's first namespace of process ids this number.
 const FIRST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 /// The next pod has to find the mounts below these.
@@ -50,18 +52,11 @@ fn find_node_process() -> Option<String> {
 }
 
 /// Returns whether mounts below `path` also appear in the other table of mounts.
-fn propagates(path: &Path, own_table: &str, other_table: &str) -> bool {
-    let mounts = own_table
-        .lines()
-        .map(|line| Vec::from_iter(line.split(' ').skip(4)));
-    let above = mounts.filter(|fields| fields.first().is_some_and(|point| path.starts_with(point)));
-    let nearest = above
-        .max_by_key(|fields| fields[0].len())
-        .unwrap_or_default();
-    let group = nearest
-        .into_iter()
-        .find(|field| field.starts_with("shared:"));
-    group.is_some_and(|group| other_table.split(' ').any(|field| field == group))
+fn propagates(path: &Path, own_table: &[u8], other_table: &[u8]) -> bool {
+    let above = mountinfo::parse(own_table).filter(|mount| path.starts_with(mount.path()));
+    let nearest = above.max_by_key(|mount| mount.point.len());
+    let group = nearest.and_then(|mount| mount.peer_group());
+    group.is_some() && mountinfo::parse(other_table).any(|mount| mount.peer_group() == group)
 }
 
 /// Describes each setting that the daemon's pod lacks.
@@ -100,8 +95,8 @@ fn list_missing(state_dir: &Path) -> Vec<String> {
         .iter()
         .filter(|path| !shares(&node, &format!("root{path}")));
     missing.extend(own_paths.map(|path| format!("the host path {path}")));
-    let [own, other] = ["self", &node]
-        .map(|pid| fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap_or_default());
+    let [own, other] =
+        ["self", &node].map(|pid| fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default());
     for path in WITH_MOUNTS.map(Path::new).into_iter().chain([state_dir]) {
         if !propagates(path, &own, &other) {
             missing.push(format!(
@@ -124,7 +119,7 @@ mod tests {
         let pod = "5 0 0:9 / / rw shared:7 master:1 - overlay c rw\n\
                    6 5 8:1 /x /state rw shared:1 - ext4 a rw\n\
                    7 6 0:2 /y /state/own rw master:12 - tmpfs b rw";
-        let reaches = |path| propagates(Path::new(path), pod, node);
+        let reaches = |path| propagates(Path::new(path), pod.as_bytes(), node.as_bytes());
         assert!(reaches("/state") && reaches("/state/other"));
         assert!(!reaches("/state/own") && !reaches("/stateless"));
     }

@@ -7,12 +7,13 @@
 
 use crate::config::TotalLimits;
 use crate::error::{Context, Result, SandboxError};
-use crate::mount_table::unescape;
+use crate::mount_table::read_mount_table;
 use crate::processes::find_field;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use tidepool_scheduler_core::mountinfo;
 
 /// Time limit to freeze, thaw or remove a cgroup. A process deep in the kernel can delay it.
 const CHANGE_TIME: Duration = Duration::from_secs(10);
@@ -39,33 +40,20 @@ pub(crate) struct Cgroups {
 impl Cgroups {
     /// Finds the hierarchies in the mount table.
     pub(crate) fn find() -> Result<Self> {
-        let table = fs::read_to_string("/proc/self/mountinfo")
-            .context(|| "cannot read the mount table".into())?;
-        Ok(Self::parse(&table))
+        Ok(Self::parse(&read_mount_table()?))
     }
 
-    fn parse(table: &str) -> Self {
+    fn parse(table: &[u8]) -> Self {
         let mut found = Self::default();
-        for line in table.lines() {
-            // The mount point is the fifth field. Type, source and options follow the dash.
-            let Some((left, right)) = line.split_once(" - ") else {
-                continue;
-            };
-            let Some(point) = left.split(' ').nth(4) else {
-                continue;
-            };
-            let bytes = unescape(point.as_bytes());
-            let point = PathBuf::from(String::from_utf8_lossy(&bytes).into_owned());
-            let mut right = right.split(' ');
-            match right.next() {
-                Some("cgroup2") => {
+        for mount in mountinfo::parse(table) {
+            let point = mount.path();
+            match mount.kind {
+                b"cgroup2" => {
                     found.v2.get_or_insert_with(|| point.clone());
                 }
-                Some("cgroup") => {
-                    if right
-                        .nth(1)
-                        .is_some_and(|o| o.split(',').any(|o| o == "freezer"))
-                    {
+                b"cgroup" => {
+                    let mut options = mount.super_options.split(|byte| *byte == b',');
+                    if options.any(|option| option == b"freezer") {
                         found.freezer_v1.get_or_insert_with(|| point.clone());
                     }
                 }
@@ -547,17 +535,17 @@ mod tests {
 
     #[test]
     fn hybrid_host_freezes_by_version_1_and_pure_host_by_version_2() {
-        let hybrid = Cgroups::parse(V1);
+        let hybrid = Cgroups::parse(V1.as_bytes());
         assert_eq!(hybrid.mounts.len(), 3);
         assert!(
             matches!(hybrid.freezer("t/x"), Ok(Freezer::V1(d)) if d == Path::new("/sys/fs/cgroup/freezer/t/x"))
         );
-        let pure = Cgroups::parse(V2);
+        let pure = Cgroups::parse(V2.as_bytes());
         assert_eq!(pure.mounts.len(), 1);
         assert!(
             matches!(pure.freezer("t/x"), Ok(Freezer::V2(d)) if d == Path::new("/sys/fs/cgroup/t/x"))
         );
-        assert!(Cgroups::parse("").freezer("t/x").is_err());
+        assert!(Cgroups::parse(b"").freezer("t/x").is_err());
     }
 
     #[test]

@@ -241,7 +241,6 @@ fn forks_share_one_staging_and_need_no_shortcut() {
     assert!(fetched(&second) < fetched(&first) / 10, "{first} {second}");
 
     host.stop();
-    host.add_option("--without-shortcut", "direct-restore");
     host.start();
     Fork::make(&host, "lazy");
     run_checks(&host, "lazy", "waiting_thread rest");

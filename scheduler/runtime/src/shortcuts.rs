@@ -26,7 +26,8 @@ pub enum Shortcut {
     TmpfsArchives,
     /// A dump reads only the pages that were written since the last one.
     WriteTracking,
-    /// CRIU restores without the OCI runtime. There is no other way, so it cannot be switched off.
+    /// No shortcut any more, since CRIU always restores without the OCI runtime. Options that name
+    /// it still work, and change nothing.
     DirectRestore,
     /// Restored processes get their large memory when they touch it.
     LazyMemory,
@@ -65,7 +66,8 @@ impl FromStr for Shortcut {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = NAMES.iter().find(|(_, name)| *name == text);
         found.map(|(shortcut, _)| *shortcut).ok_or_else(|| {
-            let names: Vec<&str> = NAMES.iter().map(|(_, name)| *name).collect();
+            let offered = NAMES.iter().filter(|(s, _)| *s != Shortcut::DirectRestore);
+            let names: Vec<&str> = offered.map(|(_, name)| *name).collect();
             format!("no such shortcut: choose from {}", names.join(", "))
         })
     }
@@ -122,5 +124,12 @@ mod tests {
         assert_eq!(shortcuts.list().last(), Some(&last));
         let refused = "fast".parse::<Shortcut>().unwrap_err();
         assert!(refused.contains("write-tracking"), "{refused}");
+    }
+
+    #[test]
+    fn name_of_a_former_shortcut_is_accepted_and_never_listed() {
+        let shortcuts = Shortcuts::without(&["direct-restore".parse().unwrap()]);
+        assert_eq!(shortcuts.list(), []);
+        assert!(!"fast".parse::<Shortcut>().unwrap_err().contains("direct"));
     }
 }

@@ -93,7 +93,6 @@ const HOST_OPTIONS: &[(&str, u64)] = &[
     ("--without-shortcut=waiting-criu", 10),
     ("--without-shortcut=tmpfs-archives", 10),
     ("--without-shortcut=write-tracking", 10),
-    ("--without-shortcut=direct-restore", 10),
     ("--without-shortcut=lazy-memory", 10),
 ];
 

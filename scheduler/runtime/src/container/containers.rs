@@ -112,9 +112,7 @@ impl Containers {
         };
         blocking(move || {
             this.prove_dump_shortcuts();
-            let has_criu = || this.require_criu().map_err(|e| e.to_string());
             let shortcuts = this.resources.shortcuts();
-            shortcuts.prove(Shortcut::DirectRestore, has_criu);
             shortcuts.prove(Shortcut::LazyMemory, checkpoint::try_lazy_memory);
             Ok(this)
         })

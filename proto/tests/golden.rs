@@ -18,6 +18,7 @@ use tidepool_proto::{DomainKey, FormatError, SandboxId};
 use crate::common;
 
 /// Reads a golden file. With `TIDEPOOL_WRITE_GOLDEN` set, first overwrites it with `now`.
+#[expect(clippy::disallowed_methods, reason = "golden files lie on a disk")]
 fn read_golden(file: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")

@@ -87,6 +87,10 @@ fn failed_outcome(seed: u64, violation: String) -> Outcome {
 }
 
 /// Runs all seeds of a plan and calls `on_outcome` for each as it ends.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "each seed runs on one thread, by itself"
+)]
 pub fn run(plan: &Plan, on_outcome: impl Fn(&Outcome) + Sync) -> Summary {
     let next = AtomicU64::new(plan.seeds.start);
     let stop = AtomicBool::new(false);

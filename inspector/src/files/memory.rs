@@ -6,16 +6,14 @@
 //! be read from outside: their existence counts as a change, as does everything else that cannot be
 //! read in full.
 
-use std::ffi::{CStr, OsStr};
+use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, openat, statat};
 use serde::{Deserialize, Serialize};
-
 use tidepool_scheduler_core::mountinfo;
 
 use crate::processes::procfs::read_mount_table;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};
-use tidepool_proto::hosts::{Assignment, HostState};
+use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostState};
 use tidepool_proto::{ErrorKind, ErrorReason, SandboxId};
 use tidepool_scheduler_core::life_cycle::{LifeEvent, Whereabouts};
 
@@ -197,13 +197,7 @@ impl Locator<'_> {
     /// Returns whether another host may still restore a sandbox that its holder cannot restore.
     pub(crate) async fn has_untried_host(&self, assignment: &Assignment) -> Result<bool> {
         let hosts = self.store.client.hosts().await?;
-        let origin = hosts.iter().find(|host| host.id == assignment.origin);
-        Ok(hosts.iter().any(|host| {
-            host.id != assignment.holder
-                && HostState::of(host.state) == Some(HostState::Active)
-                && assignment.fits(host, origin)
-                && !assignment.refusals().any(|id| id == host.id)
-        }))
+        Ok(is_any_untried(&hosts, assignment))
     }
 
     /// Describes a sandbox, and why it runs nowhere if it should run.
@@ -253,5 +247,43 @@ impl Locator<'_> {
         state.previous = head.map(|(id, manifest, _)| (id, manifest));
         sandbox.publish(&state);
         Ok(())
+    }
+}
+
+fn is_any_untried(hosts: &[HostRecord], assignment: &Assignment) -> bool {
+    let origin = hosts.iter().find(|host| host.id == assignment.origin);
+    hosts.iter().any(|host| {
+        host.id != assignment.holder
+            && HostState::of(host.state) == Some(HostState::Active)
+            && assignment.fits(host, origin)
+            && !assignment.refusals().any(|id| id == host.id)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_active_host_that_has_not_tried_gives_hope() {
+        let hosts = [
+            (1, HostState::Active),
+            (2, HostState::Active),
+            (3, HostState::Lost),
+        ];
+        let hosts = hosts.map(|(id, state)| HostRecord {
+            id: vec![id; 16].into(),
+            state: state.code(),
+            ..HostRecord::default()
+        });
+        let mut assignment = Assignment {
+            holder: vec![1; 16].into(),
+            ..Assignment::default()
+        };
+        assert!(is_any_untried(&hosts, &assignment));
+        assignment.refused_by = vec![2; 16].into();
+        assert!(!is_any_untried(&hosts, &assignment));
+        assignment.holder.clear();
+        assert!(is_any_untried(&hosts, &assignment));
     }
 }

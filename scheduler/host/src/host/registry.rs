@@ -317,3 +317,27 @@ impl Registry {
         Sandbox::new(id, record, dir, &self.context, state)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_of_4_to_32_hex_digits_names_exactly_the_ids_that_begin_with_it() {
+        let id = |start: &str, fill: &str| -> SandboxId {
+            let digits = start.to_owned() + &fill.repeat(32 - start.len());
+            digits.parse().unwrap()
+        };
+        assert_eq!(
+            expand_prefix("0abcd"),
+            Some(id("0abcd", "0")..=id("0abcd", "f"))
+        );
+        assert_eq!(
+            expand_prefix(&"7".repeat(32)),
+            Some(id("", "7")..=id("", "7"))
+        );
+        for name in ["", "abc", "ABCD", "abcg", "abcé", &"7".repeat(33)] {
+            assert_eq!(expand_prefix(name), None, "{name}");
+        }
+    }
+}

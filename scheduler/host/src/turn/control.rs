@@ -27,17 +27,26 @@ pub(super) struct EndingTurn<'a> {
 
 impl EndingTurn<'_> {
     pub(super) fn choose_demand(&self, command: &FinishedCommand) -> ProcessDemand {
-        if command.drops_memory {
-            ProcessDemand::Dropped("the sandbox was stopped without its memory")
-        } else if self.local.lacks_user_namespace {
-            ProcessDemand::Dropped(NO_USER_NAMESPACE)
-        } else if command.is_files_only {
-            ProcessDemand::Unneeded
-        } else if command.must_commit && !self.sandbox.record.require_processes {
-            ProcessDemand::IfPossible
-        } else {
-            ProcessDemand::Required
-        }
+        let is_required = self.sandbox.record.require_processes;
+        choose_demand(command, self.local.lacks_user_namespace, is_required)
+    }
+}
+
+fn choose_demand(
+    command: &FinishedCommand,
+    lacks_user_namespace: bool,
+    are_processes_required: bool,
+) -> ProcessDemand {
+    if command.drops_memory {
+        ProcessDemand::Dropped("the sandbox was stopped without its memory")
+    } else if lacks_user_namespace {
+        ProcessDemand::Dropped(NO_USER_NAMESPACE)
+    } else if command.is_files_only {
+        ProcessDemand::Unneeded
+    } else if command.must_commit && !are_processes_required {
+        ProcessDemand::IfPossible
+    } else {
+        ProcessDemand::Required
     }
 }
 
@@ -73,5 +82,25 @@ impl TurnControl for EndingTurn<'_> {
         if let Some(boundary) = self.boundary {
             boundary.end_capture();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ProcessDemand::{Dropped, IfPossible, Required, Unneeded};
+
+    #[test]
+    fn only_a_turn_with_work_may_fall_back_to_files_and_a_loss_outranks_all() {
+        let checkpoint = FinishedCommand::new(String::new(), String::new());
+        assert_eq!(choose_demand(&checkpoint, false, false), Required);
+        let mut work = FinishedCommand::of_work(String::new(), String::new());
+        assert_eq!(choose_demand(&work, false, false), IfPossible);
+        assert_eq!(choose_demand(&work, false, true), Required);
+        work.is_files_only = true;
+        assert_eq!(choose_demand(&work, false, false), Unneeded);
+        assert_eq!(choose_demand(&work, true, true), Dropped(NO_USER_NAMESPACE));
+        work.drops_memory = true;
+        assert!(matches!(choose_demand(&work, false, true), Dropped(_)));
     }
 }

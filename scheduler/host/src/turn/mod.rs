@@ -6,6 +6,7 @@
 //! [`deferred`] puts the checkpoint after the result. [`space`] makes turns wait for a collection.
 //! The other callers are `operations/` and `agent/`.
 
+mod change;
 pub(crate) mod command;
 pub(crate) mod commit;
 mod control;

@@ -4,11 +4,10 @@
 use std::time::Instant;
 
 use tidepool_egress::LedgerMark;
-use tidepool_fs::IgnorableChanges;
 use tidepool_proto::api::PathChange;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::turn::{Conversation, Evidence, ExecResult, TurnRecord, TurnStats, Verdict};
-use tidepool_proto::{CheckpointId, Epoch, TreeId, TurnNo};
+use tidepool_proto::{CheckpointId, Epoch, TurnNo};
 
 use crate::backend::capturer::{Capture, MAX_CHANGES};
 use crate::clock::now_ms;
@@ -17,6 +16,7 @@ use crate::error::{HostError, Result};
 use crate::sandbox::{RunningSandbox, Sandbox, not_covered, shorten};
 use crate::store::checkpoint_notes::CheckpointNotes;
 use crate::store::transfer::Sent;
+use crate::turn::change::{StateChange, StoredState, compare_states};
 use crate::turn::command::FinishedCommand;
 
 /// Paths and processes named in a turn's evidence.
@@ -48,17 +48,6 @@ pub(crate) struct NewTurn<'a> {
     /// See [`crate::sandbox::TurnState::untold_divergence`].
     pub(crate) divergence: Option<&'a str>,
     pub(crate) capture: &'a Capture,
-}
-
-/// How the captured state differs from the previous checkpoint.
-pub(crate) struct StateChange {
-    pub(crate) verdict: Verdict,
-    upper: TreeId,
-    upper_bytes: u64,
-    /// A write needs a checkpoint that has seen it, even if nothing changed inside.
-    has_new_mark: bool,
-    /// Set if only ignorable files changed. The previous checkpoint stays then.
-    pub(crate) ignorable: Option<IgnorableChanges>,
 }
 
 /// A manifest with its name.
@@ -96,33 +85,27 @@ impl NewTurn<'_> {
     pub(crate) fn compare_with_previous(&self, host: &HostContext) -> Result<StateChange> {
         let (capture, previous) = (self.capture, self.previous.map(|(_, manifest)| manifest));
         let captured = capture.files.as_ref();
-        let upper = captured.map(|f| f.tree).or(previous.map(|m| m.upper));
-        let upper = upper.ok_or_else(|| HostError::failed("there is no file tree to commit"))?;
-        let noted = previous.map(|m| host.store.open_notes(m)).transpose()?;
-        let has_new_mark = noted
-            .as_ref()
-            .is_some_and(|notes| notes.ledger != self.ledger);
-        let lacked = noted.and_then(|notes| notes.lacks_processes);
-        let processes_changed = previous.is_none_or(|m| m.processes != capture.processes)
-            || lacked.is_some() != capture.lacks_processes.is_some();
-        let mut change = StateChange {
-            verdict: Verdict::of(previous.is_none_or(|m| m.upper != upper), processes_changed),
+        let files = captured.map(|files| (files.tree, files.bytes));
+        let (upper, upper_bytes) = files
+            .or(previous.map(|manifest| (manifest.upper, manifest.upper_bytes)))
+            .ok_or_else(|| HostError::failed("there is no file tree to commit"))?;
+        let notes = previous.map(|m| host.store.open_notes(m)).transpose()?;
+        let before = previous.zip(notes.as_ref());
+        let before = before.map(|(manifest, notes)| StoredState {
+            upper: manifest.upper,
+            upper_bytes: manifest.upper_bytes,
+            processes: manifest.processes.as_ref(),
+            lacks_processes: notes.lacks_processes.is_some(),
+        });
+        let now = StoredState {
             upper,
-            upper_bytes: captured
-                .map(|f| f.bytes)
-                .or(previous.map(|m| m.upper_bytes))
-                .unwrap_or_default(),
-            has_new_mark,
-            ignorable: None,
+            upper_bytes,
+            processes: capture.processes.as_ref(),
+            lacks_processes: capture.lacks_processes.is_some(),
         };
-        if let (Verdict::Files, Some(previous)) = (change.verdict, previous)
-            && !has_new_mark
-            && let Some(ignorable) = captured.and_then(|f| f.ignorable.clone())
-        {
-            (change.verdict, change.upper) = (Verdict::Clean, previous.upper);
-            change.ignorable = Some(ignorable);
-        }
-        Ok(change)
+        let ignorable = captured.and_then(|files| files.ignorable.as_ref());
+        let has_new_mark = notes.is_some_and(|notes| notes.ledger != self.ledger);
+        Ok(compare_states(before, now, ignorable, has_new_mark))
     }
 
     /// Lists the paths that changed since the previous checkpoint.
@@ -160,7 +143,7 @@ impl NewTurn<'_> {
         host: &HostContext,
         change: &StateChange,
     ) -> Option<NewCheckpoint> {
-        if change.verdict == Verdict::Clean && self.previous.is_some() && !change.has_new_mark {
+        if !change.needs_checkpoint {
             return None;
         }
         let (record, local) = (&self.sandbox.record, &self.running.local);
@@ -302,4 +285,49 @@ fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
         reasons.push(format!("{total} changes are ignored: {paths}"));
     }
     reasons
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evidence_is_bounded_and_still_counts_all_and_names_lost_processes() {
+        let (many, now) = (vec!["é".repeat(SAMPLE_LEN); 100], Instant::now());
+        let capture = Capture {
+            files: None,
+            processes: None,
+            lacks_processes: Some("a debugger traces one".into()),
+            dumped: false,
+            observed_at: now,
+            captured_at: now,
+            frozen_for: Default::default(),
+            reasons: vec!["first checkpoint".into(); 2],
+            happened: many.clone(),
+            not_covered: many,
+            beside_tree: Vec::new(),
+        };
+        let state = StoredState {
+            upper: tidepool_proto::TreeId([1; 32]),
+            upper_bytes: 0,
+            processes: None,
+            lacks_processes: true,
+        };
+        let build = |previous| {
+            let change = compare_states(previous, state, None, false);
+            build_evidence(&capture, &[], &change, Vec::new())
+        };
+        let first = build(None);
+        assert_eq!(
+            (first.processes.len(), first.processes_total),
+            (SAMPLES, 100)
+        );
+        assert!(first.processes.iter().all(|text| text.len() <= SAMPLE_LEN));
+        assert!(first.not_covered[0].contains("a debugger traces one"));
+        assert_eq!(first.reasons, ["first checkpoint"]);
+        assert!(
+            build(Some(state)).reasons.is_empty(),
+            "a clean turn has none"
+        );
+    }
 }

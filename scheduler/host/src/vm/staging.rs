@@ -13,7 +13,7 @@ use tidepool_proto::manifest::{Manifest, ProcessImage};
 use tidepool_proto::recipe::Recipe;
 use tidepool_proto::{ErrorKind, SandboxId, TreeId};
 use tidepool_runtime::SandboxSpec;
-use tidepool_runtime::vm::Shape;
+use tidepool_runtime::vm::{Accelerator, Shape};
 use tokio::task::spawn_blocking;
 
 use crate::backend::{Launch, offer_files_only, offer_salvage};
@@ -62,17 +62,22 @@ pub(super) fn list_trees(manifest: &Manifest) -> (TreeId, Option<TreeId>) {
     )
 }
 
+/// Rounds the limits of a sandbox to sizes that a guest can have. The image comes later.
+fn choose_shape(spec: &SandboxSpec, accelerator: Accelerator) -> Shape {
+    Shape {
+        accelerator,
+        cpus: spec.cpu_millis.map_or(1, |millis| millis.div_ceil(1000)),
+        memory_bytes: spec.memory_bytes.unwrap_or_default() / UNIT * UNIT,
+        disk_bytes: choose_size(spec.disk_bytes.unwrap_or_default()) / BLOCK * BLOCK,
+        image_bytes: 0,
+    }
+}
+
 impl StagedVm {
     fn begin(host: &Arc<VmHost>, id: SandboxId, spec: &SandboxSpec) -> Result<Self> {
         let dir = StagingDir::create(&host.staging_dir, &format!("{id}."))?;
         fs::create_dir(dir.path().join(FILES)).context("making the directory of a microVM")?;
-        let shape = Shape {
-            accelerator: host.setup.accelerator,
-            cpus: spec.cpu_millis.map_or(1, |millis| millis.div_ceil(1000)),
-            memory_bytes: spec.memory_bytes.unwrap_or_default() / UNIT * UNIT,
-            disk_bytes: choose_size(spec.disk_bytes.unwrap_or_default()) / BLOCK * BLOCK,
-            image_bytes: 0,
-        };
+        let shape = choose_shape(spec, host.setup.accelerator);
         Ok(Self {
             host: host.clone(),
             dir,
@@ -262,32 +267,28 @@ fn open_machine(
         ))
     };
     let (files, mut recipes) = read().map_err(|e| restore_error(&e))?;
-    let unfit = |why: &str| {
-        HostError::new(
-            ErrorKind::Unavailable,
-            format!("this host cannot run the saved machine: {why}"),
-        )
-        .about_processes()
-    };
-    let description = files
-        .get(DESCRIPTION)
-        .and_then(|json| serde_json::from_slice::<Description>(json).ok());
-    let description = description
-        .filter(|d| d.version == VERSION)
-        .ok_or_else(|| unfit("it is of a later release"))?;
-    if (description.shape.accelerator, &description.cpu_vendor)
-        != (host.setup.accelerator, &host.setup.cpu_vendor)
-    {
-        return Err(unfit(
-            "it ran with another accelerator, or on a CPU of another maker",
-        ));
-    }
+    let json = files.get(DESCRIPTION).map_or(&[][..], |json| json);
+    let description = read_description(json, host.setup.accelerator, &host.setup.cpu_vendor)?;
     match (recipes.remove(MEMORY), recipes.remove(DISK)) {
         (Some(memory), Some(disk)) if description.upper == upper => Ok((description, memory, disk)),
         _ => Err(HostError::failed(
             "the saved machine does not belong to the checkpoint's files",
         )),
     }
+}
+
+/// Reads the description of a machine, and refuses a machine that a host of this kind cannot run.
+fn read_description(json: &[u8], accelerator: Accelerator, vendor: &str) -> Result<Description> {
+    let description = serde_json::from_slice::<Description>(json).ok();
+    let why = match description.filter(|found| found.version == VERSION) {
+        Some(found) if found.shape.accelerator == accelerator && found.cpu_vendor == vendor => {
+            return Ok(found);
+        }
+        Some(_) => "it ran with another accelerator, or on a CPU of another maker",
+        None => "it is of a later release",
+    };
+    let text = format!("this host cannot run the saved machine: {why}");
+    Err(HostError::new(ErrorKind::Unavailable, text).about_processes())
 }
 
 /// Writes some files of a machine to an empty directory. Returns the bytes that came from the store.
@@ -308,4 +309,50 @@ async fn fetch_files(
         .await?
         .map_err(|e| restore_error(&e))?;
     Ok(fetched.load(Relaxed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Accelerator::{Kvm, Tcg};
+
+    #[test]
+    fn guest_gets_whole_cpus_no_more_memory_than_its_limit_and_room_for_its_files() {
+        let spec = SandboxSpec {
+            cpu_millis: Some(1001),
+            memory_bytes: Some((257 << 20) + 5),
+            disk_bytes: Some((1 << 30) + 5),
+            ..SandboxSpec::default()
+        };
+        let shape = choose_shape(&spec, Tcg);
+        assert_eq!((shape.cpus, shape.memory_bytes), (2, 256 << 20));
+        assert!(shape.disk_bytes > 1 << 30 && shape.disk_bytes.is_multiple_of(BLOCK));
+        assert_eq!(choose_shape(&SandboxSpec::default(), Tcg).cpus, 1);
+    }
+
+    #[test]
+    fn machine_of_another_kind_of_host_is_left_to_other_hosts_with_the_reason() {
+        let encode = |version| {
+            let description = Description {
+                version,
+                shape: choose_shape(&SandboxSpec::default(), Kvm),
+                cpu_vendor: "AMD".into(),
+                image_digest: String::new(),
+                upper: TreeId([1; 32]),
+                serial: tidepool_guest::messages::Serial(1),
+            };
+            serde_json::to_vec(&description).unwrap()
+        };
+        assert!(read_description(&encode(VERSION), Kvm, "AMD").is_ok());
+        for (json, accelerator, vendor, why) in [
+            (encode(VERSION), Tcg, "AMD", "another accelerator"),
+            (encode(VERSION), Kvm, "Intel", "another maker"),
+            (encode(VERSION + 1), Kvm, "AMD", "later release"),
+            (Vec::new(), Kvm, "AMD", "later release"),
+        ] {
+            let refusal = read_description(&json, accelerator, vendor).err().unwrap();
+            assert!(refusal.message.contains(why), "{}", refusal.message);
+            assert!(refusal.kind == ErrorKind::Unavailable && refusal.concerns_processes);
+        }
+    }
 }

@@ -118,7 +118,6 @@ def prepare_inputs(options: argparse.Namespace) -> None:
     if "workspace" in options.parts:
         options.workspace_root = options.workspace_root or ask_script("rootfs", "tasks")
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
-    # Last, since the build of a release removes this checkout's binaries.
     options.binaries = options.binaries or build_binaries()
     # The baseline and every daemon get the same runc and CRIU.
     os.environ["PATH"] = f"{CACHE / 'runc'}:{CACHE / 'criu'}:{os.environ['PATH']}"

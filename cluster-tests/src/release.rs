@@ -16,7 +16,7 @@ impl Release {
         let dir = find_cache().join("releases").join(commit);
         assert!(
             dir.exists(),
-            "release {commit} is not built: run `ops/lib/build-release {commit}`, then build again"
+            "release {commit} is not built: run `ops/lib/build-release {commit}`"
         );
         Self { dir }
     }

@@ -8,16 +8,23 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from hosts import wait_until
+from hosts import run_hosts, wait_until
 
-from conftest import COUNT, COUNTER, long, recover, refused, run
+from conftest import BINARIES, COUNT, COUNTER, ROOTS, long, recover, refused, run
 
 RANDOM = "od -An -N16 -tx1 /dev/urandom"
 POWER_OFF = "python3 -c 'import ctypes; ctypes.CDLL(None).reboot(0x4321FEDC)'"
 
 
-def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its_host(host):
-    assert host.cli("sandbox create a root")["isolation"] == "vm"
+@pytest.fixture
+def cluster(outside):
+    with run_hosts(BINARIES, outside, 3, ROOTS["lean"]) as hosts:
+        yield {host.name: host for host in hosts}
+
+
+def test_microvm_goes_on_at_another_host_with_its_files_processes_and_kernel_state(cluster):
+    assert cluster["host-0"].cli("sandbox create a root")["isolation"] == "vm"
+    host = cluster.pop(cluster["host-0"].cli("sandbox show a")["host"])
     assert run(host, "a", "uname -r") != os.uname().release
     [qemu] = host.list_pids()
     status = Path(f"/proc/{qemu}/status").read_text()
@@ -34,8 +41,10 @@ def test_microvm_keeps_files_processes_and_kernel_state_through_the_death_of_its
     # This takes the interface down, and commands must not need it.
     run(host, "a", "echo 17 >/proc/sys/vm/swappiness; echo 0 >/sys/class/net/lo/flags")
 
-    assert recover(host, "a")["verified"]
-    host.cli("fork a b")
+    host.kill_machine()
+    host = next(iter(cluster.values()))
+    wait_until("another host runs it", lambda: host.cli("sandbox show a").get("host") in cluster)
+    assert host.cli("fork a b")["contents_verified"]
     for name in "ab":
         found = run(host, name, f"hostname; cat /root/note /proc/sys/vm/swappiness; {COUNT}")
         assert found.split() == [name, "one", "two", "17", "2"]

@@ -50,8 +50,6 @@ pub struct HostContext {
     pub(crate) futile_wait: parking_lot::Mutex<Option<Instant>>,
     /// The last large turn has failed for lack of space.
     pub(crate) refuses_large_turns: AtomicBool,
-    /// A store node has found damaged data, which may be a part of any checkpoint.
-    pub(crate) has_store_found_damage: AtomicBool,
     pub(crate) images: Arc<Images>,
     /// None if this host is alone.
     pub(crate) lease: Option<Arc<HostLease>>,

@@ -147,15 +147,14 @@ impl HealthMonitor {
         }
         self.healer.heal_sandboxes(host, &fleet.broken_heads);
         let damage = [
+            ConditionKind::DamageFound,
             ConditionKind::DataDamaged,
             ConditionKind::CheckpointBroken,
             ConditionKind::HistoryBroken,
         ];
         let is_raised = |kind: &ConditionKind| fleet.store.iter().any(|c| c.kind == kind.name());
-        let has_lost_data = damage.iter().any(is_raised);
-        host.disks.computed.note_store_damage(has_lost_data);
-        let has_found_damage = has_lost_data || is_raised(&ConditionKind::DamageFound);
-        host.has_store_found_damage.store(has_found_damage, Relaxed);
+        let is_damaged = damage.iter().any(is_raised);
+        host.disks.computed.note_store_damage(is_damaged);
         let unavailable = ConditionKind::StoreUnavailable;
         if !has_store && fleet.store.iter().all(|c| c.kind != unavailable.name()) {
             let message = format!(

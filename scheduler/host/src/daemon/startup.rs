@@ -253,7 +253,6 @@ async fn build_context(
         roots: Default::default(),
         futile_wait: Default::default(),
         refuses_large_turns: Default::default(),
-        has_store_found_damage: Default::default(),
         lease: None,
         store,
         engine,

@@ -111,6 +111,11 @@ impl ComputedDisks {
         self.is_store_damaged.store(is_damaged, Relaxed);
     }
 
+    /// Whether a store node has found damaged data, which may be a part of any checkpoint.
+    pub(crate) fn is_store_damaged(&self) -> bool {
+        self.is_store_damaged.load(Relaxed)
+    }
+
     /// Makes and mounts a disk. Blocks.
     pub(crate) fn create(&self, order: &DiskOrder) -> Result<ComputedFiles> {
         let (disk, mut source) = (Disk::new(&order.dir), self.store.fetcher());
@@ -201,7 +206,7 @@ impl ComputedDisks {
         drop(plans);
         let mut slot = slot.lock();
         let is_usable = |plan: &Arc<Plan>| match &plan.form {
-            _ if self.is_store_damaged.load(Relaxed) => false,
+            _ if self.is_store_damaged() => false,
             Form::Plain(layout, _) => !self.supplier.suspects_any(layout.chunks()),
             Form::Served(base) if self.supplier.suspects_base(&base.file) => false,
             // This fails once the last disk of the base has ended.
@@ -235,9 +240,7 @@ impl ComputedDisks {
     fn make_plan(&self, order: &DiskOrder, source: &mut Fetcher) -> Result<Plan> {
         let geometry = choose_geometry(order.limit)?;
         // A plain disk reads everything from the store, and so finds any damage in time.
-        let lazy_from = order
-            .lazy_from
-            .filter(|_| !self.is_store_damaged.load(Relaxed));
+        let lazy_from = order.lazy_from.filter(|_| !self.is_store_damaged());
         let known = self.recent.find(order.sandbox, order.tree);
         let known = known.filter(|index| lazy_from.is_some_and(|least| index.bytes() >= least));
         let tree = tracing::debug_span!("load")

@@ -4,6 +4,7 @@
 //! A daemon without `--listen` is alone and has no [`Membership`].
 //! `docs/design/70-hosts-and-leases.md` explains why at most one copy of a sandbox runs.
 
+pub mod admitted;
 pub(crate) mod certificate;
 pub(crate) mod claims;
 pub(crate) mod invitation;

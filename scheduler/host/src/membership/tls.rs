@@ -22,9 +22,10 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::server::TlsStream;
 
 use crate::error::{Context, HostError, Result};
+use crate::membership::admitted::{AdmittedStream, ShownCertificate};
 use crate::membership::certificate::HostCertificate;
 use crate::membership::pass::Pass;
-use crate::membership::revocations::{AdmittedStream, Revocations};
+use crate::membership::revocations::Revocations;
 
 /// Handshakes at a time. Others wait in the kernel's queue.
 const MAX_HANDSHAKES: usize = 128;
@@ -129,9 +130,7 @@ async fn admit(
         return Some(AdmittedStream {
             pass: Pass::of_stranger(admission.strangers.clone().try_acquire_owned().ok()?),
             stream,
-            role: None,
-            serial: None,
-            revocations: admission.revocations.clone(),
+            certificate: None,
         });
     };
     let role = tidepool_store_node::role_of(shown).ok();
@@ -141,10 +140,12 @@ async fn admit(
     let Some(reason) = revoked.or_else(|| judge_role(role.clone(), &admission.domain)) else {
         return Some(AdmittedStream {
             stream,
-            role,
-            serial: Some(serial),
             pass: Pass::without_end(),
-            revocations: admission.revocations.clone(),
+            certificate: Some(ShownCertificate {
+                role,
+                serial,
+                revocations: admission.revocations.clone(),
+            }),
         });
     };
     tracing::warn!(%addr, reason, "refused a certificate that is not for the API");

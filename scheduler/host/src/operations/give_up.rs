@@ -3,7 +3,6 @@
 //! `docs/design/86-planned-stops.md`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tidepool_proto::api::SandboxState;
@@ -49,7 +48,7 @@ pub(crate) async fn save_instance(
     // The instance may have the only whole copy of a file. A machine that will be taken away has no
     // time to offer everything again.
     let is_hurried = (host.membership.as_ref()).is_some_and(|m| m.last_call.is_announced());
-    let must_heal = host.has_store_found_damage.load(Relaxed) && !is_hurried;
+    let must_heal = host.disks.computed.is_store_damaged() && !is_hurried;
     if must_heal && let Some((_, manifest)) = &state.previous {
         reveal_damage(&host.store, manifest).await?;
         state.forget_observations();

@@ -166,6 +166,9 @@ async fn bring_back(
         return host.comebacks.save(sandbox.id, again).and(Err(e));
     }
     drop(state);
-    tracing::info!(sandbox = %sandbox.record.name, "restored a sandbox that had ended with its host or its disk");
+    tracing::info!(
+        sandbox = %sandbox.record.name,
+        "restored a sandbox that had ended with its host or its disk"
+    );
     Ok(())
 }

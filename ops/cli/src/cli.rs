@@ -68,8 +68,8 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) socket: PathBuf,
-    /// Hosts of a cluster instead of the socket: HOST:PORT or socket path; the first that responds
-    /// is asked
+    /// Hosts to ask instead of the socket, each as HOST:PORT or as the path of a socket. The first
+    /// host that responds gets the request
     #[arg(
         long,
         global = true,
@@ -79,7 +79,7 @@ pub(crate) struct Global {
         hide_env_values = true
     )]
     pub(crate) hosts: Vec<Endpoint>,
-    /// Team for which an operator acts; a member needs only its token, in TIDEPOOL_TOKEN
+    /// Act for this team, as an operator. A member of a team sets TIDEPOOL_TOKEN instead
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) team: Option<String>,
     /// Print the result, or the error, as one line of JSON on stdout
@@ -108,7 +108,7 @@ pub(crate) enum Command {
     /// Pull, import and name images, the file systems that sandboxes start from
     #[command(subcommand, arg_required_else_help = true)]
     Image(ImageCommand),
-    /// Create, list, show, pause, resume and remove sandboxes
+    /// Create, list, show, pause, stop, move and remove sandboxes, or let them sleep
     #[command(subcommand, arg_required_else_help = true)]
     Sandbox(SandboxCommand),
     /// Run a command in a sandbox as one turn
@@ -117,16 +117,17 @@ pub(crate) enum Command {
     /// Create a sandbox and run an agent in it, with a checkpoint at each request to its model
     #[command(after_help = help::RUN_AFTER)]
     Run(Box<RunArgs>),
-    /// Copy a file or a directory into a sandbox or out of it
+    /// Copy a file or a directory into or out of a sandbox
     #[command(after_help = help::CP_AFTER)]
     Cp(CopyArgs),
     /// List files of a sandbox
     #[command(after_help = help::LS_AFTER)]
     Ls(ListArgs),
-    /// Forward a local port to a server in a sandbox, on whichever host that runs
+    /// Forward a local port to a server in a sandbox
     #[command(after_help = help::PORT_AFTER)]
     Port(PortArgs),
-    /// Show the running sandboxes with their turns and delays, live
+    /// Show a live table of the running sandboxes with their turns and delays
+    #[command(after_help = help::TOP_AFTER)]
     Top(TopArgs),
     /// Open the web console: hosts, sandboxes, turns, diffs and retention
     #[command(after_help = console::AFTER_HELP)]
@@ -140,13 +141,13 @@ pub(crate) enum Command {
     /// Create, list, show, compare and merge checkpoints
     #[command(subcommand, arg_required_else_help = true)]
     Checkpoint(CheckpointCommand),
-    /// Restore a sandbox from its newest or a given checkpoint
+    /// Restore a sandbox from its newest checkpoint, or from a given checkpoint
     #[command(long_about = help::RESTORE, after_help = help::RESTORE_AFTER)]
     Restore(RestoreArgs),
     /// Return a sandbox to an earlier checkpoint
     #[command(long_about = help::ROLLBACK, after_help = help::ROLLBACK_AFTER)]
     Rollback(RollbackArgs),
-    /// Create a new sandbox from a checkpoint of another
+    /// Create a new sandbox from a checkpoint of another sandbox
     #[command(long_about = help::FORK, after_help = help::FORK_AFTER)]
     Fork(ForkArgs),
     /// Show and change the destinations that a sandbox may reach
@@ -176,16 +177,16 @@ pub(crate) enum Command {
     /// Show the state of the host daemon and its store, and the conditions of the cluster
     #[command(after_help = help::STATUS_AFTER)]
     Status(StatusArgs),
-    /// List who did what, failovers and expiries, or follow them
+    /// List or follow the cluster's events, such as users' actions, failovers and expiries
     #[command(after_help = help::EVENTS_AFTER)]
     Events(EventsArgs),
-    /// List, add, drain and remove the hosts of the cluster, or show this one
+    /// List, show, add, drain and remove the hosts of the cluster
     #[command(subcommand, arg_required_else_help = true)]
     Host(HostCommand),
     /// Delete store chunks that no checkpoint and no image needs
     #[command(subcommand, arg_required_else_help = true)]
     Gc(GcCommand),
-    /// Set rules for how long checkpoints are kept, and apply them
+    /// Set and apply rules for how long checkpoints are kept
     #[command(subcommand, arg_required_else_help = true)]
     Retention(RetentionCommand),
     /// Verify all stored data and repair damage

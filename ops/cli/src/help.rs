@@ -62,15 +62,18 @@ Exit codes:
   3    partial success: some of several operations failed
   10   not found
   11   conflict with the current state, or fenced by another host
-  12   unavailable: no daemon or store responds; a retry may help
+  12   unavailable: no daemon or store responds, or the sandbox is not running
   13   corrupt stored data
   130  cancelled
   `exec` returns the exit code of its command; see `tidepool exec --help`.";
 
 pub(crate) const IMAGE_PULL: &str = "\
 Pull an image from a registry. The host fetches only the layers that the cluster lacks. If the \
-name has another image, it moves, and sandboxes keep the image that they have. The account that \
-`docker login` has stored for the registry goes to the host, for this pull alone.";
+cluster already has another image of this name, the name then refers to the new image. Existing \
+sandboxes keep their old image.
+
+If `docker login` has stored an account for the registry, the host uses that account, for this \
+pull only.";
 
 pub(crate) const IMAGE_PULL_AFTER: &str = "\
 Examples:
@@ -79,9 +82,11 @@ Examples:
 
 pub(crate) const IMAGE_IMPORT: &str = "\
 Import an image. The source is a root file system, an OCI layout or an archive of `docker save`, \
-each as a directory or a tar file (plain, gzip, zstd, xz or bzip2). The host reads the path; a \
-file that it lacks is uploaded. Only data that the store lacks is sent there. The source is not \
-needed after the import. An archive with paths that lead out of the image is refused.";
+each as a directory or a tar file (plain, gzip, zstd, xz or bzip2).
+
+The host reads the source from its own disk. If the host has no such file, this command uploads \
+the file. You can delete the source after the import. An archive with paths that lead out of the \
+image is refused.";
 
 pub(crate) const IMAGE_IMPORT_AFTER: &str = "\
 Examples:
@@ -101,9 +106,11 @@ Examples:
   tidepool sandbox create web debian --mount ./data:/data:ro";
 
 pub(crate) const SANDBOX_LIST_AFTER: &str = "\
-A `dead` sandbox does not run. Restore it with `tidepool restore SANDBOX`.
+The state `dead` means that a sandbox is not running: it was stopped or removed, or it has died.
+Start it again with `tidepool restore SANDBOX`.
 
-The whole list begins with the oldest sandbox. Pages have another order, which never changes.
+Without --limit, the oldest sandbox comes first. With --limit, the order is arbitrary but stable,
+so that you can fetch the next page with --after.
 
 Examples:
   tidepool sandbox list
@@ -115,10 +122,12 @@ Example:
   tidepool sandbox show web";
 
 pub(crate) const SANDBOX_RM: &str = "\
-Stop sandboxes and delete their processes, mounts, namespaces and files on this host. Changes \
-since the last checkpoint are lost. Their checkpoints and turns are kept, so `tidepool restore \
-SANDBOX` brings a sandbox back. With --forget they are deleted too, and nothing can be restored. \
-To keep the newest changes too, use `tidepool sandbox stop`.
+Stop sandboxes and delete their processes, mounts, namespaces and files on their host. Changes \
+since the last checkpoint are lost; to save these changes, use `tidepool sandbox stop` instead.
+
+A sandbox's name, checkpoints and turns are kept, so `tidepool restore SANDBOX` brings the \
+sandbox back. With --forget, the checkpoints and turns are deleted too, and the name becomes \
+free.
 
 If only some of several sandboxes can be removed, the exit code is 3.";
 
@@ -129,11 +138,11 @@ Examples:
   tidepool sandbox rm web --dry-run       shows what would be lost";
 
 pub(crate) const SANDBOX_STOP: &str = "\
-Freeze a sandbox, take a checkpoint of all its files and processes, and end it. Nothing is lost, \
-and no work is repeated after `tidepool restore SANDBOX`.
+Freeze a sandbox, take a checkpoint of all its files and processes, and end the sandbox. Its \
+state is then `dead`. Nothing is lost, and no work is repeated after `tidepool restore SANDBOX`.
 
-If the checkpoint fails, the sandbox runs on. If its processes cannot be saved, --files-only stops \
-it without them.";
+If the checkpoint fails, the sandbox keeps running. If the processes cannot be saved, \
+--files-only stops the sandbox and saves only its files.";
 
 pub(crate) const SANDBOX_STOP_AFTER: &str = "\
 Example:
@@ -148,19 +157,20 @@ Example:
   tidepool sandbox resume web";
 
 pub(crate) const EXEC: &str = "\
-Run a command in a sandbox as one turn. Its output appears immediately. `tidepool exec` ends \
-after the turn is committed, so a returned exit code is safe.
+Run a command in a sandbox as one turn. The command's output appears immediately. `tidepool exec` \
+ends only after the turn is committed, so once you have the exit code, the turn survives the loss \
+of the host.
 
-Each turn has an idempotency key: a random one, or that of --key. After a broken connection, \
-retry the same command with the same key: you get the output and exit code of the first run, and \
-nothing runs twice. Only if a restore has undone an uncommitted turn, the command runs again. A \
-used key with another command is refused with exit code 11; the command, -e, -w, -u and -i must \
-be the same. A key is honoured until a retention rule lets its turn expire.
+Each turn has an idempotency key, which is random unless you set --key. After a broken \
+connection, retry the same command with the same key: you get the output and exit code of the \
+first run. The command runs a second time only if the sandbox was restored before the turn was \
+committed. A retry must have the same command and the same -e, -w, -u and -i; otherwise it is \
+refused with exit code 11. A key is valid until a retention rule lets its turn expire.
 
-The first 512 MiB of stdout and of stderr are recorded. If the record is incomplete, \
-`tidepool exec` warns on stderr.
+The first 512 MiB of stdout and of stderr are recorded. If the record is incomplete, `tidepool \
+exec` warns on stderr.
 
-With -it the command gets the terminal; press Ctrl-] three times in a row to stop waiting. \
+With -it, the command gets the terminal; press Ctrl-] three times in a row to stop waiting. \
 Without -t, Ctrl-C sends SIGINT to the command, and a second Ctrl-C within 2 seconds stops \
 waiting. The command may then still run in the sandbox: see `tidepool command`.";
 
@@ -189,8 +199,8 @@ Examples:
 
 pub(crate) const RUN_AFTER: &str = "\
 The agent reaches its model through the host, which checkpoints the sandbox at each request. The
-sandbox stays when the agent ends. Retried with the same --name and --key, this command follows
-the same agent, also after a restore.
+sandbox keeps running when the agent ends. To attach to the same agent again, even after a restore,
+repeat this command with the same --name and --key.
 
 Examples:
   tidepool run --agent claude --image dev -e ANTHROPIC_API_KEY=$KEY -- claude -p 'fix the build'
@@ -199,9 +209,9 @@ Examples:
 pub(crate) const COMMAND_LIST: &str = "\
 List the commands that run in a sandbox, or in all sandboxes.
 
-  running      its client waits for the result
-  detached     its client is gone; retry the command with its key to get the result
-  committing   it ended, and its checkpoint is being committed";
+  running      a client waits for the command's result
+  detached     the client is gone; retry the command with its key to get the result
+  committing   the command has ended, and its checkpoint is being committed";
 
 pub(crate) const COMMAND_LIST_AFTER: &str = "\
 Examples:
@@ -209,8 +219,8 @@ Examples:
   tidepool command list web --json | jq -r '.[].key'";
 
 pub(crate) const COMMAND_KILL: &str = "\
-Send a signal to a running command and the processes of its session. Its turn is committed as \
-usual. Background processes that started a session of their own go on.";
+Send a signal to a running command and to the processes of its session. The command's turn is \
+committed as usual. Background processes that started a session of their own keep running.";
 
 pub(crate) const COMMAND_KILL_AFTER: &str = "\
 Examples:
@@ -252,7 +262,8 @@ Examples:
   tidepool transaction commit web";
 
 pub(crate) const PORT_AFTER: &str = "\
-A failover closes open connections. New ones wait for the restored server.
+The command runs until Ctrl-C, and works on whichever host the sandbox runs. A failover closes open
+connections. New connections wait until the sandbox is restored.
 
 Examples:
   tidepool port web 8080
@@ -263,9 +274,10 @@ List the turns of a sandbox, oldest first.
 
   VERDICT   what was captured: clean (nothing), files, processes, or full (both)
   CAPTURED  data read for the checkpoint
-  SENT      data that the store did not have yet
+  SENT      data that the store did not have yet, such as files, memory or the command's output
   FROZEN    how long the sandbox was frozen
-  WAITED    how long the result of the turn waited for the commit";
+  WAITED    how long the result of the turn waited for the commit
+  EVIDENCE  the changed paths and processes, and the first reason for the verdict";
 
 pub(crate) const TURN_LIST_AFTER: &str = "\
 Examples:
@@ -274,7 +286,8 @@ Examples:
   tidepool turn list web --json | jq '.[] | {turn, verdict}'";
 
 pub(crate) const CHECKPOINT_CREATE_AFTER: &str = "\
-Every exec already ends with a checkpoint. Use this one for changes by processes between two execs.
+Every exec already ends with a checkpoint. Use this command to save what background processes have
+changed since then.
 
 Example:
   tidepool checkpoint create web";
@@ -294,12 +307,12 @@ Examples:
   tidepool checkpoint diff web @2 @5";
 
 pub(crate) const CHECKPOINT_MERGE: &str = "\
-Apply the file changes that a fork has made since it began to another sandbox: the one it was \
-forked from, or any other fork of that. Processes of the sandbox go on and see the new files. \
-Memory is not merged.
+Apply the file changes of a fork to another sandbox. That sandbox is the fork's parent, or \
+another fork of the same parent. Its processes keep running, and see the new files. Memory is not \
+merged.
 
-A path that both have changed in different ways is a conflict. Nothing is applied then, and the \
-exit code is 11, unless --ours or --theirs decides.";
+A path that both sandboxes have changed in different ways is a conflict. After a conflict, \
+nothing is applied and the exit code is 11, unless you choose a side with --ours or --theirs.";
 
 pub(crate) const CHECKPOINT_MERGE_AFTER: &str = "\
 The sandbox gets a checkpoint first, so that `tidepool rollback` can undo the merge.
@@ -310,11 +323,12 @@ Examples:
   tidepool checkpoint merge experiment --into web --theirs     conflicts: take the fork's version";
 
 pub(crate) const RESTORE: &str = "\
-Restore the files of a sandbox, and its processes if the checkpoint has them. Connections to the \
-outside are closed. A running sandbox is refused with exit code 11 unless --force stops it first.
+Restore the files of a sandbox, and its processes if the checkpoint has them. The sandbox's \
+connections to the outside are closed. A running sandbox is refused with exit code 11, unless you \
+add --force.
 
 Large files and memory arrive after the start, and each part is checked before a program reads \
-it. To learn now whether the checkpoint is whole, add --verify.";
+it. To check the whole checkpoint before the start, add --verify.";
 
 pub(crate) const RESTORE_AFTER: &str = "\
 Examples:
@@ -325,8 +339,8 @@ Examples:
 
 pub(crate) const ROLLBACK: &str = "\
 Return a sandbox to an earlier checkpoint. A running sandbox is stopped first, and its later \
-changes are undone. Later checkpoints stay in `tidepool checkpoint list` for as long as they are \
-kept.";
+changes are undone. The later checkpoints stay until you or a retention rule removes them, so a \
+second rollback can undo the first. Turn numbers never go back.";
 
 pub(crate) const ROLLBACK_AFTER: &str = "\
 Examples:
@@ -334,9 +348,9 @@ Examples:
   tidepool rollback web --to @3 --dry-run    lists the paths that change";
 
 pub(crate) const FORK: &str = "\
-Create a new sandbox from a checkpoint of another. Without --checkpoint a running sandbox gets a \
-new checkpoint first, so that the fork starts from its current state; it keeps running. Both \
-share all unchanged data.";
+Create a new sandbox, the fork, from a checkpoint of another sandbox, the parent. Without \
+--checkpoint, a running parent gets a new checkpoint first, so that the fork starts from the \
+parent's current state. The parent keeps running. Both sandboxes share all unchanged data.";
 
 pub(crate) const FORK_AFTER: &str = "\
 Examples:
@@ -345,17 +359,45 @@ Examples:
   tidepool fork web trial --checkpoint @2 --verify    fails if that checkpoint is damaged";
 
 pub(crate) const STATUS_AFTER: &str = "\
-The exit code is 12 if the daemon does not respond or its store is not ready. With --fail-on, it
-is 1 if the cluster has such a condition.
+The exit code is 12 if the daemon does not respond or its store is not ready. With --fail-on, the
+exit code is 1 if the cluster has a condition of that severity or worse.
 
 Examples:
   tidepool status
   tidepool status --fail-on critical
   tidepool status --json | jq -r '.conditions[]?.kind'";
 
+pub(crate) const HOST_SHOW_AFTER: &str = "\
+This command prints the same as `tidepool status`. To show another host, name it with --hosts.
+
+Example:
+  tidepool host show";
+
+pub(crate) const TOP_AFTER: &str = "\
+Columns:
+  TURN                       the number of the newest turn
+  CLEAN, FILES, PROCS, FULL  how many turns had the verdict clean, files, processes or full
+  WAITED, MAX                the median and the longest time that recent results waited for a commit
+  SENT                       data that the checkpoints have sent to the store
+  REPLAYED                   model responses that the agent got from the record after a restore
+  UNPROTECTED                model responses that the agent got without a checkpoint";
+
+pub(crate) const RETENTION_SET_AFTER: &str = "\
+The new rule replaces the whole previous rule for the same sandboxes, so repeat the options that you
+want to keep. The command prints the options of the rule that it has replaced.
+
+Example:
+  tidepool retention set --keep-last 10 --daily 7 --auto --expire-turns 30d";
+
+pub(crate) const NODE_LIST_AFTER: &str = "\
+Columns:
+  REPLICAS  the replicas on the node: those of shards, and one of the cluster's own records
+  LEADS     how many of these replicas are the leader, which orders the writes
+  ANSWER    ok, or the node's problem: it does not respond, is full, or has found damaged data";
+
 pub(crate) const EVENTS_AFTER: &str = "\
-With --follow and --json, each event is one line of JSON. If its host is lost, the command goes on
-at the next one of --hosts, and misses nothing.
+With --follow and --json, each event is one line of JSON. If the host is lost, the command continues
+at the next host of --hosts, and misses no event.
 
 Examples:
   tidepool events
@@ -363,7 +405,7 @@ Examples:
   tidepool events --follow --kind failover";
 
 pub(crate) const HOST_INVITE_AFTER: &str = "\
-Whoever has the token can read everything in the cluster until it ends.
+Keep the join token secret: until it expires, its holder can read everything in the cluster.
 
 Example: three machines, three commands:
   tidepool-host --listen 10.0.0.1:7440
@@ -371,9 +413,11 @@ Example: three machines, three commands:
   tidepool-host --listen 10.0.0.2:7440 --join TOKEN";
 
 pub(crate) const HOST_EVACUATE: &str = "\
-Move all sandboxes of a host to others before its machine is taken away, such as a spot instance. \
-A sandbox leaves when its running command has ended. Ten seconds before the deadline, commands \
-that still run are interrupted; their callers wait while they run again on the new host.
+Move all sandboxes of a host to other hosts before its machine is taken away, such as a spot \
+instance. Running commands move with their sandbox, and continue on the new host.
+
+A command that reads input from its client cannot move. The evacuation waits for such a command \
+until ten seconds before the deadline, and then breaks its connection.
 
 If sandboxes remain at the deadline, the exit code is 3.";
 
@@ -391,9 +435,16 @@ Without a host, name a node and an operator's certificate:
   tidepool node --store 10.0.0.1:7480 --identity ./operator list";
 
 pub(crate) const SCRUB_AFTER: &str = "\
-Each node verifies its own data and replaces a damaged chunk by a good copy from another node. If \
-no good copy is left, the chunk is quarantined and the exit code is 13. An upload of the same \
-data heals it.
+Each node verifies its own data, and replaces a damaged chunk with a good copy from another node. If
+no good copy is left, the chunk is quarantined and the exit code is 13. A later upload of the same
+data repairs the chunk.
+
+Columns:
+  BODIES       the stored pieces of data that the node has read
+  DAMAGED      the pieces that were damaged or missing
+  REPAIRED     the damaged pieces that the node has replaced with a good copy
+  QUARANTINED  the damaged pieces of which no node had a good copy
+  ORPHANS      the pieces that nothing refers to, such as the remains of an interrupted upload
 
 Example: scrub every node at 64 MiB per second, and show the progress:
   tidepool scrub start --pace 64MiB

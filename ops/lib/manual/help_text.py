@@ -9,7 +9,7 @@ from pathlib import Path
 
 from markdown import ManualError
 
-LIST_TITLE = re.compile(r"(Commands|Arguments|(\w+ )*[Oo]ptions):")
+LIST_TITLE = re.compile(r"(Commands|Arguments|(\w+ )*[Oo]ptions|Options for [\w ]+):")
 # Descriptions are indented by at least ten columns, or follow on the same line.
 ENTRY = re.compile(r" {2,6}(\S.*?)(?: {2,}(.*))?")
 

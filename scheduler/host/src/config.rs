@@ -54,8 +54,8 @@ impl Probes {
 /// How sandboxes share the host. Without an option, each limit is a part of what the machine has.
 #[derive(Debug, Clone, Default, Args)]
 pub struct LimitOptions {
-    /// Memory limit of sandboxes that are created without one [default: a quarter of the memory;
-    /// 1GiB for a microVM]
+    /// Memory limit of sandboxes that are created without --memory [default: a quarter of the
+    /// memory; 1GiB for a microVM]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub sandbox_memory: Option<u64>,
 
@@ -63,25 +63,28 @@ pub struct LimitOptions {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub total_memory: Option<u64>,
 
-    /// Most processes and threads of sandboxes that are created without a limit [default: 4096]
+    /// Maximum number of processes and threads in sandboxes that are created without --pids
+    /// [default: 4096]
     #[arg(long, value_name = "N")]
     pub sandbox_pids: Option<u32>,
 
-    /// Disk limit of sandboxes that are created without one [default: 20 GiB, or a quarter of the
-    /// disk]
+    /// Disk limit of sandboxes that are created without --disk [default: 20 GiB, or a quarter of
+    /// the disk]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub sandbox_disk: Option<u64>,
 
-    /// Space on the state directory's disk that sandboxes leave to the store [default: a twentieth]
+    /// Space on the state directory's disk that sandboxes must leave free for the store [default: 5
+    /// % of the disk]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub keep_disk: Option<u64>,
 
-    /// Memory for process images, until they are sent [default: 5/16 of the memory]
+    /// Memory that holds the dumps of processes until they are sent to the store [default: 5/16 of
+    /// the memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub dump_memory: Option<u64>,
 
-    /// Disk space for chunks from the store that other sandboxes may need too; 0 for none
-    /// [default: a twentieth of the disk with --store, else none]
+    /// Disk space for a cache of chunks that several sandboxes need; 0 turns the cache off
+    /// [default: 5 % of the disk with --store, else 0]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub chunk_cache: Option<u64>,
 }
@@ -99,20 +102,21 @@ pub struct RegistryOptions {
     )]
     pub registries: Vec<String>,
 
-    /// Server to ask before a registry; without REGISTRY=, before the default one. May be repeated
+    /// Mirror to ask before a registry. Without REGISTRY=, the mirror serves Docker Hub. May be
+    /// repeated
     #[arg(long, value_name = "[REGISTRY=]URL")]
     pub registry_mirror: Vec<Mirror>,
 
-    /// Registry that may speak plain HTTP, as those on loopback may. May be repeated
+    /// Registry that may use plain HTTP, which registries on loopback always may. May be repeated
     #[arg(long, value_name = "HOST[:PORT]")]
     pub registry_insecure: Vec<String>,
 
-    /// PEM file with a further root certificate for registries. May be repeated
+    /// PEM file with an additional root certificate for registries. May be repeated
     #[arg(long, value_name = "FILE")]
     pub registry_ca: Vec<PathBuf>,
 
-    /// Directory with Docker's config.json. All users of this host pull with its accounts
-    /// [default: none]
+    /// Directory with Docker's config.json. All users of this host pull with the accounts in that
+    /// file [default: none]
     #[arg(long, env = "DOCKER_CONFIG", value_name = "DIR")]
     pub docker_config: Option<PathBuf>,
 }
@@ -134,15 +138,16 @@ impl RegistryOptions {
 /// When agents inside sandboxes get the answers of their models.
 #[derive(Debug, Clone, Args)]
 pub struct AnswerOptions {
-    /// How safe a turn has to be before its agent may act on the next response
+    /// When an agent inside a sandbox gets its model's response. This is not `sandbox create
+    /// --durability`, which concerns the results of commands
     #[arg(long, value_enum, default_value_t)]
     pub durability: DurabilityOption,
 
-    /// What an agent does if its checkpoint fails or is slow
+    /// What an agent inside a sandbox does if its checkpoint fails or is slow
     #[arg(long, value_enum, default_value_t)]
     pub slow_checkpoint: SlowCheckpoint,
 
-    /// How long a response waits for its checkpoint before that counts as slow
+    /// How long a model's response waits for its checkpoint before the checkpoint counts as slow
     #[arg(long, value_name = "TIME", default_value = "30s")]
     pub checkpoint_limit: humantime::Duration,
 }
@@ -154,8 +159,8 @@ pub struct BackupOptions {
     #[arg(long, value_name = "LOCATION")]
     pub backup_to: Option<Location>,
 
-    /// Time between two backups. Hosts with the same location make one between them [default: only
-    /// on request]
+    /// Time between two backups. Hosts with the same --backup-to share the work, so each backup is
+    /// made only once [default: only on request]
     #[arg(long, value_name = "TIME", requires = "backup_to", value_parser = parse_backup_interval)]
     pub backup_every: Option<Duration>,
 
@@ -172,17 +177,17 @@ pub struct BackupOptions {
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub backup_keep_weekly: u32,
 
-    /// Most bytes that a backup sends in a second [default: no limit]
+    /// Maximum number of bytes that a backup sends in a second [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = parse_backup_pace)]
     pub backup_pace: Option<u64>,
 
-    /// Credentials for S3: file:/PATH, env for a key or a role of ECS or EKS in the daemon's
-    /// variables, or instance-role for the metadata service of EC2 [default: none, and S3 is
-    /// refused]
+    /// Source of the credentials for S3: `file:/PATH`; `env` for a key, or a role of ECS or EKS, in
+    /// the daemon's environment variables; or `instance-role` for the metadata service of EC2
+    /// [default: none, and S3 is refused]
     #[arg(long, value_name = "SOURCE")]
     pub backup_credentials: Option<CredentialSource>,
 
-    /// URL of the S3 server [default: Amazon's]
+    /// URL of the S3 server [default: Amazon S3]
     #[arg(long, value_name = "URL")]
     pub backup_endpoint: Option<String>,
 
@@ -190,7 +195,7 @@ pub struct BackupOptions {
     #[arg(long, value_name = "STYLE", value_enum, default_value_t)]
     pub backup_addressing: BucketAddressing,
 
-    /// Region of the bucket [default: that of a role of ECS or EKS, else us-east-1]
+    /// Region of the bucket [default: the region of the ECS or EKS role, else us-east-1]
     #[arg(long, value_name = "NAME")]
     pub backup_region: Option<String>,
 }
@@ -224,13 +229,13 @@ fn parse_backup_pace(text: &str) -> Result<u64, String> {
 /// Where the host sends events.
 #[derive(Debug, Clone, Args)]
 pub struct WebhookOptions {
-    /// URL that gets each event of this host's domain in a signed POST. Hosts with the same URL
-    /// send it once between them. May be repeated
+    /// URL that gets each event of this host's domain in a signed POST. If several hosts have the
+    /// same URL, only one of the hosts sends each event. May be repeated
     #[arg(long, value_name = "URL", requires = "webhook_secret")]
     pub webhook: Vec<String>,
 
-    /// File with the secrets that sign webhooks, one in each line: whsec_, then 24 to 64 bytes in
-    /// base64, then perhaps a space and the only URL that it serves
+    /// File with the secrets that sign webhooks, one secret in each line. A secret is whsec_
+    /// followed by 24 to 64 bytes in base64. To limit a secret to one URL, add a space and that URL
     #[arg(long, value_name = "FILE")]
     pub webhook_secret: Option<PathBuf>,
 
@@ -252,11 +257,11 @@ pub struct ModelOptions {
     #[arg(long, value_name = "SERVICE=SOURCE")]
     pub model_key: Vec<String>,
 
-    /// PEM file with further root certificates for model services. May be repeated
+    /// PEM file with additional root certificates for model services. May be repeated
     #[arg(long, value_name = "FILE")]
     pub model_ca: Vec<PathBuf>,
 
-    /// How long an unused connection of an agent to the model proxy stays open
+    /// How long an agent's unused connection to the model proxy stays open
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_idle_limit)]
     pub model_idle_limit: humantime::Duration,
 }
@@ -272,20 +277,22 @@ fn parse_idle_limit(text: &str) -> Result<humantime::Duration, String> {
 /// The choice of a [`Durability`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum DurabilityOption {
-    /// Its checkpoint and the response are committed.
+    /// After the turn's checkpoint and the response are committed.
     #[default]
     Committed,
-    /// Its checkpoint is taken. The death of the host loses it.
+    /// After the checkpoint is taken, but before its commit. If the host dies then, the turn is
+    /// lost.
     Captured,
 }
 
 /// The choice between an agent's progress and its safety.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum SlowCheckpoint {
-    /// It goes on. The log, the metrics and `tidepool sandbox show` say so.
+    /// The agent continues without the checkpoint. The log, the metrics and `tidepool sandbox show`
+    /// report that.
     #[default]
     Degrade,
-    /// It waits until a checkpoint succeeds.
+    /// The agent waits until a checkpoint succeeds.
     Block,
 }
 
@@ -311,13 +318,13 @@ impl From<DurabilityOption> for Durability {
 #[command(after_help = "For the command that manages hosts, see `tidepool host --help`.")]
 #[command(group(ArgGroup::new("store_access").multiple(true)))]
 pub struct Config {
-    /// TOML file whose keys are these options without their dashes. Flags and variables override
-    /// it. The service reads /etc/tidepool/host.toml.
+    /// TOML file whose keys are these options without the leading dashes. Flags and environment
+    /// variables override the file. The service reads /etc/tidepool/host.toml.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 
-    /// Directory for everything this host keeps. On another file system than ext4, images lie in an
-    /// ext4 that is made in it.
+    /// Directory for everything that this host keeps. If the directory is not on ext4, the daemon
+    /// creates a file with an ext4 file system there, and unpacks images into that file system.
     #[arg(long, env = "TIDEPOOL_STATE_DIR", default_value = "/var/lib/tidepool")]
     pub state_dir: PathBuf,
 
@@ -335,11 +342,12 @@ pub struct Config {
     pub runc: Option<PathBuf>,
 
     /// The CRIU binary, 4.2.1 or newer [default: Tidepool's own if it is installed, else `criu`].
-    /// Without it, processes cannot be checkpointed.
+    /// Without CRIU, processes cannot be checkpointed.
     #[arg(long, env = "TIDEPOOL_CRIU")]
     pub criu: Option<PathBuf>,
 
-    /// The isolation of new sandboxes that ask for none: container, or vm for a microVM.
+    /// Isolation of sandboxes that are created without --isolation: `container`, or `vm` for a
+    /// microVM.
     #[arg(
         long,
         env = "TIDEPOOL_ISOLATION",
@@ -348,7 +356,7 @@ pub struct Config {
     )]
     pub isolation: Isolation,
 
-    /// How microVMs run. tcg emulates them, which is slow and no security boundary.
+    /// How microVMs run. `tcg` emulates the CPU, which is slow and is not a security boundary.
     #[arg(
         long,
         env = "TIDEPOOL_VM_ACCELERATOR",
@@ -358,16 +366,18 @@ pub struct Config {
     )]
     pub vm_accelerator: VmAccelerator,
 
-    /// Name of this host in `tidepool status` [default: the machine's].
+    /// Name of this host in `tidepool status` and `tidepool host list` [default: the machine's host
+    /// name].
     #[arg(long, env = "TIDEPOOL_HOST_NAME")]
     pub host_name: Option<String>,
 
-    /// Declares that this host has something, for sandboxes with `--need NAME`. May be repeated.
+    /// A feature of this host. A sandbox with `--need NAME` runs only on hosts that have that
+    /// feature. May be repeated.
     #[arg(long, value_name = "NAME", value_parser = parse_feature)]
     pub feature: Vec<String>,
 
-    /// Domain of this host's sandboxes. They share chunks, and hosts of other domains do not see
-    /// them.
+    /// Domain of this host's sandboxes. The sandboxes of a domain share chunks and a key, and hosts
+    /// of other domains cannot see these sandboxes.
     #[arg(long, default_value = "default")]
     pub domain: String,
 
@@ -381,12 +391,13 @@ pub struct Config {
     )]
     pub store: Vec<Address>,
 
-    /// Directory with this host's certificate for that store, from `tidepool-store issue-client`.
+    /// Directory with this host's certificate for the separate store, from `tidepool-store
+    /// issue-client`.
     #[arg(long, value_name = "DIR", group = "store_access")]
     pub store_identity: Option<PathBuf>,
 
-    /// File with the --secret of that store, which counts in place of --store-identity. It also
-    /// gives this host an operator's rights.
+    /// File with the separate store's --secret. Use this option instead of --store-identity. The
+    /// secret also gives this host an operator's rights.
     #[arg(
         long,
         value_name = "FILE",
@@ -395,47 +406,50 @@ pub struct Config {
     )]
     pub store_secret: Option<PathBuf>,
 
-    /// File with the domain key, as 32 bytes or 64 hex digits. With it, a host of a separate store
-    /// needs no invitation.
+    /// File with the domain key, as 32 bytes or 64 hex digits. With this file, a host of a separate
+    /// store needs no join token to get the key from another host.
     #[arg(long, value_name = "FILE", requires = "store")]
     pub domain_key: Option<PathBuf>,
 
-    /// How long a separate store lists this host as lost; 0s for ever. It can still come back.
+    /// How long after this host's loss a separate store removes the host from `tidepool host list`;
+    /// 0s means never. A host that was removed in this way can still come back.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_seconds)]
     pub forget_after: u32,
 
-    /// How long the cluster waits for the next daemon after SIGTERM, before a failover [default: 1m
-    /// in a pod and for `systemctl restart`, else 0s].
+    /// How long the cluster waits for this daemon to restart after SIGTERM, before other hosts
+    /// restore its sandboxes [default: 1m in a pod and for `systemctl restart`, else 0s].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub restart_time: Option<u32>,
 
-    /// PodTemplate of the pod that holds up `kubectl drain` while this host has sandboxes. With it,
-    /// the host drains while its node, which has its name, is cordoned.
+    /// Name of a PodTemplate. While this host has sandboxes, the daemon keeps a pod from that
+    /// template, which makes `kubectl drain` wait. The host drains itself while the Kubernetes node
+    /// of the same name is cordoned.
     #[arg(long, value_name = "NAME", requires = "listen")]
     pub kubernetes_anchor: Option<String>,
 
-    /// Lifetime of the certificates of the embedded store and this host, which renew themselves
-    /// [default: 3 years and 1 year].
+    /// Lifetime of the certificates of the embedded store node and of this host, which are renewed
+    /// automatically [default: 3 years for the node, 1 year for the host].
     #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
     pub certificate_lifetime: Option<Duration>,
 
-    /// Address at which the other hosts of a cluster reach this one: its API by TCP, its store node
-    /// by UDP. Without it, this host is alone.
+    /// Address at which the other hosts of a cluster reach this host. The API uses TCP, and the
+    /// store node uses UDP. Without this option, the host is not part of a cluster.
     #[arg(long, env = "TIDEPOOL_LISTEN", value_name = "HOST:PORT")]
     #[arg(value_parser = parse_listen_address)]
     pub listen: Option<SocketAddr>,
 
-    /// Treats users' certificates as tokens of this team. Without it, a user is root on this host.
+    /// Treats the holders of user certificates as members of this team. Without this option, such a
+    /// user has the power of root on this host.
     #[arg(long, value_name = "TEAM", value_parser = parse_team)]
     pub confine_users: Option<String>,
 
-    /// Address on which the embedded store listens [default: that of --listen, else a free port of
-    /// 127.0.0.1].
+    /// Address on which the embedded store listens [default: the address of --listen, else a free
+    /// port of 127.0.0.1].
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub store_listen: Option<SocketAddr>,
 
-    /// Address of the model proxy for agents outside their sandbox. It asks for no credentials,
-    /// and its clients can use the keys of --model-key.
+    /// Address of the model proxy for agents that run outside their sandbox. The proxy asks for no
+    /// credentials, so anyone who reaches the address can use the keys of --model-key.
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub model_listen: Option<SocketAddr>,
 
@@ -443,27 +457,28 @@ pub struct Config {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub e2b: Option<SocketAddr>,
 
-    /// API key for E2B clients without a team, the same on all hosts. Prefer the variable: other
-    /// users can read a command line [default: only tokens are keys].
+    /// API key for E2B clients without a team, the same on all hosts. Prefer the environment
+    /// variable, because other users can read a command line [default: only team tokens are
+    /// accepted].
     #[arg(long, env = "TIDEPOOL_E2B_KEY", value_name = "KEY", hide_env_values = true, value_parser = parse_api_key)]
     pub e2b_key: Option<String>,
 
-    /// Domain whose subdomains lead to the E2B API, for servers in sandboxes [default:
-    /// localhost:PORT].
+    /// DNS domain under which E2B clients reach servers in sandboxes. Its subdomains must resolve
+    /// to the E2B API [default: localhost:PORT].
     #[arg(long, value_name = "DOMAIN", requires = "e2b")]
     pub e2b_domain: Option<String>,
 
-    /// PEM file with the certificate chain of the E2B API, which then speaks only HTTPS. It is read
-    /// again when it changes.
+    /// PEM file with the certificate chain of the E2B API, which then serves only HTTPS. The daemon
+    /// reads the file again when the file changes.
     #[arg(long, value_name = "FILE", requires = "e2b", requires = "e2b_tls_key")]
     pub e2b_tls_cert: Option<PathBuf>,
 
-    /// PEM file with the private key of that certificate.
+    /// PEM file with the private key for --e2b-tls-cert.
     #[arg(long, value_name = "FILE", requires = "e2b_tls_cert")]
     pub e2b_tls_key: Option<PathBuf>,
 
-    /// Ports of E2B sandboxes whose HTTP responses end only after a checkpoint: numbers with commas
-    /// between them, `all` or `none`.
+    /// Ports of E2B sandboxes whose HTTP responses end only after a checkpoint: a list of numbers
+    /// separated by commas, `all` or `none`.
     #[arg(long, value_name = "PORTS", default_value = "49999")]
     pub e2b_durable_ports: tidepool_e2b::DurablePorts,
 
@@ -471,33 +486,37 @@ pub struct Config {
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     pub metrics_listen: Option<SocketAddr>,
 
-    /// Token from `tidepool host invite`. A host without images and sandboxes joins that cluster;
-    /// a member ignores it.
+    /// Join token from `tidepool host invite`. A host that has no images and no sandboxes joins
+    /// that cluster. A host that has joined already ignores the token.
     #[arg(long, env = "TIDEPOOL_JOIN", value_name = "TOKEN", requires = "listen")]
     pub join: Option<String>,
 
-    /// Addresses for the links between this host and its sandboxes with a network, two for each.
+    /// Address range for the links between this host and its sandboxes. Each sandbox with a network
+    /// takes two addresses.
     #[arg(long, value_name = "CIDR", default_value_t)]
     pub network_range: tidepool_runtime::LinkRange,
 
-    /// PEM file with further root certificates for models, registries, webhooks and S3. May be
+    /// PEM file with additional root certificates for models, registries, webhooks and S3. May be
     /// repeated.
     #[arg(long, value_name = "FILE")]
     pub outbound_ca: Vec<PathBuf>,
 
-    /// Size in GiB of the sparse ext4 image that is made if --state-dir needs one.
+    /// Size in GiB of the sparse file with an ext4 file system, which the daemon creates if
+    /// --state-dir is not on ext4.
     #[arg(long, default_value_t = 32)]
     pub image_gib: u64,
 
-    /// Memory-backed directory for process images until they are sent.
+    /// Memory-backed directory that holds the dumps of processes until they are sent to the store.
     #[arg(long, default_value = "/dev/shm")]
     pub dump_dir: PathBuf,
 
-    /// Restores with at least this much process memory fetch it when it is touched.
+    /// If a checkpoint has at least this much process memory, a restore starts first and fetches
+    /// each page when a process touches the page.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "8MiB")]
     pub lazy_memory_from: u64,
 
-    /// Restores with at least this much in files fetch them when they are read.
+    /// If a checkpoint has at least this much data in files, a restore starts first and fetches the
+    /// data when a program reads it.
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "8MiB")]
     pub lazy_files_from: u64,
 
@@ -515,14 +534,14 @@ pub struct Config {
     #[arg(long, value_name = "TIME")]
     pub stop_paused_after: Option<humantime::Duration>,
 
-    /// Puts a sandbox to sleep in the store that was idle for this long; 0s for never. An idle
-    /// sandbox has no request, asks no model, exchanges no data with the outside, and uses under
-    /// 1 % of a CPU. Its next request wakes it.
+    /// Puts a sandbox to sleep after it has been idle for this long; 0s means never. An idle
+    /// sandbox has no request, asks no model, exchanges no data with the outside, and uses under 1
+    /// % of a CPU. The next request wakes the sandbox.
     #[arg(long, value_name = "TIME", default_value = "0s")]
     pub sleep_after: humantime::Duration,
 
-    /// Checkpoints a sandbox whose processes ran although it had no command and no turn for this
-    /// long; 0s for never.
+    /// Checkpoints a sandbox whose background processes have run, once the sandbox has had no
+    /// command and no turn for this long; 0s means never.
     #[arg(long, value_name = "TIME", default_value = "30s")]
     pub checkpoint_idle_after: humantime::Duration,
 
@@ -541,11 +560,13 @@ pub struct Config {
     #[command(flatten)]
     pub webhooks: WebhookOptions,
 
-    /// Probe set that watches sandboxes. `auto` takes the best one that this kernel allows.
+    /// Set of eBPF probes that watches what sandboxes change. `auto` takes the best set that this
+    /// kernel allows.
     #[arg(long, env = "TIDEPOOL_PROBES", value_enum, default_value_t = Probes::Auto)]
     pub probes: Probes,
 
-    /// Shortcut to switch off, by its name in `tidepool host show`. May be repeated.
+    /// Switches off one of the optimisations that `tidepool host show` lists under "shortcuts". May
+    /// be repeated.
     #[arg(
         long,
         env = "TIDEPOOL_WITHOUT_SHORTCUT",
@@ -554,17 +575,19 @@ pub struct Config {
     )]
     pub without_shortcut: Vec<tidepool_runtime::Shortcut>,
 
-    /// Paths, in gitignore syntax, whose changes alone ask for no checkpoint in any sandbox. May be
-    /// repeated; a sandbox's own rules come later.
+    /// Takes no checkpoint for a turn that changes only paths which match this gitignore pattern,
+    /// in any sandbox. A sandbox's own patterns override these patterns. May be repeated.
     #[arg(long, value_name = "PATTERN")]
     pub ignore: Vec<String>,
 
-    /// Accepts and seals the unsealed records in the store. The first start on the state directory
-    /// of an older release does so by itself.
+    /// Accepts records in the store that an old release wrote without encryption, and encrypts
+    /// them. You need this option only if an error asks for it: the first start on an old release's
+    /// state directory does the same by itself.
     #[arg(long)]
     pub seal_records: bool,
 
-    /// Starts, dumps and restores a sandbox, prints what does not work, and exits.
+    /// Checks this machine: starts, dumps and restores a trial sandbox, prints what does not work,
+    /// and exits.
     #[arg(long)]
     pub check: bool,
 }

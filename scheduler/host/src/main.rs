@@ -34,9 +34,24 @@ const BLOCKING_WAIT: Duration = Duration::from_secs(5);
 // The version stands here, so that a new commit leaves the library as it is.
 #[derive(clap::Parser)]
 #[command(name = "tidepool-host", version = tidepool_version::version!())]
+#[command(mut_args = add_heading)]
 struct Cli {
     #[command(flatten)]
     config: Config,
+}
+
+/// Lists an option in `--help` under the title of its section in the packaged `host.toml`.
+fn add_heading(option: clap::Arg) -> clap::Arg {
+    const SAMPLE: &str = include_str!("../../../ops/packaging/host.toml");
+    let setting = format!("\n#{} = ", option.get_long().unwrap_or_default());
+    let mut sections = SAMPLE.split("\n### ").skip(1);
+    let section = sections.find(|section| section.contains(&setting));
+    let Some(title) = section.and_then(|section| section.split(['.', '\n']).next()) else {
+        return option;
+    };
+    let (initial, rest) = title.split_at(1);
+    let heading: &str = format!("Options for {}{rest}", initial.to_lowercase()).leak();
+    option.help_heading(heading)
 }
 
 fn main() -> ExitCode {

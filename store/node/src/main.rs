@@ -34,8 +34,8 @@ struct Cli {
 enum Command {
     /// Run a node until SIGTERM or SIGINT. The first start creates a new cluster
     Run {
-        /// TOML file whose keys are these options without their dashes. Flags override it. The
-        /// service reads /etc/tidepool/store.toml
+        /// TOML file whose keys are these options without the leading dashes. Flags override the
+        /// file. The service reads /etc/tidepool/store.toml
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// Data directory of the node
@@ -45,21 +45,23 @@ enum Command {
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         #[arg(default_value = "127.0.0.1:7480")]
         listen: SocketAddr,
-        /// Address at which nodes and clients reach this node, if it differs from --listen
+        /// Address at which nodes and clients reach this node, if that address differs from
+        /// --listen
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
-        /// Names of all nodes, this one too. They find each other there, also after all have got new
-        /// addresses
+        /// Host names of all nodes, including this node. The nodes find each other by these names,
+        /// even after all their IP addresses have changed
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
         peers: Vec<Address>,
-        /// File with at least 32 random characters, the same on all nodes. With it, a new node joins
-        /// its peers without a token; if all are new, the first founds the cluster
+        /// File with at least 32 random characters, the same on all nodes. With this secret, a new
+        /// node joins its peers without a token. If all nodes are new, the first of --peers creates
+        /// the cluster
         #[arg(long, value_name = "FILE", requires = "peers")]
         secret: Option<PathBuf>,
-        /// Refuse writes if the disk has less free space than this, in MiB
+        /// Refuse writes if the disk has less than this many MiB free
         #[arg(long, default_value_t = 64)]
         reserve_mib: u64,
-        /// Lifetime of this node's certificate, which renews itself [default: 3 years]
+        /// Lifetime of this node's certificate, which the node renews by itself [default: 3 years]
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         certificate_lifetime: Option<Duration>,
         /// Address of /metrics for Prometheus, and of /healthz and /readyz, in plain HTTP
@@ -68,21 +70,24 @@ enum Command {
         #[command(flatten)]
         upkeep: UpkeepOptions,
     },
-    /// Create a new cluster without running the node. Keeps an existing one
+    /// Create a new cluster without running the node. If the directory already has a cluster,
+    /// nothing changes
     Init {
         /// Data directory of the node
         #[arg(long)]
         data: PathBuf,
-        /// Number of shards to begin with. They split when the cluster has more nodes than that
+        /// Number of shards to begin with. The shards split when the cluster has more nodes than
+        /// shards
         #[arg(long, default_value_t = 16)]
         shards: u32,
-        /// Failure domain of the node, such as a rack or zone. Replicas go to different ones
+        /// Zone of the node, such as its rack or data centre. The replicas of a shard go to
+        /// different zones
         #[arg(long, default_value = "")]
         zone: String,
     },
     /// Print a token with which nodes can join the cluster
     Token {
-        /// Data directory of a node of the cluster
+        /// Data directory of any node of the cluster. On a host, this is STATE/store
         #[arg(long)]
         data: PathBuf,
         /// Address of any running node of the cluster
@@ -95,7 +100,7 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         uses: u32,
     },
-    /// Join a cluster and run the node. On the directory of a member, only run it
+    /// Join a cluster and run the node. If the data directory has joined already, only run the node
     Join {
         /// Data directory of the node, new or empty
         #[arg(long)]
@@ -106,16 +111,18 @@ enum Command {
         /// Address to serve on, with a fixed port
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         listen: SocketAddr,
-        /// Address at which nodes and clients reach this node, if it differs from --listen
+        /// Address at which nodes and clients reach this node, if that address differs from
+        /// --listen
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
         advertise: Option<SocketAddr>,
-        /// Failure domain of the node, such as a rack or zone
+        /// Zone of the node, such as its rack or data centre. The replicas of a shard go to
+        /// different zones
         #[arg(long, default_value = "")]
         zone: String,
-        /// Refuse writes if the disk has less free space than this, in MiB
+        /// Refuse writes if the disk has less than this many MiB free
         #[arg(long, default_value_t = 64)]
         reserve_mib: u64,
-        /// Lifetime of this node's certificate, which renews itself [default: 3 years]
+        /// Lifetime of this node's certificate, which the node renews by itself [default: 3 years]
         #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
         certificate_lifetime: Option<Duration>,
         /// Address of /metrics for Prometheus, and of /healthz and /readyz, in plain HTTP
@@ -123,22 +130,25 @@ enum Command {
         metrics_listen: Option<SocketAddr>,
         #[command(flatten)]
         upkeep: UpkeepOptions,
-        /// Join without running the node. Start it later with `run`
+        /// Join without running the node. Start the node later with `tidepool-store run`
         #[arg(long)]
         no_run: bool,
     },
-    /// Found a cluster anew from a stopped node, after the majority of its nodes is lost for good
+    /// Make a new cluster from a stopped node, after the majority of the nodes is permanently lost
     ///
-    /// Without --confirm, this only reports what would be lost. The node becomes a cluster of its
-    /// own with a new authority: no other member can come back, and all certificates are void.
+    /// Without --confirm, this command only reports what would be lost, and prints a confirmation
+    /// code. With --confirm, the node becomes a cluster of its own with a new certificate
+    /// authority. No other node of the old cluster can come back, and all old certificates become
+    /// invalid.
     Refound {
-        /// Data directory of the founder; on a host, STATE/store
+        /// Data directory of the node that founds the new cluster. On a host, this is STATE/store
         #[arg(long)]
         data: PathBuf,
-        /// Data directory of another stopped survivor, or a copy of it. May be repeated
+        /// Data directory of another surviving node, which must be stopped, or a copy of that
+        /// directory. May be repeated
         #[arg(long, value_name = "DIR")]
         also: Vec<PathBuf>,
-        /// Accept the losses of the report with this code, and found the cluster
+        /// Confirmation code from the report. Accept the reported losses, and make the new cluster
         #[arg(long, value_name = "CODE")]
         confirm: Option<String>,
         /// Print the report as one line of JSON
@@ -147,25 +157,28 @@ enum Command {
     },
     /// Sign a client certificate and write ca.pem, client.pem and client.key
     IssueClient {
-        /// Data directory of a node of the cluster
+        /// Data directory of any node of the cluster. On a host, this is STATE/store
         #[arg(long)]
         data: PathBuf,
-        /// Directory for the three files
+        /// Directory into which the three files are written
         #[arg(long)]
         out: PathBuf,
         /// Role of the client
         #[arg(long, value_enum, default_value = "host")]
         role: RoleArg,
-        /// Dedup domain of a host or user, which sees no other [default: default]
+        /// Domain of the host or user. The certificate gives no access to other domains [default:
+        /// default]
         #[arg(long)]
         domain: Option<DomainId>,
-        /// Name of its holder, for `tidepool certificate list` and for warnings
+        /// Name of the certificate's holder, for `tidepool certificate list` and for warnings
         #[arg(long, default_value = "client")]
         name: String,
-        /// Lifetime of the certificate. A daemon renews its certificate for the same time
+        /// Lifetime of the certificate. A host renews its certificate for the same time. The
+        /// certificates of users and operators are never renewed
         #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_lifetime)]
         lifetime: Duration,
-        /// Lifetime in days of a certificate that is never renewed
+        /// Lifetime in days, in place of --lifetime. With this option, a host's certificate is not
+        /// renewed either
         #[arg(long, conflicts_with = "lifetime")]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=3650))]
         days: Option<u32>,
@@ -176,9 +189,10 @@ enum Command {
 enum RoleArg {
     /// A daemon that runs sandboxes
     Host,
-    /// Manages nodes and retention
+    /// A person who manages the whole cluster
     Operator,
-    /// Uses all sandboxes of a domain, and is root on its hosts unless they have --confine-users
+    /// A person who uses all sandboxes of a domain, and is root on each of its hosts that lacks
+    /// --confine-users
     User,
 }
 
@@ -343,7 +357,7 @@ fn describe_grant(role: &Role) -> &'static str {
              directory; `tidepool token create` grants less"
         }
         Role::Operator => "manages the whole cluster, and is root on all its hosts",
-        _ => "reads and changes all data of its domain, and is root on all hosts of that",
+        _ => "reads and changes all data of its domain, and is root on the domain's hosts",
     }
 }
 

@@ -18,15 +18,16 @@ pub struct UpkeepOptions {
     #[arg(long, value_name = "RULE", value_parser = parse_rule)]
     pub retention: Option<SetRule>,
 
-    /// Time between garbage collections while space is plentiful; a large store takes longer
+    /// Time between garbage collections while space is plentiful. A large store waits longer
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_interval)]
     pub collect_every: Duration,
 
-    /// Memory for the marks of a collection; a store that needs more is collected in several passes
+    /// Memory in which a garbage collection tracks the chunks in use. A store that needs more
+    /// memory is collected in several passes
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size)]
     pub collection_memory: u64,
 
-    /// Time between scrubs of this store node
+    /// Time between scrubs, which verify all data of this store node
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_interval)]
     pub scrub_every: Duration,
 

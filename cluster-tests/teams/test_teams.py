@@ -197,6 +197,7 @@ def test_revocation_ends_an_open_command(hosts, operator, found, gateway):
         operator("token revoke", member.token[4:20])
         failures = [stream.exception(timeout=300) for stream in streams]
     assert all(failures) and "revoked" in str(failures[2]), failures
+    assert b"revoked" in failures[1].stderr, failures[1].stderr
 
 
 def test_certificates_and_the_key_keep_their_rights(operator, found, store, gateway, tmp_path):

@@ -139,7 +139,7 @@ fn probe_set_is_chosen_automatically_or_by_name() {
         .output()
         .expect("it runs");
     let said = String::from_utf8_lossy(&checked.stdout).into_owned();
-    assert!(said.contains("inspector: walk"), "{said}");
+    assert!(said.contains("probes: walk"), "{said}");
 }
 
 #[test]

@@ -71,7 +71,7 @@ fn journaled_key_with_another_command_is_refused() {
     let refused = host.cli(exec_args("k", "echo two"));
     assert_refused(&refused, "k");
     assert!(
-        refused.stderr.contains(r#"turn 2 ran "sh -c echo one""#),
+        refused.stderr.contains(r#"turn 2 ran "sh -c 'echo one'""#),
         "{refused:?}"
     );
     assert_eq!(run(&host, "k", "echo one")["replayed"], true);

@@ -108,7 +108,7 @@ fn command_that_outlived_its_daemon_is_listed_and_killed() {
         (&json!("k"), &json!("detached")),
         "{listed}"
     );
-    assert_eq!(listed[0]["command"], "sh -c sleep 1000; true");
+    assert_eq!(listed[0]["command"], "sh -c 'sleep 1000; true'");
     host.cli(["command", "kill", "a", "k"]).json();
     wait_until("the command ends", || list_commands(&host) == json!([]));
 }

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use tidepool_host_client::{
     Call, Certificate, ClientError, Endpoint, HostClient, Notice, TEAM, calls,
@@ -20,11 +21,13 @@ use crate::ui::Ui;
 
 /// The directory of the client certificate if `TIDEPOOL_IDENTITY` is unset.
 const DEFAULT_IDENTITY: &str = "/etc/tidepool/user";
+const TOKEN_CHECK_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) host: HostClient,
     has_named_hosts: bool,
+    has_token: bool,
     ui: Ui,
 }
 
@@ -51,6 +54,7 @@ impl Client {
         Ok(Self {
             host,
             has_named_hosts: !hosts.is_empty(),
+            has_token: token.is_some(),
             ui,
         })
     }
@@ -83,6 +87,18 @@ impl Client {
 
     pub(crate) fn has_named_hosts(&self) -> bool {
         self.has_named_hosts
+    }
+
+    /// Returns the host's refusal of the token, if there is one. A host closes the connections of a
+    /// revoked token without a word.
+    pub(crate) async fn find_token_refusal(&self) -> Option<String> {
+        if !self.has_token {
+            return None;
+        }
+        let call = calls::show_caller();
+        let asked = tokio::time::timeout(TOKEN_CHECK_TIME, self.ask(&call));
+        let failure = asked.await.ok()?.err()?;
+        (failure.kind() == Some(ErrorKind::Denied)).then_some(failure.message)
     }
 
     /// Sends a call, shows its progress if it has any, and returns its result.

@@ -7,7 +7,7 @@ use tidepool_proto::api::ApiError;
 use tidepool_proto::error::ErrorKind;
 
 const PARTIAL_CODE: u8 = 3;
-const CANCELLED_CODE: u8 = 130;
+pub(crate) const CANCELLED_CODE: u8 = 130;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {

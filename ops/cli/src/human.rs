@@ -43,9 +43,15 @@ pub(crate) fn micros(us: u64) -> String {
     }
 }
 
-/// Seconds as `2h 3m 4s`.
+/// Seconds as `90d 2h 3m 4s`. Days are the largest unit, since months have no fixed length.
 pub(crate) fn duration(seconds: u64) -> String {
-    humantime::format_duration(Duration::from_secs(seconds)).to_string()
+    const DAY: u64 = 24 * 3600;
+    let rest = humantime::format_duration(Duration::from_secs(seconds % DAY));
+    match (seconds / DAY, seconds % DAY) {
+        (0, _) => rest.to_string(),
+        (days, 0) => format!("{days}d"),
+        (days, _) => format!("{days}d {rest}"),
+    }
 }
 
 /// `1 path`, `2 paths`.
@@ -93,6 +99,12 @@ pub(crate) fn exit(status: Option<ExitStatus>) -> String {
     }
 }
 
+/// Counts the things that no checkpoint covers, for a table that has no space to name them.
+pub(crate) fn count_uncovered(not_covered: &[String]) -> String {
+    let things = count(not_covered.len() as u64, "thing", "things");
+    format!("{things} not checkpointed")
+}
+
 /// Summarises the observations behind a verdict on one line: totals, the first path and reason.
 pub(crate) fn evidence(e: &Evidence) -> String {
     let mut parts = Vec::new();
@@ -114,11 +126,11 @@ pub(crate) fn evidence(e: &Evidence) -> String {
         let more = e.reasons.len() - 1;
         parts.push(match more {
             0 => escape(first),
-            _ => format!("{} (+{more})", escape(first)),
+            _ => format!("{} (and {more} more)", escape(first)),
         });
     }
     if !e.not_covered.is_empty() {
-        parts.push(format!("not covered: {}", e.not_covered.len()));
+        parts.push(count_uncovered(&e.not_covered));
     }
     if parts.is_empty() {
         "-".to_owned()
@@ -156,6 +168,12 @@ mod tests {
         assert_eq!(micros(12_340), "12.3 ms");
         assert_eq!(micros(4_200_000), "4.2 s");
         assert_eq!(micros(3_600_000_000), "1h");
+    }
+
+    #[test]
+    fn long_duration_is_counted_in_days() {
+        let texts = [0, 3661, 90 * 86_400, 400 * 86_400 + 60].map(duration);
+        assert_eq!(texts, ["0s", "1h 1m 1s", "90d", "400d 1m"]);
     }
 
     #[test]

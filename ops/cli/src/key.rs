@@ -9,7 +9,7 @@ use crate::client::Client;
 /// The option of commands that make or restore a sandbox.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArg {
-    /// Idempotency key: a retry with the same key does nothing again
+    /// Idempotency key: a retry with the same key returns the first result and changes nothing
     #[arg(long, value_parser = parse_key)]
     key: Option<String>,
 }

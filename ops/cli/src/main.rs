@@ -89,15 +89,18 @@ async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
         _ => {}
     }
     let mut signals = signals::Signals::new()?;
-    let runs_until_signal = matches!(cli.command, Command::Console(_));
+    let on_signal = match &cli.command {
+        Command::Console(_) => Ok(0),
+        // A signal is the usual end of these commands, so it needs no message.
+        Command::Port(_) | Command::Top(_) => Ok(failure::CANCELLED_CODE),
+        Command::Events(args) if args.follow => Ok(failure::CANCELLED_CODE),
+        _ => Err(Failure::cancelled(
+            "cancelled; the daemon may still finish the request",
+        )),
+    };
     tokio::select! {
         result = dispatch(cli.command, team, &client, ui) => result.map(|()| 0),
-        _ = signals.next() => {
-            if runs_until_signal {
-                return Ok(0);
-            }
-            Err(Failure::cancelled("cancelled; the daemon may still finish the request"))
-        }
+        _ = signals.next() => on_signal,
     }
 }
 

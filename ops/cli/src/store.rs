@@ -18,21 +18,24 @@ use crate::failure::Failure;
 type Result<T> = std::result::Result<T, Failure>;
 
 const DEFAULT_IDENTITY: &str = "/etc/tidepool/operator";
+/// Each option names it: `next_help_heading` would take in the options of the command too.
+const HEADING: &str = "Store options";
 
 #[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Store options")]
 pub(crate) struct StoreArgs {
-    /// Address of a store node to ask instead of a host; repeatable, the nodes are tried in order
+    /// Ask this store node directly instead of a host. If you repeat the option, the nodes are
+    /// tried in order
     #[arg(
         long = "store",
         env = "TIDEPOOL_STORE",
         value_name = "HOST:PORT",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = HEADING
     )]
     pub(crate) store: Vec<Address>,
-    /// Directory with an operator's certificate; the socket of a host with a store node needs none
-    /// [default: /etc/tidepool/operator]
-    #[arg(long, env = "TIDEPOOL_IDENTITY", value_name = "DIR")]
+    /// Directory with an operator's certificate. On the socket of a host that has a store node, you
+    /// need no certificate [default: /etc/tidepool/operator]
+    #[arg(long, env = "TIDEPOOL_IDENTITY", value_name = "DIR", help_heading = HEADING)]
     pub(crate) identity: Option<PathBuf>,
 }
 

@@ -153,6 +153,8 @@ class AsyncSandbox:
 
         Returns the recorded writes to the outside that this cannot undo. `verify` is as in `fork`.
         """
+        if not isinstance(checkpoint, str):
+            raise TypeError(f'name a checkpoint by its id or as "@N", not as {checkpoint!r}')
         restored = await self._post("rollback", verify=verify, checkpoint=checkpoint)
         self._contents_verified = restored.get("contents_verified", False)
         return parse_writes(restored.get("writes_not_undone", []))

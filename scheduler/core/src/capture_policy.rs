@@ -228,10 +228,10 @@ fn plan_processes(
     }
     let mut dump = DumpReasons(Vec::new());
     if forced {
-        dump.add(format!("{alive} processes live"));
+        dump.add(format!("living processes: {alive}"));
     } else if !had_processes {
         dump.add(format!(
-            "{alive} processes live, the last checkpoint has none"
+            "living processes: {alive}, and the last checkpoint has none"
         ));
     }
     dump.add_process_changes(&effects.processes, alive);

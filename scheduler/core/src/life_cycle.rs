@@ -7,7 +7,7 @@
 //! | `Started` | starting | running |
 //! | `Adopted` | absent | running or paused |
 //! | `SetPaused` | running, paused | paused, running |
-//! | `InitEnded`, `Died`, `LostMemory`, `LostWrites` | running, paused | dying |
+//! | `InitEnded`, `Died`, `LostContents`, `LostWrites` | running, paused | dying |
 //! | `Ended` | any | absent |
 
 use tidepool_proto::api::{DeathReason, SandboxDeath, SandboxState};
@@ -73,8 +73,9 @@ pub enum LifeEvent {
         why: String,
         at_ms: u64,
     },
-    /// The sandbox was killed because its page server failed.
-    LostMemory {
+    /// The sandbox was killed because its stored memory or files could not be supplied.
+    LostContents {
+        why: String,
         at_ms: u64,
     },
     /// The sandbox was killed because its disk has lost writes.
@@ -88,6 +89,8 @@ pub enum LifeEvent {
     },
     /// No instance is here any more, or a start was given up.
     Ended,
+    /// The instance of this epoch is ended on purpose, and no host will start another.
+    BeginStop(Epoch),
     /// A user removes the sandbox, so no restore is due any more.
     Dismissed,
     Located(Whereabouts),
@@ -119,6 +122,8 @@ pub struct LifeCycle {
     /// The epochs of the last two instances that were rolled back.
     rolled_back: Option<Epoch>,
     rolled_back_before: Option<Epoch>,
+    /// The epoch of the last instance that was stopped or removed.
+    stopped: Option<Epoch>,
 }
 
 impl LifeCycle {
@@ -134,6 +139,7 @@ impl LifeCycle {
             is_restore_due: false,
             rolled_back: None,
             rolled_back_before: None,
+            stopped: None,
         }
     }
 
@@ -158,13 +164,11 @@ impl LifeCycle {
                 self.record_death(DeathReason::Killed, None, at_ms).detail = Some(why);
             }
             LifeEvent::LostWrites { at_ms } => self.record_lost_writes(at_ms),
-            LifeEvent::LostMemory { at_ms } => {
-                self.record_death(
-                    DeathReason::Killed,
-                    Some("lost its page server or its disk"),
-                    at_ms,
-                );
+            LifeEvent::LostContents { why, at_ms } => {
+                let cause = Some("lost its page server or its disk");
+                self.record_death(DeathReason::Killed, cause, at_ms).detail = Some(why);
             }
+            LifeEvent::BeginStop(epoch) => self.stopped = Some(epoch),
             LifeEvent::RestoreFailed { why, at_ms } => {
                 let death = self.last_death.get_or_insert(SandboxDeath {
                     reason: DeathReason::Killed,
@@ -267,6 +271,15 @@ impl LifeCycle {
         }
     }
 
+    /// Names the cause for which the instance of `epoch` ended after `since_ms`, if it is known.
+    pub fn describe_end(&self, epoch: Epoch, since_ms: u64) -> Option<String> {
+        if self.stopped == Some(epoch) {
+            return Some("it was stopped or removed".to_owned());
+        }
+        let death = self.last_death().filter(|death| death.at_ms >= since_ms);
+        death?.detail.clone()
+    }
+
     /// Tells why the instance of `epoch` ended under a command that began at `since_ms`.
     pub fn explain_end(&self, epoch: Epoch, since_ms: u64) -> ErrorReason {
         if self.rolled_back.is_some_and(|last| last >= epoch) {
@@ -313,7 +326,7 @@ fn find_next_phase(phase: Phase, event: &LifeEvent) -> Option<Phase> {
             LifeEvent::InitEnded
             | LifeEvent::Died { .. }
             | LifeEvent::EndedItself { .. }
-            | LifeEvent::LostMemory { .. }
+            | LifeEvent::LostContents { .. }
             | LifeEvent::LostWrites { .. },
         ) => Phase::Dying,
         // In other phases, the store's answer is older than the instance here.
@@ -417,6 +430,29 @@ mod tests {
         assert!((0..30).all(|at_ms| is_restored(LostWrites { at_ms })));
         assert!(!is_restored(LostWrites { at_ms: 30 }));
         assert!(is_restored(out_of_memory(31)));
+    }
+
+    #[test]
+    fn command_learns_the_cause_of_a_stop_or_a_loss_only_if_it_was_hit() {
+        let stopped = live(false, &[BeginStop(Epoch(1))]);
+        assert!(
+            stopped
+                .describe_end(Epoch(1), 0)
+                .unwrap()
+                .contains("stopped")
+        );
+        assert_eq!(stopped.describe_end(Epoch(2), 0), None);
+        let why = "there is no chunk 12ab".to_owned();
+        let mut lost = live(
+            false,
+            &[LostContents {
+                why: why.clone(),
+                at_ms: 5,
+            }],
+        );
+        assert_eq!(lost.describe_end(Epoch(1), 5), Some(why));
+        assert_eq!(lost.describe_end(Epoch(1), 6), None);
+        assert!(lost.take_due_restore());
     }
 
     #[test]

@@ -72,8 +72,8 @@ impl Repository {
             Some(label) if label.domain != key.domain || label.key_id != key.id() => {
                 let text = format!(
                     "the backups in {location} belong to domain {} with key {}, and this host has \
-                     domain {} with key {}; to restore them, use `tidepool backup import-key`; for \
-                     new backups, choose another location",
+                     domain {} with key {}; to restore them, run `tidepool backup import-key` and \
+                     then restart the daemon; for new backups, choose another location",
                     label.domain,
                     label.key_id,
                     key.domain,

@@ -36,7 +36,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct BuildArgs {
-    /// Name of the new image; an image with this name is replaced
+    /// Name of the new image; an existing image with this name is replaced
     #[arg(value_parser = parse_not_empty)]
     name: String,
     /// Directory that COPY and ADD read
@@ -47,16 +47,17 @@ pub(crate) struct BuildArgs {
     /// Set an ARG of the Dockerfile; KEY alone takes the value from the environment
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_build_arg)]
     build_arg: Vec<String>,
-    /// Give RUN --mount=type=secret a file or a variable: id=ID,src=FILE or id=ID,env=VARIABLE
+    /// Provide a file or a variable to RUN --mount=type=secret: id=ID,src=FILE or
+    /// id=ID,env=VARIABLE
     #[arg(long, value_name = "SECRET", value_parser = parse_secret)]
     secret: Vec<SecretArg>,
-    /// Stage to build [default: the last]
+    /// Stage to build [default: the last stage]
     #[arg(long, value_name = "STAGE")]
     target: Option<String>,
-    /// Run every step again
+    /// Run every step again, without the build cache
     #[arg(long)]
     no_cache: bool,
-    /// Pull base images even if the cluster has them
+    /// Pull base images even if the cluster already has them
     #[arg(long)]
     pull: bool,
     /// Allow commands to connect to public addresses [default: no network]
@@ -65,17 +66,18 @@ pub(crate) struct BuildArgs {
     /// Allow connections to the private networks of the host too
     #[arg(long, requires = "network")]
     private_networks: bool,
-    /// Memory limit of commands, such as 2G [default: the daemon's]
+    /// Memory limit of commands, such as 2G [default: the host's `sandbox-memory`]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     memory: Option<u64>,
-    /// Space for the files that commands write, such as 20G [default: the daemon's]
+    /// Space for the files that commands write, such as 20G [default: the host's `sandbox-disk`]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     disk: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct PruneArgs {
-    /// Keep younger entries. A running build fails if it loses its own
+    /// Remove only entries that are older than this. A running build fails if its own entries are
+    /// removed
     #[arg(long, value_name = "DURATION", default_value = "1d")]
     #[arg(value_parser = humantime::parse_duration)]
     older_than: Duration,

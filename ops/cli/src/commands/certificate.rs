@@ -18,17 +18,18 @@ const END: &str = "-----END CERTIFICATE-----";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
-    /// List the issued certificates with their holders and their ends
+    /// List the issued certificates with their holders and expiry dates
     List {
         #[command(flatten)]
         store: StoreArgs,
     },
-    /// Revoke a certificate for good, and end its connections
+    /// Revoke a certificate permanently, and close its connections
     Revoke {
         /// Serial number, as in `certificate list`
         #[arg(required_unless_present = "file", conflicts_with = "file")]
         serial: Option<String>,
-        /// The certificate itself, or its directory; it need not be listed
+        /// File or directory of the certificate to revoke. This also works for a certificate that
+        /// is not listed
         #[arg(long, value_name = "PATH")]
         file: Option<PathBuf>,
         #[command(flatten)]

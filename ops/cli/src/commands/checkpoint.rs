@@ -50,11 +50,11 @@ pub(crate) enum CheckpointCommand {
         #[arg(value_parser = parse_not_empty)]
         to: Option<String>,
     },
-    /// Remove checkpoints; the newest one of a sandbox stays
+    /// Remove older checkpoints of a sandbox; its newest checkpoint cannot be removed
     Rm {
         #[command(flatten)]
         sandbox: SandboxArg,
-        /// Checkpoint ids, unique prefixes of them, or @N for turn N
+        /// The checkpoints, each as an id, a unique prefix of an id, or @N for turn N
         #[arg(required = true, value_name = "CHECKPOINT", value_parser = parse_not_empty)]
         checkpoints: Vec<String>,
         /// Show the checkpoints without removing them
@@ -132,9 +132,9 @@ async fn remove_checkpoints(
         if Some(info.id) == head {
             let (name, sandbox) = (human::escape(name), human::escape(sandbox));
             let text =
-                format!("{name} is the present checkpoint of {sandbox}; nothing was removed");
+                format!("{name} is the current checkpoint of {sandbox}; nothing was removed");
             return Err(Failure::usage(text).hint(format!(
-                "to delete all of them: tidepool sandbox rm --forget {sandbox}"
+                "to delete the sandbox with all checkpoints: tidepool sandbox rm --forget {sandbox}"
             )));
         }
         if chosen.iter().all(|known| known.id != info.id) {

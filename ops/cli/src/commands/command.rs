@@ -22,7 +22,7 @@ pub(crate) enum CommandCommand {
         #[arg(value_parser = parse_not_empty)]
         sandbox: Option<String>,
     },
-    /// End a running command by a signal
+    /// End a running command with a signal
     #[command(long_about = help::COMMAND_KILL, after_help = help::COMMAND_KILL_AFTER)]
     Kill(KillArgs),
 }

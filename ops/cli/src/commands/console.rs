@@ -25,8 +25,9 @@ const CHECK_TIME: Duration = Duration::from_secs(5);
 const OPEN_TIME: Duration = Duration::from_secs(60);
 
 pub(crate) const AFTER_HELP: &str = "\
-Prints a link, and serves it until Ctrl-C. The link holds a secret: whoever has it, and reaches the \
-port, has your rights. With several --hosts, the console outlives the loss of one.
+The command prints a link, and serves the console until Ctrl-C. The link contains a secret: anyone
+who has the link and can reach the port has your rights. If you name several --hosts, the console
+keeps working when a host is lost.
 
 Examples:
   tidepool console
@@ -35,14 +36,14 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct ConsoleArgs {
-    /// Loopback address; port 0 takes a free one
+    /// Loopback address to listen on; port 0 picks a free port
     #[arg(short, long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
     #[arg(value_parser = parse_listen_address)]
     listen: SocketAddr,
-    /// Only print the link; start no browser
+    /// Only print the link, and do not start a browser
     #[arg(long)]
     no_open: bool,
-    /// Serve the page from this directory instead of the host's, for work on the console
+    /// Serve the page's files from this directory, for developing the console
     #[arg(long, value_name = "DIR")]
     files: Option<PathBuf>,
 }

@@ -18,22 +18,22 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Go on to print new events, until Ctrl-C
+    /// Keep printing new events until Ctrl-C
     #[arg(short, long)]
-    follow: bool,
-    /// Only the events of sandboxes with this name or id, also of removed ones
+    pub(crate) follow: bool,
+    /// List only the events of sandboxes with this name or id, including removed sandboxes
     #[arg(long)]
     sandbox: Option<String>,
-    /// Only this kind, such as sandbox.forked, or this group, such as failover
+    /// List only this kind, such as sandbox.forked, or this group, such as failover
     #[arg(long)]
     kind: Option<String>,
-    /// Begin behind the event with this number [default: list the newest ones]
+    /// Begin after the event with this number [default: list the newest events]
     #[arg(long, value_name = "SEQ")]
     after: Option<u64>,
-    /// Only the events before this number
+    /// List only the events before the event with this number
     #[arg(long, value_name = "SEQ", conflicts_with = "follow")]
     before: Option<u64>,
-    /// Most events in the list
+    /// Maximum number of events to list
     #[arg(long, value_name = "N", default_value_t = 50)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1000))]
     limit: u32,
@@ -73,6 +73,11 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
             page.events.iter().map(|e| describe(e).into()).collect(),
         )
     })?;
+    if let Some(kind) = range.kind.filter(|_| page.events.is_empty()) {
+        ui.note(&format!(
+            "found no event of the kind or group {kind:?}; docs/events.md lists the kinds"
+        ));
+    }
     if let Some(before) = page.next_before.filter(|_| !ui.json) {
         ui.note(&format!("older events: --before {before}"));
     }
@@ -82,7 +87,7 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
 fn warn_of_missed(count: u64, ui: Ui) {
     if count > 0 {
         let events = human::count(count, "event", "events");
-        ui.warn(&format!("{events} before the next one left the log unread"));
+        ui.warn(&format!("missed {events}, which the log no longer has"));
     }
 }
 

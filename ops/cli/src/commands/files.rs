@@ -27,9 +27,9 @@ const STREAM: &str = "-";
 
 #[derive(Debug, Args)]
 pub(crate) struct CopyArgs {
-    /// File or directory: SANDBOX:PATH, a local path, or - for stdin
+    /// File or directory to copy: SANDBOX:PATH, a local path, or - for stdin
     from: String,
-    /// Its new path, or a directory to copy it into; - for stdout
+    /// Path of the copy, an existing directory to copy into, or - for stdout
     to: String,
     /// User whose permissions apply in the sandbox, and who owns new files
     #[arg(short, long)]
@@ -41,7 +41,7 @@ pub(crate) struct ListArgs {
     /// Directory or file [default path: the sandbox's working directory]
     #[arg(value_name = "SANDBOX[:PATH]")]
     place: String,
-    /// Levels of directories to list
+    /// Number of directory levels to list
     #[arg(short, long, default_value_t = 1)]
     depth: u32,
     /// User whose permissions apply
@@ -122,7 +122,7 @@ pub(crate) async fn copy(args: CopyArgs, client: &Client, ui: Ui) -> Result<(), 
         [Some(from), None] => download(from, &args.to, client).await?,
         _ => {
             return Err(Failure::usage(
-                "exactly one of the two paths has the form SANDBOX:PATH",
+                "exactly one of the two paths must have the form SANDBOX:PATH",
             ));
         }
     };

@@ -13,7 +13,7 @@ use crate::ui::Ui;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GcCommand {
-    /// Delete the chunks that no checkpoint and no image needs, and wait for the end
+    /// Delete the chunks that no checkpoint and no image needs, and wait until that is done
     Run(RunArgs),
     /// Show the running or the last collection
     Status {
@@ -26,7 +26,8 @@ pub(crate) enum GcCommand {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     store: StoreArgs,
-    /// How long to wait for uploads that make progress; slower ones must pin their chunks again
+    /// How long to wait for uploads that are under way. An upload that takes longer has to check
+    /// its chunks again, and to resend the deleted chunks
     #[arg(long, default_value = "5m", value_parser = humantime::parse_duration)]
     grace: Duration,
     /// Count the unused chunks without deleting them
@@ -64,14 +65,13 @@ fn print_report(report: &GcReport, ui: Ui) -> Result<(), Failure> {
             return "no collection has run".to_owned();
         }
         format!(
-            "round {} is {}: {} ({}) not needed, {} ({}) swept; marked from {}",
+            "collection {} is {}: found {} ({}) that nothing needs, deleted {} ({})",
             report.round,
             format!("{:?}", report.phase).to_lowercase(),
             human::count(report.garbage, "chunk", "chunks"),
             human::size(report.garbage_bytes),
             human::count(report.swept, "chunk", "chunks"),
             human::size(report.swept_bytes),
-            human::count(report.roots, "root", "roots"),
         )
     })
 }

@@ -33,11 +33,11 @@ struct ChangedHost {
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
     /// Show the kernel, eBPF probes, runc, CRIU and store of this host
-    #[command(after_help = help::STATUS_AFTER)]
+    #[command(after_help = help::HOST_SHOW_AFTER)]
     Show,
     /// List the hosts of the cluster
     List,
-    /// Print a token that lets new hosts join the cluster
+    /// Print a join token, with which new hosts can join the cluster
     #[command(after_help = help::HOST_INVITE_AFTER)]
     Invite {
         /// Lifetime of the token in minutes
@@ -58,16 +58,16 @@ pub(crate) enum HostCommand {
         #[arg(long, conflicts_with = "undo")]
         dry_run: bool,
     },
-    /// Move all sandboxes of a host to others before its machine is taken away
+    /// Move all sandboxes of a host to other hosts before its machine is taken away
     #[command(long_about = help::HOST_EVACUATE)]
     Evacuate {
         /// Name of the host, or the start of its id
         host: String,
-        /// Time until the machine ends, such as 90s
+        /// Time until the machine is taken away, such as 90s
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         deadline: Duration,
     },
-    /// Remove a lost host with its store node, and print a token for its successor
+    /// Remove a lost host and its store node, and print a join token for the new machine
     Replace {
         /// Name of the host, or the start of its id
         host: String,
@@ -75,7 +75,7 @@ pub(crate) enum HostCommand {
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
         minutes: u64,
     },
-    /// Remove a drained or lost host for good; a lost one with its store node
+    /// Remove a drained or lost host permanently. A lost host's store node is removed too
     Remove {
         /// Name of the host, or the start of its id
         host: String,
@@ -244,8 +244,9 @@ async fn replace_host(client: &Client, ui: Ui, host: &str, minutes: u64) -> Resu
         }
         if living.is_this || tokio::time::Instant::now() >= end {
             let text = format!("{} is not lost", human::escape(host));
-            return Err(Failure::new(ErrorKind::Conflict, text)
-                .hint("to replace a living machine, let the new one join, then drain this one"));
+            return Err(Failure::new(ErrorKind::Conflict, text).hint(
+                "to replace a working host, let the new host join, then drain the old host",
+            ));
         }
         tokio::time::sleep(LOSS_POLL).await;
     }
@@ -285,5 +286,5 @@ async fn evacuate_host(
     let text = format!("still on {}: {}", human::escape(host), names.join(", "));
     Err(Failure::partial(text)
         .already_reported()
-        .hint("if the machine ends now, others restore them from their last checkpoint"))
+        .hint("if the machine ends now, other hosts restore these from their last checkpoint"))
 }

@@ -38,15 +38,15 @@ pub(crate) enum ImageCommand {
         #[arg(value_parser = parse_not_empty)]
         image: String,
     },
-    /// Give an image a further name; if another image has that name, it moves
+    /// Give an image an additional name. If another image has that name, the other image loses it
     Tag {
         /// Name of the image
         #[arg(value_parser = parse_not_empty)]
         image: String,
-        /// The further name
+        /// The additional name
         name: String,
     },
-    /// Remove the names of images; sandboxes keep the image that they have
+    /// Remove images from the list; existing sandboxes keep their image
     Rm {
         /// Names of images
         #[arg(value_name = "IMAGE", required = true, value_parser = parse_not_empty)]

@@ -28,16 +28,16 @@ pub(crate) struct ImportArgs {
     /// Format of the source; detected by default
     #[arg(long, value_enum)]
     kind: Option<SourceKind>,
-    /// Move the name if another image has it
+    /// If an image of this name exists, give the name to the new image
     #[arg(long)]
     replace: bool,
-    /// Tag of the image to take, if the source has several
+    /// Tag of the image to import, if the source contains several images
     #[arg(long, value_name = "TAG")]
     select: Option<String>,
-    /// Platform of the image, such as linux/arm64 [default: that of the host]
+    /// Platform of the image, such as linux/arm64 [default: the host's platform]
     #[arg(long)]
     platform: Option<String>,
-    /// Send this machine's file, even if the host has one at the same path
+    /// Upload the file from this machine, even if the host has a file at the same path
     #[arg(long)]
     upload: bool,
 }
@@ -84,7 +84,7 @@ pub(crate) async fn import_image(args: ImportArgs, client: &Client, ui: Ui) -> R
                 upload_source(&args, client, ui).await?
             }
             Ok(image) if local.is_some() && client.has_named_hosts() => {
-                ui.note("the host has read its own copy of this path; --upload sends this one");
+                ui.note("the host has read this path on its own disk; --upload sends your file");
                 image
             }
             imported => imported?,

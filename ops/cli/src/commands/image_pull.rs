@@ -12,6 +12,7 @@ use tidepool_proto::api::{
 
 use crate::args::parse_not_empty;
 use crate::client::Client;
+use crate::commands::explain_taken_name;
 use crate::commands::image_import::warn_about_notes;
 use crate::failure::{Cause, Failure};
 use crate::human;
@@ -24,13 +25,13 @@ pub(crate) struct PullArgs {
     /// Name of the image in its registry, with a tag or a digest [default tag: latest]
     #[arg(value_parser = parse_not_empty)]
     image: String,
-    /// Platform of the image, such as linux/arm64 [default: that of the host]
+    /// Platform of the image, such as linux/arm64 [default: the host's platform]
     #[arg(long)]
     platform: Option<String>,
-    /// Do not ask the registry if the cluster has an image of this name
+    /// Pull only if the cluster has no image of this name
     #[arg(long)]
     if_missing: bool,
-    /// Account at the registry [default: that of `docker login`, else the host's]
+    /// Account at the registry [default: the account of `docker login`, else the host's account]
     #[arg(long, requires = "password_stdin")]
     username: Option<String>,
     /// Read the password or access token of the account from stdin
@@ -99,6 +100,7 @@ pub(crate) async fn create_with_login(
         Err(f) if f.kind() == Some(ErrorKind::NotFound) && !request.needs.is_empty() => {
             return Err(f.hint("--need works with hosts of 0.4 or newer; see `tidepool status`"));
         }
+        Err(f) => return Err(explain_taken_name(f, &request.name, client).await),
         created => return created,
     };
     let Some(credentials) = find_own_credentials(&request.image, ui).await else {

@@ -17,7 +17,7 @@ pub(crate) struct MergeArgs {
     /// Sandbox that made the changes
     #[arg(value_name = "FORK", value_parser = parse_not_empty)]
     fork: String,
-    /// Sandbox that receives them
+    /// Sandbox that receives the changes
     #[arg(long, value_name = "SANDBOX", value_parser = parse_not_empty)]
     into: String,
     /// Show the changes and conflicts without applying anything

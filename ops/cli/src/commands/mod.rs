@@ -33,8 +33,12 @@ pub(crate) mod transaction;
 pub(crate) mod turn;
 pub(crate) mod write;
 
+use tidepool_host_client::calls;
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 
+use crate::client::Client;
+use crate::failure::Failure;
 use crate::human;
 use crate::ui::Ui;
 
@@ -52,6 +56,25 @@ fn name_state_or_sleep(sandbox: &SandboxInfo) -> &'static str {
         Some(_) => "asleep",
         None => state_name(sandbox.state),
     }
+}
+
+/// Adds the next steps if a new sandbox was refused while a dead sandbox has its name.
+async fn explain_taken_name(failure: Failure, name: &str, client: &Client) -> Failure {
+    if failure.kind() != Some(ErrorKind::Conflict) {
+        return failure;
+    }
+    let owner = client.ask(&calls::show_sandbox(name)).await;
+    if !owner.is_ok_and(|owner| owner.name == name && name_state_or_sleep(&owner) == "dead") {
+        return failure;
+    }
+    let name = human::escape(name);
+    failure
+        .hint(format!(
+            "{name} is not running, but keeps its name; to bring it back: tidepool restore {name}"
+        ))
+        .hint(format!(
+            "to delete its checkpoints and free the name: tidepool sandbox rm {name} --forget"
+        ))
 }
 
 /// Warns about steps of an agent that end no turn.

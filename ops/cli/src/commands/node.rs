@@ -12,6 +12,7 @@ use tidepool_store_client::operator::redundancy::foresee_departure;
 
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::help;
 use crate::human;
 use crate::store::{Store, StoreArgs};
 use crate::ui::{Ui, flexible, left, right, table};
@@ -22,8 +23,8 @@ const LOCAL_NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 
 /// Arguments of all node commands.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// Address of a store node to ask instead of a host; repeatable [default: 127.0.0.1:7480 if a
-    /// node listens there and there is a certificate]
+    /// Ask this store node directly instead of a host; repeatable [default: 127.0.0.1:7480, if a
+    /// node listens there and you have an operator's certificate]
     #[arg(
         long,
         global = true,
@@ -42,8 +43,9 @@ pub(crate) struct NodeArgs {
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
     /// List the nodes with their state, load and free space
+    #[command(after_help = help::NODE_LIST_AFTER)]
     List,
-    /// Print a token that lets new nodes join the cluster
+    /// Print a join token, with which new nodes can join the cluster
     Join {
         /// Lifetime of the token in minutes
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
@@ -52,18 +54,18 @@ enum NodeCommand {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
         uses: u32,
     },
-    /// Move all shards away from a node, so that it can be removed
+    /// Move all shards away from a node, so that you can remove the node
     Drain {
         /// Node number, as in `node list`
         node: NodeId,
         /// Let the node hold shards again
         #[arg(long)]
         undo: bool,
-        /// Only print the warnings about lowered redundancy
+        /// Change nothing, and only warn if the drain would leave fewer copies of the data
         #[arg(long, conflicts_with = "undo")]
         dry_run: bool,
     },
-    /// Remove a node that is lost for good, and print a token for its successor
+    /// Remove a permanently lost node, and print a join token for the new node
     Replace {
         /// Node number, as in `node list`
         node: NodeId,
@@ -71,11 +73,11 @@ enum NodeCommand {
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=43200))]
         minutes: u64,
     },
-    /// Remove a drained or lost node for good
+    /// Remove a drained or lost node permanently
     Remove {
         /// Node number, as in `node list`
         node: NodeId,
-        /// Remove a node that still has shards, because its data is lost for good
+        /// Remove the node although it still has shards, because its data is permanently lost
         #[arg(long)]
         dead: bool,
     },
@@ -225,7 +227,7 @@ async fn replace_node(store: &Store, ui: Ui, id: NodeId, minutes: u64) -> Result
     if nodes.iter().any(|node| node.id == id && node.reachable) {
         return Err(
             Failure::new(ErrorKind::Conflict, format!("node {id} is not lost"))
-                .hint("to replace a living node, let the new one join, then drain this one"),
+                .hint("to replace a working node, let the new node join, then drain the old node"),
         );
     }
     let state = WantedNodeState::Removed;

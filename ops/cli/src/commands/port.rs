@@ -18,9 +18,9 @@ use crate::ui::Ui;
 pub(crate) struct PortArgs {
     #[command(flatten)]
     sandbox: SandboxArg,
-    /// TCP port on the sandbox's loopback
+    /// TCP port on which the server listens inside the sandbox
     port: u16,
-    /// Local address; port 0 takes a free one [default: the same port of 127.0.0.1]
+    /// Local address to listen on; port 0 picks a free port [default: the same port on 127.0.0.1]
     #[arg(short, long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 }

@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::commands::changes::diff_table;
 use crate::commands::egress::WritesOption;
 use crate::commands::write::warn_about_lasting_writes;
-use crate::commands::{checkpoint, state_name, warn_about_gaps};
+use crate::commands::{checkpoint, explain_taken_name, state_name, warn_about_gaps};
 use crate::failure::Failure;
 use crate::human;
 use crate::key::KeyArg;
@@ -30,12 +30,13 @@ pub(crate) struct RestoreArgs {
     /// Checkpoint id, a unique prefix of it, or @N for turn N [default: the newest]
     #[arg(long, value_parser = parse_not_empty)]
     checkpoint: Option<String>,
-    /// Stop the sandbox first if it runs; changes since its last checkpoint are lost
+    /// If the sandbox is running, stop it first; changes since its last checkpoint are lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     parts: PartsArg,
-    /// If the checkpoint lacks chunks, restore the files that remain and list the lost ones
+    /// If the store has lost parts of the checkpoint, restore the remaining files and list the lost
+    /// files
     #[arg(long, conflicts_with_all = ["force", "dry_run"])]
     salvage: bool,
     /// Show the effect without restoring anything
@@ -68,10 +69,10 @@ pub(crate) struct ForkArgs {
     /// Name of the new sandbox
     #[arg(value_name = "NEWNAME")]
     new_name: String,
-    /// Make N forks, called NEWNAME-1 and so on, on all hosts of the cluster
+    /// Make N forks, named NEWNAME-1 to NEWNAME-N, and spread them over the hosts of the cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
-    /// container or vm; another than the parent's needs --files-only
+    /// `container` or `vm`. If this differs from the parent's isolation, you must add --files-only
     #[arg(long, value_name = "KIND", conflicts_with = "count")]
     isolation: Option<Isolation>,
     /// The treatment of the fork's writes to the outside [default: that of its parent]
@@ -88,10 +89,11 @@ pub(crate) struct ForkArgs {
 
 #[derive(Debug, Args)]
 struct PartsArg {
-    /// Take the checkpoint's files without its processes, which it keeps
+    /// Restore only the files, without the processes. The checkpoint itself is not changed
     #[arg(long)]
     files_only: bool,
-    /// First read and check all of the checkpoint's files and memory; fail if any is damaged
+    /// Read and check all files and memory of the checkpoint before the start, and fail if any part
+    /// is damaged
     #[arg(long)]
     verify: bool,
 }
@@ -125,7 +127,7 @@ pub(crate) async fn restore(args: RestoreArgs, client: &Client, ui: Ui) -> Resul
     let call = calls::restore_sandbox(sandbox, &request);
     let restored = client.ask_keyed(&call).await;
     print_outcome(
-        "restored",
+        Action::Restore,
         &restored.map_err(|f| hint_at_release(f, &request))?,
         ui,
     )
@@ -148,7 +150,7 @@ pub(crate) async fn rollback(args: RollbackArgs, client: &Client, ui: Ui) -> Res
     let call = calls::roll_back(sandbox, &request);
     let restored = client.ask_keyed(&call).await;
     print_outcome(
-        "rolled back",
+        Action::Rollback,
         &restored.map_err(|f| hint_at_release(f, &request))?,
         ui,
     )
@@ -178,8 +180,10 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
         ..ForkRequest::default()
     };
     let call = calls::fork_sandbox(&args.sandbox.name, &request);
-    let info = client.ask_keyed(&call).await?;
-    print_outcome("forked as", &info, ui)
+    match client.ask_keyed(&call).await {
+        Ok(info) => print_outcome(Action::ForkOf(&args.sandbox.name), &info, ui),
+        Err(failure) => Err(explain_taken_name(failure, &request.name, client).await),
+    }
 }
 
 async fn fork_many(args: ForkArgs, count: u32, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -246,7 +250,7 @@ fn warn_about_lost_processes(info: &RestoreInfo, ui: Ui) {
     if info.sandbox.memory_limit_raised {
         ui.warn(&format!(
             "the restored processes of {} exceed its memory limit, which is raised until they \
-             fit; restart those that had shared memory",
+             fit; restart the processes that had shared memory",
             human::escape(&info.sandbox.name)
         ));
     }
@@ -274,7 +278,23 @@ fn warn_about_losses(salvaged: &Salvaged, ui: Ui) {
     }
 }
 
-fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
+#[derive(Clone, Copy)]
+enum Action<'a> {
+    Restore,
+    Rollback,
+    ForkOf(&'a str),
+}
+
+fn describe_action(action: Action<'_>, info: &RestoreInfo) -> String {
+    let (name, id, turn) = (&info.sandbox.name, info.sandbox.id.short(), info.turn);
+    human::escape(&match action {
+        Action::Restore => format!("restored {name} ({id}) from turn {turn}"),
+        Action::Rollback => format!("rolled back {name} ({id}) to turn {turn}"),
+        Action::ForkOf(parent) => format!("forked {parent} as {name} ({id})"),
+    })
+}
+
+fn print_outcome(action: Action<'_>, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
     warn_about_gaps(&info.sandbox, ui);
     warn_about_lost_processes(info, ui);
     warn_about_lasting_writes(&info.writes_not_undone, ui);
@@ -292,10 +312,8 @@ fn print_outcome(done: &str, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> 
             None => "",
         };
         format!(
-            "{done} {} ({}) at turn {}, checkpoint {}: {}, {} fetched, {}{verified}",
-            human::escape(&info.sandbox.name),
-            info.sandbox.id.short(),
-            info.turn,
+            "{}, checkpoint {}: {}, {} fetched, {}{verified}",
+            describe_action(action, info),
             info.checkpoint.short(),
             human::count(info.processes_restored.into(), "process", "processes"),
             human::size(info.fetched_bytes),

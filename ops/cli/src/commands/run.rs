@@ -17,13 +17,15 @@ use crate::ui::Ui;
 #[derive(Debug, Args)]
 #[command(mut_arg("command", |a| a.required(false).required_unless_present("run_entrypoint")))]
 pub(crate) struct RunArgs {
-    /// Image to start from; an unknown one is pulled if its name has a tag, a digest or a /
+    /// Image to start from. If the cluster lacks the image and its name has a tag, a digest or a /,
+    /// the image is pulled
     #[arg(long)]
     image: String,
-    /// Name of the new sandbox [default: that of the agent, with random digits]
+    /// Name of the new sandbox [default: the agent's name with random digits]
     #[arg(long)]
     name: Option<String>,
-    /// Run the entrypoint of the image, with COMMAND or else the image's command as its arguments
+    /// Run the image's entrypoint. Its arguments are COMMAND, or the image's command if you give no
+    /// COMMAND
     #[arg(long)]
     run_entrypoint: bool,
     #[command(flatten)]
@@ -58,7 +60,9 @@ pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Fa
         }
     }
     let (name, key) = (request.name, shell_quote(&request.key));
-    ui.note(&format!("running with --name {name} --key {key}"));
+    ui.note(&format!(
+        "created the sandbox {name}; to attach again, add: --name {name} --key {key}"
+    ));
     let sandbox = SandboxArg { name };
     exec::run(client, ui, ExecArgs { sandbox, options }).await
 }

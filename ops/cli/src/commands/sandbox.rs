@@ -26,13 +26,13 @@ pub(crate) enum SandboxCommand {
     /// Create a sandbox from an image and start it
     #[command(after_help = help::SANDBOX_CREATE_AFTER)]
     Create(Box<CreateArgs>),
-    /// List the sandboxes, running or not
+    /// List all sandboxes, including the sandboxes that are not running
     #[command(after_help = help::SANDBOX_LIST_AFTER)]
     List {
         /// List one page of at most N sandboxes, up to 1000
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
         limit: Option<u32>,
-        /// Begin the page after the sandbox with this whole id
+        /// Begin the page after the sandbox that has this full id
         #[arg(long, value_name = "ID", requires = "limit")]
         after: Option<SandboxId>,
     },
@@ -42,7 +42,7 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
-    /// Stop sandboxes and delete their files on this host; checkpoints are kept
+    /// Stop sandboxes without a new checkpoint; their earlier checkpoints are kept
     #[command(long_about = help::SANDBOX_RM, after_help = help::SANDBOX_RM_AFTER)]
     Rm(RmArgs),
     /// Freeze all processes of a sandbox, and take a checkpoint
@@ -51,17 +51,17 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
-    /// Checkpoint a sandbox and free its host; its next request wakes it
+    /// Save a sandbox and release its memory and disk; the next request wakes the sandbox
     Sleep {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
-    /// Checkpoint a sandbox and end it until it is restored
+    /// Save a sandbox and end it; `tidepool restore` starts the sandbox again
     #[command(long_about = help::SANDBOX_STOP, after_help = help::SANDBOX_STOP_AFTER)]
     Stop {
         #[command(flatten)]
         sandbox: SandboxArg,
-        /// Save only the files, and give up the processes
+        /// Save only the files; the processes are lost
         #[arg(long)]
         files_only: bool,
     },
@@ -87,16 +87,17 @@ pub(crate) struct CreateArgs {
     /// Image to start from (the same as --image IMAGE)
     #[arg(value_name = "IMAGE", required_unless_present = "image")]
     image_name: Option<String>,
-    /// Image to start from; an unknown one is pulled if its name has a tag, a digest or a /
+    /// Image to start from. If the cluster lacks the image and its name has a tag, a digest or a /,
+    /// the image is pulled
     #[arg(long, value_name = "IMAGE", conflicts_with = "image_name")]
     image: Option<String>,
     /// Environment variable for every command in the sandbox; repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
     env: Vec<String>,
-    /// Working directory of commands [default: that of the image]
+    /// Working directory of commands [default: the image's working directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     workdir: Option<String>,
-    /// User that runs commands, as uid, uid:gid or name [default: that of the image]
+    /// User that runs commands, as uid, uid:gid or name [default: the image's user]
     #[arg(short, long)]
     user: Option<String>,
     /// Start the entrypoint and command of the image in the background
@@ -113,16 +114,16 @@ pub(crate) struct CreateArgs {
 #[command(group = clap::ArgGroup::new("outside").multiple(true)
     .args(["network", "allow", "report_only", "secret", "writes"]))]
 pub(crate) struct SandboxOptions {
-    /// Memory limit, such as 512M or 2GiB [default: the daemon's]
+    /// Memory limit, such as 512M or 2GiB [default: the host's `sandbox-memory`]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     memory: Option<u64>,
-    /// Limit of CPU time, such as 2 or 0.5 [default: all CPUs]
+    /// Limit of CPU time, as a number of CPUs such as 2 or 0.5 [default: all CPUs]
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<u32>,
-    /// Maximum number of processes and threads [default: the daemon's]
+    /// Maximum number of processes and threads [default: the host's `sandbox-pids`]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pids: Option<u32>,
-    /// Size limit of new and changed files [default: the daemon's]
+    /// Size limit of new and changed files [default: the host's `sandbox-disk`]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     disk: Option<u64>,
     /// Allow connections to public addresses through this host [default: no network]
@@ -136,47 +137,55 @@ pub(crate) struct SandboxOptions {
     /// Mount a host directory; checkpoints do not include its files
     #[arg(long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_mount)]
     mount: Vec<MountSpec>,
-    /// Paths, as a gitignore pattern, whose changes alone cause no checkpoint; repeatable
+    /// Take no checkpoint for a turn that changes only paths which match this gitignore pattern;
+    /// repeatable
     #[arg(long, value_name = "PATTERN")]
     ignore: Vec<String>,
-    /// Agent that gets a model proxy: aider, claude, codex, gemini, mini-swe-agent, opencode, other
+    /// Send this agent's model requests through the host: aider, claude, codex, gemini,
+    /// mini-swe-agent, opencode or other
     #[arg(long, value_name = "NAME")]
     agent: Option<String>,
-    /// URL of a model service (anthropic, openai, gemini) instead of the public one; repeatable
+    /// Use this URL for a model service (anthropic, openai, gemini) instead of its public URL;
+    /// repeatable
     #[arg(long, value_name = "SERVICE=URL", requires = "agent", value_parser = parse_model_url)]
     model_url: Vec<(String, String)>,
-    /// The way on after a failure, if no host can restore the newest processes [default: files]
+    /// What to do after a failure, if no host can restore the sandbox's newest processes [default:
+    /// files]
     #[arg(long, value_enum, value_name = "WAY")]
     if_unrestorable: Option<FallbackOption>,
     /// The same as --if-unrestorable older
     #[arg(long, conflicts_with = "if_unrestorable")]
     accept_older: bool,
-    /// Fail a turn whose processes cannot be dumped, instead of committing its files alone
+    /// Fail a turn whose processes cannot be saved, instead of committing only its files
     #[arg(long)]
     require_processes: bool,
-    /// When the result of a command returns
+    /// Whether the result of a command waits for its checkpoint
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityOption,
-    /// Let programs such as bubblewrap make namespaces and mounts; they reach more of the kernel
+    /// Let programs such as bubblewrap create namespaces and mounts. This exposes more of the
+    /// host's kernel to the sandbox
     #[arg(long)]
     nested_namespaces: bool,
-    /// container, or vm for a microVM with its own kernel [default: the team's or the host's]
+    /// `container`, or `vm` for a microVM with its own kernel [default: the team's setting, else
+    /// the host's]
     #[arg(long, value_name = "KIND")]
     isolation: Option<Isolation>,
-    /// Run only on hosts with this feature, as in `tidepool host list`; repeatable
+    /// Run the sandbox only on hosts that show this feature in `tidepool host list`; repeatable
     #[arg(long, value_name = "FEATURE")]
     need: Vec<String>,
-    /// Let it sleep after this idle time, until its next request; 0s for never [default: the host's]
+    /// Let the sandbox sleep after this idle time, until its next request; 0s means never [default:
+    /// the host's `sleep-after`]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     sleep_after: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
 enum DurabilityOption {
-    /// After its checkpoint
+    /// The result returns after its checkpoint is committed
     #[default]
     Committed,
-    /// Before its checkpoint; if the host dies in between, the command runs again
+    /// The result returns before its checkpoint. If the host dies in between, the command runs
+    /// again
     Journaled,
 }
 
@@ -184,9 +193,9 @@ enum DurabilityOption {
 enum FallbackOption {
     /// Restore the newest files without processes
     Files,
-    /// Restore an older checkpoint, whole; later turns are lost
+    /// Restore an older checkpoint with its processes; later turns are lost
     Older,
-    /// Try again now and then
+    /// Leave the sandbox dead, and retry from time to time
     Wait,
 }
 
@@ -252,7 +261,7 @@ pub(crate) struct RmArgs {
     /// Sandbox names, ids, or id prefixes of at least 4 digits
     #[arg(value_name = "SANDBOX", required = true, value_parser = parse_not_empty)]
     sandboxes: Vec<String>,
-    /// Delete checkpoints and turns too; the sandbox can then not be restored
+    /// Also delete the checkpoints and turns, and free the name. The sandbox can never be restored
     #[arg(long)]
     forget: bool,
     /// Show the effect without removing anything
@@ -386,9 +395,11 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
     }
     if let (SandboxState::Dead, Some(death)) = (s.state, &s.last_death) {
         notes.push(describe_death(death));
+    } else if is_restorable(s) {
+        notes.push("not running; can be restored".to_owned());
     }
     if !s.not_covered.is_empty() {
-        notes.push(format!("not covered: {}", s.not_covered.len()));
+        notes.push(human::count_uncovered(&s.not_covered));
     }
     vec![
         human::escape(&s.name),
@@ -400,6 +411,12 @@ fn sandbox_row(s: &SandboxInfo) -> Vec<String> {
         human::time(s.created_ms),
         notes.join(", "),
     ]
+}
+
+/// Tells whether a sandbox is `dead` and has no known obstacle to a restore, as after a stop.
+fn is_restorable(s: &SandboxInfo) -> bool {
+    let is_awake = s.asleep_since_ms.is_none();
+    s.state == SandboxState::Dead && is_awake && s.checkpoint.is_some() && s.stranded.is_none()
 }
 
 fn describe(s: &SandboxInfo) -> String {
@@ -541,11 +558,11 @@ async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Resul
     let info = client.ask(&call).await?;
     if info.state == SandboxState::Paused {
         if let Some(why) = &info.capture_error {
-            ui.warn(&format!("its checkpoint failed: {}", human::escape(why)));
+            ui.warn(&format!("the checkpoint failed: {}", human::escape(why)));
         } else if let Some(why) = &info.lacks_processes {
             let why = human::escape(why);
             ui.warn(&format!(
-                "its files are saved, but not its processes: {why}"
+                "the sandbox's files are saved, but not its processes: {why}"
             ));
         }
     }
@@ -571,21 +588,37 @@ async fn stop_sandbox(
     };
     client.ask(&call).await?;
     let info = client.ask(&calls::show_sandbox(sandbox)).await?;
+    let name = human::escape(&info.name);
+    if is_running_for_e2b(&info, client).await {
+        ui.warn(&format!(
+            "{name} belongs to the E2B API, so the next request of an E2B client restores it; to \
+             keep it stopped, call `pause()` in the E2B SDK"
+        ));
+    }
     ui.print_result(&info, || {
-        let name = human::escape(&info.name);
         format!("stopped {name}; `tidepool restore {name}` brings it back")
     })
 }
 
+/// Tells whether the E2B gateway counts a sandbox as running. Its record is the annotation.
+async fn is_running_for_e2b(sandbox: &SandboxInfo, client: &Client) -> bool {
+    if !tidepool_proto::teams::strip_team(&sandbox.name).starts_with("e2b") {
+        return false;
+    }
+    let call = calls::read_annotation(&sandbox.id.to_string());
+    client.ask(&call).await.is_ok_and(|annotation| {
+        serde_json::from_str::<serde_json::Value>(&annotation.text)
+            .is_ok_and(|record| record["e2b_phase"] == "running")
+    })
+}
+
 async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let call = calls::move_sandbox(sandbox, &MoveSandbox { host });
-    let info = client.ask(&call).await?;
+    let request = MoveSandbox { host };
+    let info = client.ask(&calls::move_sandbox(sandbox, &request)).await?;
     ui.print_result(&info, || {
-        format!(
-            "{} is {}",
-            human::escape(&info.name),
-            name_state_or_sleep(&info)
-        )
+        let (name, state) = (&info.name, name_state_or_sleep(&info));
+        let host = info.host.as_ref().unwrap_or(&request.host);
+        human::escape(&format!("{name} is {state} on {host}"))
     })
 }
 

@@ -21,7 +21,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// Start a scrub, or change the settings of a running one
+    /// Start a scrub, or change the settings of the running scrub
     Start(StartArgs),
     /// Show the running or the last scrub of each node
     Status {
@@ -41,7 +41,8 @@ pub(crate) struct StartArgs {
     /// Bytes that a node reads per second, such as 64MiB [default: the node's setting]
     #[arg(long, value_name = "SIZE", value_parser = parse_pace)]
     pace: Option<u64>,
-    /// Delete unreferenced data that an earlier scrub found at least this long ago [default: 10m]
+    /// Delete data that nothing refers to, if an earlier scrub found the data at least this long
+    /// ago [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     orphan_grace: Option<Duration>,
     /// Wait for the end of the scrub

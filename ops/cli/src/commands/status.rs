@@ -13,7 +13,7 @@ use crate::ui::{Ui, fields};
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct StatusArgs {
-    /// Exit with code 1 if there is a condition of this severity, or a worse one
+    /// Exit with code 1 if the cluster has a condition of this severity or worse
     #[arg(long, value_name = "SEVERITY")]
     fail_on: Option<Threshold>,
 }
@@ -80,18 +80,15 @@ fn describe_space(upkeep: &UpkeepStatus) -> String {
 }
 
 fn describe_upkeep(upkeep: &UpkeepStatus) -> String {
-    let time = |ms| {
-        if ms == 0 {
-            "never".to_owned()
-        } else {
-            human::time(ms)
-        }
+    let time = |ms, otherwise: &str| match ms {
+        0 => otherwise.to_owned(),
+        ms => human::time(ms),
     };
     format!(
         "{}; collected: {}; scrubbed: {}",
         human::count(upkeep.automatic_rules, "automatic rule", "automatic rules"),
-        time(upkeep.collected_ms),
-        time(upkeep.scrubbed_ms),
+        time(upkeep.collected_ms, "never"),
+        time(upkeep.scrubbed_ms, "not yet on every node"),
     )
 }
 
@@ -145,8 +142,9 @@ fn describe(s: &HostStatus) -> String {
                 human::count(store.chunks, "chunk", "chunks"),
                 human::size(store.chunk_bytes),
                 match store.copies {
+                    // A host of 0.4 reports 0 while a shard elects its leader.
+                    Some(0) | None => String::new(),
                     Some(copies) => format!(", each on {}", human::count(copies, "node", "nodes")),
-                    None => String::new(),
                 }
             ),
         ),

@@ -50,42 +50,47 @@ struct Quota(Option<u64>);
 
 #[derive(Debug, Args)]
 pub(crate) struct Changes {
-    /// Name of the team: small letters, digits and hyphens
+    /// Name of the team: lowercase letters, digits and hyphens
     #[arg(value_parser = parse_not_empty)]
     name: String,
-    /// Most sandboxes that run or are paused
+    /// Maximum number of the team's running and paused sandboxes
     #[arg(long, value_name = "N", value_parser = or_none(parse_count))]
     sandboxes: Option<Quota>,
-    /// Largest sum of their CPU limits; a sandbox without one gets 1
+    /// Maximum sum of the sandboxes' CPU limits. A sandbox without a CPU limit gets 1 CPU
     #[arg(long, value_name = "N", value_parser = or_none(parse_cpus))]
     cpus: Option<Quota>,
-    /// Largest sum of their memory limits; a sandbox without one gets this at most
+    /// Maximum sum of the sandboxes' memory limits. A sandbox without a memory limit gets the
+    /// host's default, but no more than this quota
     #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
     memory: Option<Quota>,
-    /// Size of its images, newest checkpoints and output from which on it adds no sandbox or image
+    /// Quota for the team's images, newest checkpoints and recorded output. Above this size, the
+    /// team cannot create sandboxes or images
     #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
     stored: Option<Quota>,
-    /// Size of its older checkpoints from which on it adds no sandbox or image
+    /// Quota for the team's older checkpoints. Above this size, the team cannot create sandboxes or
+    /// images
     #[arg(long, value_name = "SIZE", value_parser = or_none(parse_size))]
     history: Option<Quota>,
-    /// Most requests in a minute, at all hosts together
+    /// Maximum number of the team's requests in a minute, on all hosts together
     #[arg(long, value_name = "N", value_parser = or_none(parse_count))]
     requests: Option<Quota>,
-    /// Image that it may use, or '*' for all without a team; repeatable, replaces the list
+    /// Share this image of the operators with the team; '*' shares all such images. Repeatable;
+    /// replaces the previous list
     #[arg(long, value_name = "NAME")]
     image: Vec<String>,
-    /// Directory of the hosts that it may mount; repeatable, replaces the list
+    /// Let the team mount this directory of the hosts. Repeatable; replaces the previous list
     #[arg(long, value_name = "PATH[:ro]")]
     mount: Vec<String>,
-    /// Let it use the hosts' registry logins and model keys
+    /// Let the team use the hosts' registry logins and model keys
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     accounts: Option<bool>,
-    /// Let its sandboxes, builds, pulls and model URLs reach private addresses
+    /// Let the team's sandboxes, builds, pulls and model URLs reach private addresses
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     private_networks: Option<bool>,
-    /// The isolation that its new sandboxes must have
+    /// Isolation that the team's new sandboxes must have; `none` removes the requirement, so that
+    /// any isolation is allowed
     #[arg(long, value_name = "KIND", value_parser = ["container", "vm", NONE])]
     isolation: Option<String>,
 }
@@ -163,8 +168,8 @@ pub(crate) async fn run(command: TeamCommand, client: &Client, ui: Ui) -> Result
 fn warn_about_grants(team: &TeamInfo, ui: Ui) {
     if !team.beyond_grants.is_empty() {
         ui.warn(&format!(
-            "these sandboxes have a mount or a network whose grant was taken back: {}. Those that \
-             run keep it until `tidepool sandbox stop`, and none starts again",
+            "these sandboxes have a mount or a network whose grant was taken back: {}. A running \
+             sandbox keeps its access until `tidepool sandbox stop`, and cannot start again",
             human::escape(&team.beyond_grants.join(", "))
         ));
     }
@@ -191,7 +196,7 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
     let (set, used) = (&team.settings, team.usage.unwrap_or_default());
     let part = |used, quota: Option<u64>, show: fn(u64) -> String| match quota {
         Some(quota) => format!("{} of {}", show(used), show(quota)),
-        None => show(used),
+        None => format!("{}, no quota", show(used)),
     };
     let list = |names: &[String]| match names {
         [] => NONE.to_owned(),
@@ -214,7 +219,7 @@ async fn show_team(name: Option<String>, client: &Client, ui: Ui) -> Result<(), 
                 "stored",
                 part(used.stored_bytes, set.stored_bytes, human::size),
             ),
-            ("output in that", human::size(used.output_bytes)),
+            ("of which output", human::size(used.output_bytes)),
             (
                 "history",
                 part(used.history_bytes, set.history_bytes, human::size),

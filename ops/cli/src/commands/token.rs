@@ -12,8 +12,8 @@ use crate::human;
 use crate::ui::{Ui, flexible, left, table};
 
 pub(crate) const AFTER_HELP: &str = "\
-Its holder sets TIDEPOOL_TOKEN and TIDEPOOL_HOSTS, for this command and for Python. The same token \
-is an E2B_API_KEY.
+To use a token with `tidepool` or the Python client, set TIDEPOOL_TOKEN and TIDEPOOL_HOSTS. The same
+token also works as an E2B_API_KEY.
 
 Examples:
   tidepool token create ci --team search --expires 90d
@@ -22,21 +22,22 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token for the team of --team, and print it this once
+    /// Make a token for the team that --team names. The token is printed only once
+    #[command(override_usage = "tidepool token create [OPTIONS] --team <TEAM> <NAME>")]
     Create {
-        /// Name of its holder, for events
+        /// Name of the token's holder, which events show
         #[arg(value_parser = parse_not_empty)]
         name: String,
-        /// It reads all of its team, also files, and changes nothing
+        /// The token can read all of the team's data, including files, but cannot change anything
         #[arg(long)]
         read_only: bool,
-        /// Time after which it ends, such as 12h or 90d [default: never]
+        /// Time after which the token expires, such as 12h or 90d [default: never]
         #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
         expires: Option<u32>,
     },
-    /// List the tokens of all teams, or those of --team
+    /// List the tokens of all teams, or of the team that --team names
     List,
-    /// Revoke a token on all hosts, and end its connections
+    /// Revoke a token on all hosts, and close its connections
     Revoke {
         /// Id of the token, from `tidepool token list`
         #[arg(value_parser = parse_not_empty)]

@@ -25,7 +25,8 @@ pub(crate) enum TurnCommand {
     Show {
         #[command(flatten)]
         sandbox: SandboxArg,
-        /// Number of the turn
+        /// Number of the turn, such as 5 or @5
+        #[arg(value_parser = parse_turn)]
         turn: u64,
     },
 }
@@ -51,6 +52,11 @@ pub(crate) struct TurnListArgs {
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     last: Option<u64>,
+}
+
+fn parse_turn(text: &str) -> Result<u64, &'static str> {
+    let number = text.strip_prefix('@').unwrap_or(text).parse();
+    number.map_err(|_| "write a turn's number, such as 5 or @5")
 }
 
 pub(crate) async fn run(command: TurnCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -209,7 +215,7 @@ pub(crate) fn describe(t: &TurnInfo) -> String {
         (
             "captured",
             format!(
-                "{}; everything would be {}",
+                "{} (a full checkpoint would read {})",
                 human::size(s.captured_bytes),
                 human::size(s.full_bytes)
             ),

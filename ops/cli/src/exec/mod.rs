@@ -61,19 +61,21 @@ pub(crate) struct ExecOptions {
     /// Environment variable for the command; repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
     pub(crate) env: Vec<String>,
-    /// Working directory of the command [default: that of the sandbox]
+    /// Working directory of the command [default: the sandbox's working directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     workdir: Option<String>,
-    /// User that runs the command, as uid, uid:gid or name [default: that of the sandbox]
+    /// User that runs the command, as uid, uid:gid or name [default: the sandbox's user]
     #[arg(short, long)]
     user: Option<String>,
     /// Kill the command after this time, such as 2m, with exit code 124 [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// Time between checkpoints while it runs, or `never` [default: 30s, more for large sandboxes]
+    /// Time between checkpoints while the command runs, or `never` [default: 30s, more for large
+    /// sandboxes]
     #[arg(long, value_name = "TIME", value_parser = parse_interval)]
     checkpoint_every: Option<Duration>,
-    /// Shell command that continues an agent from its files; its turns then keep no processes
+    /// Shell command that restarts the agent from its files after a restore. With this option, the
+    /// agent's checkpoints save only files and no processes
     #[arg(long, value_name = "COMMAND")]
     resume: Option<String>,
     /// Idempotency key; the same command with the same key runs only once [default: random]
@@ -292,6 +294,14 @@ impl Exec {
             match self.handle_answer(sink, &mut started, &mut reader).await {
                 Err(f) if f.outcome_unknown && may_repeat && retry.wait_for_next().await => {
                     self.ui.note(&format!("{}; asking another host", f.message));
+                }
+                Err(mut f) if f.outcome_unknown => {
+                    if let Some(refusal) = self.client.find_token_refusal().await {
+                        f.message = format!(
+                            "the host closed the connection: {refusal}; the command may have run"
+                        );
+                    }
+                    return Err(f);
                 }
                 ended => return ended,
             }

@@ -7,6 +7,7 @@
 mod commands;
 mod errors;
 mod exec;
+mod next_steps;
 mod output;
 mod server;
 mod terminal;

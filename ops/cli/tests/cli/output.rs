@@ -142,7 +142,7 @@ fn lists_are_printed_as_plain_tables() {
         run.stdout,
         "NAME                 ID        STATE    IMAGE   TURN  CHECKPOINT  CREATED               NOTES\n\
          web                  00112233  running  debian     7  cccccccc    2026-01-01T00:00:00Z\n\
-         evil\\u{1b}]0;x\\u{7}  00112233  dead     debian     7  -           2026-01-01T00:00:00Z  last capture failed, not covered: 1\n"
+         evil\\u{1b}]0;x\\u{7}  00112233  dead     debian     7  -           2026-01-01T00:00:00Z  last capture failed, 1 thing not checkpointed\n"
     );
     let run = server.run("image list");
     assert_eq!(
@@ -374,7 +374,7 @@ fn turn_list_shows_verdicts_and_evidence() {
          \x20           and 3 more\n\
          processes   12 sh: ended\n\
          reasons     first capture\n\
-         captured    4.0 KiB; everything would be 1.0 MiB\n\
+         captured    4.0 KiB (a full checkpoint would read 1.0 MiB)\n\
          sent        1.5 KiB in 1 chunk, and a record of 300 B\n\
          frozen      850 us\n\
          waited      12.3 ms\n\

@@ -235,7 +235,9 @@ impl<R: Read> TarReader<R> {
     }
 
     fn read_exact(&mut self, buf: &mut [u8]) -> Result<(), ImageError> {
+        let is_first_header = self.position <= 1;
         self.inner.read_exact(buf).map_err(|e| match e.kind() {
+            std::io::ErrorKind::UnexpectedEof if is_first_header => damaged("it is not a tar file"),
             std::io::ErrorKind::UnexpectedEof => damaged("it ends too early"),
             _ => damaged(e),
         })?;

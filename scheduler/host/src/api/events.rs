@@ -110,7 +110,7 @@ async fn follow_events(
     };
     let (request, log) = (check_range(&host, &actor, range)?, host.events.clone());
     let permit = log.streams.clone().try_acquire_owned().map_err(|_| {
-        let text = format!("this host has {MAX_STREAMS} streams of events; ask another one");
+        let text = format!("this host has {MAX_STREAMS} streams of events; ask another host");
         HostError::new(ErrorKind::Unavailable, text)
     })?;
     // A page without events finds the end of the log, or refuses a number beyond it.

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::backend::capturer::Capturer;
 use crate::backend::instance::Instance;
+use crate::disks::failures::DiskFailure;
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::{HostError, Result};
 use crate::progress::Reporter;
@@ -103,7 +104,7 @@ pub(crate) trait Backend: Send + Sync {
 /// The failures for which a back end had to end an instance.
 #[derive(Default)]
 pub(crate) struct EndCauses {
-    pub(crate) failed_disk: Option<String>,
+    pub(crate) failed_disk: Option<DiskFailure>,
     /// Why its stored memory could not be supplied.
     pub(crate) lost_memory: Option<String>,
 }

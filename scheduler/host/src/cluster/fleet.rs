@@ -200,8 +200,13 @@ impl Fleet<'_> {
             }
             let now = client.assignment(sandbox.id).await?;
             if version(&now) != version(&assigned) {
-                let why = now.assignment.map_or(String::new(), |a| a.reason);
-                let text = format!("{to} did not start {which}: {why}");
+                let text = match now.assignment.filter(|a| a.wanted) {
+                    Some(now) => format!("{to} did not start {which}: {}", now.reason),
+                    None => format!(
+                        "{which} runs on no host: it fell asleep, was stopped or could not start \
+                         during the move to {to}; see `tidepool sandbox show {which}`"
+                    ),
+                };
                 return Err(HostError::failed(text));
             }
             self.membership.peers.links.check_hope(addr)?;

@@ -28,7 +28,8 @@ pub(crate) async fn probe_store(host: Arc<Host>, membership: Arc<Membership>) {
     loop {
         // The client remembers the silent nodes and the current leaders.
         let copies = host.store.client.count_copies().await;
-        *membership.copies.lock() = copies.ok().map(|copies| copies as u64);
+        // The count is 0 while a shard elects its leader, which says nothing about its copies.
+        *membership.copies.lock() = copies.ok().filter(|n| *n > 0).map(|n| n as u64);
         tokio::time::sleep(PROBE_INTERVAL).await;
         let further_pause = choose_further_pause(host.store.client.count_known_nodes());
         // The announcement of a failover ends the pause.

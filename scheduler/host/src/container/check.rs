@@ -40,13 +40,13 @@ pub async fn check_machine(config: &Config) -> Result<()> {
     let inspector = load_inspector(config, &mut warnings);
     match &inspector {
         Ok(inspector) => {
-            print_line("inspector", inspector.probe_set());
+            print_line("probes", inspector.probe_set());
             for why in inspector.fallbacks() {
-                print_line("inspector", &why);
+                print_line("probes", &why);
             }
         }
         Err(e) => {
-            print_line("inspector", "none");
+            print_line("probes", "none");
             warnings.push(e.message.clone());
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tidepool_runtime::{Containers, SandboxName};
 
-use crate::disks::failures::DiskMonitor;
+use crate::disks::failures::{DiskFailure, DiskMonitor};
 use crate::disks::sandbox_dir::SandboxDir;
 use crate::error::Result;
 
@@ -42,7 +42,7 @@ impl WatchedDisks {
         }
     }
 
-    pub(super) fn find_failure(&self, name: &SandboxName) -> Option<String> {
+    pub(super) fn find_failure(&self, name: &SandboxName) -> Option<DiskFailure> {
         self.disks.lock().get(name)?.find_failure()
     }
 

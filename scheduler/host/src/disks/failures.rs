@@ -20,8 +20,16 @@ use crate::error::{Context, HostError, Result};
 
 /// ext4 counts a failed write of a file as a warning, and one of its own tables as an error.
 const COUNTERS: [&str; 2] = ["warning_count", "errors_count"];
-pub(crate) const LOST_WRITES: &str =
-    "it has lost writes, most likely because the host's disk was full";
+
+/// The reason why a disk has failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DiskFailure {
+    #[error("it has lost writes, most likely because the host's disk was full")]
+    LostWrites,
+    /// The account of the disk's server, or of a microVM's note.
+    #[error("{0}")]
+    Other(String),
+}
 
 /// The signs of failure of one disk. The kernel keeps them, so a later daemon finds them too.
 pub(crate) struct DiskMonitor {
@@ -31,7 +39,7 @@ pub(crate) struct DiskMonitor {
     counters: Vec<File>,
     /// The kernel reports a failed write of the device only to the first caller that asks.
     asking: Mutex<()>,
-    failure: OnceLock<String>,
+    failure: OnceLock<DiskFailure>,
 }
 
 impl DiskMonitor {
@@ -54,12 +62,12 @@ impl DiskMonitor {
     }
 
     /// Returns why the disk has failed, as far as that is known. Never waits.
-    pub(crate) fn find_failure(&self) -> Option<String> {
+    pub(crate) fn find_failure(&self) -> Option<DiskFailure> {
         if let Some(cause) = self.served.as_ref().and_then(ServedDisk::find_failure) {
-            return Some(cause);
+            return Some(DiskFailure::Other(cause));
         }
         if self.has_counted_trouble().unwrap_or(false) {
-            self.failure.get_or_init(|| LOST_WRITES.into());
+            self.failure.get_or_init(|| DiskFailure::LostWrites);
         }
         self.failure.get().cloned()
     }
@@ -84,7 +92,7 @@ impl DiskMonitor {
             return Ok(());
         }
         if take_write_error(&device).is_err() {
-            self.failure.get_or_init(|| LOST_WRITES.into());
+            self.failure.get_or_init(|| DiskFailure::LostWrites);
             // This raises the count of errors, for a later daemon.
             let trigger = locate_settings(&self.device).join("trigger_fs_error");
             fs::write(trigger, "a write to the loop device has failed")?;
@@ -97,7 +105,7 @@ impl DiskMonitor {
     pub(crate) fn probe(&self, owner: &str) -> Result<()> {
         let searched = self.search_lost_tables();
         let served = || self.served.as_ref()?.probe().err();
-        let cause = self.find_failure();
+        let cause = self.find_failure().map(|failure| failure.to_string());
         match cause.or_else(|| Some(searched.err().or_else(served)?.to_string())) {
             None => Ok(()),
             Some(cause) => Err(HostError::unavailable(

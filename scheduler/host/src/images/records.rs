@@ -106,8 +106,12 @@ pub(super) fn select_for_team(images: &mut Vec<ImageInfo>, team: &TeamInfo) {
 }
 
 pub(super) fn describe_missing(name: &str) -> HostError {
+    let grant = tidepool_proto::teams::find_team(name).map(|team| {
+        format!(" (an operator shares an image with `tidepool team set {team} --image NAME`)")
+    });
     HostError::not_found(format!(
-        "there is no image {name:.300?}; `tidepool image list` shows those there are"
+        "there is no image {name:.300?}; `tidepool image list` shows the available images{}",
+        grant.unwrap_or_default()
     ))
 }
 

@@ -9,7 +9,7 @@ use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::checkpoint::find_newest_checkpoint;
-use crate::sandbox::commands::MAX_COMMAND;
+use crate::sandbox::commands::{MAX_COMMAND, describe_command};
 use crate::sandbox::file_job::is_file_job;
 use crate::sandbox::{Sandbox, shorten};
 
@@ -80,7 +80,11 @@ async fn describe_detached(sandbox: &Sandbox, jobs: &[JobInfo]) -> Result<Vec<Ex
         Some(ExecInfo {
             sandbox: sandbox.record.name.clone(),
             key: job.job.clone(),
-            command: shorten(&process.argv.join(" "), MAX_COMMAND),
+            command: match &process.argv[..] {
+                // A microVM reports the whole line as one word.
+                [line] => shorten(line, MAX_COMMAND),
+                argv => describe_command(argv),
+            },
             started_ms: now_ms().saturating_sub(process.age.as_millis() as u64),
             state: ExecState::Detached,
         })
@@ -116,5 +120,7 @@ pub(crate) fn find_control(host: &Host, which: &str, key: &str) -> Result<JobCon
 
 fn describe_unknown_exec(sandbox: &Sandbox, key: &str) -> HostError {
     let name = &sandbox.record.name;
-    HostError::not_found(format!("no exec with key {key} runs in {name}"))
+    HostError::not_found(format!(
+        "no exec with key {key} runs in {name}; see `tidepool command list`"
+    ))
 }

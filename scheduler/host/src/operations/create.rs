@@ -210,7 +210,9 @@ pub(crate) async fn register_sandbox(
     };
     if let Err(refusal) = demand.reserve().await {
         if is_name_taken(host, name).await? {
-            return Err(HostError::conflict(format!("a sandbox {name} exists")));
+            return Err(HostError::conflict(format!(
+                "a sandbox {name} exists already"
+            )));
         }
         return Err(refusal);
     }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::backend::EndCauses;
 use crate::clock::now_ms;
-use crate::disks::failures::LOST_WRITES;
+use crate::disks::failures::DiskFailure;
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
@@ -183,31 +183,25 @@ pub(crate) fn record_death(
         lost_memory,
     } = causes.unwrap_or_default();
     tracing::warn!(
-        sandbox = %sandbox.record.name, ?reason, lost_memory, failed_disk, own_end,
+        sandbox = %sandbox.record.name, ?reason, lost_memory, ?failed_disk, own_end,
         "sandbox died"
     );
-    let cause = match reason {
-        _ if failed_disk.is_some() => "its disk failed",
-        _ if lost_memory.is_some() => "it lost memory pages",
+    let loss = describe_loss(failed_disk.as_ref(), lost_memory.as_deref());
+    let cause = loss.as_deref().unwrap_or(match reason {
         DeathReason::OutOfMemory => "it ran out of memory",
         DeathReason::Killed => own_end.as_deref().unwrap_or("it was killed"),
-    };
+    });
     let name = &sandbox.record.name;
     let event = NewEvent::new("sandbox.died", format!("sandbox {name} died: {cause}"));
     host.events.note(event.about(name, sandbox.id));
     let at_ms = now_ms();
-    sandbox.note(
-        match (
-            lost_memory.as_ref().or(failed_disk.as_ref()),
-            reason,
-            own_end,
-        ) {
-            (Some(why), ..) if why == LOST_WRITES => LifeEvent::LostWrites { at_ms },
-            (Some(_), ..) => LifeEvent::LostMemory { at_ms },
-            (None, DeathReason::Killed, Some(why)) => LifeEvent::EndedItself { why, at_ms },
-            (None, ..) => LifeEvent::Died { reason, at_ms },
-        },
-    );
+    let has_lost_writes = lost_memory.is_none() && failed_disk == Some(DiskFailure::LostWrites);
+    sandbox.note(match (loss, reason, own_end) {
+        _ if has_lost_writes => LifeEvent::LostWrites { at_ms },
+        (Some(why), ..) => LifeEvent::LostContents { why, at_ms },
+        (None, DeathReason::Killed, Some(why)) => LifeEvent::EndedItself { why, at_ms },
+        (None, ..) => LifeEvent::Died { reason, at_ms },
+    });
     if failed_disk.is_some() {
         note_failed_disk(host, sandbox);
     }
@@ -218,6 +212,18 @@ pub(crate) fn record_death(
     if let Err(e) = sandbox.dir.save(&dead) {
         tracing::debug!(sandbox = %sandbox.record.name, error = %e, "cannot note a death");
     }
+}
+
+/// Says which part of a sandbox could not be supplied, and why.
+fn describe_loss(failed_disk: Option<&DiskFailure>, lost_memory: Option<&str>) -> Option<String> {
+    let (what, why) = match (failed_disk, lost_memory) {
+        (Some(failure), _) => ("its disk failed", failure.to_string()),
+        (None, Some(why)) => ("it lost memory pages", why.to_owned()),
+        (None, None) => return None,
+    };
+    // A note that was written on a full disk is empty.
+    let separator = if why.is_empty() { "" } else { ": " };
+    Some(format!("{what}{separator}{why}"))
 }
 
 /// The host's disk may still be full, so the restore may fail, and the daemon may end before the

@@ -69,6 +69,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
     if sandbox.sleep.since_ms().is_some() {
         sandbox.write_sleep(&host.store, state.epoch, None).await?;
     }
+    sandbox.note(LifeEvent::BeginStop(state.epoch));
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
     Demand::of(host, sandbox).release().await;
@@ -127,6 +128,7 @@ pub(crate) async fn delete_sandbox(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<()> {
+    sandbox.note(LifeEvent::BeginStop(state.epoch));
     host.launcher.tear_down(sandbox, state).await?;
     Demand::of(host, sandbox).release().await;
     let client = &host.store.client;

@@ -66,7 +66,7 @@ pub(crate) async fn find_common_checkpoint(
     let found = store.resolve_checkpoint(common.sandbox, &turn).await;
     found.map_err(|e| {
         e.context(format!(
-            "the checkpoint that {} and {} have in common is gone",
+            "the checkpoint that {} and {} have in common was removed, so they cannot be merged",
             one.record.name, other.record.name
         ))
     })

@@ -129,7 +129,7 @@ impl SandboxMerge {
     fn replay(&self, turn: TurnInfo) -> Result<MergeInfo> {
         if turn.status.is_some() {
             return Err(HostError::conflict(format!(
-                "key {} is that of turn {}, which ran a command; choose another one",
+                "key {} is that of turn {}, which ran a command; choose another key",
                 turn.key, turn.turn
             )));
         }

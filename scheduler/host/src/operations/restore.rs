@@ -119,8 +119,8 @@ impl<'a> Restore<'a> {
         }
         if !request.force {
             return Err(HostError::conflict(format!(
-                "{0} runs here; `tidepool rollback {0}` takes it back, \
-                 `restore --force` does the same",
+                "{0} is running; to replace it with its newest checkpoint, run `tidepool restore \
+                 {0} --force`; for an older checkpoint, run `tidepool rollback {0} --to @N`",
                 sandbox.record.name
             )));
         }
@@ -275,7 +275,7 @@ impl<'a> Restore<'a> {
         // Only the turn of a command has a `result`.
         if done.result.is_some() || !is_same {
             return Err(HostError::conflict(format!(
-                "key {} belongs to turn {}, which did something else",
+                "key {} belongs to turn {}, which did something else; choose another key",
                 done.key, done.turn
             )));
         }

@@ -23,7 +23,7 @@ pub(crate) async fn set_secret(host: &Host, name: String, new: SetSecret) -> Res
     let old = all.iter().find(|old| old.name == name);
     if old.is_none() && all.len() >= MAX_SECRETS {
         return Err(HostError::conflict(format!(
-            "a team or a domain has at most {MAX_SECRETS} secrets; remove one"
+            "a team or a domain has at most {MAX_SECRETS} secrets; remove a secret first"
         )));
     }
     let info = SecretInfo {

@@ -24,7 +24,9 @@ pub(crate) async fn read_turn_output(
     let id = host.sandboxes.look_up(which).await?.id;
     let stored = host.store.read_turns(id, turn, 1).await?.pop();
     let stored = stored.filter(|stored| stored.record.turn == turn);
-    let stored = stored.ok_or_else(|| HostError::not_found(format!("there is no turn {turn}")))?;
+    let stored = stored.ok_or_else(|| {
+        HostError::not_found(format!("there is no turn {turn}; see `tidepool turn list`"))
+    })?;
     let Some(result) = stored.record.result else {
         return Err(HostError::not_found(format!("turn {turn} ran no command")));
     };

@@ -10,6 +10,12 @@ use tokio::sync::{mpsc, watch};
 /// The longest command line that is shown, in bytes.
 pub(crate) const MAX_COMMAND: usize = 200;
 
+/// Writes a command as a line that a shell would split into the same arguments.
+pub(crate) fn describe_command(argv: &[String]) -> String {
+    let line = shlex::try_join(argv.iter().map(String::as_str));
+    super::shorten(&line.unwrap_or_else(|_| argv.join(" ")), MAX_COMMAND)
+}
+
 /// A command whose turn is under way.
 pub(crate) struct RunningCommand {
     pub(crate) key: String,

@@ -93,8 +93,9 @@ impl Sandbox {
     pub(crate) fn explain_end(&self, copy: &SandboxCopy, since_ms: u64) -> HostError {
         let name = &self.record.name;
         let reason = self.public.lock().life.explain_end(copy.epoch, since_ms);
-        let own_end = copy.instance.explain_end();
-        let detail = own_end.map(|why| format!(" ({why})")).unwrap_or_default();
+        let cause = self.public.lock().life.describe_end(copy.epoch, since_ms);
+        let cause = cause.or_else(|| copy.instance.explain_end());
+        let detail = cause.map(|why| format!(" ({why})")).unwrap_or_default();
         let why = match reason {
             ErrorReason::RolledBack => {
                 // Clients repeat a command after `Unavailable`, which would undo the rollback.

@@ -98,7 +98,7 @@ impl Sandbox {
 
     pub(crate) fn describe_pause(&self) -> HostError {
         let name = &self.record.name;
-        let text = format!("{name} is paused; `tidepool sandbox resume {name}`");
+        let text = format!("{name} is paused; to continue, run `tidepool sandbox resume {name}`");
         HostError::conflict(text).because(ErrorReason::Paused)
     }
 
@@ -109,7 +109,7 @@ impl Sandbox {
             ErrorReason::Moved => format!("{name} has moved to another host; repeat the request"),
             ErrorReason::Starting => format!("{name} does not run yet; repeat the request"),
             _ if self.is_asleep() => format!("{name} sleeps; a command wakes it"),
-            _ => format!("{name} does not run here; `tidepool restore {name}` brings it back"),
+            _ => format!("{name} is not running; `tidepool restore {name}` brings it back"),
         };
         HostError::unavailable(reason, text)
     }

@@ -495,7 +495,7 @@ pub(crate) fn not_covered(record: &SandboxRecord) -> Vec<String> {
         })
         .collect();
     if record.spec.network != tidepool_runtime::Network::None {
-        list.push("connections to outside: closed by a restore".into());
+        list.push("connections to the outside, which a restore closes".into());
     }
     list
 }

@@ -50,7 +50,14 @@ impl Store {
                 return Err(missing());
             }
             let checkpoint = self.find_checkpoint_after(id, &record).await?;
-            return Ok((checkpoint, self.manifest(id, checkpoint).await?));
+            let manifest = self.manifest(id, checkpoint).await.map_err(|e| match e.kind {
+                ErrorKind::NotFound => HostError::not_found(format!(
+                    "the checkpoint of turn {turn} was removed; `tidepool checkpoint list` shows \
+                     the remaining checkpoints"
+                )),
+                _ => e,
+            })?;
+            return Ok((checkpoint, manifest));
         }
         if let Ok(full) = which.parse::<CheckpointId>() {
             return Ok((full, self.manifest(id, full).await?));

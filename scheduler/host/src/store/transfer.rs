@@ -447,5 +447,11 @@ pub(crate) fn source_error(e: &SourceError) -> HostError {
             }
         }
     };
-    HostError::new(kind, chain(e))
+    match e {
+        // The store's text names the lost chunk, and `name` is only the first of its request.
+        SourceError::Failed { reason, .. } if kind == ErrorKind::Corruption => {
+            HostError::new(kind, format!("the store has lost data: {reason}"))
+        }
+        _ => HostError::new(kind, chain(e)),
+    }
 }

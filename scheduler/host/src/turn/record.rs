@@ -282,7 +282,7 @@ fn list_reasons(capture: &Capture, change: &StateChange) -> Vec<String> {
     if ignorable.ignored_total > 0 {
         let paths = ignorable.ignored.join(", ");
         let total = ignorable.ignored_total;
-        reasons.push(format!("{total} changes are ignored: {paths}"));
+        reasons.push(format!("ignored changes ({total}): {paths}"));
     }
     reasons
 }

@@ -40,6 +40,7 @@ use tokio::sync::mpsc;
 use self::host::VmHost;
 use self::staging::StagedVm;
 use crate::backend::{Adoption, Backend, EndCauses, Launch, Staged, Started};
+use crate::disks::failures::DiskFailure;
 use crate::error::{HostError, Result};
 use crate::progress::Reporter;
 use crate::store::checkpoint_notes::CheckpointNotes;
@@ -81,8 +82,8 @@ impl Backend for VmBackend {
             Accelerator::Tcg => "emulated, which is no security boundary",
         };
         let tracking = match self.0.proof.get().map(|proof| (proof.memory, proof.disk)) {
-            None => "tracking is not tried yet",
-            Some((true, true)) => "tracking is proven",
+            None => "write tracking is not tested yet",
+            Some((true, true)) => "checkpoints read only written pages and blocks",
             Some((false, true)) => "each checkpoint reads all used memory",
             Some((_, false)) => "each checkpoint reads the whole disk",
         };
@@ -109,7 +110,11 @@ impl Backend for VmBackend {
 
     fn explain_end(&self, name: &SandboxName) -> EndCauses {
         EndCauses {
-            failed_disk: self.0.vms.read_note(name, Note::DiskFailure),
+            failed_disk: self
+                .0
+                .vms
+                .read_note(name, Note::DiskFailure)
+                .map(DiskFailure::Other),
             lost_memory: None,
         }
     }

@@ -177,7 +177,10 @@ impl MountCopy {
 
     /// As [`Self::new`], but refuses symbolic links in the path: a sandbox may have put them there.
     pub(super) fn new_without_links(source: &Path) -> Result<Self> {
-        let cannot_open = || format!("cannot open {} without following links", source.display());
+        let cannot_open = || {
+            let path = source.display();
+            format!("cannot mount {path}, which must exist and have no symbolic link in its path")
+        };
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_SYMLINKS;
         let opened = openat2(CWD, source, flags, Mode::empty(), resolve).context(cannot_open)?;

@@ -24,7 +24,7 @@ pub fn foresee_departure(nodes: &[StoreNode], leaving: NodeId) -> Vec<String> {
     if after.len() < REPLICAS {
         let risk = match after.len() {
             1 => "its loss then loses everything",
-            _ => "the loss of either then stops the store",
+            _ => "the loss of either remaining node then stops the store",
         };
         warnings.push(format!(
             "without node {leaving}, the copies of the data fall from {} to {}: {risk}; let \

@@ -96,7 +96,7 @@ impl Identity {
     pub(crate) fn require(data: &Path) -> Result<Self, StoreError> {
         Self::read(data)?.ok_or_else(|| {
             StoreError::Config(format!(
-                "{} is not the data directory of a store node",
+                "{} is not the data directory of a store node; on a host, use STATE/store",
                 data.display()
             ))
         })

@@ -132,7 +132,11 @@ fn check_removable(
     if state.get(&keys::keep(id, checkpoint))?.is_some() {
         return refuse(
             ErrorKind::Invalid,
-            format!("cannot remove checkpoint {checkpoint} of sandbox {id}: it is marked as kept"),
+            format!(
+                "cannot remove checkpoint {0}: it is marked as kept; first run `tidepool retention \
+                 keep {id} {0} --release`",
+                checkpoint.short()
+            ),
         );
     }
     Ok(())

@@ -27,7 +27,7 @@ pub(crate) struct KeyArgs {
     /// File whose first line is the passphrase, of at least 12 characters [default: ask]
     #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
-    /// State directory of the daemon
+    /// State directory of the daemon on this machine
     #[arg(
         long,
         env = "TIDEPOOL_STATE_DIR",
@@ -52,7 +52,7 @@ pub(super) async fn export_key(args: &KeyArgs, ui: Ui) -> Result<(), Failure> {
     let text = key.export(&passphrase)?;
     write_new_file(&args.file, text.as_bytes()).map_err(describe_io("write", &args.file))?;
     let note = format!(
-        "wrote it to {}; keep that apart from the backups",
+        "wrote the key to {}; do not store that file with the backups",
         args.file.display()
     );
     print_key(&key, &note, ui)
@@ -71,7 +71,7 @@ pub(super) async fn import_key(args: &KeyArgs, ui: Ui) -> Result<(), Failure> {
         write_new_file(&path, &key.encode())
     };
     save().map_err(describe_io("write", &path))?;
-    let note = "the daemon takes it over at its next start: systemctl restart tidepool-host";
+    let note = "to use the key, restart the daemon: systemctl restart tidepool-host";
     print_key(&key, note, ui)
 }
 

@@ -25,9 +25,9 @@ pub(crate) enum BackupCommand {
     List(Place),
     /// List the sandboxes and images of a backup
     Show(Choice),
-    /// Read a whole backup, and name the sandboxes that it cannot restore
+    /// Read a whole backup, and name the sandboxes that cannot be restored from the backup
     Verify(Choice),
-    /// Restore the sandboxes that the cluster lacks, and start those that ran
+    /// Restore the sandboxes that the cluster lacks, and start the sandboxes that were running
     Restore {
         /// Sandboxes to restore, with their images [default: all sandboxes and images]
         #[arg(value_name = "SANDBOX")]
@@ -38,9 +38,9 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         choice: Choice,
     },
-    /// Delete this cluster's backups that the host's `backup-keep-` options do not keep
+    /// Delete this cluster's old backups, as the host's `backup-keep-` options decide
     Prune {
-        /// Only list them
+        /// List the old backups without deleting them
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -53,9 +53,10 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         place: Place,
     },
-    /// Write this machine's domain key to a new file, under a passphrase; every restore needs it
+    /// Write this host's domain key to a new file, protected by a passphrase. Every restore of a
+    /// backup needs this key
     ExportKey(KeyArgs),
-    /// Give this machine's daemon an exported key, from its next start on
+    /// Import an exported key on this host. The daemon uses the key after its next restart
     ImportKey(KeyArgs),
 }
 
@@ -64,7 +65,7 @@ pub(crate) struct Place {
     /// Directory on the host, or s3://BUCKET/PREFIX [default: the host's `backup-to`]
     #[arg(long, value_name = "LOCATION")]
     location: Option<String>,
-    /// Directory with an operator's certificate, for --hosts
+    /// Directory with an operator's certificate, which you need with --hosts
     #[arg(long, env = "TIDEPOOL_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
 }
@@ -185,7 +186,8 @@ async fn verify_backup(choice: Choice, client: &Client, ui: Ui) -> Result<(), Fa
     warn_about("the backup cannot restore ", &verified.damaged, ui);
     if !verified.damaged.is_empty() || !verified.damaged_packs.is_empty() {
         let failure = Failure::new(ErrorKind::Corruption, "the backup is damaged");
-        let hint = "`tidepool backup create` makes one that uses none of the damaged packs";
+        let hint =
+            "`tidepool backup create` makes a new backup that needs none of the damaged data";
         return Err(failure.hint(hint).already_reported());
     }
     if !verified.backup.missing.is_empty() {
@@ -196,7 +198,13 @@ async fn verify_backup(choice: Choice, client: &Client, ui: Ui) -> Result<(), Fa
 
 async fn restore_backup(request: &RestoreBackup, client: &Client, ui: Ui) -> Result<(), Failure> {
     let restored = client.ask(&calls::restore_backup(request)).await?;
-    ui.print_result(&restored, || text::describe_restored(&restored))?;
+    // A backup has a sleeping sandbox as `dead`. Only the cluster knows that it sleeps again.
+    let all = client
+        .ask(&calls::list_sandboxes())
+        .await
+        .unwrap_or_default();
+    let asleep = Vec::from_iter(all.iter().filter_map(|s| s.asleep_since_ms.map(|_| s.id)));
+    ui.print_result(&restored, || text::describe_restored(&restored, &asleep))?;
     warn_about("", &restored.warnings, ui);
     warn_about("", &restored.failed, ui);
     if !restored.failed.is_empty() {

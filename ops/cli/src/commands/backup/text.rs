@@ -1,5 +1,6 @@
 //! The results of `tidepool backup`, for people.
 
+use tidepool_proto::SandboxId;
 use tidepool_proto::api::backup::*;
 
 use crate::commands::state_name;
@@ -58,7 +59,7 @@ pub(super) fn describe_list(list: &BackupList) -> String {
     table(&columns, list.backups.iter().map(row).collect())
 }
 
-fn list_sandboxes(sandboxes: &[SandboxInBackup]) -> String {
+fn list_sandboxes(sandboxes: &[SandboxInBackup], asleep: &[SandboxId]) -> String {
     let columns = [
         flexible("SANDBOX"),
         left("ID"),
@@ -66,10 +67,15 @@ fn list_sandboxes(sandboxes: &[SandboxInBackup]) -> String {
         right("TURN"),
     ];
     let row = |sandbox: &SandboxInBackup| {
+        let state = if asleep.contains(&sandbox.id) {
+            "asleep"
+        } else {
+            state_name(sandbox.state)
+        };
         vec![
             human::escape(&sandbox.name),
             sandbox.id.short(),
-            state_name(sandbox.state).to_owned(),
+            state.to_owned(),
             sandbox.turn.to_string(),
         ]
     };
@@ -81,7 +87,7 @@ pub(super) fn describe_contents(contents: &BackupContents) -> String {
         "{}\nimages: {}\n{}",
         describe_backup(&contents.backup),
         human::escape(&contents.images.join(", ")),
-        list_sandboxes(&contents.sandboxes)
+        list_sandboxes(&contents.sandboxes, &[])
     )
 }
 
@@ -90,12 +96,12 @@ pub(super) fn describe_verified(verified: &VerifiedBackup) -> String {
         "{}; read {} in {}, {} damaged",
         describe_backup(&verified.backup),
         human::size(verified.read_bytes),
-        human::count(verified.packs, "pack", "packs"),
+        human::count(verified.packs, "file", "files"),
         verified.damaged_packs.len()
     )
 }
 
-pub(super) fn describe_restored(restored: &RestoredBackup) -> String {
+pub(super) fn describe_restored(restored: &RestoredBackup, asleep: &[SandboxId]) -> String {
     let (sandboxes, images) = (restored.sandboxes.len(), restored.images.len());
     let mut lines = vec![format!(
         "restored {} from backup {} of {}; {} sent to the store",
@@ -109,7 +115,7 @@ pub(super) fn describe_restored(restored: &RestoredBackup) -> String {
         lines.push(format!("in the cluster already, and unchanged: {names}"));
     }
     if sandboxes > 0 {
-        lines.push(list_sandboxes(&restored.sandboxes));
+        lines.push(list_sandboxes(&restored.sandboxes, asleep));
     }
     lines.join("\n")
 }
@@ -127,5 +133,5 @@ pub(super) fn describe_pruned(pruned: &PrunedBackups) -> String {
         "deleted"
     };
     let (freed, kept) = (human::size(pruned.freed_bytes), pruned.kept);
-    format!("{verb} {removed} and {freed} of packs; {kept} left")
+    format!("{verb} {removed} and {freed} of data; backups left: {kept}")
 }

@@ -17,6 +17,7 @@ use self::rules::{SetArgs, parse_label, print_rules, set_rule};
 use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::help;
 use crate::human;
 use crate::store::{Store, StoreArgs};
 use crate::ui::Ui;
@@ -24,6 +25,7 @@ use crate::ui::Ui;
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetentionCommand {
     /// Set the rule for all sandboxes, a domain, a label or one sandbox
+    #[command(after_help = help::RETENTION_SET_AFTER)]
     Set(SetArgs),
     /// List the rules
     Show {
@@ -49,11 +51,11 @@ pub(crate) enum RetentionCommand {
         /// Checkpoint id, a unique prefix of it, or @N for turn N
         #[arg(value_parser = parse_not_empty)]
         checkpoint: String,
-        /// Let the rules decide about the checkpoint again
+        /// Stop keeping the checkpoint, so that the rules can remove it again
         #[arg(long)]
         release: bool,
     },
-    /// List the checkpoints that the rules remove, with reasons and the space gained
+    /// List which checkpoints the rules would remove and why, and how much space that frees
     Plan {
         #[command(flatten)]
         store: StoreArgs,
@@ -61,7 +63,7 @@ pub(crate) enum RetentionCommand {
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Remove the checkpoints that a plan lists, except those that the rules keep by now
+    /// Remove the checkpoints that a plan lists, except for checkpoints that the rules now keep
     Apply {
         #[command(flatten)]
         store: StoreArgs,

@@ -38,12 +38,18 @@ pub(super) fn describe_plan(plan: &RetentionPlan) -> String {
             ]
         })
     });
+    let space = match plan.bytes_back {
+        0 => "that frees little or no space".to_owned(),
+        bytes => format!(
+            "the next garbage collection then frees about {}",
+            human::size(bytes)
+        ),
+    };
     format!(
-        "{}\n{} of {} go; about {} come back with the next collection",
+        "{}\nthe plan removes {} of {}; {space}",
         table(&columns, rows.collect()),
         plan.removes,
         human::count(plan.removes + plan.keeps, "checkpoint", "checkpoints"),
-        human::size(plan.bytes_back),
     )
 }
 
@@ -58,18 +64,26 @@ pub(super) fn format_scope(scope: &Scope) -> String {
     }
 }
 
+/// Names a scope within a sentence.
+pub(super) fn name_scope(scope: &Scope) -> String {
+    match scope {
+        Scope::All => "all sandboxes".to_owned(),
+        scope => format_scope(scope),
+    }
+}
+
 fn format_reason(reason: &Reason) -> String {
     match reason {
-        Reason::Head => "the sandbox stands on it".to_owned(),
+        Reason::Head => "the sandbox's current checkpoint".to_owned(),
         Reason::KeptOnRequest => "kept on request".to_owned(),
         Reason::ForkOrigin(fork) => format!("sandbox {} was forked from it", fork.short()),
-        Reason::NoRule => "no rule fits the sandbox".to_owned(),
+        Reason::NoRule => "no rule applies to the sandbox".to_owned(),
         Reason::Last => "among the newest".to_owned(),
         Reason::Within => "young enough".to_owned(),
         Reason::Hourly => "the newest of its hour".to_owned(),
         Reason::Daily => "the newest of its day".to_owned(),
         Reason::Weekly => "the newest of its week".to_owned(),
-        Reason::NotKeptByRule(by) => format!("not kept by the rule for {}", format_scope(by)),
+        Reason::NotKeptByRule(by) => format!("the rule for {} does not keep it", name_scope(by)),
     }
 }
 

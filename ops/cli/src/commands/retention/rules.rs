@@ -6,7 +6,7 @@ use clap::Args;
 use tidepool_proto::DomainId;
 use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
 
-use super::plan::format_scope;
+use super::plan::{format_scope, name_scope};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::human;
@@ -23,7 +23,7 @@ pub(crate) struct SetArgs {
     /// Apply the rule to sandboxes with this label
     #[arg(long, group = "scope", value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Option<(String, String)>,
-    /// Apply the rule to sandboxes of this deduplication domain
+    /// Apply the rule to the sandboxes of this domain
     #[arg(long, group = "scope")]
     domain: Option<DomainId>,
     /// Keep this many of the newest checkpoints
@@ -41,10 +41,11 @@ pub(crate) struct SetArgs {
     /// Keep the newest checkpoint of each week, for this many weeks
     #[arg(long)]
     weekly: Option<u32>,
-    /// Let the store apply the rule by itself, without `plan` and `apply`
+    /// Let the store apply the rule by itself, without `retention plan` and `retention apply`
     #[arg(long)]
     auto: bool,
-    /// Delete turns of this age, with their output, responses and idempotency keys
+    /// Delete turns that are older than this, with their output, model responses and idempotency
+    /// keys
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     expire_turns: Option<Duration>,
     /// Delete a sandbox with all its checkpoints this long after it was stopped or removed
@@ -54,7 +55,7 @@ pub(crate) struct SetArgs {
     #[arg(long, requires = "auto", value_name = "DURATION", value_parser = parse_lifetime)]
     #[arg(conflicts_with_all = ["sandbox", "label"])]
     expire_images: Option<Duration>,
-    /// Remove the rule, so that a broader one applies again
+    /// Remove the rule, so that a broader rule applies again
     #[arg(long, conflicts_with = "auto")]
     clear: bool,
 }
@@ -100,7 +101,8 @@ fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
     let limits_checkpoints = args.keep_within.is_some() || counts.iter().any(Option::is_some);
     if !limits_checkpoints && !args.clear {
         if expire.is_never() {
-            let text = format!("a rule needs {KEEP_OPTIONS}; nothing was changed");
+            let text =
+                format!("a rule needs {KEEP_OPTIONS}, or an --expire- option; nothing was changed");
             return Err(Failure::usage(text)
                 .hint("to keep only the newest checkpoint, say so: --keep-last 1")
                 .hint("to list the rules: tidepool retention show"));
@@ -121,11 +123,50 @@ fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
 pub(super) async fn set_rule(args: SetArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
     let request = build_request(&args)?;
     let store = args.store.open(client).await?;
-    print_rules(&store.set_rule(&request).await?, ui)?;
+    let before = store.list_rules().await?;
+    let after = store.set_rule(&request).await?;
+    print_rules(&after, ui)?;
+    for note in describe_replaced(&before, &after) {
+        ui.note(&note);
+    }
     if !args.auto && !args.clear {
-        ui.note("this rule deletes nothing by itself: run `plan` and `apply`, or add --auto");
+        ui.note("this rule deletes nothing by itself: add --auto, or use `retention plan`");
     }
     Ok(())
+}
+
+/// Names the options of each rule whose scope has another rule now.
+fn describe_replaced(before: &RuleList, after: &RuleList) -> Vec<String> {
+    let describe = |old: &Rule| {
+        let new = after.rules.iter().find(|new| new.scope == old.scope)?;
+        let (scope, options) = (name_scope(&old.scope), format_options(old));
+        (options != format_options(new))
+            .then(|| format!("this replaces the previous rule for {scope}, which was: {options}"))
+    };
+    before.rules.iter().filter_map(describe).collect()
+}
+
+/// Writes the options of `retention set` that make a rule.
+fn format_options(rule: &Rule) -> String {
+    let count = |n: u32| (n > 0).then(|| n.to_string());
+    let time = |ms: u64| (ms > 0).then(|| human::duration(ms / 1000).replace(' ', ""));
+    let (keep, expire) = (&rule.keep, &rule.expire);
+    let last = (keep.last != Keep::ALL || expire.is_never()).then(|| keep.last.to_string());
+    let values = [
+        ("keep-last", last),
+        ("keep-within", time(keep.within_ms)),
+        ("hourly", count(keep.hourly)),
+        ("daily", count(keep.daily)),
+        ("weekly", count(keep.weekly)),
+        ("expire-turns", time(expire.turns_ms)),
+        ("expire-stopped", time(expire.stopped_ms)),
+        ("expire-images", time(expire.images_ms)),
+    ];
+    let options = values
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("--{name} {}", value?)));
+    let auto = rule.auto.then(|| "--auto".to_owned());
+    Vec::from_iter(options.chain(auto)).join(" ")
 }
 
 pub(super) fn print_rules(all: &RuleList, ui: Ui) -> Result<(), Failure> {

@@ -42,8 +42,11 @@ pub(super) async fn check_access(
         return next.run(request).await;
     }
     match admit(&host, &caller, rule, &mut request).await {
-        Ok(Some(member)) if rule.is_some_and(|rule| rule.returns_names) => {
-            responses::shorten_names(next.run(request).await, &member.team.info.name)
+        // The answers of a model service pass as they are.
+        Ok(Some(member)) if request.uri().path().split('/').nth(4) != Some("model") => {
+            let returns_names = rule.is_some_and(|rule| rule.returns_names);
+            let response = next.run(request).await;
+            responses::shorten_names(response, &member.team.info.name, returns_names)
         }
         Ok(_) => next.run(request).await,
         Err(refusal) => {
@@ -94,12 +97,12 @@ fn check_right<'a>(rule: Option<&'a Rule>, member: &Member) -> Result<&'a Rule> 
             member.team.info.name
         ),
         Some(rule) if rule.right == Right::NoTeam => format!(
-            "team {} may not send this request: it concerns hosts or the whole cluster; ask an \
-             operator",
+            "team {} may not send this request: only an operator manages hosts, the store, \
+             retention and backups; ask an operator",
             member.team.info.name
         ),
         Some(rule) if rule.right != Right::Read && member.is_read_only() => {
-            "this token is read-only; ask an operator for another".into()
+            "this token is read-only; ask an operator for a token that can write".into()
         }
         Some(rule) => return Ok(rule),
     };

@@ -3,7 +3,7 @@
 use std::io;
 
 use axum::body::Body;
-use axum::http::header::CONTENT_LENGTH;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::response::Response;
 use futures::TryStreamExt;
 use serde_json::Value;
@@ -11,13 +11,21 @@ use tidepool_proto::teams::qualify;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
+use crate::api::responses::LINES;
+
 /// The fields that hold the name of a sandbox, an image or a secret.
 const NAMES: [&str; 6] = ["name", "sandbox", "parent", "source", "image", "secret"];
 /// The fields below which users choose the keys.
 const OF_USERS: [&str; 2] = ["metadata", "labels"];
 
-/// Rewrites a response that has one JSON document in each line.
-pub(super) fn shorten_names(response: Response, team: &str) -> Response {
+/// Rewrites a response that has one JSON document in each line. Unless it `returns_names`, only its
+/// errors change.
+pub(super) fn shorten_names(response: Response, team: &str, returns_names: bool) -> Response {
+    let is_stream = (response.headers().get(CONTENT_TYPE)).is_some_and(|kind| kind == LINES);
+    let has_failed = response.status().as_u16() >= 400;
+    if !(returns_names || is_stream || has_failed) {
+        return response;
+    }
     let (mut head, body) = response.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     let prefix = qualify(Some(team), "");
@@ -26,12 +34,36 @@ pub(super) fn shorten_names(response: Response, team: &str) -> Response {
         if line.contains(&prefix)
             && let Ok(mut document) = serde_json::from_str(&line)
         {
-            shorten_fields(&mut document, &prefix);
+            if returns_names {
+                shorten_fields(&mut document, &prefix);
+            }
+            let message = if has_failed {
+                "/message"
+            } else {
+                "/error/message"
+            };
+            if let Some(Value::String(message)) = document.pointer_mut(message) {
+                *message = shorten_words(message, &prefix);
+            } else if !returns_names {
+                return line + "\n";
+            }
             line = document.to_string();
         }
         line + "\n"
     });
     Response::from_parts(head, Body::from_stream(lines))
+}
+
+/// Removes the team's prefix from each word of a message that begins with it.
+fn shorten_words(message: &str, prefix: &str) -> String {
+    let is_in_word = |c: char| c.is_alphanumeric() || "._-/~".contains(c);
+    let parts = message.split_inclusive(prefix).map(|part| {
+        let before = part.strip_suffix(prefix);
+        before
+            .filter(|text| !text.ends_with(is_in_word))
+            .unwrap_or(part)
+    });
+    parts.collect()
 }
 
 fn shorten_fields(value: &mut Value, prefix: &str) {
@@ -49,5 +81,17 @@ fn shorten_fields(value: &mut Value, prefix: &str) {
             }
         }
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_loses_the_prefix_of_own_names_only() {
+        let message = "lab~w and \"lab~x\" differ from biolab~w and /tmp/lab~w";
+        let short = "w and \"x\" differ from biolab~w and /tmp/lab~w";
+        assert_eq!(shorten_words(message, "lab~"), short);
     }
 }

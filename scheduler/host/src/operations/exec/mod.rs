@@ -39,10 +39,10 @@ use crate::operations::background::StartGate;
 use crate::operations::deaths::handle_death;
 use crate::operations::sleep::use_sandbox;
 use crate::progress::QUEUED_EVENTS;
-use crate::sandbox::commands::{MAX_COMMAND, RunningCommand};
+use crate::sandbox::commands::{RunningCommand, describe_command};
 use crate::sandbox::copy::SandboxCopy;
 use crate::sandbox::sleep::Use;
-use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::sandbox::{Sandbox, TurnState};
 use crate::store::output::{CommandOutput, OutputSpool, output_event, send_journaled};
 use crate::store::records::StoredTurn;
 use crate::turn::interval::begin_checkpoints;
@@ -209,7 +209,7 @@ impl Exec {
 
     /// Returns the command line, for people.
     fn describe(&self) -> String {
-        shorten(&self.request.argv.join(" "), MAX_COMMAND)
+        describe_command(&self.request.argv)
     }
 
     /// Starts the command, or attaches to it if it was started before.

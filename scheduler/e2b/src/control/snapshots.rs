@@ -135,7 +135,7 @@ pub(super) async fn find_snapshot(
 fn describe_missing_template(which: &str) -> Error {
     Code::NotFound.because(format!(
         "there is no template {which:?}; make a template with `Template.build`, or name a snapshot \
-         or an image. A team sees only its own images and the images that an operator shares with it"
+         or an image. A team sees only its own images, and images that an operator has shared"
     ))
 }
 

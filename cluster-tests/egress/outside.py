@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from http.server import SimpleHTTPRequestHandler
@@ -66,9 +67,9 @@ class Outside:
         self.lookups: list[str] = []
         self.cues: dict[str, Callable[[], object]] = {}
         """Each runs once: at `connected`, `received PATH` or `answered PATH`."""
-        self._tls = issue_certificates(directory)
+        self.tls = issue_certificates(directory)
         enter_new_network()
-        servers = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        self._servers = servers = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         for port in (80, 443, GREETING_PORT):
             start_thread(self._accept, socket.create_server(("", port)))
         datagrams = socket.socket(type=socket.SOCK_DGRAM)
@@ -78,6 +79,17 @@ class Outside:
         link_networks(f"/proc/{os.getpid()}/fd/{servers}")
         start_thread(self._accept, socket.create_server((HOST, 80)))
         start_thread(self._serve_names, bind_name_server())
+
+    def listen(self, port: int) -> socket.socket:
+        """Opens a further port beside the servers, for a test's own server."""
+
+        def listen_there() -> socket.socket:
+            if ctypes.CDLL(None, use_errno=True).setns(self._servers, CLONE_NEWNET) != 0:
+                raise OSError(ctypes.get_errno(), "cannot enter the network of the servers")
+            return socket.create_server(("", port))
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(listen_there).result()
 
     def list_writes(self, path: str) -> list[bytes]:
         return [r.body for r in self.requests if r.method == "POST" and r.path == path]
@@ -99,7 +111,7 @@ class Outside:
                 peer.sendall(b"hello\n")
                 peer.sendall(peer.makefile("rb").read().upper())
             else:
-                peer = self._tls.wrap_socket(peer, server_side=True) if port == 443 else peer
+                peer = self.tls.wrap_socket(peer, server_side=True) if port == 443 else peer
                 Handler(peer, ("", 0), cast(Any, self), directory=str(self.files))
         peer.close()
 
@@ -168,7 +180,7 @@ class Handler(SimpleHTTPRequestHandler):
     def do_GET(self) -> None:
         outside = cast(Outside, self.server)
         headers = {name.lower(): value for name, value in self.headers.items()}
-        body = self.rfile.read(int(headers.get("content-length", 0)))
+        body = self.read_body()
         outside.requests.append(Request(self.command, self.path, headers, body))
         outside.reach_cue(f"received {self.path}")
         if ".git/" in self.path:
@@ -189,6 +201,15 @@ class Handler(SimpleHTTPRequestHandler):
         else:
             super().do_GET()
         outside.reach_cue(f"answered {self.path}")
+
+    def read_body(self) -> bytes:
+        if self.headers.get("Transfer-Encoding") != "chunked":
+            return self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        chunks = []
+        while size := int(self.rfile.readline(), 16):
+            chunks.append(self.rfile.read(size + 2)[:-2])
+        self.rfile.readline()
+        return b"".join(chunks)
 
     def respond(self, status: int, body: bytes, **headers: str) -> None:
         self.send_response(status)

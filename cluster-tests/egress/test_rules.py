@@ -1,14 +1,16 @@
 import base64
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from tidepool import InvalidError
 
 from conftest import expect
 from hosts import CliError, wait_until
-from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE
+from outside import ALLOWED, FORBIDDEN, GREETING_PORT, HOST, PRIVATE, start_thread
 
 GREET = f"""s = socket.create_connection(('api.good.test', {GREETING_PORT})); first = s.recv(9)
 s.send(b'x'); s.shutdown(1); print(first + s.recv(9))"""
@@ -127,3 +129,71 @@ def test_secret_goes_only_to_its_verified_host(create, host, client, outside):
     assert placeholder in expect(box, (f"ask('/echo', {token})", "200")).text
     with pytest.raises(CliError, match="there is no secret TOKEN"):
         create("--secret TOKEN")
+
+
+def test_parallel_changes_all_count_and_spellings_are_one_rule(create, host):
+    box = create(f"--allow OLD.good.test.,old.good.test,{ALLOWED}/32:80-80,kept.test:443")
+    assert len(box.egress.get_policy()["allow"]) == 3
+    added = [f"n{number}.test" for number in range(6)]
+    changes = [f"allow {box.id} {name},{name.upper()}" for name in added[1:]]
+    changes += [f"revoke {box.id} old.good.test {ALLOWED}:80"]
+    changes += [f"set {box.id} --read a.test/x,y,b.test/*/z"]
+    with ThreadPoolExecutor(len(changes) + 2) as pool:
+        tries = [pool.submit(host.cli, f"egress {words}") for words in changes]
+        tries += [pool.submit(box.egress.allow, added[0])]
+        tries += [pool.submit(box.egress.update_policy, writes="once")]
+    assert all(tried.exception() is None for tried in tries)
+    policy = box.egress.revoke("KEPT.test.:443")
+    assert sorted(policy["allow"]) == added
+    assert (policy["reads"], policy["writes"]) == (["a.test/x,y", "b.test/*/z"], "once")
+    assert host.cli(f"egress set {box.id} --writes allow") == policy | {"writes": "allow"}
+    with pytest.raises(InvalidError, match="there is no rule kept"):
+        box.egress.revoke(added[0], "kept.test:443")
+    with pytest.raises(InvalidError, match="would match no request"):
+        box.egress.update_policy(reads=["a.test/x?y"])
+    assert box.egress.get_policy()["allow"] == policy["allow"]
+
+
+def test_later_secret_has_a_variable_and_each_unreplaced_placeholder_a_note(create, host, outside):
+    argv = [host.binaries / "tidepool", f"--socket={host.socket}", "secret", "set", "LATER"]
+    value = f" {MARKER} \r\n".encode("utf-16")
+    subprocess.run([*argv, "--host=*.good.test"], input=value, check=True)
+    box = create("--opaque other.good.test")
+    host.cli(f"egress set {box.id} --secret LATER")
+    result = expect(
+        box,
+        ("key = os.environ['LATER']; ask('/echo', Key=key)", "200"),
+        ("ask('/echo?key=' + key)", "200"),
+        ("ask('/echo', 'a' * 200_000 + key)", "200"),
+        ("ask('http://api.good.test/echo', Key=key)", "200"),
+        ("ask('https://other.good.test/echo', Key=key)", "200"),
+    )
+    assert outside.requests[0].headers["key"] == MARKER and MARKER not in result.text
+    places = ["the URL", "the body", "a header of a plain HTTP", "other.good.test:443, which is"]
+    for note, place in zip(result.egress, places, strict=True):
+        assert "secret LATER" in note and place in note
+    host.cli("secret rm LATER")
+
+
+def test_secret_is_masked_in_each_part_of_a_response(create, host, outside):
+    host.cli("secret set SHOWN --host api.good.test", stdin=MARKER)
+    parts = ["HTTP/1.1 103 @", "A: @", "", "HTTP/1.1 200 @", "@: a", "no header @", "B: a", " @"]
+    parts += ["Transfer-Encoding: chunked", "", "5", MARKER[:5], "12", MARKER[5:], "0", "C: @", ""]
+    leak = "".join(f"{part}\r\n" for part in parts).replace("@", MARKER).encode()
+    packed = b"HTTP/1.1 200 OK\r\nContent-Encoding: UTF-8, gzip\r\n\r\n" + MARKER.encode()
+    read = """s = socket.create_connection(('api.good.test', 9443))
+s = ssl.create_default_context().wrap_socket(s, server_hostname='api.good.test')
+s.send(b'GET / HTTP/1.1\\r\\nHost: api.good.test\\r\\nConnection: close\\r\\n\\r\\n')
+text = s.makefile('rb').read(); print(text[9:12].decode(), text.count(b'*'), b'marker' in text)"""
+
+    def serve(listener):
+        for response in (leak, packed):
+            with outside.tls.wrap_socket(listener.accept()[0], server_side=True) as peer:
+                peer.recv(4096)
+                peer.sendall(response)
+
+    with outside.listen(9443) as listener:
+        start_thread(serve, listener)
+        steps = (read, f"103 {8 * len(MARKER)} False"), (read, "422 0 False")
+        expect(create("--secret SHOWN"), *steps)
+    host.cli("secret rm SHOWN")

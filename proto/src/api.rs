@@ -8,6 +8,7 @@ mod builds;
 pub mod certificates;
 pub mod changes;
 pub mod egress;
+pub mod egress_change;
 pub mod events;
 mod exec;
 pub mod files;

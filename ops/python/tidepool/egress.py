@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, TypedDict, Unpack, cast
 
-from .api import Api, make_key
+from .api import Api, Retry, make_key, read_result
+from .errors import NotFoundError
 from .records import Json, parse_record
 
 WriteMode = Literal["allow", "once", "reject"]
@@ -80,9 +81,29 @@ class AsyncEgress:
         return cast(EgressPolicy, await self._api.call("GET", f"{self._url}/egress"))
 
     async def update_policy(self, **changes: Unpack[EgressPolicy]) -> None:
-        """Replaces the named rules, and closes the connections that they forbid."""
-        policy = await self.get_policy() | changes
-        await self._api.call("POST", f"{self._url}/egress", json=policy)
+        """Replaces the named rules in one step, and closes the connections that they forbid."""
+        try:
+            await self._change({"set": changes})
+        except NotFoundError:
+            # A host of release 0.4 can only replace all rules.
+            policy = await self.get_policy() | changes
+            await self._api.call("POST", f"{self._url}/egress", json=policy)
+
+    async def allow(self, *destinations: str) -> EgressPolicy:
+        """Allows further destinations, and loses no parallel change. It needs release 0.5."""
+        return await self._change({"allow": destinations})
+
+    async def revoke(self, *destinations: str) -> EgressPolicy:
+        """Takes back destinations in any spelling. A missing one raises `InvalidError`."""
+        return await self._change({"revoke": destinations})
+
+    async def _change(self, change: Json) -> EgressPolicy:
+        retry, url = Retry(self._api, ""), f"{self._url}/egress/changes"
+        while True:
+            async with retry, self._api.open("POST", url, json=change) as response:
+                return cast(EgressPolicy, await read_result(response))
+            # The failed try may have taken effect.
+            change = change | {"missing_ok": True}
 
     async def list_writes(self) -> list[WriteInfo]:
         return parse_writes(await self._api.call("GET", f"{self._url}/writes"))

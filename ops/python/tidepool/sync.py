@@ -62,6 +62,8 @@ class Egress(Wrapper[AsyncEgress]):
 
     get_policy = block(AsyncEgress.get_policy)
     update_policy = block(AsyncEgress.update_policy)
+    allow = block(AsyncEgress.allow)
+    revoke = block(AsyncEgress.revoke)
     list_writes = block(AsyncEgress.list_writes)
     resolve_writes = block(AsyncEgress.resolve_writes)
     begin = block(AsyncEgress.begin)

@@ -21,7 +21,7 @@ pub struct EgressPolicy {
     pub deny: Vec<String>,
     /// Reports forbidden destinations, and lets TCP and DNS reach them.
     pub report_only: bool,
-    /// The secrets that it may use. A new sandbox gets each placeholder in a variable of that name.
+    /// The secrets that it may use. Commands get each placeholder in a variable of that name.
     pub secrets: Vec<String>,
     /// Headers that the host sets in HTTPS requests, by destination. A value may hold
     /// `${secrets.NAME}`.

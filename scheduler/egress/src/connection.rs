@@ -11,14 +11,17 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::exchange::{Client, Usage, serve_http};
-use crate::proxy::{EgressProxy, Settings};
+use crate::exchange::{Client, Usage};
+use crate::knock::take_spare;
+use crate::proxy::{EgressProxy, Settings, WEB_PORTS};
 use crate::refusal::Refusal;
 use crate::rules::Treatment;
+use crate::server::Duplex;
+use crate::session::serve_http;
 use crate::sniff::{Protocol, recognize};
 use crate::target::Destination;
 use crate::tunnel::{admit_tunnel, join_sockets};
-use crate::upstream::{Duplex, Stream, connect, connect_tls};
+use crate::upstream::{Link, connect, connect_tls};
 
 /// Further connections of a sandbox wait.
 const MAX_CONNECTIONS: usize = 512;
@@ -57,12 +60,13 @@ pub async fn serve(proxy: Arc<EgressProxy>) {
             address,
             port,
             usage: None.into(),
+            spare: take_spare(&proxy, address),
         };
-        tasks.spawn(serve_while_allowed(client.into(), stream));
+        tasks.spawn(serve_while_allowed(client, stream));
     }
 }
 
-async fn serve_while_allowed(client: Arc<Client>, stream: TcpStream) {
+async fn serve_while_allowed(client: Client, mut stream: TcpStream) {
     let mut settings = client.proxy.settings.subscribe();
     let first = settings.borrow().clone();
     let is_forbidden = |now: &Settings| {
@@ -75,9 +79,15 @@ async fn serve_while_allowed(client: Arc<Client>, stream: TcpStream) {
     tokio::select! {
         biased;
         () = async { drop(settings.wait_for(is_forbidden).await) } => {}
-        served = choose_way(&client, stream) => {
-            if let Some(refusal) = served.as_ref().err().and_then(|e| e.get_ref()?.downcast_ref()) {
+        served = choose_way(&client, &mut stream) => {
+            let Err(e) = served else { return };
+            // Before the close, since the client's command may end as soon as that comes.
+            if let Some(refusal) = e.get_ref().and_then(|cause| cause.downcast_ref()) {
                 client.proxy.note_refusal(refusal);
+            }
+            // An early end passes as an end, and each other failure as a reset.
+            if e.kind() != io::ErrorKind::UnexpectedEof {
+                let _ = set_socket_linger(&stream, Some(Duration::ZERO));
             }
         }
     }
@@ -92,43 +102,37 @@ fn must_close(usage: &Usage, first: &Settings, now: &Settings) -> bool {
         || usage.is_opaque && (is_stricter || may_need_reading)
 }
 
-impl From<Refusal> for io::Error {
-    fn from(refusal: Refusal) -> Self {
-        Self::other(refusal)
-    }
-}
-
-async fn choose_way(client: &Arc<Client>, mut stream: TcpStream) -> io::Result<()> {
+async fn choose_way(client: &Client, stream: &mut TcpStream) -> io::Result<()> {
     let (proxy, address) = (&client.proxy, client.address);
-    let greeter = async {
-        let to = proxy.guess_destination(address).await;
-        let server: Stream = Box::new(connect(proxy, &to).await?);
-        Ok((to, server))
-    };
-    let Some((protocol, start)) = read_start(client, &mut stream, greeter).await? else {
+    let Some((protocol, start)) = read_start(client, stream, None).await? else {
         return Ok(());
     };
     let to = match protocol {
-        Protocol::Http => return serve_http(client.clone(), prepend(start, stream), None).await,
+        Protocol::Http => return serve_http(client, prepend(start, stream), None).await,
         Protocol::Other => proxy.guess_destination(address).await,
         Protocol::Tls { name, may_be_http } => {
             let to = Destination { name, address };
             if may_be_http && needs_opening(proxy, &to).await {
                 return open_tls(client, prepend(start, stream), to).await;
             }
+            proxy.note_unopened(&to).await;
             to
         }
     };
+    let spare = client.spare.take();
+    // The client has only tried the port of an allowed name.
+    if start.is_empty() && spare.is_some() && WEB_PORTS.contains(&address.port()) {
+        return Ok(());
+    }
     // Until the regular end, a close resets the connection: half a stream must not look whole.
-    set_socket_linger(&stream, Some(Duration::ZERO))?;
+    set_socket_linger(&*stream, Some(Duration::ZERO))?;
     client.note_usage(&to, true);
-    // Noted here, since the client's command may end as soon as the socket closes.
-    let note = |refusal: &Refusal| proxy.note_refusal(refusal);
-    let _ticket = admit_tunnel(proxy, &to).await.inspect_err(note)?;
-    let mut server = connect(proxy, &to).await.inspect_err(note)?;
+    proxy.check_address(&to).await?;
+    let _ticket = admit_tunnel(proxy, &to).await?;
+    let mut server = connect(proxy, &to, spare).await?;
     server.write_all(&start).await?;
-    join_sockets(&stream, &server).await?;
-    Ok(set_socket_linger(&stream, None)?)
+    join_sockets(stream, &server).await?;
+    Ok(set_socket_linger(&*stream, None)?)
 }
 
 /// A forbidden connection is opened too, so that its client can read the reason.
@@ -139,78 +143,100 @@ async fn needs_opening(proxy: &EgressProxy, to: &Destination) -> bool {
     }
     !proxy.rules().is_opaque(to)
         && (proxy.treatment() != Treatment::Pass
+            || proxy.check_address(to).await.is_err()
             || !proxy
                 .find_additions(to)
                 .await
                 .is_ok_and(|found| found.is_empty()))
 }
 
-async fn open_tls(client: &Arc<Client>, stream: Stream, to: Destination) -> io::Result<()> {
+async fn open_tls(client: &Client, stream: impl Duplex, to: Destination) -> io::Result<()> {
     let proxy = &client.proxy;
     let acceptor = TlsAcceptor::from(proxy.certificates.obtain_config(to.host())?);
     let mut stream = acceptor.accept(stream).await.map_err(|e| {
         Refusal::failed(format!(
-            "a client of {to} broke off TLS with the host: {e}; one with roots \
-             of its own needs --opaque"
+            "a client of {to} broke off TLS with the host: {e}; give a client with roots of its \
+             own the file /etc/tidepool/egress-roots.pem, or use --opaque, which ends secrets and \
+             the ledger there"
         ))
     })?;
-    if stream.get_ref().1.alpn_protocol().is_some() {
-        return serve_http(client.clone(), Box::new(stream), Some(to)).await;
-    }
-    let greeter = async { Ok((to.clone(), connect_tls(proxy, &to).await?)) };
-    match read_start(client, &mut stream, greeter).await? {
+    let start = if stream.get_ref().1.alpn_protocol().is_some() {
+        Some((Protocol::Http, Vec::new()))
+    } else {
+        read_start(client, &mut stream, Some(&to)).await?
+    };
+    match start {
         None => Ok(()),
-        Some((Protocol::Http, start)) => {
-            serve_http(client.clone(), prepend(start, stream), Some(to)).await
-        }
+        Some((Protocol::Http, start)) => serve_http(client, prepend(start, stream), Some(to)).await,
         Some((_, start)) => {
-            let server = connect_tls(proxy, &to).await?;
+            let server = connect_tls(proxy, &to, client.spare.take()).await?;
             join_streams(client, &to, &mut prepend(start, stream), server).await
         }
     }
 }
 
-/// Reads the client's first message. If the server that `greeter` reaches speaks first, this serves
-/// the whole connection as a tunnel, and returns `None`.
+/// Reads the client's first message, within the TLS to `tls` if that is given. If the server speaks
+/// first, this serves the whole connection as a tunnel, and returns `None`.
 async fn read_start(
     client: &Client,
     stream: &mut impl Duplex,
-    greeter: impl Future<Output = Result<(Destination, Stream), Refusal>>,
+    tls: Option<&Destination>,
 ) -> io::Result<Option<(Protocol, Vec<u8>)>> {
-    let greeted = async {
-        sleep(GREETING_TIME).await;
-        let (to, mut server) = match greeter.await {
+    let mut start = Vec::with_capacity(4096);
+    if let Ok(read) = timeout(GREETING_TIME, stream.read_buf(&mut start)).await {
+        read?;
+    } else {
+        let (to, mut server) = match reach_greeter(client, tls).await {
             Ok(reached) => reached,
             Err(refusal) => {
-                sleep(NAMING_TIME).await;
-                return Err(refusal.into());
+                let read = timeout(NAMING_TIME, stream.read_buf(&mut start)).await;
+                read.map_err(|_| refusal)??;
+                return sniff(stream, start).await.map(Some);
             }
         };
         // All that has arrived: many clients expect the greeting in one read.
         let mut greeting = Vec::with_capacity(MAX_SNIFFED_BYTES);
-        if server.read_buf(&mut greeting).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+        let has_client_spoken = tokio::select! {
+            biased;
+            read = stream.read_buf(&mut start) => read.map(|_| true)?,
+            read = server.read_buf(&mut greeting) => read.map(|_| false)?,
+        };
+        if !has_client_spoken {
+            if !greeting.is_empty() {
+                join_streams(client, &to, stream, prepend(greeting, server)).await?;
+            }
+            return Ok(None);
         }
-        io::Result::Ok((to, prepend(greeting, server)))
-    };
-    let mut start = Vec::with_capacity(4096);
-    let greeted = tokio::select! {
-        biased;
-        read = stream.read_buf(&mut start) => read.map(|_| None)?,
-        greeted = greeted => Some(greeted?),
-    };
-    if let Some((to, server)) = greeted {
-        return join_streams(client, &to, stream, server)
-            .await
-            .map(|()| None);
+        client.spare.put(server);
     }
+    sniff(stream, start).await.map(Some)
+}
+
+/// Returns the connection on which the server of a silent client may greet it.
+async fn reach_greeter(
+    client: &Client,
+    tls: Option<&Destination>,
+) -> Result<(Destination, Link), Refusal> {
+    let (proxy, spare) = (&client.proxy, client.spare.take());
+    if let Some(to) = tls {
+        return Ok((to.clone(), connect_tls(proxy, to, spare).await?));
+    }
+    let to = proxy.guess_destination(client.address).await;
+    let link = match spare {
+        Some(link) => link,
+        None => Link::Left(connect(proxy, &to, None).await?),
+    };
+    Ok((to, link))
+}
+
+async fn sniff(stream: &mut impl Duplex, mut start: Vec<u8>) -> io::Result<(Protocol, Vec<u8>)> {
     loop {
         if let Some(protocol) = recognize(&start) {
-            return Ok(Some((protocol, start)));
+            return Ok((protocol, start));
         }
         let read = timeout(SNIFF_TIME, stream.read_buf(&mut start)).await;
         if read.unwrap_or(Ok(0))? == 0 || start.len() > MAX_SNIFFED_BYTES {
-            return Ok(Some((Protocol::Other, start)));
+            return Ok((Protocol::Other, start));
         }
     }
 }
@@ -219,16 +245,17 @@ async fn join_streams(
     client: &Client,
     to: &Destination,
     stream: &mut impl Duplex,
-    mut server: Stream,
+    mut server: impl Duplex,
 ) -> io::Result<()> {
     client.note_usage(to, true);
+    client.proxy.check_address(to).await?;
     let _ticket = admit_tunnel(&client.proxy, to).await?;
     tokio::io::copy_bidirectional(stream, &mut server)
         .await
         .map(drop)
 }
 
-fn prepend(start: Vec<u8>, stream: impl Duplex + 'static) -> Stream {
+fn prepend(start: Vec<u8>, stream: impl Duplex) -> impl Duplex {
     let (reader, writer) = tokio::io::split(stream);
-    Box::new(tokio::io::join(Cursor::new(start).chain(reader), writer))
+    tokio::io::join(Cursor::new(start).chain(reader), writer)
 }

@@ -6,26 +6,24 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::uri::Authority;
-use http::{Method, Request, Response, StatusCode, header, request};
+use http::{HeaderMap, Method, Request, Response, StatusCode, header, request, response};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
-use hyper::server::conn::http1::Builder;
-use hyper::service::service_fn;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tidepool_model_proxy::{Body, box_body};
+use tidepool_model_proxy::Body;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::head::{DroppedLength, list_tokens};
 use crate::ledger::Ticket;
 use crate::message::{is_known_read, is_plain_post, is_safe};
 use crate::proxy::{EgressProxy, MAX_SPOOLED_BYTES};
 use crate::refusal::{Refusal, build_body};
 use crate::rules::{Dial, Treatment};
+use crate::secrets::Lookout;
+use crate::server::{ClientEnd, Interims, Server, Trailers};
 use crate::target::{Destination, normalize_name};
 use crate::tunnel::admit_tunnel;
-use crate::upstream::{Stream, complete_headers, connect_http, mask_response};
+use crate::upstream::{Spare, complete_headers, connect_http, mask_response};
+use crate::wire::is_malformed;
 use crate::writes::{Write, pass_write};
 
 /// The bytes of all sandboxes' writes that a host holds at a time.
@@ -45,6 +43,7 @@ pub(crate) struct Client {
     pub(crate) address: SocketAddrV4,
     pub(crate) port: u16,
     pub(crate) usage: Mutex<Option<Usage>>,
+    pub(crate) spare: Spare,
 }
 
 impl Client {
@@ -55,29 +54,34 @@ impl Client {
             is_opaque,
         });
     }
+
+    /// Hides secrets in a response with a status of 1xx.
+    pub(crate) async fn mask_interim(
+        &self,
+        tls: Option<&Destination>,
+        head: response::Parts,
+    ) -> Result<response::Parts, Refusal> {
+        let Some(to) = tls else { return Ok(head) };
+        let masks = complete_headers(&self.proxy, to, true, &mut HeaderMap::new()).await?;
+        let masked = mask_response(Response::from_parts(head, build_body("")), &masks);
+        Ok(masked.expect("it has no body").into_parts().0)
+    }
 }
 
-struct Exchanges {
-    client: Arc<Client>,
+pub(crate) struct Exchanges<'a> {
+    pub(crate) client: &'a Client,
     /// The server that the client has asked for in TLS.
-    tls: Option<Destination>,
-    idle: Mutex<Option<IdleServer>>,
-    web_socket: Mutex<Option<WebSocket>>,
-}
-
-/// The connection of the last request, with the decision that it rests on.
-type IdleServer = ((Destination, Dial), SendRequest<Body>);
-
-struct WebSocket {
-    client: OnUpgrade,
-    server: OnUpgrade,
-    _ticket: Option<Ticket>,
+    pub(crate) tls: Option<Destination>,
+    /// The connection of the last request, with the decision that it rests on.
+    idle: Option<((Destination, Dial), Server)>,
+    /// The ledger's entry for the protocol that the last request has switched to.
+    _tunnel: Option<Ticket>,
 }
 
 enum Failure {
     Refused(Refusal),
-    /// The server has hung up, and so does the proxy.
-    Broken(hyper::Error),
+    /// One side has hung up, and so does the proxy.
+    Broken(io::Error),
 }
 
 impl From<Refusal> for Failure {
@@ -86,41 +90,34 @@ impl From<Refusal> for Failure {
     }
 }
 
-pub(crate) async fn serve_http(
-    client: Arc<Client>,
-    stream: Stream,
-    tls: Option<Destination>,
-) -> io::Result<()> {
-    let exchanges = Arc::new(Exchanges {
-        client,
-        tls,
-        idle: Mutex::default(),
-        web_socket: Mutex::default(),
-    });
-    let shared = exchanges.clone();
-    let service = service_fn(move |request| shared.clone().respond(request));
-    let mut builder = Builder::new();
-    builder
-        .preserve_header_case(true)
-        .auto_date_header(false)
-        .half_close(true);
-    let served = builder.serve_connection(TokioIo::new(stream), service);
-    served.with_upgrades().await.map_err(io::Error::other)?;
-    let Some(socket) = exchanges.web_socket.lock().take() else {
-        return Ok(());
-    };
-    let (client, server) =
-        tokio::try_join!(socket.client, socket.server).map_err(io::Error::other)?;
-    tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(server))
-        .await
-        .map(drop)
-}
+impl<'a> Exchanges<'a> {
+    pub(crate) fn new(client: &'a Client, tls: Option<Destination>) -> Self {
+        Self {
+            client,
+            tls,
+            idle: None,
+            _tunnel: None,
+        }
+    }
 
-impl Exchanges {
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> io::Result<Response<Body>> {
-        match self.pass_request(request).await {
+    /// Waits until the server of the last request closes its idle connection.
+    pub(crate) async fn wait_for_hang_up(&self) {
+        match &self.idle {
+            Some((_, server)) => server.wait_for_hang_up().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    pub(crate) async fn pass_request(
+        &mut self,
+        request: Request<Body>,
+    ) -> io::Result<Response<Body>> {
+        let passed = self.judge_request(request).await;
+        // An unused connection would keep a server with one thread from its other clients.
+        self.client.spare.take();
+        match passed {
             Ok(response) => Ok(response),
-            Err(Failure::Broken(e)) => Err(io::Error::other(e)),
+            Err(Failure::Broken(e)) => Err(e),
             Err(Failure::Refused(refusal)) => {
                 self.client.proxy.note_refusal(&refusal);
                 Ok(refusal.into_response())
@@ -128,49 +125,72 @@ impl Exchanges {
         }
     }
 
-    async fn pass_request(&self, request: Request<Incoming>) -> Result<Response<Body>, Failure> {
+    async fn judge_request(&mut self, request: Request<Body>) -> Result<Response<Body>, Failure> {
         let (proxy, (mut head, body)) = (&self.client.proxy, request.into_parts());
         let to = self.find_destination(&head)?;
         self.client.note_usage(&to, false);
         proxy.judge(&to)?;
-        head.headers.remove(header::EXPECT);
-        if let Some(protocol) = head.headers.get(header::UPGRADE).cloned() {
-            if head.method == Method::GET && protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
-            {
-                head.headers.insert(header::UPGRADE, protocol);
-                return self
-                    .open_web_socket(to, Request::from_parts(head, box_body(body)))
-                    .await;
-            }
-            // After an upgrade to HTTP/2, requests would pass unseen.
-            for name in ["upgrade", "connection", "http2-settings"] {
-                head.headers.remove(name);
-            }
+        let may_switch = check_upgrade(proxy, &to, &mut head);
+        if may_switch || !is_safe(&head) {
+            proxy.check_address(&to).await?;
         }
+        if head.extensions.get::<DroppedLength>().is_some() {
+            let text = format!(
+                "a chunked request to {to} has left without its Content-Length, by which a server \
+                 could find another request in its body"
+            );
+            proxy.note("altered", &text);
+        }
+        let mut ticket = None;
+        if may_switch {
+            self.client.note_usage(&to, true);
+            ticket = admit_tunnel(proxy, &to).await?;
+        }
+        let body = watch_placeholders(proxy, &to, &head, body);
+        let response = self.choose_way(to.clone(), head, body).await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            if !may_switch || response.extensions().get::<Server>().is_none() {
+                let text = format!("{to} has switched to a protocol that the host cannot pass on");
+                return Err(Failure::Broken(Refusal::failed(text).into()));
+            }
+            self._tunnel = ticket;
+        }
+        Ok(response)
+    }
+
+    /// Sends a read at once, and a write through the ledger.
+    async fn choose_way(
+        &mut self,
+        to: Destination,
+        mut head: request::Parts,
+        body: Body,
+    ) -> Result<Response<Body>, Failure> {
+        let proxy = &self.client.proxy;
         let is_post = is_plain_post(&head);
         let is_read = is_safe(&head) || is_post && proxy.rules().names_read(&to, head.uri.path());
         if is_read || proxy.treatment() == Treatment::Pass {
-            return self
-                .forward(to, Request::from_parts(head, box_body(body)))
-                .await;
+            return self.forward(to, Request::from_parts(head, body)).await;
         }
-        let body = spool_body(proxy, body).await?;
-        if head.headers.remove(header::TRANSFER_ENCODING).is_some() {
-            head.headers
-                .insert(header::CONTENT_LENGTH, body.len().into());
-        }
+        let body = spool_body(proxy, &mut head, body).await?;
         if is_post && is_known_read(&head, &body) {
             return self
                 .forward(to, Request::from_parts(head, build_body(body)))
                 .await;
         }
+        // The ledger needs the response even if the client has gone.
+        head.extensions.remove::<ClientEnd>();
+        head.extensions.insert(self.client.spare.clone());
+        self.idle = None;
+        let route = (to.clone(), proxy.judge(&to)?);
         let write = Write {
             to,
             is_tls: self.tls.is_some(),
             head,
             body,
         };
-        Ok(pass_write(proxy, write, self.client.port).await?)
+        let response = pass_write(proxy, write, self.client.port).await?;
+        self.idle = (response.extensions().get().cloned()).map(|server| (route, server));
+        Ok(response)
     }
 
     /// Refuses a request that names two servers: the rules would see one, the server the other.
@@ -198,56 +218,82 @@ impl Exchanges {
     }
 
     async fn forward(
-        &self,
+        &mut self,
         to: Destination,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
         let (proxy, is_tls) = (&self.client.proxy, self.tls.is_some());
         let masks = complete_headers(proxy, &to, is_tls, request.headers_mut()).await?;
         let route = (to.clone(), proxy.judge(&to)?);
-        let mut idle = self.idle.lock().take().filter(|(known, _)| *known == route);
-        if let Some((_, server)) = &mut idle
-            && server.ready().await.is_err()
-        {
-            idle = None;
-        }
-        let mut server = match idle {
+        let idle = self.idle.take();
+        let server = match idle.filter(|(known, server)| *known == route && !server.has_hung_up()) {
             Some((_, server)) => server,
-            None => connect_http(proxy, &to, is_tls).await?,
+            None => connect_http(proxy, &to, is_tls, Some(&self.client.spare)).await?,
         };
-        let response = server
-            .send_request(request)
-            .await
-            .map_err(Failure::Broken)?;
-        *self.idle.lock() = Some((route, server));
+        let response = server.send_request(request).await.map_err(|e| {
+            if !is_malformed(&e) {
+                return Failure::Broken(e);
+            }
+            Failure::Broken(Refusal::failed(format!("the response of {to} has {e}")).into())
+        })?;
         let status = response.status().as_u16();
-        mask_response(response, &masks).ok_or_else(|| {
+        let response = mask_response(response, &masks).ok_or_else(|| {
             let text = format!(
                 "{to} sent status {status}, with a compressed body that could hide a secret"
             );
-            Refusal::of_write("answered", text).into()
-        })
-    }
-
-    async fn open_web_socket(
-        &self,
-        to: Destination,
-        mut request: Request<Body>,
-    ) -> Result<Response<Body>, Failure> {
-        self.client.note_usage(&to, true);
-        let _ticket = admit_tunnel(&self.client.proxy, &to).await?;
-        let client = hyper::upgrade::on(&mut request);
-        let mut response = self.forward(to, request).await?;
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let server = hyper::upgrade::on(&mut response);
-            *self.web_socket.lock() = Some(WebSocket {
-                client,
-                server,
-                _ticket,
-            });
-        }
+            Refusal::of_write("answered", text)
+        })?;
+        self.idle = Some((route, server));
         Ok(response)
     }
+}
+
+/// Returns whether a request may switch its connection to another protocol. Removes an offer that
+/// the rules cannot allow, so that the server answers in HTTP/1.
+fn check_upgrade(proxy: &EgressProxy, to: &Destination, head: &mut request::Parts) -> bool {
+    let offers = list_tokens(&head.headers, header::UPGRADE);
+    if offers.is_empty() {
+        return false;
+    }
+    let is_http = |offer: &String| ["h2", "http", "tls"].iter().any(|s| offer.starts_with(s));
+    let allows_tunnels = matches!(proxy.treatment(), Treatment::Pass | Treatment::Record);
+    if offers == ["websocket"] || allows_tunnels && !offers.iter().any(is_http) {
+        return true;
+    }
+    for name in ["upgrade", "connection", "http2-settings"] {
+        head.headers.remove(name);
+    }
+    let text = format!(
+        "a request to {to} has left without its offer to upgrade to {:.40}, in which the rules \
+         could not judge requests",
+        offers.join(", ")
+    );
+    proxy.note("altered", &text);
+    false
+}
+
+/// Notes each placeholder in the target and the body of a request, where no value replaces it.
+fn watch_placeholders(
+    proxy: &Arc<EgressProxy>,
+    to: &Destination,
+    head: &request::Parts,
+    body: Body,
+) -> Body {
+    let mut lookout = Lookout::new(&proxy.rules().policy.secrets);
+    let (proxy, to) = (proxy.clone(), to.clone());
+    let note = move |names: Vec<String>, place: &str| {
+        for name in names {
+            proxy.note_placeholder(&name, &format!("the {place} of a request to {to}"));
+        }
+    };
+    note(lookout.find(head.uri.to_string().as_bytes()), "URL");
+    let watched = body.map_frame(move |frame| {
+        if let Some(data) = frame.data_ref() {
+            note(lookout.find_in_next_part(data), "body");
+        }
+        frame
+    });
+    watched.boxed_unsync()
 }
 
 /// A body, with its shares of the sandbox's and the host's limits.
@@ -259,7 +305,18 @@ impl AsRef<[u8]> for Spooled {
     }
 }
 
-async fn spool_body(proxy: &EgressProxy, mut body: Incoming) -> Result<Bytes, Failure> {
+async fn spool_body(
+    proxy: &EgressProxy,
+    head: &mut request::Parts,
+    mut body: Body,
+) -> Result<Bytes, Failure> {
+    if let Some(Interims(interims)) = head.extensions.get()
+        && list_tokens(&head.headers, header::EXPECT) == ["100-continue"]
+    {
+        let mut go_on = Response::new(()).into_parts().0;
+        go_on.status = StatusCode::CONTINUE;
+        let _ = interims.try_send(go_on);
+    }
     let take = |limit: &Arc<Semaphore>, bytes: usize| {
         limit
             .clone()
@@ -274,10 +331,11 @@ async fn spool_body(proxy: &EgressProxy, mut body: Incoming) -> Result<Bytes, Fa
     };
     let mut spooled = Spooled(Vec::new(), [take(&proxy.spool, 0)?, take(&HOST_SPOOL, 0)?]);
     while let Some(frame) = body.frame().await {
-        let data = frame
-            .map_err(Failure::Broken)?
-            .into_data()
-            .unwrap_or_default();
+        let frame = frame.map_err(Failure::Broken)?;
+        if let Some(trailers) = frame.trailers_ref() {
+            head.extensions.insert(Trailers(trailers.clone()));
+        }
+        let data = frame.into_data().unwrap_or_default();
         for share in &mut spooled.1 {
             share.merge(take(share.semaphore(), data.len())?);
         }

@@ -38,7 +38,7 @@ const VOLATILE: [&str; 27] = [
     "transfer-encoding",
     "expect",
 ];
-const OVERRIDES: [&str; 3] = [
+pub(crate) const OVERRIDES: [&str; 3] = [
     "x-http-method-override",
     "x-http-method",
     "x-method-override",
@@ -60,7 +60,7 @@ fn has_override(head: &request::Parts) -> bool {
 /// Returns whether a request is a POST whose path no server can take for another.
 pub(crate) fn is_plain_post(head: &request::Parts) -> bool {
     let path = head.uri.path().to_ascii_lowercase();
-    let is_odd = ["..", "%2e", ";", "\\"]
+    let is_odd = ["..", "%2e", "%23", ";", "\\"]
         .iter()
         .any(|odd| path.contains(odd));
     head.method == Method::POST && !has_override(head) && !is_odd

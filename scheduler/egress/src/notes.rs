@@ -64,6 +64,19 @@ impl Notes {
         }
     }
 
+    pub(crate) fn has(&self, text: &str) -> bool {
+        self.untold
+            .lock()
+            .notes
+            .iter()
+            .any(|(_, known)| known == text)
+    }
+
+    /// Takes back a note that no result has yet.
+    pub(crate) fn retract(&self, text: &str) {
+        self.untold.lock().notes.retain(|(_, known)| known != text);
+    }
+
     pub fn list_untold(&self) -> Vec<String> {
         let Sample { notes, omitted } = &*self.untold.lock();
         let more = (*omitted > 0).then(|| format!("and {omitted} more such requests"));

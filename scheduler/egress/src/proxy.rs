@@ -1,20 +1,21 @@
 //! The proxy of one instance: its settings, and the names that its sandbox has looked up.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
 use crate::authority::{Authority, Certificates};
 use crate::book::Book;
 use crate::keeper::Keeper;
 use crate::ledger::Ledger;
+use crate::names::{KnownNames, Names, list_stems};
 use crate::refusal::Refusal;
 use crate::rules::{Dial, Rules, Treatment};
 use crate::secrets::Additions;
@@ -24,10 +25,8 @@ use crate::target::{Destination, normalize_name};
 pub(crate) const MAX_SPOOLED_BYTES: usize = 256 << 20;
 /// Each look-up takes a thread.
 const MAX_LOOKUPS: usize = 8;
-const MAX_NAMES: usize = 1024;
-const NAME_TIME: Duration = Duration::from_secs(5);
 /// Many names share an address at these ports, so a connection there has to say its name.
-const WEB_PORTS: [u16; 2] = [80, 443];
+pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
 
 pub struct Setup {
     pub keeper: Arc<dyn Keeper>,
@@ -60,8 +59,10 @@ pub struct EgressProxy {
     pub(crate) certificates: Certificates,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) spool: Arc<Semaphore>,
+    /// Connections to servers whose clients have not ended their handshakes, oldest first.
+    pub(crate) dialed: Mutex<Vec<(SocketAddrV4, Instant, TcpStream)>>,
     lookups: Semaphore,
-    names: Mutex<HashMap<String, (Instant, Vec<Ipv4Addr>)>>,
+    names: Mutex<Names>,
 }
 
 impl EgressProxy {
@@ -76,6 +77,7 @@ impl EgressProxy {
             certificates: Certificates::new(setup.authority),
             tls: setup.tls,
             spool: Semaphore::new(MAX_SPOOLED_BYTES).into(),
+            dialed: Mutex::default(),
             lookups: Semaphore::new(MAX_LOOKUPS),
             names: Mutex::default(),
         }))
@@ -100,27 +102,80 @@ impl EgressProxy {
         self.settings.borrow().treatment()
     }
 
-    pub(crate) fn note_refusal(&self, refusal: &Refusal) {
-        self.ledger.notes.add(refusal.effect, &refusal.text);
+    pub(crate) fn note(&self, effect: &'static str, text: &str) {
+        self.ledger.notes.add(effect, text);
     }
 
-    /// Answers a DNS query of the sandbox. Returns `None` for a forbidden name.
-    pub async fn look_up(&self, name: &str) -> Option<Vec<Ipv4Addr>> {
-        let (name, rules) = (normalize_name(name)?, self.rules());
+    pub(crate) fn note_refusal(&self, refusal: &Refusal) {
+        self.note(refusal.effect, &refusal.text);
+    }
+
+    pub(crate) fn note_placeholder(&self, name: &str, place: &str) {
+        let text = format!(
+            "the placeholder of the secret {name} stays in {place}: the value goes only into the \
+             headers of HTTPS requests to the secret's hosts"
+        );
+        self.note("unreplaced", &text);
+    }
+
+    /// Tells that TLS to a secret's host passes unread, and so without the secret.
+    pub(crate) async fn note_unopened(&self, to: &Destination) {
+        for secret in self.find_additions(to).await.unwrap_or_default().secrets {
+            let text = format!(
+                "the secret {} is not put into a connection to {to}, which is opaque or offers no \
+                 HTTP/1",
+                secret.info.name
+            );
+            self.note("unreplaced", &text);
+        }
+    }
+
+    pub(crate) fn note_forbidden_address(&self, address: SocketAddrV4) {
+        let name = self.names.lock().find_name(*address.ip(), |_| true);
+        self.note_refusal(&forbid(&Destination { name, address }.to_string()));
+    }
+
+    /// Lists the names that a checkpoint keeps: only a rule for a name needs them.
+    pub fn list_known_names(&self) -> KnownNames {
+        let rules = self.rules();
+        self.names.lock().list_newest(|name| rules.has_name(name))
+    }
+
+    /// Takes over the names of the checkpoint that the instance comes from.
+    pub fn learn_names(&self, known: KnownNames) {
+        let mut names = self.names.lock();
+        for (name, address) in known {
+            names.add_pair(name, address, None);
+        }
+    }
+
+    /// Answers a DNS query of a sandbox with the `search` domains. Returns `None` for a forbidden
+    /// name. Of the names that one look-up tries, only the one that the program asked for is noted.
+    pub async fn look_up(&self, name: &str, search: &[String]) -> Option<Vec<Ipv4Addr>> {
+        let (name, rules, notes) = (normalize_name(name)?, self.rules(), &self.ledger.notes);
+        let retract_tries = |stem: &str| {
+            for domain in search {
+                notes.retract(&forbid(&format!("{stem}.{domain}")).text);
+            }
+        };
+        let stems = list_stems(&name, search);
+        retract_tries(&name);
         // With `report_only`, the connection that follows is reported.
         if rules.may_look_up(&name) || rules.policy.report_only {
+            stems.into_iter().for_each(retract_tries);
             return Some(self.resolve(&name).await);
         }
-        if !name.ends_with(".arpa") {
+        let is_settled = |stem: &&str| rules.may_look_up(stem) || notes.has(&forbid(stem).text);
+        if !name.ends_with(".arpa") && !stems.iter().any(is_settled) {
             self.note_refusal(&forbid(&name));
         }
         None
     }
 
-    pub(crate) async fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
+    async fn resolve(&self, name: &str) -> Vec<Ipv4Addr> {
         let _slot = self.lookups.acquire().await;
-        let known = self.names.lock().get(name).cloned();
-        if let Some((_, addresses)) = known.filter(|(at, _)| at.elapsed() < NAME_TIME) {
+        let known = self.names.lock().find_answer(name, Instant::now());
+        if let Some(addresses) = known {
             return addresses;
         }
         let found = tokio::net::lookup_host((name, 0))
@@ -131,50 +186,80 @@ impl EgressProxy {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         }));
-        let mut names = self.names.lock();
-        if names.len() >= MAX_NAMES {
-            names.clear();
-        }
         if !addresses.is_empty() {
-            names.insert(name.to_owned(), (Instant::now(), addresses.clone()));
+            self.names
+                .lock()
+                .add_answer(name, &addresses, Instant::now());
         }
         addresses
     }
 
-    /// Finds an allowed name for the address of a connection that names no server.
-    pub(crate) async fn guess_destination(&self, address: SocketAddrV4) -> Destination {
-        let (rules, bare) = (
-            self.rules(),
-            Destination {
-                name: None,
-                address,
-            },
-        );
-        if rules.judge(&bare).is_some() || WEB_PORTS.contains(&address.port()) {
-            return bare;
+    /// Lists the addresses at which to reach an allowed destination, the best one first.
+    pub(crate) async fn choose_addresses(&self, to: &Destination, dial: Dial) -> Vec<Ipv4Addr> {
+        let (chosen, name) = (*to.address.ip(), to.host());
+        let is_trusted = self.names.lock().is_trusted(&name, chosen, Instant::now());
+        if dial == Dial::Address || is_trusted || self.rules().policy.report_only {
+            return vec![chosen];
         }
-        let find = || {
-            let names = self.names.lock();
-            let fitting = names
-                .iter()
-                .filter(|(_, (_, all))| all.contains(address.ip()));
-            let mut named = fitting.map(|(name, _)| Destination {
-                name: Some(name.clone()),
-                address,
-            });
-            named.find(|to| rules.judge(to).is_some())
+        let mut addresses = self.resolve(&name).await;
+        addresses.sort_by_key(|address| *address != chosen);
+        if self.check_address(to).await.is_err() {
+            let text = format!(
+                "a read from {to} went to that name's own server, since the sandbox's rules do \
+                 not allow {chosen}, which the client chose"
+            );
+            self.note("altered", &text);
+        }
+        addresses
+    }
+
+    /// Refuses an allowed name at a forbidden address that it never had, as from `/etc/hosts`. A
+    /// write must not go to the name's own server then.
+    pub(crate) async fn check_address(&self, to: &Destination) -> Result<(), Refusal> {
+        let (rules, chosen, name) = (self.rules(), *to.address.ip(), to.host());
+        let is_known = || {
+            self.names
+                .lock()
+                .find_name(chosen, |known| known == name)
+                .is_some()
         };
-        if find().is_none() {
-            // A restored process may have looked the name up on another host.
-            join_all(
-                rules
-                    .list_names(address.port())
-                    .into_iter()
-                    .map(|name| self.resolve(name)),
-            )
+        if rules.judge(to) != Some(Dial::Name) || rules.policy.report_only || is_known() {
+            return Ok(());
+        }
+        if self.resolve(&name).await.is_empty() || is_known() {
+            return Ok(());
+        }
+        Err(forbid(&format!(
+            "{}, which is no address of {name}",
+            to.address
+        )))
+    }
+
+    /// Finds the destination of a connection that names no server.
+    pub(crate) async fn guess_destination(&self, address: SocketAddrV4) -> Destination {
+        let mut to = self.find_allowed_name(address).await;
+        to.name.take_if(|_| WEB_PORTS.contains(&address.port()));
+        to
+    }
+
+    /// Finds a name by which the rules allow an address, unless they allow the address itself.
+    pub(crate) async fn find_allowed_name(&self, address: SocketAddrV4) -> Destination {
+        let rules = self.rules();
+        let with_name = |name: Option<String>| Destination { name, address };
+        if rules.judge(&with_name(None)).is_some() {
+            return with_name(None);
+        }
+        let is_allowed = |name: &str| rules.judge(&with_name(Some(name.into()))).is_some();
+        let find = || self.names.lock().find_name(*address.ip(), is_allowed);
+        if find().is_none() && !WEB_PORTS.contains(&address.port()) {
+            // The program may have the address from elsewhere, such as its configuration.
+            let names = rules.list_names(address.port());
+            join_all(Vec::from_iter(
+                names.into_iter().map(|name| self.resolve(name)),
+            ))
             .await;
         }
-        find().unwrap_or(bare)
+        with_name(find())
     }
 
     pub(crate) fn judge(&self, to: &Destination) -> Result<Dial, Refusal> {

@@ -1,5 +1,7 @@
 //! The responses that the proxy gives in place of a server.
 
+use std::io;
+
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
@@ -16,7 +18,21 @@ pub(crate) struct Refusal {
     pub(crate) text: String,
 }
 
+impl From<Refusal> for io::Error {
+    fn from(refusal: Refusal) -> Self {
+        Self::other(refusal)
+    }
+}
+
 impl Refusal {
+    pub(crate) fn malformed(text: String) -> Self {
+        Self {
+            status: StatusCode::BAD_REQUEST,
+            effect: "malformed",
+            text,
+        }
+    }
+
     pub(crate) fn by_rule(text: String) -> Self {
         Self {
             status: StatusCode::FORBIDDEN,

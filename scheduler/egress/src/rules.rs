@@ -9,7 +9,7 @@ use crate::target::{Destination, Hosts, Pattern};
 const MAX_POLICY_BYTES: usize = 64 << 10;
 const MAX_SECRETS: usize = 32;
 /// A rule that set these could change the target or the end of a request.
-const FRAMING_HEADERS: [&str; 5] = [
+pub(crate) const FRAMING_HEADERS: [&str; 5] = [
     "host",
     "content-length",
     "transfer-encoding",
@@ -74,8 +74,18 @@ impl Rules {
                 .push((Pattern::parse(host)?, path.trim_end_matches('/').into()));
         }
         for (host, headers) in &policy.headers {
-            let headers: Result<_, _> = headers.iter().map(|(n, v)| parse_header(n, v)).collect();
-            rules.headers.push((Pattern::parse(host)?, headers?));
+            let headers: Result<Headers, _> =
+                headers.iter().map(|(n, v)| parse_header(n, v)).collect();
+            let pattern = Pattern::parse(host)?;
+            // Two spellings of one host are one rule.
+            match rules
+                .headers
+                .iter_mut()
+                .find(|(known, _)| *known == pattern)
+            {
+                Some((_, known)) => known.extend(headers?),
+                None => rules.headers.push((pattern, headers?)),
+            }
         }
         let secrets = rules.list_secrets();
         if secrets.len() > MAX_SECRETS {
@@ -106,12 +116,26 @@ impl Rules {
 
     /// Returns `None` for a forbidden destination.
     pub(crate) fn judge(&self, to: &Destination) -> Option<Dial> {
-        if to.name.is_some() && self.allow.iter().any(|p| p.has_host(to)) {
-            return Some(Dial::Name);
-        }
         let is_in = |list: &[Pattern]| list.iter().any(|p| p.has_address(to.address));
-        let is_allowed = is_in(&self.allow) || self.policy.allow_others && !is_in(&self.deny);
-        is_allowed.then_some(Dial::Address)
+        if is_in(&self.allow) || self.policy.allow_others && !is_in(&self.deny) {
+            return Some(Dial::Address);
+        }
+        self.allow
+            .iter()
+            .any(|p| p.has_host(to))
+            .then_some(Dial::Name)
+    }
+
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.allow.iter().any(|p| p.has_name(name))
+    }
+
+    /// Returns whether a client at this port could say an allowed name that no list has.
+    pub(crate) fn has_wildcard(&self, port: u16) -> bool {
+        let is_wildcard = |p: &Pattern| matches!(p.hosts, Hosts::Below(_));
+        self.allow
+            .iter()
+            .any(|p| is_wildcard(p) && p.ports.contains(&port))
     }
 
     pub(crate) fn may_look_up(&self, name: &str) -> bool {
@@ -136,10 +160,8 @@ impl Rules {
 
     /// The request has passed `message::is_plain_post`.
     pub(crate) fn names_read(&self, to: &Destination, path: &str) -> bool {
-        self.reads.iter().any(|(pattern, prefix)| {
-            let rest = path.strip_prefix(prefix);
-            pattern.has_host(to) && rest.is_some_and(|r| r.is_empty() || r.starts_with('/'))
-        })
+        let mut reads = self.reads.iter();
+        reads.any(|(pattern, prefix)| pattern.has_host(to) && is_below(path, prefix))
     }
 
     /// Returns the headers of the narrowest rule alone.
@@ -150,11 +172,83 @@ impl Rules {
     }
 }
 
+/// Returns whether a path is `prefix` or lies below it. A `*` stands for any part of one segment.
+fn is_below(path: &str, prefix: &str) -> bool {
+    let mut segments = path.split('/');
+    prefix.split('/').all(|wanted| {
+        segments
+            .next()
+            .is_some_and(|segment| match wanted.split_once('*') {
+                _ if segment == wanted => true,
+                // A server may decode these before it finds the route.
+                _ if ["%2f", "%3f"]
+                    .iter()
+                    .any(|s| segment.to_ascii_lowercase().contains(s)) =>
+                {
+                    false
+                }
+                Some((start, end)) => {
+                    !segment.is_empty()
+                        && segment
+                            .strip_prefix(start)
+                            .is_some_and(|s| s.ends_with(end))
+                }
+                None => false,
+            })
+    })
+}
+
+/// Refuses a new endpoint that no path would match. Stored rules may have such endpoints.
+pub fn check_endpoint(endpoint: &str) -> Result<(), String> {
+    let path = endpoint.split_once('/').unwrap_or_default().1;
+    let is_list = |(_, next): (&str, &str)| {
+        (next.split_once('/'))
+            .is_some_and(|(host, _)| host.contains('.') && Pattern::parse(host).is_ok())
+    };
+    let has_two_stars = path
+        .split('/')
+        .any(|segment| segment.matches('*').count() > 1);
+    if path.contains(['?', '#', ' ']) || has_two_stars || path.split_once(',').is_some_and(is_list)
+    {
+        return Err(format!(
+            "\"{endpoint:.80}\" would match no request: write one HOST/PATH without a query, with \
+             at most one * in each segment"
+        ));
+    }
+    Ok(())
+}
+
 fn parse_header(name: &str, value: &str) -> Result<(HeaderName, String), String> {
     match (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
         (Ok(name), Ok(_)) if !FRAMING_HEADERS.contains(&name.as_str()) => Ok((name, value.into())),
         _ => Err(format!(
             "a rule cannot set the header \"{name:.80}\" to this value"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn star_of_an_endpoint_stays_within_one_segment() {
+        for (prefix, path, expected) in [
+            ("", "/any", true),
+            ("/search", "/search/all", true),
+            ("/search", "/searches", false),
+            ("/*/_search", "/logs/_search", true),
+            ("/logs-*/_search", "/logs-7/_search/scroll", true),
+            ("/logs-*/_search", "/users/_search", false),
+            ("/*/_search", "/logs/_doc/_search", false),
+            ("/*/_search", "/logs%2F_doc/_search", false),
+            ("/*/_search", "//_search", false),
+        ] {
+            assert_eq!(is_below(path, prefix), expected, "{prefix} {path}");
+        }
+        for endpoint in ["a.test/x,b.test/y", "a.test/x?y", "a.test/**/x"] {
+            assert!(check_endpoint(endpoint).is_err(), "{endpoint}");
+        }
+        assert_eq!(check_endpoint("a.test/logs,users/_search"), Ok(()));
     }
 }

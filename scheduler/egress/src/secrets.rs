@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderValue, header};
+use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use tidepool_model_proxy::Mask;
 use tidepool_proto::api::egress::{SecretInfo, SetSecret};
@@ -77,6 +78,54 @@ pub(crate) fn list_references(text: &str) -> impl Iterator<Item = &str> {
     starts.filter_map(|rest| Some(rest.split_once('}')?.0))
 }
 
+/// Finds the placeholders of a sandbox's secrets in the parts of a request.
+pub(crate) struct Lookout {
+    /// Each name with its placeholder.
+    wanted: Vec<(String, String)>,
+    /// The end of the parts so far, where a placeholder may have begun.
+    tail: Vec<u8>,
+}
+
+impl Lookout {
+    pub(crate) fn new(names: &[String]) -> Self {
+        let pair = |name: &String| (name.clone(), name_placeholder(name));
+        Self {
+            wanted: names.iter().map(pair).collect(),
+            tail: Vec::new(),
+        }
+    }
+
+    /// Lists the names of the secrets whose placeholders are in `text`.
+    pub(crate) fn find(&self, text: &[u8]) -> Vec<String> {
+        let found = self.wanted.iter();
+        let found = found.filter(|(_, wanted)| memmem::find(text, wanted.as_bytes()).is_some());
+        found.map(|(name, _)| name.clone()).collect()
+    }
+
+    pub(crate) fn find_in_headers(&self, headers: &HeaderMap) -> Vec<String> {
+        let find = |value: &HeaderValue| match value.to_str().ok().and_then(decode_basic) {
+            Some(decoded) => self.find(decoded.as_bytes()),
+            None => self.find(value.as_bytes()),
+        };
+        headers.values().flat_map(find).collect()
+    }
+
+    pub(crate) fn find_in_next_part(&mut self, part: &[u8]) -> Vec<String> {
+        let lengths = self.wanted.iter().map(|(_, wanted)| wanted.len());
+        let longest = lengths.max().unwrap_or_default();
+        self.tail
+            .extend_from_slice(&part[..part.len().min(longest)]);
+        let found = [self.find(&self.tail), self.find(part)].concat();
+        let last = if part.len() > longest {
+            part
+        } else {
+            &self.tail
+        };
+        self.tail = last[last.len().saturating_sub(longest)..].to_vec();
+        found
+    }
+}
+
 /// All that the host adds to the requests for one verified destination.
 #[derive(Default)]
 pub(crate) struct Additions {
@@ -94,7 +143,10 @@ impl Additions {
     /// Returns the masks for the response. They cover every secret of the destination, since a
     /// server may show what an earlier request has sent.
     pub(crate) fn apply(&self, headers: &mut HeaderMap) -> Result<Vec<Mask>, Refusal> {
-        let mut hidden = Vec::from_iter(self.secrets.iter().map(|s| s.value.clone()));
+        // A server drops the spaces at the ends of a header, and may show the rest.
+        let forms = |s: &Secret| [s.value.clone(), s.value.trim().to_owned()];
+        let mut hidden = Vec::from_iter(self.secrets.iter().flat_map(forms));
+        hidden.dedup();
         for (_, value) in headers.iter_mut().filter(|(name, _)| *name != header::HOST) {
             let Ok(text) = value.to_str() else { continue };
             if let Some(filled) = self.fill_placeholders(text) {

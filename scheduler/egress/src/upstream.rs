@@ -1,44 +1,75 @@
 //! Connections and requests to servers. Nothing here repeats a request or follows a redirect.
 
 use std::io;
-use std::net::SocketAddrV4;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Response, header};
-use hyper::body::Incoming;
-use hyper::client::conn::http1::{Builder, SendRequest};
-use hyper_util::rt::TokioIo;
+use hyper::body::Body as _;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use rustls::pki_types::ServerName;
-use tidepool_model_proxy::{Body, Mask, box_body};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tidepool_model_proxy::{Body, Mask};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 
+use crate::head::{Spelling, list_tokens};
 use crate::proxy::EgressProxy;
 use crate::refusal::Refusal;
-use crate::rules::Dial;
+use crate::secrets::Lookout;
+use crate::server::Server;
 use crate::target::Destination;
 
 const CONNECT_TIME: Duration = Duration::from_secs(15);
 const MAX_TRIED_ADDRESSES: usize = 4;
+/// Values of `Content-Encoding` and `Transfer-Encoding` that leave a secret readable for the masks.
+const PLAIN_CODINGS: [&str; 12] = [
+    "",
+    "identity",
+    "none",
+    "chunked",
+    "aws-chunked",
+    "binary",
+    "7bit",
+    "8bit",
+    "utf-8",
+    "utf8",
+    "us-ascii",
+    "iso-8859-1",
+];
 
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
-pub(crate) type Stream = Box<dyn Duplex>;
+/// A connection to a server, plain or with verified TLS.
+pub(crate) type Link = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Connects to a destination, if the rules allow it.
-pub(crate) async fn connect(proxy: &EgressProxy, to: &Destination) -> Result<TcpStream, Refusal> {
-    let mut addresses = match proxy.judge(to)? {
-        Dial::Name => proxy.resolve(&to.host()).await,
-        Dial::Address => vec![*to.address.ip()],
-    };
-    addresses.sort_by_key(|address| address != to.address.ip());
+/// A connection that was opened for a client before it spoke, and that has carried nothing yet.
+/// Its first use takes it, so that the server sees one connection.
+#[derive(Clone, Default)]
+pub(crate) struct Spare(Arc<Mutex<Option<Link>>>);
+
+impl Spare {
+    pub(crate) fn put(&self, link: Link) {
+        *self.0.lock() = Some(link);
+    }
+
+    pub(crate) fn take(&self) -> Option<Link> {
+        self.0.lock().take()
+    }
+}
+
+/// Tries the addresses in their order. The rules have allowed them.
+pub(crate) async fn dial(
+    proxy: &EgressProxy,
+    addresses: &[Ipv4Addr],
+    port: u16,
+) -> io::Result<TcpStream> {
     let mut failure = io::Error::other("its name has no IPv4 address");
-    for address in addresses.into_iter().take(MAX_TRIED_ADDRESSES) {
-        let connected = proxy
-            .keeper
-            .connect(SocketAddrV4::new(address, to.address.port()));
+    for address in addresses.iter().take(MAX_TRIED_ADDRESSES) {
+        let connected = proxy.keeper.connect(SocketAddrV4::new(*address, port));
         match timeout(CONNECT_TIME, connected)
             .await
             .unwrap_or_else(|e| Err(e.into()))
@@ -50,18 +81,53 @@ pub(crate) async fn connect(proxy: &EgressProxy, to: &Destination) -> Result<Tcp
             Err(e) => failure = e,
         }
     }
-    Err(if failure.kind() == io::ErrorKind::PermissionDenied {
+    Err(failure)
+}
+
+pub(crate) fn describe_failed_dial(to: &Destination, failure: &io::Error) -> Refusal {
+    if failure.kind() == io::ErrorKind::PermissionDenied {
         Refusal::by_rule(format!(
             "{to} has an address that no rule opens: one of this host, a link-local one, or a \
              private one without --private-networks"
         ))
     } else {
         Refusal::failed(format!("cannot connect to {to}: {failure}"))
-    })
+    }
 }
 
-pub(crate) async fn connect_tls(proxy: &EgressProxy, to: &Destination) -> Result<Stream, Refusal> {
-    let tcp = connect(proxy, to).await?;
+/// Connects to a destination, if the rules allow it. `spare` is used if it leads there.
+pub(crate) async fn connect(
+    proxy: &EgressProxy,
+    to: &Destination,
+    spare: Option<Link>,
+) -> Result<TcpStream, Refusal> {
+    let addresses = proxy.choose_addresses(to, proxy.judge(to)?).await;
+    if let Some(Link::Left(stream)) = spare
+        && (stream.peer_addr()).is_ok_and(|peer| addresses.iter().any(|a| peer.ip() == *a))
+    {
+        return Ok(stream);
+    }
+    let dialed = dial(proxy, &addresses, to.address.port()).await;
+    dialed.map_err(|e| describe_failed_dial(to, &e))
+}
+
+fn is_silent(stream: &TcpStream) -> bool {
+    recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) == Err(Errno::AGAIN)
+}
+
+/// All requests within one opened TLS have the same destination, and so has its `spare`.
+pub(crate) async fn connect_tls(
+    proxy: &EgressProxy,
+    to: &Destination,
+    spare: Option<Link>,
+) -> Result<Link, Refusal> {
+    let tcp = match spare {
+        Some(link @ Link::Right(_)) => return proxy.judge(to).map(|_| link),
+        Some(Link::Left(tcp)) if is_silent(&tcp) => {
+            connect(proxy, to, Some(Link::Left(tcp))).await?
+        }
+        _ => connect(proxy, to, None).await?,
+    };
     let handshake = async {
         let name = ServerName::try_from(to.host()).map_err(io::Error::other)?;
         timeout(
@@ -71,7 +137,7 @@ pub(crate) async fn connect_tls(proxy: &EgressProxy, to: &Destination) -> Result
         .await?
     };
     match handshake.await {
-        Ok(stream) => Ok(Box::new(stream)),
+        Ok(stream) => Ok(Link::Right(stream.into())),
         Err(e) => Err(Refusal::failed(format!(
             "no verified TLS with {to}: {e}; a private root needs the daemon's --outbound-ca"
         ))),
@@ -82,21 +148,15 @@ pub(crate) async fn connect_http(
     proxy: &EgressProxy,
     to: &Destination,
     is_tls: bool,
-) -> Result<SendRequest<Body>, Refusal> {
-    let stream: Stream = if is_tls {
-        connect_tls(proxy, to).await?
+    spare: Option<&Spare>,
+) -> Result<Server, Refusal> {
+    let spare = spare.and_then(Spare::take);
+    let link = if is_tls {
+        connect_tls(proxy, to, spare).await?
     } else {
-        Box::new(connect(proxy, to).await?)
+        Link::Left(connect(proxy, to, spare).await?)
     };
-    let mut builder = Builder::new();
-    let opened = builder
-        .preserve_header_case(true)
-        .handshake(TokioIo::new(stream))
-        .await;
-    let (sender, connection) =
-        opened.map_err(|e| Refusal::failed(format!("cannot speak HTTP with {to}: {e}")))?;
-    tokio::spawn(connection.with_upgrades());
-    Ok(sender)
+    Ok(Server::new(Box::new(link)))
 }
 
 /// Adds secrets and the headers of rules, but only for TLS. Returns the masks for the response.
@@ -106,33 +166,35 @@ pub(crate) async fn complete_headers(
     is_tls: bool,
     headers: &mut HeaderMap,
 ) -> Result<Vec<Mask>, Refusal> {
-    if !is_tls {
-        return Ok(Vec::new());
+    let mut masks = Vec::new();
+    if is_tls {
+        masks = proxy.find_additions(to).await?.apply(headers)?;
     }
-    proxy.find_additions(to).await?.apply(headers)
+    let scheme = if is_tls { "an HTTPS" } else { "a plain HTTP" };
+    for name in Lookout::new(&proxy.rules().policy.secrets).find_in_headers(headers) {
+        proxy.note_placeholder(&name, &format!("a header of {scheme} request to {to}"));
+    }
+    Ok(masks)
 }
 
-/// Returns `None` if the response is compressed, and so could hide a secret.
+/// Returns `None` if the response has a compressed body, which could hide a secret.
 pub(crate) fn mask_response(
-    response: Response<Incoming>,
+    mut response: Response<Body>,
     masks: &[Mask],
 ) -> Option<Response<Body>> {
-    let mut response = response.map(box_body);
-    if !masks.is_empty() {
-        let names = [header::CONTENT_ENCODING, header::TRANSFER_ENCODING];
-        let mut encodings = names
-            .iter()
-            .flat_map(|name| response.headers().get_all(name));
-        if encodings.any(|encoding| encoding != "identity" && encoding != "chunked") {
-            return None;
-        }
-        response
-            .extensions_mut()
-            .remove::<hyper::ext::ReasonPhrase>();
+    let names = [header::CONTENT_ENCODING, header::TRANSFER_ENCODING];
+    let mut codings = names
+        .into_iter()
+        .flat_map(|name| list_tokens(response.headers(), name));
+    let is_compressed = codings.any(|coding| !PLAIN_CODINGS.contains(&&*coding));
+    if !masks.is_empty() && is_compressed && !response.body().is_end_stream() {
+        return None;
     }
-    Some(
-        masks
-            .iter()
-            .fold(response, |response, mask| mask.mask_response(response)),
-    )
+    for mask in masks {
+        if let Some(spelling) = response.extensions_mut().get_mut::<Spelling>() {
+            spelling.list_texts().for_each(|text| mask.mask(text));
+        }
+        response = mask.mask_response(response);
+    }
+    Some(response)
 }

@@ -181,24 +181,22 @@ async fn send_once(
     let (ledger, info) = (&proxy.ledger, &entry.info);
     let prepared = tokio::try_join!(
         complete_headers(proxy, &write.to, write.is_tls, &mut write.head.headers),
-        connect_http(proxy, &write.to, write.is_tls),
+        connect_http(proxy, &write.to, write.is_tls, write.head.extensions.get()),
     );
-    let (masks, mut server) = prepared.inspect_err(|_| {
+    let (masks, server) = prepared.inspect_err(|_| {
         ledger.edit_in_memory(info.number, |entry| entry.info.state = WriteState::NotSent);
     })?;
     ledger.commit_intent(entry, &[]).await?;
+    if server.has_hung_up() {
+        let _ = ledger.drop_write(info.number).await;
+        return Err(Refusal::failed(format!(
+            "not sent: the server hung up before {info}"
+        )));
+    }
     let request = Request::from_parts(write.head, build_body(write.body));
-    let response = match timeout(RESPONSE_TIME, server.try_send_request(request)).await {
+    let response = match timeout(RESPONSE_TIME, server.send_request(request)).await {
         Ok(Ok(response)) => response,
-        Ok(Err(mut e)) => {
-            if e.take_message().is_none() {
-                return Err(describe_doubt(info, e.into_error()));
-            }
-            let _ = ledger.drop_write(info.number).await;
-            return Err(Refusal::failed(format!(
-                "not sent: the server hung up before {info}"
-            )));
-        }
+        Ok(Err(e)) => return Err(describe_doubt(info, e)),
         Err(e) => return Err(describe_doubt(info, e)),
     };
     let status = response.status().as_u16();
@@ -354,7 +352,7 @@ async fn send_queued(proxy: &EgressProxy, entry: &Entry) -> io::Result<WriteInfo
         .body(build_body(message.body))
         .map_err(io::Error::other)?;
     *request.headers_mut() = headers;
-    let mut server = connect_http(proxy, &to, is_tls)
+    let server = connect_http(proxy, &to, is_tls, None)
         .await
         .map_err(io::Error::other)?;
     let set_state = |state, status| {

@@ -10,6 +10,7 @@ use tidepool_proto::api::backup::*;
 use tidepool_proto::api::certificates::*;
 use tidepool_proto::api::changes::*;
 use tidepool_proto::api::egress::*;
+use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::health::Health;
@@ -205,6 +206,12 @@ pub fn show_egress(sandbox: &str) -> Call<EgressPolicy> {
 
 pub fn replace_egress(sandbox: &str, request: &EgressPolicy) -> Call<EgressPolicy> {
     post(&["sandboxes", sandbox, "egress"])
+        .json(request)
+        .document()
+}
+
+pub fn change_egress(sandbox: &str, request: &EgressChange) -> Call<EgressPolicy> {
+    post(&["sandboxes", sandbox, "egress", "changes"])
         .json(request)
         .document()
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use http::{HeaderValue, Response};
-use http_body_util::{BodyExt, StreamBody};
+use http::{HeaderMap, HeaderValue, Response};
+use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::body::Frame;
 
 use crate::Body;
@@ -21,7 +21,7 @@ impl Mask {
     }
 
     /// Overwrites the key with stars, so that lengths stay right.
-    pub(crate) fn mask(&self, bytes: &mut [u8]) {
+    pub fn mask(&self, bytes: &mut [u8]) {
         let (key, mut at) = (&*self.0, 0);
         while let Some(skipped) = memchr::memchr(key[0], &bytes[at..]) {
             at += skipped;
@@ -32,25 +32,38 @@ impl Mask {
         }
     }
 
-    /// Masks the key in the headers and the body of a response.
-    pub fn mask_response(&self, mut response: Response<Body>) -> Response<Body> {
-        for value in response.headers_mut().values_mut() {
+    fn mask_headers(&self, headers: &mut HeaderMap) {
+        for value in headers.values_mut() {
             let mut bytes = value.as_bytes().to_vec();
             self.mask(&mut bytes);
             *value = HeaderValue::from_bytes(&bytes).expect("stars are valid in a header");
         }
+    }
+
+    /// Masks the key in the headers, the body and the trailers of a response.
+    pub fn mask_response(&self, mut response: Response<Body>) -> Response<Body> {
+        self.mask_headers(response.headers_mut());
         response.map(|body| self.clone().mask_body(body))
     }
 
     pub(crate) fn mask_body(self, body: Body) -> Body {
-        let mut held = Vec::new();
-        let end = futures::stream::iter([None]);
-        let parts = body.into_data_stream().map(Some).chain(end);
+        let (mut held, mut trailers, mut has_ended) = (Vec::new(), None, false);
+        // After the body come the held bytes, and then the trailers.
+        let ends = futures::stream::iter([None, None]);
+        let parts = BodyStream::new(body).map(Some).chain(ends);
         let frames = parts.map(move |part| {
             let Some(part) = part else {
-                return Ok(Frame::data(std::mem::take(&mut held).into()));
+                let is_last = std::mem::replace(&mut has_ended, true);
+                let last = trailers.take_if(|_| is_last).map(Frame::trailers);
+                return Ok(last.unwrap_or_else(|| Frame::data(std::mem::take(&mut held).into())));
             };
-            held.extend_from_slice(&part?);
+            match part?.into_data() {
+                Ok(data) => held.extend_from_slice(&data),
+                Err(frame) => {
+                    let fields = trailers.insert(frame.into_trailers().unwrap_or_default());
+                    self.mask_headers(fields);
+                }
+            }
             self.mask(&mut held);
             // The end of this part may be the start of the key.
             let mut starts = held.len().saturating_sub(self.0.len() - 1)..held.len();

@@ -95,6 +95,7 @@ pub use init_client::{Finished, InitClient, Job, JobControl, JobEvent, JobReques
 pub use inits::Inits;
 pub use link_range::LinkRange;
 pub use network::firewall::{NetworkProblem, check_firewall};
+pub use network::resolv_conf::list_search_domains;
 pub use network::router::{NameAnswer, Router};
 pub use network::traffic::Traffic;
 pub use network::unread_bytes::count_unread_bytes;

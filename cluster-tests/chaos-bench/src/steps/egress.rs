@@ -4,6 +4,7 @@ use tidepool_cluster_tests::api::calls;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::api::egress::TransactionWrites::{Allow, Defer, Reject};
 use tidepool_proto::api::egress::{BeginTransaction, EgressPolicy, WriteState};
+use tidepool_proto::api::egress_change::EgressChange;
 
 use super::history::roll_back;
 use super::life::note_rollback;
@@ -12,7 +13,7 @@ use super::turns::{
     acknowledge_turn, confirm_writes, save_memory, take_checkpoint, take_turn, take_withheld_turn,
 };
 use crate::plan::model::Sandbox;
-use crate::plan::script::Action;
+use crate::plan::script::{Action, Version};
 use crate::rig::client::unless_gone;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -80,6 +81,9 @@ pub(super) fn revoke_rules(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     world.ask_about(sandbox, |api| {
         api.ask(calls::replace_egress(&name, &closed))
     })?;
+    if world.version >= Version::V0_5 {
+        change_rules_in_parallel(world, sandbox)?;
+    }
     if world.random.one_in(2) {
         roll_back(world, sandbox)?;
     }
@@ -89,6 +93,40 @@ pub(super) fn revoke_rules(world: &mut World, sandbox: &mut Sandbox) -> Checked 
     world.payments.release(&key)?;
     world.ask_about(sandbox, |api| api.ask(calls::replace_egress(&name, &open)))?;
     take_checkpoint(world, sandbox)
+}
+
+/// Sends a revocation and three permissions at once, through all hosts. None of them may be lost.
+fn change_rules_in_parallel(world: &World, sandbox: &Sandbox) -> Checked {
+    let name = &sandbox.name;
+    let build = |allow: &str, revoke: Option<&str>| EgressChange {
+        allow: vec![allow.into()],
+        revoke: revoke.into_iter().map(String::from).collect(),
+        missing_ok: true,
+        ..EgressChange::default()
+    };
+    let first = build("OLD.test.", None);
+    world.ask_about(sandbox, |api| api.ask(calls::change_egress(name, &first)))?;
+    let wanted = ["a.test", "b.test", "c.test"];
+    let changes = wanted.map(|new| build(new, (new == "b.test").then_some("old.test")));
+    let apis = world.client.entrances.iter().map(|e| &e.api).cycle();
+    let are_done = std::thread::scope(|scope| {
+        let tries = Vec::from_iter(changes.iter().zip(apis).map(|(change, api)| {
+            scope.spawn(move || api.ask(calls::change_egress(name, change)).is_ok())
+        }));
+        Vec::from_iter(
+            tries
+                .into_iter()
+                .map(|tried| tried.join().expect("no panic")),
+        )
+    });
+    for (change, _) in changes.iter().zip(are_done).filter(|(_, is_done)| !is_done) {
+        world.ask_about(sandbox, |api| api.ask(calls::change_egress(name, change)))?;
+    }
+    let allowed = world.client.ask(|| calls::show_egress(name))?.allow;
+    let has = |rule: &str| allowed.iter().any(|known| known == rule);
+    Kind::WrongState.unless(wanted.into_iter().all(has) && !has("OLD.test."), || {
+        format!("a parallel change of the rules is lost: {name} may reach {allowed:?}")
+    })
 }
 
 /// Checks that the secret is as acknowledged, and then replaces or removes it.

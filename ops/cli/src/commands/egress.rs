@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use tidepool_host_client::calls;
+use tidepool_proto::ErrorKind;
 use tidepool_proto::api::egress::{EgressPolicy, WriteMode};
+use tidepool_proto::api::egress_change::{EgressChange, list_fields};
 
 use crate::args::SandboxArg;
 use crate::client::Client;
@@ -38,7 +40,7 @@ pub(crate) struct DestinationArgs {
     #[command(flatten)]
     sandbox: SandboxArg,
     /// Destinations, as for --allow
-    #[arg(value_name = "HOST", required = true)]
+    #[arg(value_name = "HOST", required = true, value_delimiter = ',')]
     destinations: Vec<String>,
 }
 
@@ -50,17 +52,17 @@ pub(crate) struct EgressOptions {
     /// Report the destinations that --allow does not name, and let them pass
     #[arg(long)]
     report_only: bool,
-    /// Secret that it may use; a new sandbox has its placeholder in $NAME; repeatable
-    #[arg(long, value_name = "NAME")]
+    /// Secret that it may use; commands have its placeholder in $NAME; repeatable
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
     secret: Vec<String>,
     /// The treatment of requests that change something outside
     #[arg(long, value_enum, value_name = "MODE")]
     writes: Option<WritesOption>,
-    /// Endpoint whose POSTs are no writes; repeatable
+    /// Endpoint whose POSTs are no writes; * stands for any part of one segment; repeatable
     #[arg(long, value_name = "HOST/PATH")]
     read: Vec<String>,
     /// Destination whose TLS the host never opens, as for pinned certificates; repeatable
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
     opaque: Vec<String>,
 }
 
@@ -104,7 +106,7 @@ impl EgressOptions {
         for (old, new) in [
             (&mut policy.allow, self.allow),
             (&mut policy.secrets, self.secret),
-            (&mut policy.reads, self.read),
+            (&mut policy.reads, split_endpoints(&self.read)),
             (&mut policy.opaque, self.opaque),
         ] {
             if !new.is_empty() {
@@ -112,6 +114,42 @@ impl EgressOptions {
             }
         }
     }
+
+    /// Returns a change that sets the fields which the options name, and no others.
+    fn into_change(self) -> EgressChange {
+        let named = [
+            ("allow_others", !self.allow.is_empty() || self.report_only),
+            ("writes", self.writes.is_some()),
+        ];
+        let mut policy = EgressPolicy::default();
+        let unset = list_fields(&policy);
+        self.apply_to(&mut policy);
+        let mut set = list_fields(&policy);
+        set.retain(|name, value| unset.get(name) != Some(&*value) || named.contains(&(name, true)));
+        EgressChange {
+            set,
+            ..EgressChange::default()
+        }
+    }
+}
+
+/// A path may have commas too, so only a comma before a host with a dot begins another endpoint.
+fn split_endpoints(lists: &[String]) -> Vec<String> {
+    let mut endpoints: Vec<String> = Vec::new();
+    for list in lists {
+        for (place, part) in list.split(',').enumerate() {
+            let has_host = part
+                .split_once('/')
+                .is_some_and(|(host, _)| host.contains('.'));
+            match endpoints.last_mut() {
+                Some(last) if place > 0 && last.contains('/') && !has_host => {
+                    last.extend([",", part])
+                }
+                _ => endpoints.push(part.into()),
+            }
+        }
+    }
+    endpoints
 }
 
 pub(crate) async fn run(command: EgressCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
@@ -119,44 +157,53 @@ pub(crate) async fn run(command: EgressCommand, client: &Client, ui: Ui) -> Resu
         EgressCommand::Show(sandbox) | EgressCommand::Set { sandbox, .. } => sandbox.name.clone(),
         EgressCommand::Allow(args) | EgressCommand::Revoke(args) => args.sandbox.name.clone(),
     };
-    let mut policy = client.ask(&calls::show_egress(&name)).await?;
+    let mut change = EgressChange::default();
     match command {
-        EgressCommand::Show(_) => return ui.print_result(&policy, || describe_policy(&policy)),
-        EgressCommand::Allow(args) => {
-            policy
-                .allow
-                .retain(|rule| !args.destinations.contains(rule));
-            policy.allow.extend(args.destinations);
+        EgressCommand::Show(_) => {
+            let policy = client.ask(&calls::show_egress(&name)).await?;
+            return ui.print_result(&policy, || describe_policy(&policy));
         }
-        EgressCommand::Revoke(args) => revoke_rules(&mut policy, &args.destinations)?,
+        EgressCommand::Allow(args) => change.allow = args.destinations,
+        EgressCommand::Revoke(args) => change.revoke = args.destinations,
         EgressCommand::Set {
             options,
             enforce,
             no_secrets,
             ..
         } => {
-            options.apply_to(&mut policy);
-            policy.report_only &= !enforce;
-            policy.secrets.retain(|_| !no_secrets);
+            change = options.into_change();
+            if enforce {
+                change.set.insert("report_only".into(), false.into());
+            }
+            if no_secrets {
+                change.set.insert("secrets".into(), serde_json::json!([]));
+            }
         }
     }
-    let policy = client.ask(&calls::replace_egress(&name, &policy)).await?;
+    let policy = match client.ask(&calls::change_egress(&name, &change)).await {
+        Err(f) if f.kind() == Some(ErrorKind::NotFound) => {
+            replace_all_rules(client, &name, &change, ui).await?
+        }
+        changed => changed?,
+    };
     ui.print_result(&policy, || describe_policy(&policy))
 }
 
-fn revoke_rules(policy: &mut EgressPolicy, rules: &[String]) -> Result<(), Failure> {
-    if policy.allow_others {
-        return Err(Failure::usage("the sandbox may reach all destinations")
-            .hint("name the allowed ones with `tidepool egress set --allow`"));
-    }
-    if let Some(rule) = rules.iter().find(|rule| !policy.allow.contains(rule)) {
-        return Err(
-            Failure::usage(format!("there is no rule {}", human::escape(rule)))
-                .hint("`tidepool egress show` lists the rules"),
-        );
-    }
-    policy.allow.retain(|rule| !rules.contains(rule));
-    Ok(())
+/// A host of release 0.4 knows no changes. A missing sandbox or secret is an error here too.
+async fn replace_all_rules(
+    client: &Client,
+    name: &str,
+    change: &EgressChange,
+    ui: Ui,
+) -> Result<EgressPolicy, Failure> {
+    let old = client.ask(&calls::show_egress(name)).await?;
+    let new = change.apply_to(&old);
+    let new = new.map_err(|text| Failure::usage(human::escape(&text)))?;
+    let stored = client.ask(&calls::replace_egress(name, &new)).await?;
+    ui.warn(
+        "the sandbox's host has an older release, on which a parallel change may undo this one",
+    );
+    Ok(stored)
 }
 
 fn describe_policy(policy: &EgressPolicy) -> String {

@@ -45,7 +45,7 @@ pub(crate) async fn run(command: SecretCommand, client: &Client, ui: Ui) -> Resu
         }
         SecretCommand::Set { name, host } => {
             let new = SetSecret {
-                value: read_value().await?,
+                value: read_value(ui).await?,
                 hosts: host,
                 ..SetSecret::default()
             };
@@ -63,21 +63,42 @@ pub(crate) async fn run(command: SecretCommand, client: &Client, ui: Ui) -> Resu
     })
 }
 
-async fn read_value() -> Result<String, Failure> {
+async fn read_value(ui: Ui) -> Result<String, Failure> {
     if std::io::stdin().is_terminal() {
         return Err(Failure::usage("a terminal would show the value")
             .hint("give it through a pipe, or with <FILE"));
     }
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let read = tokio::io::stdin()
         .take(MAX_READ_BYTES)
-        .read_to_string(&mut text)
+        .read_to_end(&mut bytes)
         .await;
     read.map_err(|e| Failure::usage(format!("cannot read the value from stdin: {e}")))?;
-    Ok(text
+    let text = decode_text(&bytes).ok_or_else(|| {
+        Failure::usage("the value is neither UTF-8, nor UTF-16 with a byte order mark")
+            .hint("a secret goes into HTTP headers; encode other bytes as the server expects them")
+    })?;
+    let line = text
         .trim_start_matches('\u{feff}')
-        .trim_end_matches(['\r', '\n'])
-        .to_owned())
+        .trim_end_matches(['\r', '\n']);
+    let value = line.trim_ascii();
+    if value != line {
+        ui.warn("removed the white space at the ends of the value, which no HTTP header keeps");
+    }
+    Ok(value.to_owned())
+}
+
+/// Windows PowerShell writes files in UTF-16.
+fn decode_text(bytes: &[u8]) -> Option<String> {
+    let read_unit = match bytes {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes.to_vec()).ok(),
+    };
+    let units = bytes
+        .chunks(2)
+        .map(|pair| pair.try_into().ok().map(read_unit));
+    String::from_utf16(&units.collect::<Option<Vec<_>>>()?).ok()
 }
 
 fn build_table(secrets: &[SecretInfo]) -> String {

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tidepool_host_client::calls;
 use tidepool_proto::api::egress::{EgressPolicy, SecretInfo, SetSecret};
+use tidepool_proto::api::egress_change::{EgressChange, list_fields};
 
 use crate::control::documents::Options;
 use crate::error::{Code, Error, Result, allow};
@@ -64,8 +65,17 @@ pub(super) async fn update_network(sandbox: Sandbox, body: Bytes) -> Result<Stat
         headers: new.headers,
         ..old
     };
-    host.ask(calls::replace_egress(&sandbox.id, &policy))
-        .await?;
+    let mut change = EgressChange {
+        set: list_fields(&policy),
+        ..EgressChange::default()
+    };
+    (change.set).retain(|name, _| ["allow", "allow_others", "deny", "headers"].contains(&&**name));
+    let changed = host.ask(calls::change_egress(&sandbox.id, &change)).await;
+    // A host of release 0.4 can only replace all rules.
+    if allow(Code::NotFound, changed)?.is_none() {
+        host.ask(calls::replace_egress(&sandbox.id, &policy))
+            .await?;
+    }
     network.allow_public_traffic = created.allow_public_traffic;
     network.mask_request_host = created.mask_request_host;
     let noted = sandbox.update_record(|record| {

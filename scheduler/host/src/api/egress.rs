@@ -7,12 +7,13 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use tidepool_proto::api::Event;
 use tidepool_proto::api::egress::*;
+use tidepool_proto::api::egress_change::EgressChange;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::responses::{LINES, stream_work};
-use crate::error::Result;
+use crate::error::{HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::{egress, secrets, transactions};
@@ -33,6 +34,7 @@ pub(super) fn list_forwarded_routes() -> OpenApiRouter<Arc<Host>> {
     OpenApiRouter::new()
         .routes(routes!(show_egress))
         .routes(routes!(replace_egress))
+        .routes(routes!(change_egress))
         .routes(routes!(list_writes))
         .routes(routes!(show_transaction))
 }
@@ -114,10 +116,34 @@ async fn replace_egress(
     Path(name): Path<String>,
     Json(policy): Json<EgressPolicy>,
 ) -> Result<Json<EgressPolicy>> {
+    apply_change(host, actor, name, move |_| Ok(policy.clone())).await
+}
+
+/// Changes some rules of a sandbox in one step, so that no parallel change is lost.
+#[utoipa::path(
+    post, path = "/v1/sandboxes/{sandbox}/egress/changes", tag = "egress",
+    request_body = EgressChange, responses((status = 200, body = EgressPolicy)),
+)]
+async fn change_egress(
+    State(host): WithHost,
+    actor: Actor,
+    Path(name): Path<String>,
+    Json(change): Json<EgressChange>,
+) -> Result<Json<EgressPolicy>> {
+    let apply = move |old: &EgressPolicy| change.apply_to(old).map_err(HostError::invalid);
+    apply_change(host, actor, name, apply).await
+}
+
+async fn apply_change(
+    host: Arc<Host>,
+    actor: Actor,
+    name: String,
+    apply: impl Fn(&EgressPolicy) -> Result<EgressPolicy> + Send + Sync + 'static,
+) -> Result<Json<EgressPolicy>> {
     let sandbox = host.sandboxes.find(&name)?;
     // In a task: the stored rules must reach the proxy even if the client goes away.
     let change = async move {
-        egress::replace_policy(&host, &sandbox, &policy).await?;
+        let policy = egress::change_policy(&host, &sandbox, apply).await?;
         host.events
             .record(describe(
                 &actor,

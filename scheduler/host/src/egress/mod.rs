@@ -7,10 +7,10 @@ pub(crate) mod trust;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use tidepool_egress::{Book, EgressProxy, Rules, Setup, serve};
+use tidepool_egress::{Book, EgressProxy, Rules, Setup, answer_knock, serve};
 use tidepool_proto::Epoch;
 use tidepool_proto::manifest::Manifest;
-use tidepool_runtime::NameAnswer;
+use tidepool_runtime::{NameAnswer, Router, list_search_domains};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::keeper::InstanceKeeper;
@@ -52,7 +52,8 @@ impl RunningEgress {
             ));
         };
         let notes = past.checkpoint.map(|manifest| store.open_notes(manifest));
-        let mark = notes.transpose()?.unwrap_or_default().ledger;
+        let notes = notes.transpose()?.unwrap_or_default();
+        let mark = notes.ledger;
         let shared_epoch = Arc::new(AtomicU64::new(epoch.0));
         let proxy = EgressProxy::new(Setup {
             tls: trust::load_roots(host).await?.0.clone(),
@@ -70,10 +71,11 @@ impl RunningEgress {
             authority: egress.authority,
         });
         let proxy = proxy.await.context("opening the sandbox's ledger")?;
-        let weak = Arc::downgrade(&proxy);
+        proxy.learn_names(notes.names);
+        let (weak, search) = (Arc::downgrade(&proxy), Arc::new(list_search_domains()));
         router.filter_names(move |name| {
-            let proxy = weak.upgrade();
-            let found = async move { proxy?.look_up(&name).await };
+            let (proxy, search) = (weak.upgrade(), search.clone());
+            let found = async move { proxy?.look_up(&name, &search).await };
             async {
                 found
                     .await
@@ -81,9 +83,18 @@ impl RunningEgress {
             }
         });
         Ok(Some(Self {
-            _serving: AbortOnDropHandle::new(tokio::spawn(serve(proxy.clone()))),
+            _serving: AbortOnDropHandle::new(tokio::spawn(serve_router(proxy.clone(), router))),
+            later_secrets: egress.later_secrets.into(),
             proxy,
             epoch: shared_epoch,
         }))
+    }
+}
+
+async fn serve_router(proxy: Arc<EgressProxy>, router: Arc<Router>) {
+    let handshakes = router.answer_handshakes(|address| answer_knock(proxy.clone(), address));
+    tokio::select! {
+        () = serve(proxy.clone()) => {}
+        Err(e) = handshakes => tracing::error!(error = %e, "cannot accept a sandbox's connections"),
     }
 }

@@ -16,7 +16,7 @@ use crate::sandbox::{RunningSandbox, Sandbox};
 
 /// The sandbox's authority, the roots of its first host, and those of its image.
 const BUNDLE: &str = "/etc/tidepool/egress-roots.pem";
-const VARIABLES: [&str; 11] = [
+const VARIABLES: [&str; 12] = [
     "SSL_CERT_FILE",
     "CURL_CA_BUNDLE",
     "REQUESTS_CA_BUNDLE",
@@ -27,6 +27,7 @@ const VARIABLES: [&str; 11] = [
     "AWS_CA_BUNDLE",
     "CARGO_HTTP_CAINFO",
     "CONDA_SSL_VERIFY",
+    "HTTPLIB2_CA_CERTS",
     "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
 ];
 /// The mode 644, in the file tool's decimal.

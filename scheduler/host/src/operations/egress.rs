@@ -1,8 +1,9 @@
 //! The rules and the ledger of a sandbox, for the API, creations, forks and restores.
 
-use tidepool_egress::{Authority, Entry, LedgerMark, Rules, name_placeholder};
+use tidepool_egress::{Authority, Entry, LedgerMark, Rules, check_endpoint, name_placeholder};
 use tidepool_proto::api::ForkRequest;
 use tidepool_proto::api::egress::{EgressPolicy, ResolveWrites, WriteInfo, WriteMode};
+use tidepool_proto::api::egress_change::merge_spellings;
 use tidepool_proto::{Epoch, ErrorKind, SandboxId, needs};
 use tidepool_runtime::Network;
 
@@ -12,6 +13,9 @@ use crate::host::Host;
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::{EgressRecord, SandboxRecord};
 
+/// Beyond this number, the secrets that a sandbox may no longer use lose their variables.
+const MAX_LATER_SECRETS: usize = 64;
+
 /// Checks a policy, and that the secrets exist which it has beyond the `old` one.
 async fn check_policy(
     host: &Host,
@@ -20,6 +24,10 @@ async fn check_policy(
     old: Option<&EgressRecord>,
 ) -> Result<Rules> {
     let rules = Rules::parse(policy).map_err(HostError::invalid)?;
+    let is_new = |endpoint: &&String| old.is_none_or(|old| !old.policy.reads.contains(endpoint));
+    for endpoint in policy.reads.iter().filter(is_new) {
+        check_endpoint(endpoint).map_err(HostError::invalid)?;
+    }
     let old = old.and_then(|old| Rules::parse(&old.policy).ok());
     let known = old.as_ref().map(Rules::list_secrets).unwrap_or_default();
     for name in rules.list_secrets() {
@@ -36,8 +44,9 @@ async fn check_policy(
 pub(crate) async fn apply_policy(
     host: &Host,
     record: &mut SandboxRecord,
-    policy: EgressPolicy,
+    mut policy: EgressPolicy,
 ) -> Result<()> {
+    merge_spellings(&mut policy);
     check_policy(host, &record.name, &policy, record.egress.as_ref()).await?;
     let spec = &mut record.spec;
     // The image's and the user's own roots come later, and so count.
@@ -55,11 +64,18 @@ pub(crate) async fn apply_policy(
     if !record.needs.iter().any(|need| need == needs::EGRESS) {
         record.needs.push(needs::EGRESS.into());
     }
-    let authority = match record.egress.take() {
-        Some(inherited) => inherited.authority,
-        None => Authority::generate().map_err(HostError::caused_by)?,
+    let (authority, later_secrets) = match record.egress.take() {
+        Some(inherited) => (inherited.authority, inherited.later_secrets),
+        None => (
+            Authority::generate().map_err(HostError::caused_by)?,
+            Vec::new(),
+        ),
     };
-    record.egress = Some(EgressRecord { policy, authority });
+    record.egress = Some(EgressRecord {
+        policy,
+        authority,
+        later_secrets,
+    });
     Ok(())
 }
 
@@ -125,22 +141,45 @@ pub(crate) async fn show_policy(host: &Host, sandbox: &Sandbox) -> Result<Egress
     Ok(egress.ok_or_else(|| describe_unfiltered(sandbox))?.policy)
 }
 
-pub(crate) async fn replace_policy(
+/// Gives a variable to each secret that the sandbox did not have at its creation.
+fn note_later_secrets(egress: &mut EgressRecord, env: &[String]) {
+    let (later, granted) = (&mut egress.later_secrets, &egress.policy.secrets);
+    for name in granted {
+        if !later.contains(name) && !env.contains(&format!("{name}={}", name_placeholder(name))) {
+            later.push(name.clone());
+        }
+    }
+    if later.len() > MAX_LATER_SECRETS {
+        later.retain(|name| granted.contains(name));
+    }
+}
+
+/// Stores the rules that `apply` makes of the present ones, and returns them.
+pub(crate) async fn change_policy(
     host: &Host,
     sandbox: &Sandbox,
-    policy: &EgressPolicy,
-) -> Result<()> {
+    apply: impl Fn(&EgressPolicy) -> Result<EgressPolicy>,
+) -> Result<EgressPolicy> {
     // A start reads the rules under this lock.
     let state = sandbox.lock_turn_state().await;
     let running = state.running.as_ref().and_then(|r| r.egress.as_ref());
-    let rules = loop {
+    let (rules, later_secrets) = loop {
         let (mut stored, mut record) = sandbox.load_record(&host.store).await?;
         let egress = record
             .egress
             .as_mut()
             .ok_or_else(|| describe_unfiltered(sandbox))?;
-        let rules = check_policy(host, &sandbox.record.name, policy, Some(egress)).await?;
-        egress.policy = policy.clone();
+        let mut policy = apply(&egress.policy).inspect_err(|_| {
+            // An earlier try of a revocation may have reached only the store.
+            if let (Some(running), Ok(rules)) = (running, Rules::parse(&egress.policy)) {
+                running.proxy.set_rules(rules);
+            }
+        })?;
+        merge_spellings(&mut policy);
+        let rules = check_policy(host, &sandbox.record.name, &policy, Some(egress)).await?;
+        egress.policy = policy;
+        note_later_secrets(egress, &record.spec.env);
+        let later_secrets = egress.later_secrets.clone();
         if running.is_some() {
             stored.epoch = state.epoch;
         }
@@ -152,17 +191,19 @@ pub(crate) async fn replace_policy(
         {
             // A client has replaced the annotation meanwhile.
             Err(e) if e.kind() == ErrorKind::Conflict => {}
-            swapped => break swapped.map(|()| rules)?,
+            swapped => break swapped.map(|()| (rules, later_secrets))?,
         }
     };
+    let policy = rules.policy.clone();
     if let Some(running) = running {
         running.proxy.set_rules(rules);
+        *running.later_secrets.lock() = later_secrets;
     } else if host.membership.is_some() && host.claims.is_wanted(sandbox.id).await? {
         let text = "the rules are stored, but another host may have started the sandbox with the \
                     old ones; repeat the request once it runs";
         return Err(HostError::new(ErrorKind::Unavailable, text));
     }
-    Ok(())
+    Ok(policy)
 }
 
 pub(crate) async fn list_entries(host: &Host, sandbox: &Sandbox) -> Result<Vec<Entry>> {

@@ -5,7 +5,8 @@ use std::sync::atomic::AtomicU64;
 
 use axum::http::{Request, Response};
 use futures::future::BoxFuture;
-use tidepool_egress::EgressProxy;
+use parking_lot::Mutex;
+use tidepool_egress::{EgressProxy, name_placeholder};
 use tidepool_model_proxy::{Body, ProxyError};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -27,5 +28,15 @@ pub(crate) struct RunningEgress {
     pub(crate) proxy: Arc<EgressProxy>,
     /// The epoch under which the proxy commits.
     pub(crate) epoch: Arc<AtomicU64>,
+    /// As in the sandbox's record.
+    pub(crate) later_secrets: Mutex<Vec<String>>,
     pub(crate) _serving: AbortOnDropHandle<()>,
+}
+
+impl RunningEgress {
+    /// Lists the variables that a command gets beyond those of the sandbox's specification.
+    pub(crate) fn list_variables(&self) -> Vec<Vec<u8>> {
+        let define = |name: &String| format!("{name}={}", name_placeholder(name)).into_bytes();
+        self.later_secrets.lock().iter().map(define).collect()
+    }
 }

@@ -96,6 +96,9 @@ pub struct SandboxRecord {
 pub struct EgressRecord {
     pub policy: EgressPolicy,
     pub authority: Authority,
+    /// The secrets that it got after its creation, oldest first. Commands get their placeholders.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub later_secrets: Vec<String>,
 }
 
 /// A user's pause of a sandbox.

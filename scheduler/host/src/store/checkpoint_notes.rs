@@ -5,7 +5,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tidepool_egress::LedgerMark;
+use tidepool_egress::{KnownNames, LedgerMark};
 use tidepool_proto::manifest::Manifest;
 use tidepool_runtime::SandboxSpec;
 
@@ -29,6 +29,9 @@ pub(crate) struct CheckpointNotes {
     /// The keys of commands that had begun and had no turn yet. The files hold part of their work.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) open_jobs: Vec<String>,
+    /// The addresses that the processes of a filtered sandbox have got for allowed names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) names: KnownNames,
     /// A user had paused the sandbox.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) paused: bool,

@@ -180,6 +180,9 @@ impl NewTurn<'_> {
             beside_tree: capture.beside_tree.clone(),
             lacks_processes: (capture.lacks_processes.as_ref()).map(|why| shorten(why, MAX_REASON)),
             open_jobs: self.running.jobs.list_unresumable(),
+            names: (self.running.egress.iter())
+                .flat_map(|egress| egress.proxy.list_known_names())
+                .collect(),
             paused: self.running.local.paused,
             ledger: self.ledger.clone(),
         }

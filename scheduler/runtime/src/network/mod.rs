@@ -3,7 +3,7 @@
 //! The modules from top to bottom:
 //! - `upkeep` holds the routes of all sandboxes, and repairs them when the host changes;
 //! - `nat` makes one route, with the packet filters of `rules`; `resolver` serves its DNS;
-//! - `router` hands the traffic of a filtered sandbox to the host;
+//! - `router` hands the traffic of a filtered sandbox to the host, and `gate` its handshakes;
 //! - `tap` makes the links of a microVM;
 //! - `firewall`, `forwarding`, `host_routes`, `changes` and `resolv_conf` deal with the host;
 //! - `netns` and `tools` are their means.
@@ -11,6 +11,7 @@
 mod changes;
 pub(crate) mod firewall;
 mod forwarding;
+mod gate;
 mod host_routes;
 mod nat;
 pub(crate) mod netns;

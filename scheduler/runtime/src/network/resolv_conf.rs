@@ -28,6 +28,15 @@ pub(crate) fn build_for_sandbox() -> String {
     lines.join("\n") + "\n"
 }
 
+/// Lists the domains that the C library of a sandbox adds to a name. The last such line counts.
+pub fn list_search_domains() -> Vec<String> {
+    let is_list =
+        |words: &Vec<String>| words.len() > 1 && matches!(&*words[0], "search" | "domain");
+    let words = read_lines(OF_HOST).into_iter().rfind(is_list);
+    let spell = |domain: String| domain.trim_end_matches('.').to_ascii_lowercase();
+    words.into_iter().flatten().skip(1).map(spell).collect()
+}
+
 /// Lists the name servers that programs of the host ask.
 pub(super) fn list_host_servers() -> Vec<SocketAddr> {
     let mut servers = read_servers(OF_HOST);

@@ -1,6 +1,7 @@
 //! The router of a filtered sandbox, as the host's egress proxy uses it. It forwards nothing: all
 //! TCP arrives at its listener, and all DNS at its resolver.
 
+use super::gate::Gate;
 use super::netns;
 use super::rules::FILTER_PORT;
 use crate::error::{Context, Result, blocking};
@@ -28,13 +29,20 @@ type NameFilter = dyn Fn(String) -> Pin<Box<dyn Future<Output = NameAnswer> + Se
 pub struct Router {
     path: PathBuf,
     listener: TcpListener,
+    gate: Gate,
     closed: Mutex<Vec<Ipv4Net>>,
     name_filter: Mutex<Option<Arc<NameFilter>>>,
 }
 
 impl Router {
     pub(super) async fn open(path: PathBuf) -> Result<Self> {
-        let socket = create_socket(path.clone()).await?;
+        let open = || {
+            let socket = TcpSocket::new_v4()?;
+            io::Result::Ok((Gate::open(&socket)?, socket))
+        };
+        let open = move || open().context(|| "cannot make the sockets of a router".into());
+        let namespace = path.clone();
+        let (gate, socket) = blocking(move || netns::run_inside(&namespace, open)).await?;
         let listen = || {
             socket.set_reuseaddr(true)?;
             socket.bind((GATEWAY, FILTER_PORT).into())?;
@@ -43,6 +51,7 @@ impl Router {
         Ok(Self {
             path,
             listener: listen().context(|| "cannot listen in a sandbox's router".into())?,
+            gate,
             closed: Mutex::new(vec![Ipv4Net::default()]),
             name_filter: Mutex::default(),
         })
@@ -63,6 +72,15 @@ impl Router {
         F: Future<Output = NameAnswer> + Send + 'static,
     {
         *self.name_filter.lock() = Some(Arc::new(move |name| Box::pin(filter(name))));
+    }
+
+    /// Asks `decide` about each address that the sandbox connects to. No connection comes about
+    /// unless this runs. After `TimedOut` the client gets no answer, after other errors a reset.
+    pub async fn answer_handshakes<F>(&self, decide: impl Fn(SocketAddrV4) -> F) -> io::Result<()>
+    where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        self.gate.serve(decide).await
     }
 
     /// Returns the sandbox's next connection, with the address that it was meant for.

@@ -6,7 +6,7 @@
 //! since a reload of the host's firewall may remove the host's.
 
 use crate::config::Network;
-use crate::link_range::{GATEWAY, LINK_PREFIX, LinkRange};
+use crate::link_range::{GATEWAY, INNER, LINK_PREFIX, LinkRange};
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
 use tidepool_proto::addresses::{PRIVATE_NETWORKS, UNREACHABLE};
@@ -100,6 +100,7 @@ pub(super) fn list_closed(network: Network, host: &HostFacts) -> Vec<Ipv4Net> {
 }
 
 /// Ends all traffic in the router. UDP goes to a closed port, so that its sender gives up at once.
+/// The gate's copy of a SYN has the sandbox's address, and may reach only the router itself.
 pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
     let closed = Vec::from_iter(closed.iter().map(Ipv4Net::to_string)).join(", ");
     let removal = build_removal("tidepool");
@@ -120,7 +121,12 @@ pub(super) fn build_filter_rules(closed: &[Ipv4Net]) -> String {
             }}
             chain dialed {{
                 type filter hook output priority 0
+                ip saddr {INNER} accept
                 oifname "outer" ip daddr {{ {closed} }} drop
+            }}
+            chain copied {{
+                type filter hook postrouting priority 0
+                oifname "outer" ip saddr {INNER} drop
             }}
         }}
         "#

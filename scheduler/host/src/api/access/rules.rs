@@ -157,6 +157,7 @@ const RULES: &[Rule] = &[
 
     rule("GET", "/v1/sandboxes/{sandbox}/egress", Read).raw(),
     rule("POST", "/v1/sandboxes/{sandbox}/egress", Write).raw(),
+    rule("POST", "/v1/sandboxes/{sandbox}/egress/changes", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/writes", Read).raw(),
     rule("POST", "/v1/sandboxes/{sandbox}/writes/resolve", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/transaction", Read),

@@ -31,7 +31,7 @@ use tokio::sync::{MutexGuard, mpsc, watch};
 
 use self::ending::EndedCommand;
 pub(crate) use self::request::check_request;
-use self::request::job_request;
+use self::request::{job_request, spawn_job};
 use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
@@ -222,12 +222,13 @@ impl Exec {
         let copy = SandboxCopy::of(running);
         let is_new = !running.jobs.contains(key);
         self.update_command(|command| command.has_new_job = is_new);
+        let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
         let resume_key = self.derive_resume_key();
         let started = match self.request.resume.as_ref().zip(resume_key.as_ref()) {
             Some((script, key)) if host.store.find_turn(sandbox.id, key).await?.is_some() => {
-                self.resume_job(&copy.init, script).await
+                self.resume_job(&copy.init, script, &variables).await
             }
-            _ => copy.init.spawn(job_request(&self.request)).await,
+            _ => spawn_job(&copy.init, job_request(&self.request), &variables).await,
         };
         let job = match started {
             Ok(job) => {
@@ -260,7 +261,12 @@ impl Exec {
     }
 
     /// Attaches to an agent that has begun. If a restore ended it, starts its resume command.
-    async fn resume_job(&self, init: &InitClient, script: &str) -> Result<Job, SandboxError> {
+    async fn resume_job(
+        &self,
+        init: &InitClient,
+        script: &str,
+        variables: &[Vec<u8>],
+    ) -> Result<Job, SandboxError> {
         match init.attach(&self.request.key, 0, 0).await {
             Err(SandboxError::Refused {
                 kind: InitErrorKind::NotFound,
@@ -268,7 +274,7 @@ impl Exec {
             }) => {
                 let mut request = job_request(&self.request);
                 request.argv = ["sh", "-c", script].map(Vec::from).into();
-                init.spawn(request).await
+                spawn_job(init, request, variables).await
             }
             attached => attached,
         }

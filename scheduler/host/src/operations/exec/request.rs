@@ -1,7 +1,7 @@
 //! Checks an exec request, and translates it for the sandbox's init.
 
 use tidepool_proto::api::ExecRequest;
-use tidepool_runtime::JobRequest;
+use tidepool_runtime::{ErrorKind as InitErrorKind, InitClient, Job, JobRequest, SandboxError};
 
 use crate::error::{HostError, Result};
 use crate::key::checked_key;
@@ -49,6 +49,31 @@ pub(super) fn job_request(r: &ExecRequest) -> JobRequest {
         tty: r.tty.map(|t| (t.cols, t.rows)),
         stdin: r.stdin,
         timeout_ms: r.timeout_ms,
+    }
+}
+
+/// Starts a job with the `variables` of later secrets, or attaches to it. The list only grows, so a
+/// job that runs already has some start of it.
+pub(super) async fn spawn_job(
+    init: &InitClient,
+    request: JobRequest,
+    mut variables: &[Vec<u8>],
+) -> Result<Job, SandboxError> {
+    loop {
+        let mut tried = request.clone();
+        tried.env = [variables, &request.env].concat();
+        match (init.spawn(tried).await, variables) {
+            (
+                Err(SandboxError::Refused {
+                    kind: InitErrorKind::Conflict,
+                    ..
+                }),
+                [older @ .., _],
+            ) => {
+                variables = older;
+            }
+            (spawned, _) => return spawned,
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use tidepool_proto::turn::{ExecResult, RequestDigest, TurnRecord};
 use tidepool_runtime::{InitClient, JobEvent, JobRequest, SandboxError};
 
 use super::exit_status;
-use super::request::job_request;
+use super::request::{job_request, spawn_job};
 use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::key::{FILE_JOB_PREFIX, generate_key};
@@ -30,10 +30,12 @@ pub(crate) async fn rerun_command(
     turn: &TurnRecord,
     request: &ExecRequest,
 ) -> Result<()> {
-    let init = sandbox.running_here(state)?.init.clone();
+    let running = sandbox.running_here(state)?;
+    let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
+    let init = running.init.clone();
     // Init enforces `MAX_TIME`, but is frozen while this host has no lease.
     let ran = tokio::select! {
-        ran = run_job(host, &init, request) => ran?,
+        ran = run_job(host, &init, request, &variables) => ran?,
         lost = host.wait_for_lost_lease() => return Err(lost),
         () = tokio::time::sleep(MAX_TIME * 2) => {
             return Err(HostError::failed("the command does not end"));
@@ -67,16 +69,21 @@ enum Outcome {
     Refused(String),
 }
 
-async fn run_job(host: &Host, init: &InitClient, request: &ExecRequest) -> Result<Outcome> {
+async fn run_job(
+    host: &Host,
+    init: &InitClient,
+    request: &ExecRequest,
+    variables: &[Vec<u8>],
+) -> Result<Outcome> {
     // Like a file job it has no turn of its own.
     let id = generate_key(FILE_JOB_PREFIX);
     let max_ms = MAX_TIME.as_millis() as u64;
-    let spawned = init.spawn(JobRequest {
+    let job = JobRequest {
         job: id.clone(),
         timeout_ms: Some(request.timeout_ms.map_or(max_ms, |ms| ms.min(max_ms))),
         ..job_request(request)
-    });
-    let mut job = match spawned.await {
+    };
+    let mut job = match spawn_job(init, job, variables).await {
         Err(SandboxError::Refused { text, .. }) => return Ok(Outcome::Refused(text)),
         job => job?,
     };

@@ -25,6 +25,7 @@ mod merge;
 mod microvms;
 mod one_host;
 mod operator;
+mod placement;
 mod planned_stops;
 mod programs;
 mod providers;

@@ -33,7 +33,7 @@ RECORD_FIELD = "criu_timeout"
 
 # The names of `tidepool_runtime` that hold for every back end.
 SHARED = re.compile(
-    r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|TotalLimits|Shortcuts?"
+    r"Sandbox(Spec|Name|Error|Freezer)|HostMount|Network|Total(Limits|Memory)|Shortcuts?"
     r"|InitClient|INIT_PORT|Key|Job\w*|Finished|ExitStatus|ErrorKind|SignalScope"
     r"|find_refusal_reason|NetworkProblem|LinkRange|Router|NameAnswer|Traffic|join_helper_cgroup"
 )

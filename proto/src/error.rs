@@ -59,6 +59,8 @@ pub enum ErrorReason {
     QuotaExceeded,
     /// The team has sent too many requests. Repeat it later.
     RateLimited,
+    /// No host has enough free memory for the sandbox. Repeat the request later.
+    NoRoom,
     /// The kind says all. Also stands for reasons that a later version adds.
     #[serde(other)]
     Other,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::HostId;
 use crate::cpu::list_cpu_misfits;
 use crate::manifest::Compat;
-use crate::needs::check_needs;
+use crate::needs::PLACEMENT;
 
 pub use crate::messages::{
     AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
@@ -101,7 +101,9 @@ impl HostProfile {
                 misfits.push(format!("{what} {found:?} is older than {needed:?}"));
             }
         }
-        misfits.extend(list_cpu_misfits(&self.cpu_flags, &other.cpu_flags));
+        if self.cpu_flags != other.cpu_flags {
+            misfits.extend(list_cpu_misfits(&self.cpu_flags, &other.cpu_flags));
+        }
         misfits
     }
 }
@@ -126,14 +128,12 @@ impl Host {
 
     /// Returns whether this host has all features that a sandbox needs.
     pub fn meets(&self, needs: &[String]) -> bool {
-        check_needs(needs, &self.name, self.features()).is_ok()
+        needs.iter().all(|need| self.features().contains(need))
     }
 
-    /// Returns whether this host can restore every dump that `origin` makes.
-    pub fn can_restore_from(&self, origin: &Self) -> bool {
-        let profile = self.profile.clone().unwrap_or_default();
-        let needed = origin.profile.as_ref();
-        needed.is_none_or(|needed| needed.list_misfits(&profile).is_empty())
+    /// Returns whether it reports its load, and moves its sandboxes by itself while it is draining.
+    pub fn knows_placement(&self) -> bool {
+        self.features().iter().any(|feature| feature == PLACEMENT)
     }
 }
 

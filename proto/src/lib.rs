@@ -9,7 +9,7 @@
 //!   with a version byte, bounds checked before any allocation, and golden files in
 //!   `proto/tests/golden`; `docs/formats.md` describes them;
 //! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
-//!   defined in `proto/wire`;
+//!   defined in `proto/wire`, and [`placement`], the rules by which sandboxes fit hosts;
 //! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one
 //!   command.
 //!
@@ -46,6 +46,7 @@ pub mod ids;
 pub mod manifest;
 mod messages;
 pub mod needs;
+pub mod placement;
 pub mod recipe;
 pub mod sealed;
 pub mod size;

@@ -11,11 +11,14 @@ pub const BUILT_IN: &[&str] = &[
     "tidepool.needs",
     EGRESS,
     TEAMS,
+    PLACEMENT,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
 /// The host applies the quotas and grants of a sandbox's team.
 pub const TEAMS: &str = "tidepool.teams";
+/// The host reports its load, and moves its sandboxes by itself while it is draining.
+pub const PLACEMENT: &str = "tidepool.placement";
 /// The host runs microVMs under KVM.
 pub const VM_KVM: &str = "tidepool.vm-kvm";
 /// The host emulates microVMs. A sandbox never changes between the two.

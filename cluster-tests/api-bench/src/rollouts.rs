@@ -106,6 +106,7 @@ fn roll_out(host: &TestHost, checkpoint: &str, n: usize, since: Instant) -> Resu
     let request = ForkRequest {
         name: name.clone(),
         checkpoint: Some(checkpoint.into()),
+        host: Some(format!("host-{}", n % HOSTS)),
         ..ForkRequest::default()
     };
     let began_ms = elapsed_ms(since);

@@ -59,6 +59,7 @@ impl Program {
             "--image",
             image,
             "--require-processes",
+            "--host=host-0",
         ];
         create.extend((name == "bubblewrap").then_some("--nested-namespaces"));
         host.cli(create).json();

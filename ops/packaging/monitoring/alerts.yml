@@ -83,6 +83,20 @@ groups:
           summary: >-
             A disk is nearly full, or a store node's will be within a week; the message says when.
           description: "Set a retention rule, or add space."
+      - alert: TidepoolMemoryFull
+        expr: max by (job) (tidepool_conditions{kind="memory_full"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Sandboxes wait for memory, or use more than their host has for them."
+          description: "Stop or remove sandboxes, or add a host."
+      - alert: TidepoolDrainBlocked
+        expr: max by (job) (tidepool_conditions{kind="drain_blocked"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A draining host keeps sandboxes that no other host fits."
+          description: "Add a host, or evacuate the draining one."
       - alert: TidepoolTurnsUnprotected
         expr: max by (job) (tidepool_conditions{kind="turns_unprotected"}) > 0
         for: 1m

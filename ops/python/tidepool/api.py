@@ -49,9 +49,14 @@ class Api:
                 raise parse_failure(response.status_code, await response.aread())
             yield response
 
-    async def call(self, method: str, path: str, *, needs: str = "", **options: Any) -> Any:
-        """Repeats a request until it has a result. `needs` names a sandbox that has to run."""
-        retry = Retry(self, needs)
+    async def call(
+        self, method: str, path: str, *, needs: str = "", final: str = "", **options: Any
+    ) -> Any:
+        """Repeats a request until it has a result. `needs` names a sandbox that has to run.
+
+        An error with the reason `final` is not repeated.
+        """
+        retry = Retry(self, needs, final)
         while True:
             async with retry, self.open(method, path, **options) as response:
                 return await read_result(response)
@@ -63,8 +68,9 @@ class Api:
 class Retry:
     """Surrounds each try of one request. Swallows its error if another try may work."""
 
-    def __init__(self, api: Api, sandbox_id: str) -> None:
+    def __init__(self, api: Api, sandbox_id: str, final_reason: str = "") -> None:
         self._api = api
+        self._final_reason = final_reason
         self._sandbox_id = sandbox_id
         self._began_ms = time.time() * 1000
         self._left_s = api.retry_for
@@ -84,6 +90,8 @@ class Retry:
     async def __aexit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
         if not isinstance(error, TRANSIENT_ERRORS):
             return False
+        if isinstance(error, UnavailableError) and error.reason == self._final_reason:
+            return False
         self._api.skip_endpoint(self._endpoint)
         if isinstance(error, UnavailableError) and await self._has_sandbox_died(error):
             dead = DeadSandboxError(str(error))
@@ -91,10 +99,13 @@ class Retry:
             raise dead from None
         if not self._allow_retry():
             reason = str(error) or type(error).__name__
-            raise UnavailableError(
+            last = UnavailableError(
                 f"gave up after {self._failures} tries, the last at {self._endpoint.address}: "
                 f"{reason}; check the hosts with `tidepool status`"
-            ) from error
+            )
+            if isinstance(error, UnavailableError) and error.reason == "no_room":
+                last.reason = error.reason
+            raise last from error
         await asyncio.sleep(self._delay_s)
         self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
         return True

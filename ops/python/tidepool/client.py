@@ -91,6 +91,8 @@ class AsyncClient:
         egress: EgressPolicy | None = None,
         sleep_after: int | None = None,
         isolation: Literal["container", "vm"] | None = None,
+        host: str | None = None,
+        wait: int | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -103,6 +105,9 @@ class AsyncClient:
         `egress` gives it a network with rules, secrets or a ledger of writes.
         After `sleep_after` idle seconds it sleeps until its next call; 0 for never.
         With `isolation="vm"`, it is a microVM with its own kernel.
+
+        It starts on a host with free memory, or on `host`. If there is none, the call is repeated
+        like any other, or waits for `wait` seconds. The error then has the reason `no_room`.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -135,10 +140,16 @@ class AsyncClient:
             request["sleep_after_s"] = sleep_after
         if isolation is not None:
             request["isolation"] = isolation
+        if host is not None:
+            request["host"] = host
+        if wait:
+            request["wait_s"] = wait
         # At the plain route, a host before 0.4 would create the sandbox without its needs.
-        is_strict = request.keys() & {"needs", "egress", "sleep_after_s", "isolation"}
+        is_strict = request.keys() & {"needs", "egress", "sleep_after_s", "isolation", "host"}
         route = "strict/sandboxes" if is_strict else "sandboxes"
-        sandbox = AsyncSandbox(self._api, await self._api.call("POST", route, json=request))
+        final = "" if wait is None else "no_room"
+        created = await self._api.call("POST", route, final=final, json=request)
+        sandbox = AsyncSandbox(self._api, created)
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
         return sandbox

@@ -52,6 +52,8 @@ class SandboxInfo:
     stranded: str | None
     diverged: str | None = None
     asleep_since_ms: int | None = None
+    placement: str | None = None
+    """Why it is on its host."""
 
     @property
     def needs_restore(self) -> bool:

@@ -112,14 +112,15 @@ class AsyncSandbox:
         checkpoint: str | None = None,
         writes: WriteMode | None = None,
         verify: bool = False,
+        host: str | None = None,
     ) -> "AsyncSandbox":
-        """Starts a copy of the present state, or of a checkpoint.
+        """Starts a copy of the present state, or of a checkpoint, on `host` or where it fits.
 
         With `writes="reject"`, the copy changes nothing outside. With `verify`, all files and
         memory of the checkpoint are first read and checked, and damage raises.
         """
         made = await self._post(
-            "fork", writes, verify, name=name or make_name("fork"), checkpoint=checkpoint
+            "fork", writes, verify, host, name=name or make_name("fork"), checkpoint=checkpoint
         )
         return self._open_fork(made)
 
@@ -190,9 +191,15 @@ class AsyncSandbox:
         return AsyncSandbox(self._api, made["sandbox"], contents_verified=verified)
 
     async def _post(
-        self, action: str, writes: WriteMode | None = None, verify: bool = False, **fields: object
+        self,
+        action: str,
+        writes: WriteMode | None = None,
+        verify: bool = False,
+        host: str | None = None,
+        **fields: object,
     ) -> Any:
-        demands = {name: value for name, value in [("writes", writes), ("verify", verify)] if value}
+        wishes = {"writes": writes, "verify": verify, "host": host}
+        demands = {name: value for name, value in wishes.items() if value}
         # At the plain route, an older host would skip the check, or make a fork that may write.
         url = f"{'strict/' if demands else ''}{self._url}/{action}"
         return await self._api.call("POST", url, json={**fields, **demands, "key": make_key()})

@@ -211,6 +211,9 @@ pub struct ForkRequest {
     /// Replaces `writes` in the fork's rules. Send it to the strict route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writes: Option<WriteMode>,
+    /// As in [`CreateSandbox`]. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// As in [`CreateSandbox`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,

@@ -36,6 +36,28 @@ pub struct HostStatus {
     pub store: StoreStatus,
     pub sandboxes_running: u64,
     pub sandboxes_total: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<HostMemory>,
+}
+
+/// The memory that a host has for sandboxes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HostMemory {
+    /// The memory that sandboxes use or are about to use, without their cached files.
+    pub used_bytes: u64,
+    pub free_bytes: u64,
+    /// The number of the host's sandboxes that wait in the store until a host has memory for them.
+    pub waiting: u64,
+}
+
+impl HostMemory {
+    pub fn new(used_bytes: u64, total_bytes: u64, waiting: u64) -> Self {
+        Self {
+            used_bytes,
+            free_bytes: total_bytes.saturating_sub(used_bytes),
+            waiting,
+        }
+    }
 }
 
 /// A faster way of a host. While it is off, the host takes the plain way.
@@ -60,6 +82,9 @@ pub struct HostInfo {
     pub state: String,
     pub kernel: String,
     pub memory_bytes: u64,
+    /// Absent for a host that is lost, or of a release before 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<HostMemory>,
     /// The names that a sandbox may need.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub features: Vec<String>,
@@ -118,6 +143,37 @@ pub struct Evacuation {
     /// The names of the sandboxes still on the host. If its machine stops now, other hosts restore
     /// them from their last checkpoint.
     pub remaining: Vec<String>,
+}
+
+/// Moves sandboxes from full hosts to emptier ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct RebalanceHosts {
+    /// Only lists the moves.
+    pub dry_run: bool,
+}
+
+/// The moves of a drain or of a rebalancing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MovePlan {
+    pub moves: Vec<PlannedMove>,
+    /// The sandboxes that should move, but cannot.
+    pub stays: Vec<BlockedMove>,
+}
+
+/// The move of a sandbox between two hosts, each by its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlannedMove {
+    pub sandbox: String,
+    pub from: String,
+    pub to: String,
+}
+
+/// A sandbox that stays on its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BlockedMove {
+    pub sandbox: String,
+    pub reason: String,
 }
 
 /// The state of the daemon's store.

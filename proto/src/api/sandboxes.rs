@@ -76,6 +76,13 @@ pub struct CreateSandbox {
     /// It sleeps after so many idle seconds; 0 for never. Default: that of its host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sleep_after_s: Option<u32>,
+    /// The host on which it starts, by its name or the start of its id. Default: a host with free
+    /// memory. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// If no host has free memory, waits for so many seconds, at most a day. Default: 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_s: Option<u32>,
     /// The text of its [`Annotation`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
@@ -190,6 +197,9 @@ pub struct SandboxInfo {
     /// The host of the cluster that runs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
+    /// Why it is on that host. Only the request for a single sandbox tells this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<String>,
     pub epoch: Epoch,
     /// The last committed turn.
     pub turn: TurnNo,

@@ -8,11 +8,15 @@ use prost::Message;
 use prost::encoding::{WireType, decode_key, encode_key};
 
 /// Fields that are newer than some examples. Those must read them as unset.
-const UNSET_FIELDS: [&str; 4] = [
+const UNSET_FIELDS: [&str; 8] = [
     ", restart_s: 0, forget_after_s: 0",
     ", features: []",
     ", needs: []",
     ", lacks_features: false",
+    ", is_draining: false",
+    ", load: None",
+    ", loads: []",
+    ", expected_version: None",
 ];
 
 /// Checks that each example's bytes decode to its message and back, and that every operation of

@@ -75,6 +75,14 @@ pub(crate) fn open_detour(host: &str) -> Call<Tunnel> {
     get(&["hosts", host, "detour"]).tunnel()
 }
 
+pub fn plan_drain(host: &str) -> Call<MovePlan> {
+    get(&["hosts", host, "drain"]).document()
+}
+
+pub fn rebalance_hosts(request: &RebalanceHosts) -> Call<MovePlan> {
+    post(&["hosts", "rebalance"]).json(request).work()
+}
+
 pub fn evacuate_host(host: &str, request: &EvacuateHost) -> Call<Evacuation> {
     post(&["hosts", host, "evacuate"]).json(request).work()
 }
@@ -126,6 +134,7 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
         && request.egress.is_none()
         && request.sleep_after_s.is_none()
         && request.isolation.is_none()
+        && request.host.is_none()
     {
         &["sandboxes"]
     } else {
@@ -482,9 +491,13 @@ pub fn roll_back(sandbox: &str, request: &RestoreRequest) -> Call<RestoreInfo> {
 pub fn fork_sandbox(sandbox: &str, request: &ForkRequest) -> Call<RestoreInfo> {
     let is_confined =
         request.writes.is_some() || request.egress.is_some() || request.isolation.is_some();
-    post_action(sandbox, "fork", is_confined || request.verify)
-        .json(request)
-        .work()
+    post_action(
+        sandbox,
+        "fork",
+        is_confined || request.verify || request.host.is_some(),
+    )
+    .json(request)
+    .work()
 }
 
 pub fn fork_many(sandbox: &str, request: &ForkMany) -> Call<Forks> {

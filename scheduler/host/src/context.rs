@@ -22,6 +22,7 @@ use crate::progress::Reporter;
 use crate::state::comebacks::Comebacks;
 use crate::state::lease::{FreezerLock, HostLease};
 use crate::state::limits::Limits;
+use crate::state::room::Room;
 use crate::state::state_dir::StateDir;
 use crate::store::transfer::Store;
 use crate::teams::Teams;
@@ -45,6 +46,7 @@ pub struct HostContext {
     pub(crate) compat: Compat,
     pub(crate) comebacks: Comebacks,
     pub(crate) limits: Limits,
+    pub(crate) room: Arc<Room>,
     pub(crate) disks: Arc<Disks>,
     /// The end of the last wait for a collection that freed nothing.
     pub(crate) futile_wait: parking_lot::Mutex<Option<Instant>>,

@@ -74,6 +74,7 @@ mod root;
 mod sandbox_freezer;
 mod shortcuts;
 pub mod signs_of_life;
+mod total_memory;
 mod userfault;
 pub mod vm;
 
@@ -115,6 +116,7 @@ pub use tidepool_init::PORT as INIT_PORT;
 pub use tidepool_init::WITHOUT_LOGIN;
 pub use tidepool_init::auth::Key;
 pub use tidepool_init::message::{ErrorKind, ExitStatus, JobDetails, JobInfo, SignalScope};
+pub use total_memory::TotalMemory;
 
 /// The static init program of sandboxes, built together with this crate.
 pub static INIT_BINARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/tidepool-init"));

@@ -10,6 +10,7 @@
 //!   which the caller makes durable in one batch with the applied index;
 //! - `handlers`: one function for each command;
 //! - [`placement`], [`retention`], [`expiry`], [`supervisor`], [`ShardMap`]: pure decisions;
+//! - [`failover`], `pace`, [`loads`], `host_choice`: the hosts of sandboxes, for the supervisor;
 //! - [`Command`], [`DomainScope`], [`Reply`], [`Refusal`]: the vocabulary;
 //! - [`ClusterState`], [`Layout`], [`hosts`], `records`, [`keys`], `kv`: the stored rows.
 //!
@@ -64,11 +65,15 @@ mod cluster;
 mod command;
 mod domain_scope;
 pub mod expiry;
+pub mod failover;
 mod handlers;
+mod host_choice;
 pub mod hosts;
 pub mod keys;
 mod kv;
 mod layout;
+pub mod loads;
+mod pace;
 pub mod placement;
 mod records;
 mod refusal;

@@ -1,4 +1,4 @@
-//! Leases of hosts, and the choice of a new host for sandboxes that need one.
+//! Leases of hosts, and the search for sandboxes that need a new host.
 //!
 //! The supervisor task of a store node calls [`plan`] and proposes its commands. A *run* is one
 //! life of a host's daemon; a lease belongs to one run.
@@ -15,11 +15,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, Host, HostState, LEASE, LeaveSandbox};
+use tidepool_proto::placement::{PlaceSandboxes, Placement, derive_ticket};
 use tidepool_proto::{HostId, HostRun};
 
 use crate::bugs::{self, Bug};
 use crate::command::op::{self, Op};
+use crate::failover::{Failovers, Orphan};
+use crate::host_choice::Candidate;
 use crate::hosts::{host_state, read_id};
+use crate::loads::Loads;
 
 /// Time beyond the end of a lease before its host counts as lost: clocks run at different rates.
 const CLOCK_DRIFT: Duration = Duration::from_millis(100);
@@ -32,15 +36,23 @@ const SILENCE_GRACE: Duration = Duration::from_millis(700);
 /// After an outage of the store or of all hosts, each host has this long to come back for its
 /// sandboxes.
 const RETURN_GRACE: Duration = Duration::from_secs(15);
+/// A host that falls silent during a recovery has this much longer: the recovery may be the cause.
+const RECOVERY_GRACE: Duration = Duration::from_secs(10);
 /// A leader whose passes are further apart than this was held up, and so were the renewals.
 const MAX_PASS_GAP: Duration = Duration::from_millis(600);
 /// How long a sandbox that every host refused waits until the first of them tries again.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// A pass sees about so many sandboxes of all lost hosts together, however many those have.
+const PASS_SANDBOXES: usize = 1024;
+/// It sees at least so many of each.
+const MIN_PAGE: usize = 8;
 
 /// The leases that a leader of the meta group gave, and the sandboxes that no host takes. Time is
 /// any clock that never goes back.
 #[derive(Debug, Default)]
 pub struct Leases {
+    pub loads: Loads,
+    pub failovers: Failovers,
     term: u64,
     takeover: Takeover,
     /// The run of each host and its last renewal, or the moment at which [`plan`] saw it begin.
@@ -168,18 +180,28 @@ impl Leases {
         if *known_run != run {
             (*known_run, *renewed) = (run, now);
         }
-        let has_expired =
-            now > *renewed + LEASE + CLOCK_DRIFT + Duration::from_secs(host.restart_s.into());
+        let renewed = *renewed;
+        let restart = Duration::from_secs(host.restart_s.into());
+        let has_expired = now > self.find_expiry(host, renewed) + restart;
         if has_expired {
             self.lost.insert(run);
         }
         has_expired
     }
 
+    /// Returns the time at which a host counts as lost, if `renewed` stays its last renewal.
+    fn find_expiry(&self, host: &Host, renewed: Duration) -> Duration {
+        let grace = match self.failovers.find_backlog_start(&host.domain) {
+            Some(start) if renewed >= start => RECOVERY_GRACE,
+            _ => Duration::ZERO,
+        };
+        renewed + LEASE + CLOCK_DRIFT + grace
+    }
+
     /// Returns the time at which the first lease of the fleet expires, unless it is renewed.
     pub fn find_next_expiry(&self, fleet: &Fleet) -> Option<Duration> {
-        let renewals = list_lease_holders(fleet).filter_map(|id| self.renewed.get(&id));
-        renewals.map(|(_, at)| *at + LEASE + CLOCK_DRIFT).min()
+        let find = |(id, host)| Some(self.find_expiry(host, self.renewed.get(&id)?.1));
+        list_lease_holders(fleet).filter_map(find).min()
     }
 
     /// Lists all hosts that will probably be lost soon, if one of them was not listed before.
@@ -188,7 +210,8 @@ impl Leases {
             return Vec::new();
         }
         let is_silent = |id: &HostId| self.renewed.get(id).is_some_and(|r| now > r.1 + SILENCE);
-        let silent: Vec<HostId> = list_lease_holders(fleet).filter(is_silent).collect();
+        let holders = list_lease_holders(fleet).map(|(id, _)| id);
+        let silent: Vec<HostId> = holders.filter(is_silent).collect();
         if silent.iter().all(|id| self.silent.contains(id)) {
             return Vec::new();
         }
@@ -198,9 +221,42 @@ impl Leases {
 
     /// Returns whether a host has renewed its lease lately. During the grace of a cold start, the
     /// time of a host that has not renewed yet lies in the future.
-    fn is_heard(&self, host: HostId, now: Duration) -> bool {
+    pub fn is_heard(&self, host: HostId, now: Duration) -> bool {
         let renewed = self.renewed.get(&host);
         renewed.is_some_and(|(_, at)| (*at..=*at + SILENCE).contains(&now))
+    }
+
+    fn list_candidates<'a>(
+        &self,
+        fleet: &'a Fleet,
+        domain: &str,
+        now: Duration,
+    ) -> Vec<Candidate<'a>> {
+        let hosts = fleet.hosts.iter().filter(|host| host.domain == domain);
+        (self.loads).list_candidates(hosts, &fleet.load, |id| self.is_heard(id, now), now)
+    }
+
+    /// Answers a host's request for placements, among the hosts of its domain.
+    pub fn place(
+        &mut self,
+        fleet: &Fleet,
+        asked: &PlaceSandboxes,
+        now: Duration,
+    ) -> Vec<Placement> {
+        for demand in asked.demands.iter().filter(|_| !asked.is_dry_run) {
+            self.loads.cancel_booking(demand.ticket);
+        }
+        let domain = find_host(fleet, &asked.host).map(|asker| &asker.domain);
+        let Some(domain) = domain else {
+            return self.loads.place(asked, Vec::new(), 0, now).0;
+        };
+        let candidates = self.list_candidates(fleet, domain, now);
+        let free = self.failovers.count_free(domain, &candidates, now);
+        let (placements, must_wait) = self.loads.place(asked, candidates, free, now);
+        if must_wait {
+            self.failovers.note_wait(domain, now);
+        }
+        placements
     }
 
     /// Notes the domains in which no host has a lease, and forgets old outages.
@@ -254,9 +310,10 @@ impl Leases {
 #[derive(Debug, Default)]
 pub struct Fleet {
     pub hosts: Vec<Host>,
-    /// The number of sandboxes on each host.
+    /// The number of sandboxes on each host that sends no reports.
     pub load: BTreeMap<HostId, usize>,
-    /// Wanted assignments without a holder, and all whose holder or leaving host is not active.
+    /// Wanted assignments without a holder, and those whose holder or leaving host is not active.
+    /// Of a host with many, a part is enough, if each pass has another one.
     pub displaced: Vec<Assignment>,
 }
 
@@ -264,6 +321,13 @@ pub struct Fleet {
 pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
     leases.take_over(fleet, now);
     leases.forget_obsolete(fleet);
+    leases.loads.forget_obsolete(&fleet.hosts, now);
+    for (id, host) in list_lease_holders(fleet) {
+        if !leases.is_heard(id, now) {
+            leases.failovers.note_silence(&host.domain, now);
+        }
+    }
+    leases.failovers.forget_obsolete(now);
     leases.note_outages(fleet, now);
     let mut commands = Vec::new();
     for host in &fleet.hosts {
@@ -275,13 +339,16 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
         // A later call reassigns their sandboxes, once the hosts are recorded as lost.
         return commands;
     }
-    let mut load = fleet.load.clone();
-    for assignment in &fleet.displaced {
-        commands.extend(release_from_lost(fleet, assignment));
-        if let Some((command, host)) = reassign_sandbox(fleet, &load, assignment, leases, now) {
-            *load.entry(host).or_default() += 1;
-            commands.push(command);
+    let displaced = fleet.displaced.iter();
+    commands.extend(displaced.filter_map(|assignment| release_from_lost(fleet, assignment)));
+    for (domain, orphans) in list_orphans(fleet, leases, now) {
+        for orphan in &orphans {
+            // An earlier command for this sandbox was lost or refused.
+            (leases.loads).cancel_booking(derive_ticket(&orphan.assignment.sandbox));
         }
+        let candidates = leases.list_candidates(fleet, domain, now);
+        let assigned = (leases.failovers).assign(orphans, candidates, &mut leases.loads, now);
+        commands.extend(assigned.into_iter().map(build_assignment));
     }
     for host in fleet
         .hosts
@@ -294,25 +361,28 @@ pub fn plan(fleet: &Fleet, leases: &mut Leases, now: Duration) -> Vec<Op> {
     commands
 }
 
-/// Returns the hosts that [`plan`] would choose for the displaced sandboxes, with their ids.
-pub fn foresee_successors(fleet: &Fleet) -> Vec<(HostId, Bytes)> {
-    let mut load = fleet.load.clone();
-    let is_held = |a: &&Assignment| a.wanted && !a.holder.is_empty() && a.leaving.is_empty();
-    let choose = |assignment: &Assignment| {
-        let host = choose_emptiest(&list_candidates(fleet, assignment), &load, assignment)?;
-        *load.entry(host).or_default() += 1;
-        Some((host, assignment.sandbox.clone()))
-    };
-    let held = fleet.displaced.iter().filter(is_held);
-    held.filter_map(choose).collect()
+/// Returns the hosts that [`plan`] would choose for the first displaced sandboxes, with their ids.
+pub fn foresee_successors(
+    fleet: &Fleet,
+    leases: &mut Leases,
+    now: Duration,
+) -> Vec<(HostId, Bytes)> {
+    leases.failovers.forget_expected();
+    let mut successors = Vec::new();
+    for (domain, mut orphans) in list_orphans(fleet, leases, now) {
+        orphans.retain(|o| !o.assignment.holder.is_empty() && o.assignment.leaving.is_empty());
+        let candidates = leases.list_candidates(fleet, domain, now);
+        successors.extend(leases.failovers.foresee(orphans, candidates, &leases.loads));
+    }
+    successors
 }
 
 /// Lists the hosts that are expected to renew a lease.
-fn list_lease_holders(fleet: &Fleet) -> impl Iterator<Item = HostId> {
+fn list_lease_holders(fleet: &Fleet) -> impl Iterator<Item = (HostId, &Host)> {
     let holders = (fleet.hosts.iter()).filter(|host| host_state(Some(host)).has_lease());
     holders
         .filter(|host| !host.is_restarting())
-        .filter_map(|host| read_id(&host.id))
+        .filter_map(|host| Some((read_id(&host.id)?, host)))
 }
 
 fn declare_lost(host: &Host) -> Op {
@@ -345,92 +415,64 @@ fn release_from_lost(fleet: &Fleet, assignment: &Assignment) -> Option<Op> {
     })
 }
 
-/// Gives a wanted sandbox to another host, unless its holder is active.
-fn reassign_sandbox(
-    fleet: &Fleet,
-    load: &BTreeMap<HostId, usize>,
-    assignment: &Assignment,
+/// Returns how many sandboxes a pass needs to see of each of so many hosts that displace theirs.
+pub fn choose_page_size(hosts: usize) -> usize {
+    (PASS_SANDBOXES / hosts.max(1)).max(MIN_PAGE)
+}
+
+/// Returns whether the supervisor has to find other holders for the sandboxes of a host.
+pub fn displaces_sandboxes(host: &Host) -> bool {
+    match host_state(Some(host)) {
+        HostState::Active => false,
+        // Only the host knows the size and the processes of its sandboxes.
+        HostState::Draining => !host.knows_placement(),
+        HostState::Lost | HostState::Removed => true,
+    }
+}
+
+/// Lists the wanted sandboxes that need another holder, by domain.
+fn list_orphans<'a>(
+    fleet: &'a Fleet,
     leases: &mut Leases,
     now: Duration,
-) -> Option<(Op, HostId)> {
-    let holder = find_host(fleet, &assignment.holder);
-    let reason = match holder.map(|host| (host_state(Some(host)), &host.name)) {
-        Some((HostState::Active, _)) => return None,
-        // The first host that is back must not get all sandboxes.
-        Some((HostState::Lost, _)) if leases.outages.contains_key(&assignment.domain) => {
-            return None;
-        }
-        Some((state, name)) => Assignment::describe_displacement(name, state),
-        None => assignment.reason.clone(),
-    };
-    if !assignment.wanted || bugs::is_armed(Bug::NoFailover) {
-        return None;
+) -> BTreeMap<&'a str, Vec<Orphan<'a>>> {
+    let mut by_domain = BTreeMap::<_, Vec<_>>::new();
+    let is_wanted = |a: &&Assignment| a.wanted && !bugs::is_armed(Bug::NoFailover);
+    for assignment in fleet.displaced.iter().filter(is_wanted) {
+        let holder = find_host(fleet, &assignment.holder);
+        let has_had_outage = leases.outages.contains_key(&assignment.domain);
+        let reason = match holder.map(|host| (host, host_state(Some(host)))) {
+            Some((host, _)) if !displaces_sandboxes(host) => continue,
+            // The first host that is back must not get all sandboxes.
+            Some((_, HostState::Lost)) if has_had_outage => continue,
+            Some((host, state)) => Assignment::describe_displacement(&host.name, state),
+            None => assignment.reason.clone(),
+        };
+        let is_free = assignment.holder.is_empty();
+        let orphan = Orphan {
+            assignment,
+            origin: match is_free {
+                true => find_host(fleet, &assignment.origin),
+                false => holder,
+            },
+            reason,
+            may_retry: is_free && leases.may_retry(assignment, now),
+        };
+        let domain = assignment.domain.as_str();
+        by_domain.entry(domain).or_default().push(orphan);
     }
-    let candidates = list_candidates(fleet, assignment);
-    let target = choose_emptiest(&candidates, load, assignment).or_else(|| {
-        let may_retry = leases.may_retry(assignment, now);
-        may_retry.then(|| find_first_refusal(&candidates, assignment))?
-    })?;
-    // The target may be lost next. A new assignment would then end an intact instance in vain.
-    if !leases.is_heard(target, now) {
-        return None;
-    }
-    let command = Op::AssignSandbox(op::AssignSandbox {
-        sandbox: assignment.sandbox.clone(),
+    by_domain
+}
+
+fn build_assignment((orphan, target): (Orphan<'_>, HostId)) -> Op {
+    Op::AssignSandbox(op::AssignSandbox {
+        sandbox: orphan.assignment.sandbox.clone(),
         host: Bytes::copy_from_slice(&target.0),
-        reason,
+        reason: orphan.reason,
         only_free: false,
-        expected_version: Some(assignment.version),
+        expected_version: Some(orphan.assignment.version),
         needs: Vec::new(),
-    });
-    Some((command, target))
-}
-
-/// A host that may take a sandbox.
-struct Candidate {
-    id: HostId,
-    /// It differs from the last holder, so it can take only some checkpoints.
-    is_unlike: bool,
-}
-
-/// Lists the hosts that can take a sandbox, whether they refused it or not.
-fn list_candidates(fleet: &Fleet, assignment: &Assignment) -> Vec<Candidate> {
-    let origin = match assignment.holder.is_empty() {
-        true => &assignment.origin,
-        false => &assignment.holder,
-    };
-    let origin = find_host(fleet, origin);
-    let fits = |host: &&Host| host.takes_sandboxes() && assignment.fits(host, origin);
-    let describe = |host: &Host| {
-        Some(Candidate {
-            id: read_id(&host.id)?,
-            is_unlike: origin.is_some_and(|origin| !host.can_restore_from(origin)),
-        })
-    };
-    let hosts = fleet.hosts.iter().filter(fits);
-    hosts.filter_map(describe).collect()
-}
-
-/// Chooses the host with the fewest sandboxes among those that did not refuse this one. Hosts like
-/// the last holder come first.
-fn choose_emptiest(
-    candidates: &[Candidate],
-    load: &BTreeMap<HostId, usize>,
-    assignment: &Assignment,
-) -> Option<HostId> {
-    // Refusals count only while the sandbox has no holder.
-    let refused = |host: &HostId| {
-        assignment.holder.is_empty() && assignment.refusals().any(|id| id == host.0)
-    };
-    let willing = candidates.iter().filter(|host| !refused(&host.id));
-    let rank = |host: &&Candidate| (host.is_unlike, *load.get(&host.id).unwrap_or(&0), host.id);
-    willing.min_by_key(rank).map(|host| host.id)
-}
-
-/// Finds the host whose refusal is the oldest. The cause of the refusal may be gone by now.
-fn find_first_refusal(candidates: &[Candidate], assignment: &Assignment) -> Option<HostId> {
-    let mut refusals = assignment.refusals().filter_map(read_id);
-    refusals.find(|id| candidates.iter().any(|host| host.id == *id))
+    })
 }
 
 #[cfg(test)]
@@ -538,7 +580,7 @@ mod tests {
         assert_eq!(leases.take_newly_silent(&fleet, SECOND * 3), []);
         fleet.hosts[0] = host(1, HostState::Lost);
         fleet.displaced = vec![assignment(1)];
-        let foreseen = foresee_successors(&fleet);
+        let foreseen = foresee_successors(&fleet, &mut leases, SECOND * 3);
         assert_eq!(foreseen, [(HostId([2; 16]), assignment(1).sandbox)]);
         assert_eq!(target_of(&plan(&fleet, &mut leases, SECOND * 4)), None);
         assert!(leases.renew(HostId([2; 16]), HostRun([2; 16]), SECOND * 4));

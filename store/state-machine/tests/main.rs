@@ -6,5 +6,6 @@ mod domains;
 mod gc;
 mod hosts;
 mod model;
+mod placement;
 mod retention;
 mod splits;

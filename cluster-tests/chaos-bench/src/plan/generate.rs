@@ -3,7 +3,9 @@
 
 use tidepool_cluster_tests::random::Random;
 
-use super::script::{Action, Fault, Operation, SANDBOXES, Script, Setup, Step, Version};
+use super::script::{
+    Action, Fault, Operation, SANDBOXES, SMALL_MEMORY, Script, Setup, Step, Version,
+};
 
 /// Operations with their weights. Every seed has these.
 const BASICS: &[(Operation, u64)] = &[
@@ -183,13 +185,47 @@ const RECOVERIES: &[Operation] = &[
 /// Draws later additions apart, so that a seed keeps the steps that found the faults of a release.
 pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: Version) -> Script {
     let mut script = draw_basic_script(seed, length, fault_weight);
+    let is_mixed = version >= Version::V0_5 && script.setup.hosts > 1 && seed % 4 == 2;
+    let version = if is_mixed { Version::V0_4 } else { version };
     if version >= Version::V0_4 {
         add_options_of_0_4(&mut script.setup, seed);
         add_steps_of_0_4(&mut script.steps, seed);
         add_sequences(&mut script.steps, seed);
     }
     script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;
+    if is_mixed {
+        script.setup.is_mixed = true;
+        // Release 0.4.0 is known to fail under this fault.
+        (script.steps)
+            .retain(|step| step.operation != Operation::Fault(Fault::WriteBackToFullDisk));
+    }
+    if version >= Version::V0_5 {
+        add_placement(&mut script, seed);
+    }
     script
+}
+
+/// Each second cluster gets so little memory that guests can overfill a host.
+fn add_placement(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(8) ^ 2);
+    let has_vms = setup.host_options.iter().any(|o| o.starts_with("--vm-"));
+    if setup.hosts > 1 && !has_vms && random.one_in(2) {
+        (setup.host_options).retain(|option| !option.starts_with("--total-memory"));
+        setup.host_options.push(SMALL_MEMORY.into());
+    }
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        for operation in [Operation::Rebalance, Operation::Overfill] {
+            if random.one_in(if is_fault { 8 } else { 200 }) {
+                steps.push(Step {
+                    operation,
+                    seed: random.number() as u32,
+                    ..step
+                });
+            }
+        }
+    }
 }
 
 fn draw_basic_script(seed: u64, length: usize, fault_weight: u64) -> Script {
@@ -307,6 +343,7 @@ fn draw_setup(random: &mut Random) -> Setup {
         store_nodes,
         has_bucket: false,
         verifies: false,
+        is_mixed: false,
         host_options,
         sandbox_options,
     }

@@ -10,6 +10,11 @@ use serde::{Deserialize, Serialize};
 /// The most sandboxes at one time.
 pub(crate) const SANDBOXES: usize = 3;
 
+/// The commit of the older hosts in a mixed cluster.
+pub(crate) const MIXED_RELEASE: &str = "48473922";
+/// The option with which three guests overfill a host.
+pub(crate) const SMALL_MEMORY: &str = "--total-memory=160MiB";
+
 /// The version of the programs under test. A script draws only the features that it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Version {
@@ -47,6 +52,9 @@ pub(crate) struct Setup {
     /// Restores, rollbacks and forks check all contents before they start.
     #[serde(default)]
     pub(crate) verifies: bool,
+    /// Each second host runs release 0.4.0, and the script keeps to the features of that.
+    #[serde(default)]
+    pub(crate) is_mixed: bool,
     pub(crate) host_options: Vec<String>,
     /// The options of `sandbox create` for each place.
     pub(crate) sandbox_options: [Vec<String>; SANDBOXES],
@@ -101,6 +109,10 @@ pub(crate) enum Operation {
     Backup,
     RestoreBackup,
     Drain,
+    /// Creates sandboxes on a named host, and evens out the hosts.
+    Rebalance,
+    /// Lets sandboxes on a named host outgrow its memory.
+    Overfill,
     Grow,
     ReplaceHost,
     /// Waits for the end of the fault under way.

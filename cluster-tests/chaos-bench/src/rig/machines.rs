@@ -14,7 +14,7 @@ use tidepool_model_server::server::Behavior;
 
 use super::e2b::{E2B_KEY, E2B_PORT};
 use super::machine::Machine;
-use crate::plan::script::{Setup, Version};
+use crate::plan::script::{MIXED_RELEASE, Setup, Version};
 
 pub(crate) const HOST_PORT: u16 = 7440;
 const STORE_PORT: u16 = 7480;
@@ -149,7 +149,9 @@ impl Machines {
         let netns = self.network().open(number).expect("a namespace");
         let mut machine = Machine::new(number, netns, options);
         let (name, host) = (machine.name(), &mut machine.host);
-        host.use_release(self.release.as_ref());
+        let is_older = self.setup.is_mixed && number.is_multiple_of(2);
+        let older = is_older.then(|| Release::find(MIXED_RELEASE));
+        host.use_release(older.as_ref().or(self.release.as_ref()));
         host.add_option("--host-name", name);
         host.add_option("--lazy-memory-from", "1MiB");
         // The namespace has no way to a proxy of the real machine.

@@ -276,6 +276,23 @@ static int add_typed_numbers(void) {
     return 0;
 }
 
+// Leaves a process with so many MiB behind. With 0, fails unless that process lives.
+static int hog_memory(long mib) {
+    FILE *note = fopen("/hog", mib ? "w" : "r");
+    int pid, ready[2];
+    if (!note) err(1, "/hog");
+    if (!mib) return fscanf(note, "%d", &pid) != 1 || kill(pid, 0);
+    must(pipe(ready), "pipe");
+    if (!(pid = detach(ready[1]))) {
+        static uint64_t *volatile held;
+        fill(held = malloc(mib << 20), mib << 17, mib);
+        for (close(ready[1]);;) pause();
+    }
+    close(ready[1]);
+    must(read(ready[0], content, 1), "read");
+    return fprintf(note, "%d", pid) < 0 || fclose(note);
+}
+
 static void act(const char *file) {
     int exists = !access(file, F_OK);
     if (is("write")) write_version(file, asked.version);
@@ -300,7 +317,8 @@ static void act(const char *file) {
 
 int main(int argc, char **argv) {
     if (argc == 2 && !strcmp(argv[1], "add")) return add_typed_numbers();
-    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION | chaos add");
+    if (argc == 3 && !strcmp(argv[1], "hog")) return hog_memory(atol(argv[2]));
+    if (argc != 4) errx(2, "usage: chaos ACTION SLOT VERSION | chaos add | chaos hog MIB");
     snprintf(asked.action, sizeof asked.action, "%s", argv[1]);
     asked.slot = atol(argv[2]) % SLOTS, asked.version = atol(argv[3]);
     signal(SIGPIPE, SIG_IGN);

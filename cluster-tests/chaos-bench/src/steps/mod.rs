@@ -7,6 +7,7 @@ mod history;
 pub(crate) mod hosts;
 mod images;
 mod life;
+mod placement;
 mod secret;
 pub(crate) mod store;
 mod teams;
@@ -17,7 +18,7 @@ use tidepool_cluster_tests::random::Random;
 use tidepool_proto::api::SandboxState::{Dead, Paused, Running};
 
 use crate::plan::model::Sandbox;
-use crate::plan::script::{Action, Fault, Operation, SANDBOXES, Step};
+use crate::plan::script::{Action, Fault, Operation, SANDBOXES, SMALL_MEMORY, Step};
 use crate::rig::faults;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
@@ -43,7 +44,7 @@ pub(crate) fn take_step(world: &mut World, step: Step) -> Checked<bool> {
     // A killed sandbox is neither paused nor running, and a backup would keep that.
     let needs_life = matches!(
         step.operation,
-        Operation::Pause | Operation::Backup | Operation::Drain
+        Operation::Pause | Operation::Backup | Operation::Drain | Operation::Overfill
     );
     // Without any space on its host, a sandbox's write may fail halfway.
     let needs_space = step.operation != Operation::Turn(Action::Read);
@@ -104,7 +105,8 @@ fn applies(world: &World, step: Step) -> bool {
         Operation::Stop => sandbox.phase != Dead,
         Operation::Rollback => sandbox.phase != Paused,
         Operation::Move | Operation::Drain => is_cluster && sandbox.phase != Dead,
-        Operation::ReplaceHost => is_cluster,
+        Operation::ReplaceHost | Operation::Rebalance => is_cluster,
+        Operation::Overfill => world.setup.host_options.iter().any(|o| o == SMALL_MEMORY),
         Operation::Grow => is_cluster && hosts::find_free_number(world).is_some(),
         Operation::RestoreBackup => world.backup.contains_key(&step.place),
         Operation::Fault(Fault::KillInit | Fault::KillHelper) => world
@@ -164,6 +166,8 @@ fn dispatch(
         Operation::RestoreBackup => store::restore_backup(world, place),
         Operation::Move => lend(world, place, hosts::move_sandbox),
         Operation::Drain => hosts::drain_holder(world, place),
+        Operation::Rebalance => placement::rebalance_guests(world, place),
+        Operation::Overfill => placement::overfill_holder(world, place),
         Operation::Grow => hosts::add_host(world),
         Operation::ReplaceHost => hosts::replace_holder(world, place),
         Operation::Settle => Ok(()),

@@ -7,7 +7,8 @@ use serde::Serialize;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::{
-    ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts, SandboxInfo,
+    ChangeHost, EvacuateHost, HostChange, HostInfo, InviteHosts, MovePlan, RebalanceHosts,
+    SandboxInfo,
 };
 
 use crate::client::Client;
@@ -30,6 +31,15 @@ struct ChangedHost {
     token: Option<String>,
 }
 
+/// The result of a drain's dry run.
+#[derive(Debug, Serialize)]
+struct DrainPreview {
+    #[serde(flatten)]
+    change: HostChange,
+    #[serde(flatten)]
+    plan: Option<MovePlan>,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
     /// Show the kernel, eBPF probes, runc, CRIU and store of this host
@@ -47,14 +57,14 @@ pub(crate) enum HostCommand {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
         uses: u32,
     },
-    /// Move all sandboxes of a host to others
+    /// Close a host to new sandboxes, and move all that fit other hosts
     Drain {
         /// Name of the host, or the start of its id
         host: String,
         /// Let the host take sandboxes again
         #[arg(long)]
         undo: bool,
-        /// Only print the warnings about lowered redundancy and unsaved processes
+        /// Only print the moves, and warn of sandboxes that would stay or lose their processes
         #[arg(long, conflicts_with = "undo")]
         dry_run: bool,
     },
@@ -66,6 +76,12 @@ pub(crate) enum HostCommand {
         /// Time until the machine is taken away, such as 90s
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         deadline: Duration,
+    },
+    /// Move sandboxes from full hosts to emptier ones
+    Rebalance {
+        /// Only print the moves
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Remove a lost host and its store node, and print a join token for the new machine
     Replace {
@@ -95,6 +111,7 @@ pub(crate) async fn run(command: HostCommand, client: &Client, ui: Ui) -> Result
         HostCommand::Evacuate { host, deadline } => {
             evacuate_host(client, ui, &host, deadline).await
         }
+        HostCommand::Rebalance { dry_run } => rebalance_hosts(client, ui, dry_run).await,
         HostCommand::Remove { host } => change_host(client, ui, &host, "removed").await,
     }
 }
@@ -109,6 +126,9 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
             left("STATE"),
             right("SANDBOXES"),
             right("MEMORY"),
+            right("USED"),
+            right("FREE"),
+            right("WAITING"),
             left("KERNEL"),
             left("FEATURES"),
         ];
@@ -121,6 +141,9 @@ async fn list_hosts(client: &Client, ui: Ui) -> Result<(), Failure> {
                 human::escape(&h.state),
                 h.sandboxes.to_string(),
                 human::size(h.memory_bytes),
+                h.memory.map_or("-".into(), |m| human::size(m.used_bytes)),
+                h.memory.map_or("-".into(), |m| human::size(m.free_bytes)),
+                h.memory.map_or("-".into(), |m| m.waiting.to_string()),
                 human::escape(&h.kernel),
                 human::escape(&h.features.join(",")),
             ]
@@ -199,10 +222,19 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
         _ => None,
     };
     let mut warnings = Vec::from_iter(warning);
+    let mut plan = None;
     if let Some(drained) = meant.iter().find(|host| host.sandboxes > 0) {
         let mut sandboxes = client.ask(&calls::list_sandboxes()).await?;
         sandboxes.retain(|sandbox| sandbox.host.as_ref() == Some(&drained.name));
         warnings.extend(sandboxes.iter().filter_map(describe_drain_risk));
+        // A host of an older release reports no memory, and has no plan.
+        if drained.memory.is_some() {
+            match client.ask(&calls::plan_drain(&drained.id)).await {
+                Ok(found) => warnings.extend(describe_stays(plan.insert(found))),
+                Err(e) if dry_run => return Err(e),
+                Err(_) => warnings.push(format!("{name} does not tell which sandboxes will stay")),
+            }
+        }
     }
     warnings.iter().for_each(|warning| ui.warn(warning));
     if dry_run && meant.is_empty() {
@@ -214,9 +246,38 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
             warnings,
             ..HostChange::default()
         };
-        return ui.print_result(&change, || format!("{name} is unchanged"));
+        let preview = DrainPreview { change, plan };
+        return ui.print_result(&preview, || {
+            let moves = preview.plan.as_ref().map(|plan| describe_moves(plan, true));
+            format!("{}{name} is unchanged", moves.unwrap_or_default())
+        });
     }
     change_host(client, ui, host, "draining").await
+}
+
+fn describe_stays(plan: &MovePlan) -> Vec<String> {
+    let texts = (plan.stays.iter()).map(|s| format!("sandbox {} stays: {}", s.sandbox, s.reason));
+    texts.map(|text| human::escape(&text)).collect()
+}
+
+/// Describes each move on a line of its own.
+fn describe_moves(plan: &MovePlan, is_dry_run: bool) -> String {
+    let verb = if is_dry_run { "would move" } else { "moved" };
+    let texts =
+        (plan.moves.iter()).map(|m| format!("{} {verb} from {} to {}", m.sandbox, m.from, m.to));
+    texts.map(|text| human::escape(&text) + "\n").collect()
+}
+
+async fn rebalance_hosts(client: &Client, ui: Ui, dry_run: bool) -> Result<(), Failure> {
+    let call = calls::rebalance_hosts(&RebalanceHosts { dry_run });
+    let plan = client.ask(&call).await?;
+    for stay in describe_stays(&plan) {
+        ui.warn(&stay);
+    }
+    ui.print_result(&plan, || {
+        let count = human::count(plan.moves.len() as u64, "move", "moves");
+        format!("{}{count}", describe_moves(&plan, dry_run))
+    })
 }
 
 /// Warns of a sandbox whose last turn could not save its processes.

@@ -75,6 +75,9 @@ pub(crate) struct ForkArgs {
     /// `container` or `vm`. If this differs from the parent's isolation, you must add --files-only
     #[arg(long, value_name = "KIND", conflicts_with = "count")]
     isolation: Option<Isolation>,
+    /// Start it on this host [default: that of its parent, while that has free memory]
+    #[arg(long, value_name = "HOST", value_parser = parse_not_empty, conflicts_with = "count")]
+    host: Option<String>,
     /// The treatment of the fork's writes to the outside [default: that of its parent]
     #[arg(long, value_enum, value_name = "MODE")]
     writes: Option<WritesOption>,
@@ -172,6 +175,7 @@ pub(crate) async fn fork(args: ForkArgs, client: &Client, ui: Ui) -> Result<(), 
     let request = ForkRequest {
         name: args.new_name,
         isolation: args.isolation,
+        host: args.host,
         writes: args.writes.map(Into::into),
         checkpoint: args.checkpoint,
         files_only: args.parts.files_only,

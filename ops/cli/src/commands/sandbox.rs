@@ -177,6 +177,12 @@ pub(crate) struct SandboxOptions {
     /// the host's `sleep-after`]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     sleep_after: Option<u32>,
+    /// Start it on this host, by its name or the start of its id [default: one with free memory]
+    #[arg(long, value_name = "HOST", value_parser = parse_not_empty)]
+    host: Option<String>,
+    /// If no host has free memory, wait up to this time, such as 5m [default: fail at once]
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    wait: Option<u32>,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
@@ -236,6 +242,8 @@ impl SandboxOptions {
             isolation: self.isolation,
             needs: self.need,
             sleep_after_s: self.sleep_after,
+            host: self.host,
+            wait_s: self.wait,
             ..CreateSandbox::default()
         }
     }
@@ -469,6 +477,9 @@ fn describe(s: &SandboxInfo) -> String {
             text += &format!("\nnot restored: {}", human::escape(why));
         }
         rows.push(("last death", text));
+    }
+    if let Some(why) = &s.placement {
+        rows.push(("placement", human::escape(why)));
     }
     if let Some(why) = &s.stranded {
         rows.push(("runs nowhere", human::escape(why)));

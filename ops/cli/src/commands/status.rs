@@ -2,9 +2,9 @@
 
 use clap::{Args, ValueEnum};
 use tidepool_host_client::calls;
-use tidepool_proto::api::HostStatus;
 use tidepool_proto::api::health::{Condition, HealthState, Severity};
 use tidepool_proto::api::store::UpkeepStatus;
+use tidepool_proto::api::{HostMemory, HostStatus};
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -77,6 +77,21 @@ fn describe_space(upkeep: &UpkeepStatus) -> String {
         None => "no steady growth".to_owned(),
     };
     format!("{} free; {forecast}", human::size(upkeep.free_bytes))
+}
+
+fn describe_memory(memory: HostMemory) -> String {
+    let (used, free) = (
+        human::size(memory.used_bytes),
+        human::size(memory.free_bytes),
+    );
+    let waiting = match memory.waiting {
+        0 => String::new(),
+        count => format!(
+            "; {}",
+            human::count(count, "sandbox waits", "sandboxes wait")
+        ),
+    };
+    format!("{used} used by sandboxes, {free} free{waiting}")
 }
 
 fn describe_upkeep(upkeep: &UpkeepStatus) -> String {
@@ -176,6 +191,7 @@ fn describe(s: &HostStatus) -> String {
                 }
             ),
         ),
+        ("memory", s.memory.map(describe_memory).unwrap_or_default()),
         ("health", judge_health(s).name().to_owned()),
         ("critical", describe_conditions(s, Severity::Critical)),
         ("warnings", describe_conditions(s, Severity::Warning)),

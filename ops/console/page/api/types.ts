@@ -59,6 +59,7 @@ export interface Host {
   addr: string;
   state: string;
   memory_bytes: number;
+  memory?: { used_bytes: number; free_bytes: number; waiting: number };
   sandboxes: number;
 }
 

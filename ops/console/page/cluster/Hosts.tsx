@@ -55,6 +55,9 @@ function Tile({ host, node }: { host: Host; node?: StoreNode }) {
   const free = host.state === "lost" ? undefined : node?.free_bytes;
   const facts = [
     host.memory_bytes > 0 && `${formatBytes(host.memory_bytes)} memory`,
+    host.memory && `${formatBytes(host.memory.used_bytes)} used`,
+    host.memory && `${formatBytes(host.memory.free_bytes)} free`,
+    host.memory?.waiting && `${host.memory.waiting} waiting`,
     free !== undefined && `${formatBytes(free)} disk free`,
   ];
   return (

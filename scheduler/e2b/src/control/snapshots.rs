@@ -61,6 +61,7 @@ pub(super) async fn create_snapshot(
         isolation: None,
         egress: None,
         writes: None,
+        host: None,
         annotation: record.encode(),
         key: generate_id(),
     };

@@ -45,11 +45,12 @@ async fn fork_sandbox(
     Json(request): Json<ForkRequest>,
 ) -> Response {
     stream_work(|report| async move {
-        let parent = host.sandboxes.find_or_learn(&name).await;
-        let made = fork::fork_sandbox(&host, &name, request, report).await?;
-        if let Some(parent) = parent.ok().filter(|_| !actor.is_peer) {
-            host.events.record(actor.forked(&parent, &made)).await;
+        if actor.is_peer {
+            return fork::fork_sandbox(&host, &name, request, report).await;
         }
+        let parent = host.sandboxes.find_or_learn(&name).await?;
+        let made = forks::fork_anywhere(&host, &parent, request, &report).await?;
+        host.events.record(actor.forked(&parent, &made)).await;
         Ok(made)
     })
 }

@@ -15,6 +15,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use super::responses::{LINES, stream_work, upgrade_to_tunnel};
 use crate::cluster::evacuation::leave_machine;
+use crate::cluster::rebalance;
 use crate::daemon::Daemon;
 use crate::error::{HostError, Result};
 use crate::membership::peers::FORWARDED;
@@ -29,7 +30,9 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Daemon>> {
         .routes(routes!(give_key))
         .routes(routes!(open_detour))
         .routes(routes!(change_host))
+        .routes(routes!(plan_drain))
         .routes(routes!(evacuate_host))
+        .routes(routes!(rebalance_hosts))
         .routes(routes!(move_sandbox))
 }
 
@@ -138,6 +141,46 @@ async fn change_host(
     let event = event.on_host(&which).with("state", &request.state);
     daemon.host.events.record(event).await;
     Ok(Json(change))
+}
+
+/// Tells where a drain of a host would move its sandboxes now, and which ones would stay.
+#[utoipa::path(
+    get, path = "/v1/hosts/{host}/drain", tag = "hosts",
+    responses((status = 200, body = MovePlan)),
+)]
+async fn plan_drain(
+    State(daemon): WithDaemon,
+    Path(which): Path<String>,
+) -> Result<Json<MovePlan>> {
+    daemon.fleet()?.plan_drain(&which).await.map(Json)
+}
+
+/// Moves sandboxes from full hosts to emptier ones.
+///
+/// Sandboxes with host directories, or with a command that has input, stay where they are.
+#[utoipa::path(
+    post, path = "/v1/hosts/rebalance", tag = "hosts",
+    request_body = RebalanceHosts,
+    responses((status = 200, body = Event<MovePlan>, content_type = LINES)),
+)]
+async fn rebalance_hosts(
+    State(daemon): WithDaemon,
+    actor: Actor,
+    Json(request): Json<RebalanceHosts>,
+) -> Response {
+    stream_work(|_| async move {
+        if actor.is_peer {
+            return rebalance::give_away_surplus(&daemon.host, &request).await;
+        }
+        check_right_to_change(&daemon, &actor)?;
+        let plan = rebalance::rebalance_hosts(&daemon.host, &request).await?;
+        if !request.dry_run {
+            let event = actor.did("host.rebalanced", "evened out the hosts");
+            let event = event.with("moved", plan.moves.len());
+            daemon.host.events.record(event).await;
+        }
+        Ok(plan)
+    })
 }
 
 /// Moves all sandboxes of a host to others before a deadline.

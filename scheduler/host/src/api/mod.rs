@@ -11,6 +11,7 @@ mod authority;
 mod backups;
 mod builds;
 mod certificates;
+mod creation;
 mod document;
 pub mod e2b;
 mod egress;

@@ -10,8 +10,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use futures::StreamExt;
 use serde::Serialize;
-use tidepool_proto::TurnNo;
+use tidepool_host_client::{ACTOR, calls};
 use tidepool_proto::api::*;
+use tidepool_proto::{ErrorReason, TurnNo};
 use tidepool_runtime::SignalScope;
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
@@ -19,18 +20,18 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::actor::Actor;
+use super::creation;
 use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
 use super::strict::Strict;
 use crate::cluster::exec::ExecRelay;
-use crate::cluster::{entrypoint, prefetch};
+use crate::cluster::prefetch;
+use crate::cluster::search::{ask_chosen, find_roomier_host};
 use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
-use crate::operations::{
-    annotations, checkpoint, commands, create, exec, history, lifecycle, pause,
-};
+use crate::operations::{annotations, checkpoint, commands, exec, history, lifecycle, pause};
 use crate::progress::QUEUED_EVENTS;
 
 /// The default and the largest `limit` of a list of turns.
@@ -160,6 +161,9 @@ async fn list_sandboxes(
 }
 
 /// Creates and starts a sandbox.
+///
+/// In a cluster it starts on a host with free memory. If there is none, the reason of the error is
+/// `no_room`.
 #[utoipa::path(
     post, path = "/v1/sandboxes", tag = "sandboxes",
     request_body = CreateSandbox,
@@ -168,17 +172,10 @@ async fn list_sandboxes(
 async fn create_sandbox(
     State(host): WithHost,
     actor: Actor,
+    headers: HeaderMap,
     Json(request): Json<CreateSandbox>,
 ) -> Response {
-    stream_work(|report| async move {
-        let command = entrypoint::find_entrypoint(&host, &request, &report).await?;
-        let info = create::create_sandbox(&host, request, report).await?;
-        host.events.record(actor.created(&info)).await;
-        match command {
-            Some(command) => entrypoint::start_entrypoint(host, &info, command).await,
-            None => Ok(info),
-        }
-    })
+    creation::respond(host, actor, &headers, request)
 }
 
 /// Creates and starts a sandbox, unless this host would ignore a field of the request.
@@ -192,9 +189,10 @@ async fn create_sandbox(
 async fn create_sandbox_strictly(
     host: WithHost,
     actor: Actor,
+    headers: HeaderMap,
     Json(request): Json<Strict<CreateSandbox>>,
 ) -> Result<Response> {
-    Ok(create_sandbox(host, actor, Json(request.into_known()?)).await)
+    Ok(create_sandbox(host, actor, headers, Json(request.into_known()?)).await)
 }
 
 /// Shows a sandbox.
@@ -502,15 +500,25 @@ async fn restore_sandbox(
     State(host): WithHost,
     actor: Actor,
     Path(name): Path<String>,
+    headers: HeaderMap,
     Json(request): Json<RestoreRequest>,
 ) -> Response {
+    let may_pass_on = !headers.contains_key(FORWARDED);
     stream_work(|report| async move {
         let sandbox = host.sandboxes.find(&name)?;
         let restored = if request.salvage {
-            salvage_sandbox(&host, &sandbox, request, report).await?
+            salvage_sandbox(&host, &sandbox, request.clone(), report.clone()).await
         } else {
-            Restore::new(&host, &sandbox, report).run(request).await?
+            (Restore::new(&host, &sandbox, report.clone()).run(request.clone())).await
         };
+        if may_pass_on
+            && (restored.as_ref()).is_err_and(|e| e.reason == Some(ErrorReason::NoRoom))
+            && let Some(target) = find_roomier_host(&host, &sandbox, &request).await
+        {
+            let call = calls::restore_sandbox(&sandbox.id.to_string(), &request);
+            return ask_chosen(&host, &target, call, &[(ACTOR, &actor.name)], &report).await;
+        }
+        let restored = restored?;
         let event = actor.restored("sandbox.restored", &restored);
         host.events.record(event).await;
         Ok(restored)
@@ -549,9 +557,10 @@ async fn restore_sandbox_strictly(
     host: WithHost,
     actor: Actor,
     name: Path<String>,
+    headers: HeaderMap,
     Json(request): Json<Strict<RestoreRequest>>,
 ) -> Result<Response> {
-    Ok(restore_sandbox(host, actor, name, Json(request.into_known()?)).await)
+    Ok(restore_sandbox(host, actor, name, headers, Json(request.into_known()?)).await)
 }
 
 /// Rolls a sandbox back, unless this host would ignore a field of the request.

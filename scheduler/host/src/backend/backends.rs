@@ -36,7 +36,11 @@ impl Backends {
     }
 
     pub(crate) fn choose(&self, spec: &SandboxSpec) -> Result<&dyn Backend> {
-        match spec.isolation {
+        self.find(spec.isolation)
+    }
+
+    pub(crate) fn find(&self, isolation: Isolation) -> Result<&dyn Backend> {
+        match isolation {
             Isolation::Container => Ok(&*self.containers),
             Isolation::Vm => self
                 .vms

@@ -58,6 +58,11 @@ pub(crate) trait Backend: Send + Sync {
 
     fn can_save_processes(&self) -> bool;
 
+    /// Returns whether its saved processes depend on the kernel and the CPU of their host.
+    fn depends_on_host(&self) -> bool {
+        false
+    }
+
     /// Returns the size of a thread's registers, if its saved processes depend on that size.
     fn xsave_bytes(&self) -> Option<u32> {
         None

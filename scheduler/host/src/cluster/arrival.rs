@@ -3,6 +3,8 @@
 //! A host that fails hands the sandbox to the next one. The last one restores the files alone, if
 //! the sandbox accepts that. Otherwise it is stranded: `sandbox show` says why, and the hosts try
 //! again now and then. A host that fails again goes back to an older checkpoint, if accepted.
+//!
+//! A lack of memory is no failure: the sandbox waits, and `mover.rs` looks for another host.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,24 +18,27 @@ use crate::clock::now_ms;
 use crate::cluster::arrival_events::ArrivalEvents;
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::membership::Membership;
+use crate::membership::moves::Wait;
 use crate::operations::fallback::revive_or_keep_files;
 use crate::operations::lifecycle::delete_sandbox;
 use crate::operations::restore::Restore;
 use crate::sandbox::{Sandbox, TurnState, shorten};
+use crate::state::room::Promise;
 
 /// The most turns that a sandbox may lose.
 const MAX_LOST_TURNS: u32 = 1000;
 /// The most older checkpoints that are tried.
 const MAX_TRIES: usize = 8;
 
-/// Restores a sandbox that was given to this host, whose id is `me`.
+/// Restores a sandbox that was given to this host, or lets it wait for memory.
 pub(super) async fn start_assigned(
     host: &Host,
-    me: HostId,
+    membership: &Membership,
     id: SandboxId,
     assignment: &Assignment,
 ) -> Result<()> {
-    let client = &host.store.client;
+    let (client, me) = (&host.store.client, membership.id);
     let Some(stored) = client.sandbox(id).await? else {
         return Ok(client.forget_sandbox(me, assignment).await?);
     };
@@ -57,12 +62,47 @@ pub(super) async fn start_assigned(
             return delete_sandbox(host, &sandbox, &mut state).await;
         }
     }
+    let Some(_promise) = admit_or_wait(host, membership, &sandbox, assignment).await else {
+        sandbox.note(LifeEvent::Located(Whereabouts::Pending));
+        return Ok(());
+    };
     let restored = restore_assigned(host, me, &sandbox, &mut state, assignment).await;
     if restored.is_err() {
         // Requests that wait for the state must go on to the next host, and not find it dead.
         sandbox.note(LifeEvent::Located(Whereabouts::Pending));
     }
     restored
+}
+
+/// Sets memory aside for the restore. Returns `None` if the sandbox has to wait for that.
+async fn admit_or_wait(
+    host: &Host,
+    membership: &Membership,
+    sandbox: &Sandbox,
+    assignment: &Assignment,
+) -> Option<Promise> {
+    let (moves, version) = (&membership.moves, assignment.version);
+    let mut demand = match host.store.head(sandbox.id).await {
+        Ok(Some((_, manifest, _))) => host.describe_stored(sandbox, &manifest),
+        // The restore meets the same error, and knows the ways out.
+        _ => host.describe_existing(sandbox, 0),
+    };
+    let has_run_here = sandbox.assignment() == version;
+    if let Some(measured) = moves.find_eviction(sandbox.id).filter(|_| has_run_here) {
+        demand.memory_bytes = demand.memory_bytes.max(measured);
+    }
+    if let Ok(promise) = host.room.admit(&demand, Some(sandbox.id)) {
+        moves.end_wait(sandbox.id);
+        return Some(promise);
+    }
+    let wait = Wait {
+        version,
+        demand,
+        is_evicted: has_run_here,
+        is_bound: has_run_here && !sandbox.record.spec.mounts.is_empty(),
+    };
+    moves.note_wait(sandbox.id, wait);
+    None
 }
 
 async fn restore_assigned(

@@ -15,9 +15,16 @@ const LAST_CALL: Duration = Duration::from_secs(10);
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 const POLL: Duration = Duration::from_millis(100);
 
+/// As [`hurry_drain`], and moves also the sandboxes that fit no other host. They wait there for
+/// memory, or go on without their processes.
+pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result<Evacuation> {
+    let _evacuation = host.require_membership()?.moves.begin_evacuation();
+    hurry_drain(host, request).await
+}
+
 /// Waits until the sandboxes of this draining host have left, or until the deadline.
 /// `departure.rs` moves them, and cuts interactive commands off at the last call.
-pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result<Evacuation> {
+pub(crate) async fn hurry_drain(host: &Host, request: &EvacuateHost) -> Result<Evacuation> {
     let membership = host.require_membership()?;
     let time = Duration::from_millis(request.deadline_ms).min(MAX_DEADLINE);
     let end = Instant::now() + time;
@@ -30,7 +37,8 @@ pub(crate) async fn leave_machine(host: &Host, request: &EvacuateHost) -> Result
     let before = here().len();
     let remaining = loop {
         let remaining = here();
-        if remaining.is_empty() || Instant::now() >= end {
+        let is_empty = remaining.is_empty() && membership.moves.count_waits() == 0;
+        if is_empty || Instant::now() >= end {
             break remaining;
         }
         // A renewal brings the assignments that send sandboxes away.

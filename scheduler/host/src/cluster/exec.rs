@@ -83,7 +83,10 @@ impl ExecRelay {
             if Instant::now() > until {
                 break broken.context("no host answered in time");
             }
-            tokio::time::sleep(RETRY).await;
+            match &self.host.membership {
+                Some(membership) => membership.pollers.pause(RETRY).await,
+                None => tokio::time::sleep(RETRY).await,
+            }
         };
         let error = last.to_api();
         let _ = self.tx.send(ExecEvent::Error { error }).await;

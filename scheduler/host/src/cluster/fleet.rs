@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use tidepool_host_client::calls;
 use tidepool_proto::api::{
-    ChangeHost, EvacuateHost, Evacuation, HostChange, HostInfo, HostInvitation, InviteHosts,
-    SandboxInfo, SandboxState,
+    ChangeHost, EvacuateHost, Evacuation, HostChange, HostInfo, HostInvitation, HostMemory,
+    InviteHosts, MovePlan, SandboxInfo, SandboxState,
 };
-use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState};
+use tidepool_proto::hosts::{AssignmentInfo, Host as HostRecord, HostState, Hosts};
 use tidepool_proto::{ErrorKind, HostId};
 use tidepool_store_client::Client;
 use tidepool_store_client::host_tls::notice_lost_machine;
 use tokio::net::TcpStream;
 
 use crate::cluster::evacuation::leave_machine;
+use crate::cluster::mover::plan_drain;
 use crate::cluster::removal::remove_host;
 use crate::error::{HostError, Result};
 use crate::host::Host;
@@ -41,8 +42,12 @@ impl Fleet<'_> {
     /// Lists the hosts of the cluster by name.
     pub(crate) async fn list_hosts(&self) -> Result<Vec<HostInfo>> {
         let sandboxes = list_living_everywhere(self.host).await?;
+        let Hosts { hosts, loads } = self.host.store.client.hosts_with_loads().await?;
         let describe = |host: HostRecord| {
             let profile = host.profile.unwrap_or_default();
+            let memory = (loads.iter().find(|load| load.host == host.id)).map(|load| {
+                HostMemory::new(load.used_bytes, profile.memory_bytes, load.waiting.into())
+            });
             let is_there = |sandbox: &&SandboxInfo| {
                 host.state != HostState::Removed.code() && sandbox.host.as_ref() == Some(&host.name)
             };
@@ -58,9 +63,9 @@ impl Fleet<'_> {
                 kernel: profile.kernel,
                 features: profile.features,
                 memory_bytes: profile.memory_bytes,
+                memory,
             }
         };
-        let hosts = self.host.store.client.hosts().await?;
         let mut hosts: Vec<HostInfo> = hosts.into_iter().map(describe).collect();
         hosts.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         Ok(hosts)
@@ -114,6 +119,17 @@ impl Fleet<'_> {
         Ok(HostChange::default())
     }
 
+    /// Tells where a drain of a host would move its sandboxes, and which ones would stay.
+    pub(crate) async fn plan_drain(&self, which: &str) -> Result<MovePlan> {
+        let id = self.find_host(which).await?;
+        if id == self.membership.id {
+            return plan_drain(self.host).await;
+        }
+        let addr = self.find_address(id).await?;
+        let call = calls::plan_drain(&id.to_string());
+        self.membership.peers.ask(addr, call).await
+    }
+
     /// Moves all sandboxes of a host to others before a deadline.
     pub(crate) async fn evacuate_host(
         &self,
@@ -151,31 +167,10 @@ impl Fleet<'_> {
         addr.ok_or_else(|| HostError::failed(format!("host {id} has no address")))
     }
 
-    /// Finds a host by its name, or by at least 4 leading digits of its id.
     async fn find_host(&self, which: &str) -> Result<HostId> {
-        let hosts = self.host.store.client.hosts().await?;
-        let is_asked = |host: &&HostRecord| {
-            host.name == which || (which.len() >= 4 && hex::encode(&host.id).starts_with(which))
-        };
-        let mut found: Vec<&HostRecord> = hosts.iter().filter(is_asked).collect();
-        // A new machine may have the name of a removed one.
-        let is_present = |host: &&HostRecord| host.state != HostState::Removed.code();
-        if found.iter().any(is_present) {
-            found.retain(is_present);
-        }
-        let id = match found.as_slice() {
-            [host] => host.id.as_ref().try_into().ok(),
-            [_, _, ..] => {
-                let text = format!("{which:?} names several hosts; use the start of an id");
-                return Err(HostError::invalid(text));
-            }
-            _ => None,
-        };
-        id.map(HostId).ok_or_else(|| {
-            HostError::not_found(format!(
-                "there is no host {which:?}; `tidepool host list` shows those there are"
-            ))
-        })
+        let record = find_host_record(self.host, which).await?;
+        let id = record.id.as_ref().try_into();
+        id.map(HostId).map_err(HostError::caused_by)
     }
 
     /// Moves a sandbox to another host and waits until it runs there.
@@ -213,4 +208,26 @@ impl Fleet<'_> {
             tokio::time::sleep(MOVE_POLL).await;
         }
     }
+}
+
+/// Finds a host by its name, or by at least 4 leading digits of its id.
+pub(super) async fn find_host_record(host: &Host, which: &str) -> Result<HostRecord> {
+    let mut found = host.store.client.hosts().await?;
+    found.retain(|host| {
+        host.name == which || (which.len() >= 4 && hex::encode(&host.id).starts_with(which))
+    });
+    // A new machine may have the name of a removed one.
+    let is_present = |host: &HostRecord| host.state != HostState::Removed.code();
+    if found.iter().any(is_present) {
+        found.retain(is_present);
+    }
+    if found.len() > 1 {
+        let text = format!("{which:?} names several hosts; use the start of an id");
+        return Err(HostError::invalid(text));
+    }
+    found.pop().ok_or_else(|| {
+        HostError::not_found(format!(
+            "there is no host {which:?}; `tidepool host list` shows those there are"
+        ))
+    })
 }

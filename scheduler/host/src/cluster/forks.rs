@@ -1,4 +1,4 @@
-//! Many forks of one checkpoint, spread over the hosts of the cluster. The API calls this.
+//! Forks of one checkpoint, spread over the hosts of the cluster. The API calls this.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,15 +9,52 @@ use tidepool_host_client::calls;
 use tidepool_proto::api::{FailedFork, ForkMany, ForkRequest, Forks, MAX_FORKS, RestoreInfo};
 use tidepool_proto::{CheckpointId, ErrorKind};
 
+use crate::cluster::search::{Search, ask_chosen};
 use crate::error::{HostError, Result};
 use crate::host::Host;
+use crate::key::checked_key;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::check_sandbox_name;
 use crate::operations::fork::fork_sandbox;
 use crate::progress::Reporter;
+use crate::sandbox::Sandbox;
 
 /// The forks of a request that one host makes at a time. Much of a fork is waiting.
 const FORKS_AT_ONCE: usize = 4;
+
+/// Makes one fork on the host that fits it. The parent's host is preferred: it has the pages.
+pub(crate) async fn fork_anywhere(
+    host: &Host,
+    parent: &Sandbox,
+    mut request: ForkRequest,
+    report: &Reporter,
+) -> Result<RestoreInfo> {
+    check_sandbox_name(&request.name)?;
+    let (mut search, id) = (
+        Search::for_fork(host, parent, &mut request).await?,
+        parent.id,
+    );
+    loop {
+        let made = match search.choose_next().await {
+            None => fork_sandbox(host, &id.to_string(), request.clone(), report.clone()).await,
+            Some(target) => {
+                if request.checkpoint.is_none() {
+                    parent.wait_for_deferred_checkpoint().await;
+                    let (newest, _) = take_newest_checkpoint(host, parent, report).await?;
+                    request.checkpoint = Some(newest.to_string());
+                }
+                // With a key, the next host finds a fork whose response was lost.
+                request.key = checked_key(request.key, "fork")?;
+                let call = calls::fork_sandbox(&id.to_string(), &request);
+                ask_chosen(host, &target, call, &[], report).await
+            }
+        };
+        match made {
+            Ok(made) => return Ok(made),
+            Err(e) => search.note_failure(e, report).await?,
+        }
+    }
+}
 
 /// Forks a sandbox many times. Faster hosts make more forks.
 pub(crate) async fn fork_many(
@@ -87,6 +124,7 @@ fn build_request(many: &ForkMany, checkpoint: CheckpointId, number: u32) -> Fork
         isolation: None,
         egress: None,
         writes: many.writes,
+        host: None,
         key: match many.key.as_str() {
             "" => String::new(),
             key => format!("{key}-{number}"),

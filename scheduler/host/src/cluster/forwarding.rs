@@ -65,7 +65,7 @@ pub(crate) async fn forward(
                 tokio::time::sleep(RESTART_POLL).await;
             }
             Err(e) if Instant::now() > until => return e.into_response(),
-            Err(_) => tokio::time::sleep(RETRY).await,
+            Err(_) => membership.pollers.pause(RETRY).await,
         }
     }
 }
@@ -106,6 +106,6 @@ pub(crate) async fn forward_to_running(
         if obstacle.kind != ErrorKind::Unavailable || Instant::now() > until {
             return Err(obstacle);
         }
-        tokio::time::sleep(RETRY).await;
+        membership.pollers.pause(RETRY).await;
     }
 }

@@ -7,9 +7,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tidepool_proto::ErrorKind;
+use tidepool_proto::placement::HostLoad;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::cluster::reconciler::Reconciler;
@@ -25,11 +27,17 @@ pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// A renewal without an answer is sent again after this, perhaps to another leader.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(800);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A renewal that ends so much later than planned makes the store slow down its failovers.
+const LATENESS: Duration = Duration::from_millis(400);
+/// The reports tell of a late renewal for this long.
+const LATENESS_MEMORY: Duration = Duration::from_secs(1);
 
 pub(crate) struct LeaseKeeper {
     pub(crate) host: Arc<Host>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) disk: DiskProbe,
+    /// The end of the last late renewal.
+    pub(crate) last_late: Mutex<Option<Instant>>,
 }
 
 impl LeaseKeeper {
@@ -53,9 +61,14 @@ impl LeaseKeeper {
 
     /// Keeps the lease as long as the daemon lives.
     pub(crate) async fn run(self, reconciler: Arc<Reconciler>) {
-        let mut has_warned = false;
+        let (mut has_warned, mut due) = (false, Instant::now());
         loop {
-            let pause = match self.renew_or_register().await {
+            let began = due.min(Instant::now());
+            let renewed = self.renew_or_register().await;
+            if began.elapsed() > LATENESS {
+                *self.last_late.lock() = Some(Instant::now());
+            }
+            let pause = match renewed {
                 Ok(()) => {
                     if std::mem::take(&mut has_warned) {
                         tracing::info!("the lease is renewed again");
@@ -74,6 +87,7 @@ impl LeaseKeeper {
                     RETRY_INTERVAL
                 }
             };
+            due = Instant::now() + pause;
             let _ = tokio::time::timeout(pause, self.membership.wait_for_renewal_request()).await;
         }
     }
@@ -135,9 +149,14 @@ impl LeaseKeeper {
         let (client, membership) = (self.host.store.client.clone(), &self.membership);
         let (id, run) = (membership.id, membership.run_id());
         let (sent_at, seen) = (lease::now(), membership.list_version());
+        let load = Some(HostLoad {
+            is_late: (self.last_late.lock()).is_some_and(|at| at.elapsed() < LATENESS_MEMORY),
+            ..self.host.describe_load(membership)
+        });
         // In a task of its own, which goes on if the caller gives up: the client has to learn that
         // a node is silent.
-        let renewal = tokio::spawn(async move { client.renew_lease(id, run, seen).await });
+        let renewal =
+            tokio::spawn(async move { client.renew_with_load(id, run, seen, load).await });
         let renewed = renewal.await??;
         let length = Duration::from_millis(renewed.length_ms);
         membership.extend_lease(sent_at + length.saturating_sub(MARGIN))?;

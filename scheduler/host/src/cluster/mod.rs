@@ -7,6 +7,8 @@
 //! | [`founding`] | claims the sandboxes that ran here before the host had a cluster |
 //! | [`reconciler`] | compares the assignments with the sandboxes that run here |
 //! | [`arrival`], [`departure`] | start a sandbox here; hand one to another host |
+//! | [`search`] | finds the host for a creation, a fork or a restore, and passes the request on |
+//! | [`mover`], [`rebalance`] | give sandboxes away: for a drain, for lack of memory, for balance |
 //! | [`prefetch`], [`readiness`] | fetch in advance, so that moves and failovers are short |
 //! | [`forwarding`], [`exec`] | pass requests and commands on to a sandbox's host |
 //! | [`link_monitor`] | finds broken links to other hosts, and detours around them |
@@ -25,8 +27,11 @@ pub(crate) mod forwarding;
 pub(crate) mod founding;
 pub(crate) mod lease_keeper;
 pub(crate) mod link_monitor;
+pub(crate) mod mover;
 pub(crate) mod prefetch;
 pub(crate) mod readiness;
+pub(crate) mod rebalance;
 pub(crate) mod reconciler;
 mod removal;
+pub(crate) mod search;
 pub(crate) mod watcher;

@@ -35,6 +35,11 @@ pub(crate) async fn prefetch_sandbox(host: &Host, which: &str, request: &Prefetc
     let (_, stored) = find_newest_checkpoint(host, &sandbox).await?;
     let mut manifest = host.plan_restore(&sandbox.record, stored, false)?.manifest;
     if !request.with_processes {
+        // The sandbox still runs, and stays where it is after a refusal.
+        let demand = host.describe_stored(&sandbox, &manifest);
+        if !host.room.fits(&demand) {
+            return Err(host.room.describe_refusal(&demand));
+        }
         manifest.processes = None;
     }
     let earlier = ahead.take().map(|earlier| earlier.checkpoint);

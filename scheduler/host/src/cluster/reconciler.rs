@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::hosts::Assignment;
+use tidepool_proto::placement::derive_ticket;
 use tidepool_proto::{HostId, SandboxId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -71,6 +72,7 @@ impl Reconciler {
             let runs_here = known.is_some_and(|s| s.state() != SandboxState::Dead);
             if let Some(step) = choose_step(membership.id, &assignment, runs_here)
                 && !membership.is_busy(id)
+                && !self.waits_for_memory(id, &assignment)
             {
                 steps.push((id, assignment, step));
             }
@@ -88,6 +90,11 @@ impl Reconciler {
                 tokio::spawn(self.clone().take_step(id, assignment, step, permit));
             }
         }
+    }
+
+    fn waits_for_memory(&self, id: SandboxId, assignment: &Assignment) -> bool {
+        let wait = self.membership.moves.find_wait(id, assignment.version);
+        wait.is_some_and(|wait| !self.host.room.fits(&wait.demand))
     }
 
     async fn take_step(
@@ -108,7 +115,7 @@ impl Reconciler {
             assignment: &assignment,
         };
         let done = match step {
-            Step::Start => start_assigned(host, membership.id, id, &assignment).await,
+            Step::Start => start_assigned(host, membership, id, &assignment).await,
             Step::Leave => departure.move_sandbox().await,
         };
         if let Err(e) = &done {
@@ -117,6 +124,8 @@ impl Reconciler {
             departure.give_up(e, unless_running).await;
         }
         if start_permit.is_some() {
+            // Also a start that ends before its admission frees its slot in the store.
+            host.room.note_ticket(derive_ticket(&id.0));
             membership.awaited.lock().remove(&id);
             drop(start_permit);
             membership.request_renewal();

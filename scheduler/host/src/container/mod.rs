@@ -102,6 +102,10 @@ impl Backend for ContainerBackend {
         self.0.runtime.capabilities().criu.is_ok()
     }
 
+    fn depends_on_host(&self) -> bool {
+        true
+    }
+
     fn xsave_bytes(&self) -> Option<u32> {
         self.0.xsave_bytes
     }

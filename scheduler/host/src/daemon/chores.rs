@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
+use super::pressure::keep_relieving_memory;
 use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
+use crate::cluster::mover::keep_moving_sandboxes;
 use crate::host::Host;
 use crate::operations::deaths::keep_retrying_comebacks;
 use crate::state::freed_memory::return_freed_memory;
@@ -18,6 +20,8 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_following_upkeep(host.clone()));
     tokio::spawn(keep_stopping_paused(host.clone()));
     tokio::spawn(keep_finding_idle(host.clone()));
+    tokio::spawn(keep_relieving_memory(host.clone()));
+    tokio::spawn(keep_moving_sandboxes(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_retrying_comebacks(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));

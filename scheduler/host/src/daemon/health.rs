@@ -23,7 +23,7 @@ use tidepool_store_node::monitor::{
 };
 use tokio::time::timeout;
 
-use super::own_conditions::{OwnConditions, list_local_sandboxes, read_used_memory};
+use super::own_conditions::{OwnConditions, list_local_sandboxes};
 use crate::clock::now_ms;
 use crate::host::Host;
 use crate::metrics::METRICS;
@@ -282,15 +282,20 @@ impl HealthMonitor {
             "1 if /readyz answers with status 200",
             is_ready.into(),
         );
-        let total = host.limits.total.memory_bytes;
+        let total = host.limits.usable_memory_bytes;
         add_gauge(
             r,
             "sandbox_memory_bytes",
             "Memory for all sandboxes of this host",
             total,
         );
-        let free = total.saturating_sub(read_used_memory(host).await);
-        let help = "The part of it that no sandbox uses, or 0 if the host takes no sandboxes";
+        let memory = host.describe_memory();
+        let help = "Memory that sandboxes of this host use or are about to use, without caches";
+        add_gauge(r, "sandbox_memory_used_bytes", help, memory.used_bytes);
+        let help = "Sandboxes of this host that wait in the store until a host has memory for them";
+        add_gauge(r, "waiting_sandboxes", help, memory.waiting);
+        let free = memory.free_bytes;
+        let help = "Memory of this host that no sandbox uses, or 0 if the host takes no sandboxes";
         add_gauge(
             r,
             "sandbox_memory_free_bytes",

@@ -6,6 +6,7 @@ mod idle_sandboxes;
 mod images;
 mod imported_key;
 mod own_conditions;
+mod pressure;
 mod renewal;
 pub mod startup;
 pub mod stop;
@@ -128,6 +129,7 @@ impl Daemon {
             store,
             sandboxes_running: running.count() as u64,
             sandboxes_total: all.len() as u64,
+            memory: Some(host.describe_memory()),
             ..HostStatus::default()
         };
         host.backends.complete_status(&mut status);

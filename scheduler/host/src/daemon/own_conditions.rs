@@ -46,19 +46,6 @@ pub(super) fn list_local_sandboxes(host: &Host) -> Vec<SandboxInfo> {
         .collect()
 }
 
-/// Adds up the memory that the sandboxes on this host use, without their cached files.
-pub(super) async fn read_used_memory(host: &Host) -> u64 {
-    let mut used = 0;
-    for sandbox in host.sandboxes.list_on_disk().unwrap_or_default() {
-        if let Some(instance) = sandbox.instance()
-            && let Ok(usage) = instance.read_usage().await
-        {
-            used += usage.memory_bytes.saturating_sub(usage.cache_bytes) + usage.shared_bytes;
-        }
-    }
-    used
-}
-
 impl OwnConditions {
     pub(super) fn list(&self, name: &str) -> Vec<Condition> {
         let host = &self.host;
@@ -88,6 +75,8 @@ impl OwnConditions {
             conditions.push(ConditionKind::HostDegraded.raise(name, message, problem.remedy));
         }
         conditions.extend(self.describe_disk(name));
+        conditions.extend(self.describe_memory(name));
+        conditions.extend(self.describe_blocked_drain(name));
         conditions.extend(self.describe_reserved_space(name));
         conditions.extend(self.describe_failed_disks(name));
         conditions.extend(self.describe_certificate(name));
@@ -104,6 +93,26 @@ impl OwnConditions {
                 .filter_map(|w| w.describe_failures(name)),
         );
         conditions
+    }
+
+    fn describe_memory(&self, name: &str) -> Option<Condition> {
+        let message = match self.host.describe_memory().waiting {
+            0 if self.host.room.measure() <= self.host.room.total_bytes => return None,
+            0 => format!("the sandboxes of host {name} use more memory than it has for them"),
+            count => format!("sandboxes of host {name} wait, as no host has free memory: {count}"),
+        };
+        let remedy = "stop or remove sandboxes, or add a host";
+        Some(ConditionKind::MemoryFull.raise(name, message, remedy))
+    }
+
+    fn describe_blocked_drain(&self, name: &str) -> Option<Condition> {
+        let count = self.host.membership.as_ref()?.moves.count_blocked();
+        let message =
+            format!("host {name} is draining, and keeps sandboxes that fit nowhere: {count}");
+        let remedy = format!(
+            "`tidepool host drain {name} --dry-run` tells why; add a host, or evacuate this one"
+        );
+        (count > 0).then(|| ConditionKind::DrainBlocked.raise(name, message, remedy))
     }
 
     /// An embedded store node tells of this disk's level itself, with a forecast. It cannot know

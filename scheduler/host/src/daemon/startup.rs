@@ -61,6 +61,7 @@ use crate::state::comebacks::Comebacks;
 use crate::state::disk_probe::DiskProbe;
 use crate::state::limits::{Limits, Machine};
 use crate::state::pod::check_pod;
+use crate::state::room::Room;
 use crate::state::state_dir::StateDir;
 use crate::store::chunk_cache::ChunkCache;
 use crate::store::transfer::Store;
@@ -254,6 +255,7 @@ async fn build_context(
         futile_wait: Default::default(),
         refuses_large_turns: Default::default(),
         lease: None,
+        room: Room::start(&cgroup_parent(&state), limits.usable_memory_bytes)?,
         store,
         engine,
         limits,
@@ -274,7 +276,7 @@ fn open_membership(
         addr,
         compat: &context.compat,
         features: context.list_features(),
-        memory_bytes: context.limits.total.memory_bytes,
+        memory_bytes: context.limits.usable_memory_bytes,
         // A lost store node needs an operator, and the record of its host names it.
         forget_after_s: if context.config.store.is_empty() {
             0
@@ -318,6 +320,7 @@ async fn join_cluster(host: &Arc<Host>, membership: &Arc<Membership>) -> Result<
         host: host.clone(),
         membership: membership.clone(),
         disk: DiskProbe::start(host.state.root())?,
+        last_late: Default::default(),
     };
     claim_lone_sandboxes(host, membership).await?;
     keeper.register_first().await?;

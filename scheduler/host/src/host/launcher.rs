@@ -304,6 +304,7 @@ impl Launcher {
             _death_watch: DeathWatch::start(sandbox.id, instance.clone(), self.deaths.clone()),
             jobs: OpenJobs::default(),
             are_jobs_unlisted: false,
+            seen_shortages: self.context.room.count_shortages(),
             _pause_mark: None,
             instance,
             init: started.init,

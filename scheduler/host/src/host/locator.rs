@@ -120,6 +120,10 @@ impl Locator<'_> {
             // A move waits while the sandbox works here.
             Some(a) if runs_here && a.leaving == membership.id.0[..] => error,
             Some(a) if a.version != sandbox.assignment() => error.because(ErrorReason::Moved),
+            // An evicted sandbox goes on, here or elsewhere.
+            Some(_) if is_interrupted && membership.moves.find_eviction(sandbox.id).is_some() => {
+                error.because(ErrorReason::Starting)
+            }
             None if is_interrupted => error.because(ErrorReason::Dead),
             _ => error,
         }
@@ -166,10 +170,19 @@ impl Locator<'_> {
         }
         if *at == membership.id.0[..] {
             membership.awaited.lock().insert(id);
-            // The list with this assignment may not have come yet.
-            membership.request_renewal();
-            let text = "this host is about to start it";
-            return Ok(Some(Location::Pending(text.into())));
+            if membership.find_assignment(id).as_ref() != Some(&assignment) {
+                // The list with this assignment has not come yet.
+                membership.request_renewal();
+            }
+            let text = match membership.moves.find_wait(id, assignment.version) {
+                Some(wait) => format!(
+                    "it waits until {} has {} MiB of memory free",
+                    if wait.is_bound { "its host" } else { "a host" },
+                    wait.demand.memory_bytes.div_ceil(1 << 20)
+                ),
+                None => "this host is about to start it".into(),
+            };
+            return Ok(Some(Location::Pending(text)));
         }
         let Some(host) = host else {
             let text = "its host has left the cluster";
@@ -178,7 +191,10 @@ impl Locator<'_> {
         let is_alive = HostState::of(host.state).is_none_or(HostState::has_lease);
         Ok(Some(match host.addr.parse() {
             Ok(addr) if is_alive => Location::At(RemoteSandbox { id, addr }),
-            _ => Location::Pending(format!("its host {} is lost", host.name)),
+            _ => Location::Pending(format!(
+                "its host {} is lost, and no other has begun its restore",
+                host.name
+            )),
         }))
     }
 
@@ -212,8 +228,30 @@ impl Locator<'_> {
                 Some(Location::At(_)) => Some("another host is starting it".into()),
                 _ => None,
             };
+        } else if let Some(membership) = self.membership {
+            info.placement = self.explain_placement(membership, &sandbox).await;
         }
         Ok(info)
+    }
+
+    /// Tells why a sandbox is on this host.
+    async fn explain_placement(
+        &self,
+        membership: &Membership,
+        sandbox: &Sandbox,
+    ) -> Option<String> {
+        if let Some(why) = membership.moves.find_blocked(sandbox.id) {
+            return Some(format!("its host is draining, but {why}"));
+        }
+        let assignment = match membership.find_assignment(sandbox.id) {
+            Some(known) if known.version >= sandbox.assignment() => known,
+            // The list with this assignment has not come yet.
+            _ => (self.store.client.assignment(sandbox.id).await.ok()?).assignment?,
+        };
+        Some(match assignment.leaving.is_empty() {
+            true => assignment.reason,
+            false => format!("it is moving: {}", assignment.reason),
+        })
     }
 
     /// Returns whether a sandbox is still where it was found.

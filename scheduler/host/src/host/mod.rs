@@ -13,6 +13,7 @@ pub(crate) mod launcher;
 pub(crate) mod listing;
 pub(crate) mod locator;
 pub(crate) mod overview;
+pub(crate) mod placement;
 pub(crate) mod predecessor;
 pub(crate) mod registry;
 

@@ -14,7 +14,7 @@ use tidepool_proto::hosts::HostState;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::api_server::ApiServer;
-use crate::cluster::evacuation::leave_machine;
+use crate::cluster::evacuation::hurry_drain;
 use crate::error::{Context, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
@@ -168,7 +168,7 @@ async fn keep_evacuating(host: Arc<Host>) {
     let request = EvacuateHost {
         deadline_ms: EVACUATION_MS,
     };
-    while leave_machine(&host, &request).await.is_ok() {
+    while hurry_drain(&host, &request).await.is_ok() {
         tokio::time::sleep(INTERVAL).await;
     }
 }

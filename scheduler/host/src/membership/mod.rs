@@ -11,8 +11,10 @@ pub(crate) mod invitation;
 pub(crate) mod last_call;
 pub mod lease_guard;
 pub(crate) mod links;
+pub(crate) mod moves;
 pub(crate) mod pass;
 pub(crate) mod peers;
+pub(crate) mod pollers;
 pub mod revocations;
 pub mod tls;
 
@@ -33,7 +35,9 @@ use crate::membership::certificate::HostCertificate;
 use crate::membership::invitation::OpenInvitations;
 use crate::membership::last_call::LastCall;
 use crate::membership::lease_guard::LeaseGuard;
+use crate::membership::moves::Moves;
 use crate::membership::peers::Peers;
+use crate::membership::pollers::Pollers;
 use crate::sandbox::Sandbox;
 use crate::state::lease::HostLease;
 use crate::state::synced_file::write_synced;
@@ -61,6 +65,9 @@ pub(crate) struct Membership {
     /// Asks for a look at the store nodes now, since a machine may have died.
     pub(crate) probe_request: Notify,
     pub(crate) last_call: LastCall,
+    pub(crate) moves: Moves,
+    /// The requests that wait here for a host of their sandbox.
+    pub(crate) pollers: Pollers,
     pub(crate) peers: Peers,
     pub(crate) invitations: OpenInvitations,
     /// The lowest number of living voters in any raft group of the store. `None` if unknown.
@@ -114,6 +121,8 @@ impl Membership {
             renewal_request: Notify::new(),
             probe_request: Notify::new(),
             last_call: LastCall::default(),
+            moves: Moves::default(),
+            pollers: Pollers::default(),
             peers: Peers::new(member.certificate),
             invitations: OpenInvitations::default(),
             copies: Mutex::default(),
@@ -173,6 +182,7 @@ impl Membership {
 
     /// Keeps a new list of assignments. If its version is known here, the store left the list out.
     pub(crate) fn accept_list(&self, lease: Lease) {
+        self.moves.set_draining(lease.is_draining);
         let mut known = self.assignments.lock();
         if known.version == lease.list {
             return;
@@ -189,6 +199,14 @@ impl Membership {
 
     pub(crate) fn list_assignments(&self) -> BTreeMap<SandboxId, Assignment> {
         self.assignments.lock().by_sandbox.clone()
+    }
+
+    pub(crate) fn find_assignment(&self, sandbox: SandboxId) -> Option<Assignment> {
+        self.assignments.lock().by_sandbox.get(&sandbox).cloned()
+    }
+
+    pub(crate) fn count_assignments(&self) -> usize {
+        self.assignments.lock().by_sandbox.len()
     }
 
     /// Returns whether the copy of a sandbox that lies here is the one that may run.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
+use axum::http::HeaderName;
 use axum::response::Response;
 pub(crate) use tidepool_host_client::FORWARDED;
 use tidepool_host_client::{Call, ClientError, Connection, Detour, HostClient};
@@ -13,6 +14,7 @@ use tidepool_proto::ErrorReason;
 use crate::error::{HostError, Result};
 use crate::membership::certificate::HostCertificate;
 use crate::membership::links::Links;
+use crate::progress::Reporter;
 
 /// Connects to other hosts. They answer each request themselves, and forward none.
 pub(crate) struct Peers {
@@ -31,6 +33,22 @@ impl Peers {
     pub(crate) async fn ask<T>(&self, addr: SocketAddr, call: Call<T>) -> Result<T> {
         let response = self.choose_way(addr).ask(&call).await;
         response.map_err(|e| self.note_failure(addr, e))
+    }
+
+    /// As [`Self::ask`], with further headers. Passes the progress of a long request on.
+    pub(crate) async fn follow<T>(
+        &self,
+        addr: SocketAddr,
+        call: Call<T>,
+        headers: &[(HeaderName, &str)],
+        report: &Reporter,
+    ) -> Result<T> {
+        let mut client = self.choose_way(addr);
+        for (name, value) in headers {
+            client = client.with_header(name.clone(), value);
+        }
+        let response = client.follow(&call, |p| report.progress(&p.stage, p.done, p.total));
+        response.await.map_err(|e| self.note_failure(addr, e))
     }
 
     /// Connects to a host, to pass a client's request on.

@@ -13,7 +13,7 @@ use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::teams::{find_team, strip_team};
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs};
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs, placement};
 use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
@@ -34,6 +34,7 @@ use crate::sandbox::origin::Origin;
 use crate::sandbox::record::{SandboxRecord, check_annotation};
 use crate::sandbox::unknown_fields::UnknownFields;
 use crate::sandbox::{Sandbox, TurnState};
+use crate::state::room::Promise;
 use crate::turn::command::FinishedCommand;
 
 /// The longest name of a sandbox, in bytes.
@@ -41,10 +42,12 @@ const MAX_NAME: usize = 63;
 /// The most bytes that are kept of the file tool's output.
 const MAX_REASON: usize = 1024;
 
-/// Creates a sandbox, starts it and commits its first checkpoint.
+/// Creates a sandbox, starts it and commits its first checkpoint. `why` is the reason why it starts
+/// on this host.
 pub(crate) async fn create_sandbox(
     host: &Host,
     request: CreateSandbox,
+    why: &str,
     report: Reporter,
 ) -> Result<SandboxInfo> {
     check_sandbox_name(&request.name)?;
@@ -61,10 +64,11 @@ pub(crate) async fn create_sandbox(
         apply_policy(host, &mut record, policy).await?;
     }
     let (name, origin) = (record.name.clone(), record.origin.clone());
+    let _promise = admit_new(host, &name, &host.describe_new(&name, &[])).await?;
     let backend = host.backends.choose(&record.spec).ok();
     let spare = backend.and_then(|backend| backend.reserve_spare(record.image, &record.spec));
     let id = spare.unwrap_or_else(|| SandboxId(rand::random()));
-    let sandbox = match register_sandbox(host, id, record).await {
+    let sandbox = match register_sandbox(host, id, record, why).await {
         Ok(sandbox) => sandbox,
         Err(e) => {
             // The name may be taken by an earlier try of this request. Otherwise this fails.
@@ -87,7 +91,7 @@ pub(crate) async fn create_sandbox(
         discard_sandbox(host, &sandbox, &mut state).await;
         return Err(e.context(format!("creating {name}")));
     }
-    Ok(sandbox.info())
+    Ok(host.sandboxes.describe(&sandbox))
 }
 
 /// Makes the image's working directory if no layer has it, as container engines do.
@@ -195,11 +199,25 @@ async fn is_name_taken(host: &Host, name: &str) -> Result<bool> {
     Ok(host.store.client.sandbox_by_name(name).await?.is_some())
 }
 
+/// Sets memory aside for a new sandbox. A repeated request needs none to find its first try.
+pub(crate) async fn admit_new(
+    host: &Host,
+    name: &str,
+    demand: &placement::Demand,
+) -> Result<Option<Promise>> {
+    match host.room.admit(demand, None) {
+        Ok(promise) => Ok(Some(promise)),
+        Err(_) if is_name_taken(host, name).await? => Ok(None),
+        Err(refusal) => Err(refusal.context(format!("creating {name}"))),
+    }
+}
+
 /// Reserves the name of a new sandbox, and its part of its team's quotas.
 pub(crate) async fn register_sandbox(
     host: &Host,
     id: SandboxId,
     record: SandboxRecord,
+    why: &str,
 ) -> Result<Arc<Sandbox>> {
     let (name, spec) = (&record.name.clone(), &record.spec.clone());
     let demand = Demand {
@@ -216,7 +234,7 @@ pub(crate) async fn register_sandbox(
         }
         return Err(refusal);
     }
-    let registered = register_name(host, id, record).await;
+    let registered = register_name(host, id, record, why).await;
     if registered.is_err() {
         demand.release().await;
     }
@@ -228,11 +246,12 @@ pub(crate) async fn register_name(
     host: &Host,
     id: SandboxId,
     record: SandboxRecord,
+    why: &str,
 ) -> Result<Arc<Sandbox>> {
     check_annotation(&record.annotation)?;
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
-    let claim = host.claims.claim_sandbox(id, &record.needs, "created here");
+    let claim = host.claims.claim_sandbox(id, &record.needs, why);
     let assignment = claim.await?;
     let sealed = record.seal(&host.store);
     let created = host.store.client.create_sandbox(id, &record.name, sealed);

@@ -6,6 +6,7 @@ use std::time::Instant;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::placement::{Demand, derive_ticket};
 use tidepool_proto::teams::strip_team;
 use tidepool_proto::{CheckpointId, ErrorKind, GcRound, SandboxId, TurnNo, needs};
 use tidepool_runtime::SandboxSpec;
@@ -18,7 +19,7 @@ use crate::error::{HostError, Result};
 use crate::host::Host;
 use crate::operations::checkpoint::take_newest_checkpoint;
 use crate::operations::create::{
-    admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
+    admit_new, admit_to_team, check_sandbox_name, join_team, register_name, register_sandbox,
 };
 use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
 use crate::operations::isolation::{add_need, choose_isolation};
@@ -69,10 +70,13 @@ pub(crate) async fn fork_sandbox(
     add_need(host, &mut record)?;
     inherit_policy(host, &parent, &request, &mut record).await?;
     let id = SandboxId(rand::random());
+    let mut _promise = None;
     let registered = if request.stopped {
-        register_name(host, id, record).await
+        register_name(host, id, record, "forked here").await
     } else {
-        register_sandbox(host, id, record).await
+        let demand = describe_fork(host, &parent, &manifest, &request.name);
+        _promise = admit_new(host, &request.name, &demand).await?;
+        register_sandbox(host, id, record, "forked here").await
     };
     let fork = match registered {
         Ok(fork) => fork,
@@ -149,6 +153,20 @@ pub(crate) async fn fork_sandbox(
         fetch_ms: 0,
         duration_ms: since.elapsed().as_millis() as u64,
     })
+}
+
+/// Describes the fork `name`, which begins with a checkpoint of its parent.
+pub(crate) fn describe_fork(
+    host: &Host,
+    parent: &Sandbox,
+    manifest: &Manifest,
+    name: &str,
+) -> Demand {
+    Demand {
+        ticket: derive_ticket(name.as_bytes()),
+        is_new: true,
+        ..host.describe_stored(parent, manifest)
+    }
 }
 
 /// Makes a checkpoint of the parent fit the fork.

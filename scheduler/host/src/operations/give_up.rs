@@ -10,6 +10,7 @@ use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
+use crate::backend::instance::Instance;
 use crate::context::HostContext;
 use crate::error::{HostError, Result};
 use crate::events::NewEvent;
@@ -93,8 +94,12 @@ pub(crate) async fn keep_instance(host: &Host, sandbox: &Sandbox, state: &mut Tu
     }
     running.update_pause_mark(host);
     sandbox.note(LifeEvent::SetPaused(false));
+    thaw_instance(host, sandbox, running.instance.clone()).await;
+}
+
+/// Thaws an instance as soon as this host has a lease.
+pub(crate) async fn thaw_instance(host: &Host, sandbox: &Sandbox, instance: Arc<dyn Instance>) {
     let context: Arc<HostContext> = (**host).clone();
-    let instance = running.instance.clone();
     let (dir, name) = (sandbox.dir.0.clone(), sandbox.record.name.clone());
     let thaw = tokio::spawn(async move {
         while instance.is_alive() {

@@ -11,7 +11,7 @@ use crate::sandbox::record::SandboxRecord;
 /// A guest's kernel uses all memory that it has, so it gets less than a container may use.
 const VM_MEMORY_BYTES: u64 = 1 << 30;
 
-pub(super) fn choose_isolation(
+pub(crate) fn choose_isolation(
     host: &Host,
     wanted: Option<Isolation>,
     team: Option<&TeamSettings>,

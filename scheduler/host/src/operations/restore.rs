@@ -170,6 +170,11 @@ impl<'a> Restore<'a> {
         let (host, sandbox) = (self.host, self.sandbox);
         // Check the target before the claim: a claimed sandbox starts even if this request fails.
         let target = self.find_target(request).await?;
+        // A host that is alone wakes any sandbox, and puts others to sleep for it.
+        let is_admitted = self.is_unattended || (host.membership.is_none() && sandbox.is_asleep());
+        let demand = host.describe_stored(sandbox, &target.plan.manifest);
+        let admit = || host.room.admit(&demand, Some(sandbox.id));
+        let _promise = (!is_admitted).then(admit).transpose()?;
         if self.is_unattended {
             Demand::of(host, sandbox).insist().await;
         } else {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rand::seq::IteratorRandom;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::hosts::Host as HostRecord;
+use tidepool_proto::placement;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason, HostId};
 
 use crate::clock::now_ms;
@@ -106,6 +107,15 @@ async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
         &sandbox.record.name,
         Restore::new(&host, &sandbox, Reporter::silent()),
     );
+    let demand = describe_sleeper(&host, &sandbox).await;
+    if let Some(demand) = &demand
+        && let Some(placement) = host.place_one(demand).await
+        && placement.host != host.encode_id()
+        && wake_elsewhere(&host, &sandbox, &placement.host).await?
+    {
+        let text = format!("host {} wakes {name}", placement.name);
+        return Err(HostError::unavailable(ErrorReason::Starting, text));
+    }
     let error = match restore.revive(&mut state, &RestoreRequest::default()).await {
         Ok(_) => {
             let event = NewEvent::new("sandbox.woke", format!("woke sandbox {name}"));
@@ -114,37 +124,63 @@ async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
         }
         Err(e) => e.context(format!("waking {name}")),
     };
-    if error.kind != ErrorKind::Denied && hand_over(&host, &sandbox).await? {
+    if error.kind != ErrorKind::Denied && hand_over(&host, &sandbox, demand).await? {
         return Err(HostError::unavailable(ErrorReason::Starting, error.message));
     }
     Err(error)
 }
 
-/// Leaves the start to the cluster, since this host drains or does not fit. Returns whether any
-/// host will try.
-async fn hand_over(host: &Host, sandbox: &Sandbox) -> Result<bool> {
-    let Some(membership) = &host.membership else {
+/// Returns `None` on a host that is alone, and if the restore will fail anyway.
+async fn describe_sleeper(host: &Host, sandbox: &Sandbox) -> Option<placement::Demand> {
+    host.membership.as_ref()?;
+    let (_, manifest, _) = host.store.head(sandbox.id).await.ok()??;
+    Some(placement::Demand {
+        // A wake here saves each request of this client a way over the network.
+        preferred: host.encode_id(),
+        has_data: true,
+        must_go: true,
+        ..host.describe_stored(sandbox, &manifest)
+    })
+}
+
+/// Leaves the start to the cluster, since it has failed here. Returns whether any host will try.
+async fn hand_over(
+    host: &Host,
+    sandbox: &Sandbox,
+    demand: Option<placement::Demand>,
+) -> Result<bool> {
+    if host.membership.is_none() {
         return Ok(false);
-    };
+    }
     if host.claims.is_wanted(sandbox.id).await? {
         return Ok(true);
     }
-    let (client, needs) = (&host.store.client, &sandbox.record.needs);
+    if let Some(mut demand) = demand {
+        demand.excluded.push(host.encode_id());
+        if let Some(placement) = host.place_one(&demand).await {
+            return wake_elsewhere(host, sandbox, &placement.host).await;
+        }
+    }
+    // A store of an older release gives no advice.
     let fits = |other: &HostRecord| {
-        other.id != membership.id.0[..] && other.takes_sandboxes() && other.meets(needs)
+        other.id != host.encode_id()
+            && other.takes_sandboxes()
+            && other.meets(&sandbox.record.needs)
     };
-    let chosen = client
-        .hosts()
-        .await?
-        .into_iter()
-        .filter(fits)
-        .choose(&mut rand::rng());
-    let Some(id) = chosen.and_then(|other| other.id.as_ref().try_into().ok()) else {
+    let others = host.store.client.hosts().await?.into_iter().filter(fits);
+    let chosen = others.choose(&mut rand::rng());
+    wake_elsewhere(host, sandbox, &chosen.unwrap_or_default().id).await
+}
+
+/// Assigns a sleeping sandbox to the host with the id `target`. Returns whether any host will try.
+async fn wake_elsewhere(host: &Host, sandbox: &Sandbox, target: &[u8]) -> Result<bool> {
+    let Ok(target) = target.try_into().map(HostId) else {
         return Ok(false);
     };
     Demand::of(host, sandbox).reserve().await?;
+    let (client, needs) = (&host.store.client, &sandbox.record.needs);
     match client
-        .assign_with_needs(sandbox.id, needs, HostId(id), "woken by a request", true)
+        .assign_with_needs(sandbox.id, needs, target, "woken by a request", true)
         .await
     {
         // A third host was faster.

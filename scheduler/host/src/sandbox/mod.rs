@@ -168,6 +168,8 @@ pub struct RunningSandbox {
     pub(crate) _envd_port: Option<AbortOnDropHandle<()>>,
     /// The record in its directory.
     pub(crate) local: LocalRecord,
+    /// The number of the host's shortages of memory at its last turn.
+    pub(crate) seen_shortages: u64,
     pub(crate) _pause_mark: Option<PauseMark>,
     pub(crate) capturer: Box<dyn Capturer>,
 }
@@ -281,6 +283,7 @@ impl Sandbox {
                 .since_ms()
                 .filter(|_| p.life.state() == SandboxState::Dead),
             host: None,
+            placement: None,
             epoch: p.epoch,
             turn: p.turn,
             checkpoint: p.checkpoint,

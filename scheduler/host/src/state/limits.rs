@@ -46,7 +46,9 @@ pub struct Limits {
     pub memory_bytes: u64,
     pub pids: u32,
     pub disk_bytes: u64,
-    /// For all sandboxes together.
+    /// The memory of all sandboxes together. Beyond it, the host evicts some.
+    pub usable_memory_bytes: u64,
+    /// The kernel's limits for all sandboxes. The memory has a margin, in which evictions work.
     pub total: TotalLimits,
     /// Memory for process images.
     pub dump_bytes: u64,
@@ -64,6 +66,13 @@ impl Limits {
         let dump_bytes = options.dump_memory.unwrap_or(memory / 16 * 5);
         let disk = machine.disk_bytes;
         let share = (memory / 4).clamp((2 * GIB).min(memory / 2), 16 * GIB);
+        // The rest is for the daemon, the store and the host's own programs.
+        let usable = options.total_memory.unwrap_or(
+            (memory - memory / 8)
+                .saturating_sub(dump_bytes)
+                .max(memory / 4),
+        );
+        let margin = (memory / 16).min((memory / 16 * 15).saturating_sub(usable));
         Self {
             memory_bytes: options
                 .sandbox_memory
@@ -72,13 +81,9 @@ impl Limits {
             disk_bytes: options
                 .sandbox_disk
                 .unwrap_or((disk / 4).clamp(256 * MIB, 20 * GIB)),
+            usable_memory_bytes: usable,
             total: TotalLimits {
-                // The rest is for the daemon, the store and the host's own programs.
-                memory_bytes: options.total_memory.unwrap_or(
-                    (memory - memory / 8)
-                        .saturating_sub(dump_bytes)
-                        .max(memory / 4),
-                ),
+                memory_bytes: usable + margin,
                 pids: machine.pids / 4 * 3,
             },
             dump_bytes,
@@ -124,10 +129,12 @@ mod tests {
     fn limits_leave_something_to_the_host_on_machines_of_any_size() {
         for machine in [SMALL, LARGE] {
             let limits = Limits::choose(&LimitOptions::default(), machine, true);
-            let memory = limits.total.memory_bytes + limits.dump_bytes;
+            let memory = limits.usable_memory_bytes + limits.dump_bytes;
             assert!(memory <= machine.memory_bytes / 8 * 7, "{limits:?}");
+            let margin = limits.total.memory_bytes - limits.usable_memory_bytes;
+            assert_eq!(margin, machine.memory_bytes / 16);
             assert!(
-                limits.memory_bytes <= limits.total.memory_bytes,
+                limits.memory_bytes <= limits.usable_memory_bytes,
                 "{limits:?}"
             );
             assert!(limits.total.pids < machine.pids, "{limits:?}");

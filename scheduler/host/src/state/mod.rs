@@ -12,5 +12,6 @@ pub(crate) mod lease_memory;
 pub mod limits;
 pub mod pod;
 pub(crate) mod programs;
+pub(crate) mod room;
 pub mod state_dir;
 pub mod synced_file;

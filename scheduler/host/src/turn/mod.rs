@@ -37,7 +37,7 @@ use crate::store::output::CommandOutput;
 use crate::store::transfer::{Upload, Uploaded};
 use crate::turn::command::FinishedCommand;
 use crate::turn::control::EndingTurn;
-use crate::turn::oom_kills::note_oom_kills;
+use crate::turn::oom_kills::{note_oom_kills, refuse_if_harmed};
 use crate::turn::record::{EndOfCommand, NewTurn};
 use crate::turn::space::{free_space_for_turn, note_refusal, slow_down_writer};
 
@@ -146,6 +146,7 @@ impl Sandbox {
             let line = Evidence::describe_cut_calls(&calls);
             capture.happened.insert(0, line);
         }
+        refuse_if_harmed(host, self, running)?;
         let oom_kills = note_oom_kills(host, self, running);
         capture.happened.splice(..0, oom_kills);
 

@@ -1,8 +1,10 @@
 //! Counts the processes that were killed for lack of memory, for turns and for deaths.
 
+use tidepool_proto::ErrorReason;
 use tidepool_proto::turn::Evidence;
 
 use crate::context::HostContext;
+use crate::error::{HostError, Result};
 use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox};
 
@@ -11,6 +13,34 @@ use crate::sandbox::{RunningSandbox, Sandbox};
 pub(crate) fn count_oom_kills(host: &HostContext, local: &LocalRecord) -> u64 {
     let name = name_instance(local.id, local.has_second_name).ok();
     name.map_or(0, |name| host.backends.count_oom_kills(&name))
+}
+
+/// Returns whether the kernel has killed a process since the last turn, while the limit of all
+/// sandboxes was reached. A sandbox that may outgrow the whole host has only itself to blame.
+pub(crate) fn is_harmed_by_shortage(host: &HostContext, running: &RunningSandbox) -> bool {
+    let local = &running.local;
+    host.room.count_shortages() != running.seen_shortages
+        && (local.spec.memory_bytes).is_some_and(|limit| limit <= host.room.total_bytes)
+        && count_oom_kills(host, local) > local.oom_kills
+}
+
+/// Fails the turn of a harmed instance. Another instance then runs its commands again.
+pub(super) fn refuse_if_harmed(
+    host: &HostContext,
+    sandbox: &Sandbox,
+    running: &mut RunningSandbox,
+) -> Result<()> {
+    // A host that is alone has no better place for the sandbox.
+    if host.lease.is_none() {
+        return Ok(());
+    }
+    let shortages = host.room.count_shortages();
+    if is_harmed_by_shortage(host, running) && host.room.request_rescue(sandbox.id) {
+        let text = "the host ran out of memory, and restores the sandbox; repeat the request";
+        return Err(HostError::unavailable(ErrorReason::Starting, text));
+    }
+    running.seen_shortages = shortages;
+    Ok(())
 }
 
 /// Notes processes that the kernel killed since the last turn for lack of memory, while init

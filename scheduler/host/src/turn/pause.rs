@@ -22,12 +22,22 @@ impl Sandbox {
         if self.state() == SandboxState::Paused {
             return Ok(());
         }
+        self.freeze_instance(host, running).await?;
+        self.note(LifeEvent::SetPaused(true));
+        Ok(())
+    }
+
+    /// Freezes an instance so that a new lease does not thaw it.
+    pub(crate) async fn freeze_instance(
+        &self,
+        host: &HostContext,
+        running: &mut RunningSandbox,
+    ) -> Result<()> {
         // A thread that waits for a file of its image cannot be frozen.
         host.images.local.wait_for_requests(self.record.image).await;
         let _freezer = host.lock_freezer(&self.dir.0).await?;
         running.instance.pause().await?;
         running.mark_paused(host);
-        self.note(LifeEvent::SetPaused(true));
         Ok(())
     }
 

@@ -6,8 +6,10 @@
 use bytes::Bytes;
 use tidepool_proto::hosts::{
     AssignSandbox, Assignment, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host,
-    HostState, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
+    HostState, Hosts, HostsRequest, Lease, LeaveSandbox, RegisterHost, RenewLease,
+    WatchAssignments,
 };
+use tidepool_proto::placement::{Demand, HostLoad, PlaceSandboxes, Placement};
 use tidepool_proto::wire::{request, response};
 use tidepool_proto::{GroupId, HostId, HostRun, SandboxId};
 
@@ -33,10 +35,22 @@ impl Client {
         run: HostRun,
         seen: u64,
     ) -> Result<Lease, ClientError> {
+        self.renew_with_load(host, run, seen, None).await
+    }
+
+    /// As [`Self::renew_lease`], with a report on the host's resources.
+    pub async fn renew_with_load(
+        &self,
+        host: HostId,
+        run: HostRun,
+        seen: u64,
+        load: Option<HostLoad>,
+    ) -> Result<Lease, ClientError> {
         let op = request::Op::RenewLease(RenewLease {
             host: Bytes::copy_from_slice(&host.0),
             run: Bytes::copy_from_slice(&run.0),
             seen,
+            load,
         });
         expect_lease(self.router.call_hedged(GroupId::META, op).await?)
     }
@@ -58,12 +72,37 @@ impl Client {
 
     /// Returns all hosts, removed ones included.
     pub async fn hosts(&self) -> Result<Vec<Host>, ClientError> {
+        Ok(self.hosts_with_loads().await?.hosts)
+    }
+
+    /// As [`Self::hosts`], with their recent reports.
+    pub async fn hosts_with_loads(&self) -> Result<Hosts, ClientError> {
         match self
             .router
             .call(request::Op::Hosts(HostsRequest {}))
             .await?
         {
-            response::Op::Hosts(list) => Ok(list.hosts),
+            response::Op::Hosts(list) => Ok(list),
+            _ => Err(ClientError::unexpected_reply()),
+        }
+    }
+
+    /// Asks for the best host for each demand of `host`. Nodes before release 0.5 refuse this.
+    pub async fn place_sandboxes(
+        &self,
+        host: HostId,
+        demands: &[Demand],
+        is_dry_run: bool,
+    ) -> Result<Vec<Placement>, ClientError> {
+        let op = request::Op::PlaceSandboxes(PlaceSandboxes {
+            host: Bytes::copy_from_slice(&host.0),
+            demands: demands.to_vec(),
+            is_dry_run,
+        });
+        match self.router.call(op).await? {
+            response::Op::Placements(list) if list.placements.len() == demands.len() => {
+                Ok(list.placements)
+            }
             _ => Err(ClientError::unexpected_reply()),
         }
     }
@@ -115,7 +154,25 @@ impl Client {
             host: Bytes::copy_from_slice(&host.0),
             reason: reason.to_owned(),
             only_free,
+            expected_version: None,
             needs: needs.to_vec(),
+        });
+        self.call_for_assignment(op).await
+    }
+
+    /// Gives a sandbox to another host. Fails with a conflict if `assignment` is outdated.
+    pub async fn reassign_sandbox(
+        &self,
+        assignment: &Assignment,
+        host: Bytes,
+        reason: &str,
+    ) -> Result<AssignmentInfo, ClientError> {
+        let op = request::Op::AssignSandbox(AssignSandbox {
+            sandbox: assignment.sandbox.clone(),
+            host,
+            reason: reason.to_owned(),
+            expected_version: Some(assignment.version),
+            ..AssignSandbox::default()
         });
         self.call_for_assignment(op).await
     }

@@ -71,6 +71,7 @@ pub(super) fn find_route(op: &Op, shards: ShardMap) -> Route {
         | Op::RegisterHost(_)
         | Op::RenewLease(_)
         | Op::WatchAssignments(_)
+        | Op::PlaceSandboxes(_)
         | Op::Hosts(_)
         | Op::ChangeHost(_)
         | Op::Assignment(_)

@@ -13,21 +13,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{
-    AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, HostState, Hosts,
-    LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
+    AssignSandbox, AssignmentInfo, AssignmentNews, AssignmentRequest, ChangeHost, Host, HostState,
+    Hosts, LEASE, Lease, LeaveSandbox, RegisterHost, RenewLease, WatchAssignments,
 };
+use tidepool_proto::placement::{HostLoad, MAX_DEMANDS, PlaceSandboxes, Placements};
 use tidepool_proto::wire::{array, request, response};
 use tidepool_proto::{DomainId, ErrorKind, GroupId, HostId, HostRun, SandboxId};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_state_machine::hosts::{
-    host_state, load_assignment_within, load_host, load_host_within, load_list_number,
+    host_state, load_assignment_within, load_host, load_host_within, load_list_number, read_id,
 };
+use tidepool_store_state_machine::supervisor::Fleet;
 use tidepool_store_state_machine::{Command, DomainScope, op, read_domain};
 
 use super::{DONE, OperationResult, choose_domain, parse_sandbox_id};
 use crate::context::NodeContext;
 use crate::membership::features;
-use crate::membership::host_records::{count_sandboxes, list_assignments, load_hosts};
+use crate::membership::host_records::{
+    count_sandboxes, count_unreported, list_assignments, load_hosts,
+};
 use crate::request_error::RequestError;
 
 /// How long a watch waits. Its host then asks again, and so finds a new leader.
@@ -89,6 +93,7 @@ pub(super) async fn register_host(
         run: host.run,
         // List numbers begin at 1, so the first lease always carries the assignments.
         seen: 0,
+        load: None,
     };
     renew_lease(context, scope, renewal).await
 }
@@ -100,7 +105,7 @@ pub(super) async fn renew_lease(
 ) -> OperationResult {
     let id = HostId(array(&r.host, "a host id has 16 bytes")?);
     let run = HostRun(array(&r.run, "the id of a run has 16 bytes")?);
-    let seen = r.seen;
+    let (seen, load) = (r.seen, r.load);
     context
         .read_group(GroupId::META, move |context| {
             let host = load_host_within(&context.meta(), id, &scope)?;
@@ -112,6 +117,9 @@ pub(super) async fn renew_lease(
                 let text = format!("the lease of host {id} expired; register the host again");
                 return Err(RequestError::new(ErrorKind::Fenced, text));
             }
+            if let Some(load) = load {
+                accept_report(context, id, load);
+            }
             let list = load_list_number(&context.meta(), id)?;
             // The list has a version number. A host that has seen this version gets no copy.
             let assignments = match list == seen {
@@ -122,11 +130,52 @@ pub(super) async fn renew_lease(
                 length_ms: LEASE.as_millis() as u64,
                 list,
                 assignments,
+                is_draining: host_state(host.as_ref()) == HostState::Draining,
                 lacks_features: context.features.is_agreed(Feature::Needs)
                     && host.is_some_and(|host| host.features().is_empty()),
             }))
         })
         .await
+}
+
+fn accept_report(context: &NodeContext, host: HostId, load: HostLoad) {
+    let mut leases = context.leases.lock();
+    let has_free_slot = leases.loads.accept_report(host, load, context.clock.now());
+    if has_free_slot && leases.failovers.has_backlog() {
+        context.host_news.wake_supervisor();
+    }
+}
+
+/// Chooses hosts for sandboxes that a host is about to create or to give away.
+pub(super) async fn place_sandboxes(
+    context: &Arc<NodeContext>,
+    scope: DomainScope,
+    r: PlaceSandboxes,
+) -> OperationResult {
+    if r.demands.len() > MAX_DEMANDS {
+        let text = format!("a request places at most {MAX_DEMANDS} sandboxes");
+        return Err(RequestError::invalid(text));
+    }
+    let place = move |context: &NodeContext| {
+        let hosts = load_hosts_within(context, &scope)?;
+        let fleet = Fleet {
+            load: count_unreported(context, &hosts)?,
+            hosts,
+            displaced: Vec::new(),
+        };
+        let placements = (context.leases.lock()).place(&fleet, &r, context.clock.now());
+        Ok(response::Op::Placements(Placements { placements }))
+    };
+    context.read_group(GroupId::META, place).await
+}
+
+fn load_hosts_within(
+    context: &NodeContext,
+    scope: &DomainScope,
+) -> Result<Vec<Host>, RequestError> {
+    let mut hosts = load_hosts(context)?;
+    hosts.retain(|host| read_domain(&host.domain).is_ok_and(|domain| scope.includes(&domain)));
+    Ok(hosts)
 }
 
 pub(super) async fn watch_assignments(
@@ -167,9 +216,12 @@ async fn require_host(
 
 pub(super) async fn list_hosts(context: &Arc<NodeContext>, scope: DomainScope) -> OperationResult {
     let read = move |context: &NodeContext| {
-        let mut hosts = load_hosts(context)?;
-        hosts.retain(|host| read_domain(&host.domain).is_ok_and(|domain| scope.includes(&domain)));
-        Ok(response::Op::Hosts(Hosts { hosts }))
+        let hosts = load_hosts_within(context, &scope)?;
+        let (leases, now) = (context.leases.lock(), context.clock.now());
+        let living = (hosts.iter()).filter(|host| host_state(Some(host)).has_lease());
+        let reports = living.filter_map(|host| leases.loads.find_report(read_id(&host.id)?, now));
+        let loads = reports.cloned().collect();
+        Ok(response::Op::Hosts(Hosts { hosts, loads }))
     };
     context.read_group(GroupId::META, read).await
 }
@@ -229,6 +281,13 @@ pub(super) async fn get_assignment(
                 Some(id) => load_host(&meta, HostId(id))?,
                 None => None,
             };
+            if let Some(wanted) = assignment.as_ref().filter(|a| a.wanted) {
+                // A host that asks for the sandbox of a silent one has a request for it.
+                let (mut leases, now) = (context.leases.lock(), context.clock.now());
+                if !read_id(&wanted.holder).is_some_and(|holder| leases.is_heard(holder, now)) {
+                    leases.failovers.note_awaited(&id.0, now);
+                }
+            }
             let info = AssignmentInfo { assignment, holder };
             Ok(response::Op::Assignment(Box::new(info)))
         })
@@ -260,7 +319,7 @@ pub(super) async fn assign_sandbox(
         host: r.host,
         reason: r.reason,
         only_free: r.only_free,
-        expected_version: None,
+        expected_version: r.expected_version,
         needs: r.needs,
     };
     propose(context, &scope, op::Op::AssignSandbox(assign)).await?;

@@ -175,6 +175,7 @@ impl Api {
             Op::RegisterHost(r) => hosts::register_host(context, scope, r).await,
             Op::RenewLease(r) => hosts::renew_lease(context, scope, r).await,
             Op::WatchAssignments(r) => hosts::watch_assignments(context, scope, r).await,
+            Op::PlaceSandboxes(r) => hosts::place_sandboxes(context, scope, r).await,
             Op::Hosts(_) => hosts::list_hosts(context, scope).await,
             Op::ChangeHost(r) => hosts::change_host(context, scope, r).await,
             Op::Assignment(r) => hosts::get_assignment(context, scope, r).await,

@@ -73,6 +73,7 @@ fn permission_for(op: &Op) -> Permission {
         | Op::RenewCertificate(_)
         | Op::RenewLease(_)
         | Op::WatchAssignments(_)
+        | Op::PlaceSandboxes(_)
         | Op::LeaveSandbox(_) => Permission::Hosts,
         Op::IssueToken(_)
         | Op::ChangeNode(_)

@@ -2,9 +2,11 @@
 //!
 //! The API and the supervisor call these readers. They block, so they run on a blocking thread.
 
+use std::collections::BTreeMap;
+
 use tidepool_proto::hosts::{Assignment, Host};
 use tidepool_proto::{GroupId, HostId, SandboxId};
-use tidepool_store_state_machine::hosts::{decode_host, load_assignment};
+use tidepool_store_state_machine::hosts::{decode_host, load_assignment, read_id};
 use tidepool_store_state_machine::keys::{self, Table};
 
 use crate::context::NodeContext;
@@ -27,6 +29,38 @@ pub(crate) fn list_assignments(
     sandboxes
         .into_iter()
         .filter_map(|id| load(id).transpose())
+        .collect()
+}
+
+/// Lists up to `limit` sandboxes of a host's list, from `first` on and then from its start.
+pub(crate) fn list_some_sandboxes(
+    context: &NodeContext,
+    host: HostId,
+    first: SandboxId,
+    limit: usize,
+) -> Result<Vec<SandboxId>, RequestError> {
+    let (prefix, mut sandboxes) = (keys::of_host(&host), Vec::new());
+    for from in [keys::host_sandbox(&host, &first), prefix.clone()] {
+        let collect = |key: &[u8], _| {
+            let id = key.last_chunk::<16>().copied().map(SandboxId);
+            let goes_on = sandboxes.len() < limit && id != sandboxes.first().copied();
+            sandboxes.extend(id.filter(|_| goes_on));
+            goes_on
+        };
+        (context.db).scan_state(GroupId::META, &prefix, &from, collect)?;
+    }
+    Ok(sandboxes)
+}
+
+/// Counts the sandboxes of those hosts that take more, but report no load.
+pub(crate) fn count_unreported(
+    context: &NodeContext,
+    hosts: &[Host],
+) -> Result<BTreeMap<HostId, usize>, RequestError> {
+    let unreported =
+        (hosts.iter()).filter(|host| host.takes_sandboxes() && !host.knows_placement());
+    let ids = unreported.filter_map(|host| read_id(&host.id));
+    ids.map(|id| Ok((id, count_sandboxes(context, id)?)))
         .collect()
 }
 

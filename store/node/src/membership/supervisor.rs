@@ -4,20 +4,22 @@
 //! [`supervisor::plan`] decides. This loop reads the state and proposes the commands.
 //! `Node::start` spawns [`run`].
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::features::Feature;
 use tidepool_proto::hosts::{Host, HostState};
-use tidepool_proto::{GroupId, HostId};
+use tidepool_proto::wire::{request, response};
+use tidepool_proto::{GroupId, HostId, SandboxId};
 use tidepool_store_client::event_queue::NewEvent;
 use tidepool_store_raft::GroupStatus;
-use tidepool_store_state_machine::hosts::{NO_HOST, host_state, read_id};
-use tidepool_store_state_machine::supervisor::{self, Fleet};
+use tidepool_store_state_machine::hosts::{NO_HOST, load_assignment, read_id};
+use tidepool_store_state_machine::supervisor::{self, Fleet, displaces_sandboxes};
 use tidepool_store_state_machine::{Command, op, read_domain};
+use tokio::task::JoinSet;
 
-use super::host_records::{count_sandboxes, list_assignments, load_hosts};
+use super::host_records::{count_unreported, list_assignments, list_some_sandboxes, load_hosts};
 use crate::context::NodeContext;
 use crate::request_error::RequestError;
 
@@ -62,14 +64,7 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
         let commands = supervisor::plan(&fleet, &mut leases, now);
         (commands, leases.take_newly_silent(&fleet, now))
     };
-    for op in commands {
-        tracing::info!(?op, "looking after the hosts");
-        // The next pass plans refused or lost commands again.
-        let command = Command::from(keep_drain(context, op.clone()));
-        context.propose_here(GroupId::META, command).await?;
-        log_change(context, &fleet, op);
-        context.host_news.wake_hosts();
-    }
+    propose_all(context, &fleet, commands).await?;
     if !silent.is_empty() {
         let announce = move |context: &NodeContext| announce_successors(context, &silent);
         context.run_blocking(announce).await?;
@@ -78,6 +73,34 @@ async fn supervise_hosts(context: &Arc<NodeContext>) -> Result<Duration, Request
     let expiry = context.leases.lock().find_next_expiry(&fleet);
     let left = expiry.map_or(INTERVAL, |at| at.saturating_sub(context.clock.now()));
     Ok(left.min(INTERVAL))
+}
+
+/// Proposes commands together, so that they share a write. The next pass plans failed ones again.
+async fn propose_all(
+    context: &Arc<NodeContext>,
+    fleet: &Fleet,
+    commands: Vec<op::Op>,
+) -> Result<(), RequestError> {
+    let mut proposals = JoinSet::new();
+    for op in commands {
+        let (context, command) = (context.clone(), keep_drain(context, op.clone()));
+        proposals.spawn(async move {
+            let proposed = context.propose_here(GroupId::META, Command::from(command));
+            proposed.await.map(|_| op)
+        });
+    }
+    let outcomes = proposals.join_all().await;
+    if outcomes.iter().any(Result::is_ok) {
+        context.host_news.wake_hosts();
+    }
+    let mut result = Ok(());
+    for outcome in outcomes {
+        match outcome {
+            Ok(done) => log_change(context, fleet, done),
+            Err(e) => result = Err(e),
+        }
+    }
+    result
 }
 
 /// Turns the loss of a host into the command that keeps its drain, once all nodes know that.
@@ -91,19 +114,40 @@ fn keep_drain(context: &NodeContext, planned: op::Op) -> op::Op {
     }
 }
 
-fn log_change(context: &NodeContext, fleet: &Fleet, done: op::Op) {
+fn log_change(context: &Arc<NodeContext>, fleet: &Fleet, done: op::Op) {
+    let find_host = |id: &[u8]| fleet.hosts.iter().find(|host| host.id == id);
     let (id, kind, news) = match done {
         op::Op::SetHostState(c) => (c.host, "host.lost", "is lost: its lease has expired"),
         op::Op::ForgetHost(c) => (c.host, "host.forgotten", "stayed lost, and is forgotten"),
+        op::Op::AssignSandbox(c) => {
+            let host = find_host(&c.host).map(|host| host.name.clone());
+            tokio::spawn(log_assignment(context.clone(), c, host.unwrap_or_default()));
+            return;
+        }
         _ => return,
     };
-    if let Some(host) = fleet.hosts.iter().find(|host| host.id == id)
+    if let Some(host) = find_host(&id)
         && let Ok(domain) = read_domain(&host.domain)
     {
+        tracing::info!(host = %host.name, "a host {news}");
         let message = format!("host {} {news}", host.name);
         let event = NewEvent::new(kind, message).on_host(&host.name);
         context.log_event(&domain, event);
     }
+}
+
+/// Logs a new holder with the name of its sandbox, which only the sandbox's shard knows.
+async fn log_assignment(context: Arc<NodeContext>, done: op::AssignSandbox, host: String) {
+    let Ok(id) = done.sandbox.as_ref().try_into().map(SandboxId) else {
+        return;
+    };
+    let get = request::Op::Sandbox(request::Sandbox { id: done.sandbox });
+    let group = context.shard_map.of_sandbox(&id);
+    let name = match context.client.call_group(group, get).await {
+        Ok(response::Op::Sandboxes(page)) => page.items.into_iter().next().map(|found| found.name),
+        _ => None,
+    };
+    tracing::info!(sandbox = name, %id, host, reason = done.reason, "gave a sandbox to a host");
 }
 
 /// Tells hosts which sandboxes they get if the `silent` hosts do not come back.
@@ -114,7 +158,9 @@ fn announce_successors(context: &NodeContext, silent: &[HostId]) -> Result<(), R
             host.state = HostState::Lost.code();
         }
     }
-    let successors = supervisor::foresee_successors(&complete_fleet(context, hosts)?);
+    let fleet = complete_fleet(context, hosts)?;
+    let successors =
+        supervisor::foresee_successors(&fleet, &mut context.leases.lock(), context.clock.now());
     context.host_news.announce(successors);
     Ok(())
 }
@@ -130,20 +176,28 @@ fn load_fleet(context: &NodeContext) -> Result<Fleet, RequestError> {
 }
 
 fn complete_fleet(context: &NodeContext, hosts: Vec<Host>) -> Result<Fleet, RequestError> {
-    let is_active = |host: &&Host| host_state(Some(host)) == HostState::Active;
-    let (active, others): (Vec<&Host>, Vec<&Host>) = hosts.iter().partition(is_active);
-    let others = others.into_iter().filter_map(|host| read_id(&host.id));
-    let mut displaced = Vec::new();
+    let displacing = hosts.iter().filter(|host| displaces_sandboxes(host));
+    let displacing: Vec<HostId> = displacing.filter_map(|host| read_id(&host.id)).collect();
+    let limit = supervisor::choose_page_size(displacing.len());
+    // Each pass begins elsewhere, so that sandboxes which no host takes hide no others.
+    let (first, mut sandboxes) = (SandboxId(rand::random()), BTreeSet::new());
+    for host in &displacing {
+        sandboxes.extend(list_some_sandboxes(context, *host, first, limit)?);
+    }
+    if !sandboxes.is_empty() {
+        let urgent = context.leases.lock().failovers.list_urgent();
+        sandboxes.extend((urgent.iter()).flat_map(|id| id.as_ref().try_into().map(SandboxId)));
+    }
     // Assignments without a holder are listed under `NO_HOST`.
-    for host in others.chain([NO_HOST]) {
-        displaced.extend(list_assignments(context, host)?);
+    let mut displaced = list_assignments(context, NO_HOST)?;
+    for id in sandboxes {
+        let assignment = load_assignment(&context.meta(), id)?;
+        displaced.extend(assignment.filter(|a| !a.holder.is_empty() || !a.wanted));
     }
-    let mut load = BTreeMap::new();
-    if !displaced.is_empty() {
-        for host in active.into_iter().filter_map(|host| read_id(&host.id)) {
-            load.insert(host, count_sandboxes(context, host)?);
-        }
-    }
+    let load = match displaced.is_empty() {
+        true => Default::default(),
+        false => count_unreported(context, &hosts)?,
+    };
     Ok(Fleet {
         hosts,
         load,

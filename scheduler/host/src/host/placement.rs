@@ -1,0 +1,183 @@
+//! Describes this host's load and the demands of sandboxes, and asks the store where they fit.
+//! `operations/` and `cluster/` call this. See `docs/design/87-placement.md`.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tidepool_proto::api::{HostMemory, Isolation};
+use tidepool_proto::hosts::HostProfile;
+use tidepool_proto::manifest::Manifest;
+use tidepool_proto::needs;
+use tidepool_proto::placement::{
+    Demand, HostLoad, MAX_DEMANDS, MoveCost, Placement, START_BYTES, derive_ticket,
+};
+
+use crate::clock::now_ms;
+use crate::error::Result;
+use crate::host::Host;
+use crate::membership::Membership;
+use crate::sandbox::Sandbox;
+
+/// After this time, a request does without the store's advice.
+const ADVICE_TIME: Duration = Duration::from_secs(2);
+/// An agent that has asked its model within this time is at work.
+const WORK_TIME: Duration = Duration::from_secs(10);
+/// A sandbox that has arrived within this time is among the last to move again.
+const REST_MS: u64 = 5 * 60 * 1000;
+
+static CPU_MAKER: LazyLock<String> = LazyLock::new(|| {
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let maker = info.lines().find_map(|line| line.strip_prefix("vendor_id"));
+    maker
+        .map_or("", |m| m.trim_matches([' ', '\t', ':']))
+        .into()
+});
+
+impl Host {
+    pub(crate) fn describe_memory(&self) -> HostMemory {
+        let waiting = (self.membership.as_ref()).map_or(0, |m| m.moves.count_waits());
+        self.room.measure();
+        HostMemory::new(
+            self.room.count_used(),
+            self.room.total_bytes,
+            waiting as u64,
+        )
+    }
+
+    /// Builds the report that goes with a renewal of the lease.
+    pub(crate) fn describe_load(&self, membership: &Membership) -> HostLoad {
+        let load = self.room.report_load();
+        let free_bytes = self.disks.space.read_free_bytes().unwrap_or(0);
+        HostLoad {
+            free_disk_bytes: free_bytes.saturating_sub(self.limits.kept_disk_bytes),
+            sandboxes: load.sandboxes + membership.count_assignments() as u32,
+            waiting: membership.moves.count_waits() as u32,
+            cpu_maker: CPU_MAKER.clone(),
+            xsave_bytes: self.find_xsave_bytes().unwrap_or(0),
+            isolation: self.config.isolation.name().into(),
+            ..load
+        }
+    }
+
+    fn find_xsave_bytes(&self) -> Option<u32> {
+        self.backends.find(Isolation::Container).ok()?.xsave_bytes()
+    }
+
+    fn depends_on_host(&self, sandbox: &Sandbox) -> bool {
+        let backend = self.backends.choose(&sandbox.record.spec);
+        backend.is_ok_and(|backend| backend.depends_on_host())
+    }
+
+    /// Describes a sandbox that is about to be created under this name.
+    pub(crate) fn describe_new(&self, name: &str, needs: &[String]) -> Demand {
+        Demand {
+            ticket: derive_ticket(name.as_bytes()),
+            memory_bytes: START_BYTES,
+            needs: needs.to_vec(),
+            arch: self.compat.arch.clone(),
+            is_new: true,
+            ..Demand::default()
+        }
+    }
+
+    /// Describes a sandbox that is about to be restored from a checkpoint.
+    pub(crate) fn describe_stored(&self, sandbox: &Sandbox, manifest: &Manifest) -> Demand {
+        let (spec, processes) = (&sandbox.record.spec, manifest.processes.as_ref());
+        let bytes = processes.map_or(0, |p| p.bytes.min(spec.memory_bytes.unwrap_or(u64::MAX)));
+        let dumped = processes.filter(|_| self.depends_on_host(sandbox));
+        let notes = dumped.and_then(|_| self.store.open_notes(manifest).ok());
+        Demand {
+            origin: dumped.map(|p| HostProfile::from(&p.compat)),
+            xsave_bytes: notes.and_then(|notes| notes.xsave_bytes).unwrap_or(0),
+            ..self.describe_existing(sandbox, bytes)
+        }
+    }
+
+    /// Describes a sandbox that runs here with so much memory, for another host.
+    pub(crate) async fn describe_running(&self, sandbox: &Sandbox, memory_bytes: u64) -> Demand {
+        let has_processes = match sandbox.instance() {
+            Some(instance) if self.depends_on_host(sandbox) => {
+                let processes = instance.list_processes().await;
+                processes.map_or(true, |all| all.iter().any(|process| process.pid != 1))
+            }
+            _ => false,
+        };
+        let disk = sandbox.dir.disk().read_usage().ok().flatten();
+        Demand {
+            disk_bytes: disk.map_or(0, |disk| disk.used),
+            origin: has_processes.then(|| HostProfile::from(&self.compat)),
+            xsave_bytes: (self.find_xsave_bytes().filter(|_| has_processes)).unwrap_or(0),
+            excluded: vec![self.encode_id()],
+            ..self.describe_existing(sandbox, memory_bytes)
+        }
+    }
+
+    /// Describes a sandbox by its record alone.
+    pub(crate) fn describe_existing(&self, sandbox: &Sandbox, memory_bytes: u64) -> Demand {
+        let needs = sandbox.record.needs.clone();
+        let is_under_kvm = needs.iter().any(|need| need == needs::VM_KVM);
+        Demand {
+            ticket: derive_ticket(&sandbox.id.0),
+            memory_bytes: memory_bytes.max(START_BYTES),
+            needs,
+            arch: self.compat.arch.clone(),
+            cpu_maker: match is_under_kvm {
+                true => CPU_MAKER.clone(),
+                false => String::new(),
+            },
+            ..Demand::default()
+        }
+    }
+
+    /// Returns this host's id as messages have it. It is empty for a host that is alone.
+    pub(crate) fn encode_id(&self) -> Bytes {
+        let id = self.membership.as_ref().map(|m| m.id.0.to_vec());
+        id.unwrap_or_default().into()
+    }
+
+    /// Asks the store for the best host for each demand.
+    pub(crate) async fn place_all(
+        &self,
+        demands: &[Demand],
+        is_dry_run: bool,
+    ) -> Result<Vec<Placement>> {
+        let (client, me) = (&self.store.client, self.require_membership()?.id);
+        let mut placements = Vec::new();
+        for batch in demands.chunks(MAX_DEMANDS) {
+            placements.extend(client.place_sandboxes(me, batch, is_dry_run).await?);
+        }
+        Ok(placements)
+    }
+
+    /// Asks for the host of one sandbox, for a request. Returns `None` if the store knows no host,
+    /// is slow, or is of an older release.
+    pub(crate) async fn place_one(&self, demand: &Demand) -> Option<Placement> {
+        let asked = self.place_all(std::slice::from_ref(demand), false);
+        let placement = (tokio::time::timeout(ADVICE_TIME, asked).await.ok()?.ok()?).pop();
+        placement.filter(|placement| !placement.host.is_empty())
+    }
+}
+
+/// Returns whether no command and no agent works in a sandbox.
+pub(crate) fn is_idle(sandbox: &Sandbox) -> bool {
+    let since = Instant::now().checked_sub(WORK_TIME);
+    sandbox.running_commands().lock().is_empty()
+        && !sandbox
+            .sleep
+            .has_worked_since(since.unwrap_or_else(Instant::now))
+}
+
+pub(crate) fn judge_move_cost(sandbox: &Sandbox) -> MoveCost {
+    let has_input = (sandbox.running_commands().lock().iter()).any(|c| c.is_interactive);
+    let arrived_ms = sandbox.info().arrival.map(|arrival| arrival.restored_ms);
+    if has_input || !sandbox.record.spec.mounts.is_empty() {
+        MoveCost::Bound
+    } else if arrived_ms.is_some_and(|at_ms| now_ms() < at_ms + REST_MS) {
+        MoveCost::Moved
+    } else if is_idle(sandbox) {
+        MoveCost::Idle
+    } else {
+        MoveCost::Busy
+    }
+}

@@ -1,0 +1,134 @@
+//! Frees the memory of sandboxes on an overfull host, and kills nothing. `daemon/pressure.rs`
+//! chooses the sandboxes. See `docs/design/87-placement.md`.
+//!
+//! An evicted sandbox keeps its assignment. So `cluster/arrival.rs` tries to restore it, finds no
+//! room, and passes it on. A host that is alone puts idle sandboxes to sleep instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_proto::api::SandboxState;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::{HostError, Result};
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::host::placement::is_idle;
+use crate::membership::Membership;
+use crate::operations::give_up::{
+    Processes, keep_instance, note_trouble, save_instance, thaw_instance,
+};
+use crate::operations::sleep::fall_asleep;
+use crate::sandbox::{Sandbox, TurnState};
+use crate::turn::oom_kills::is_harmed_by_shortage;
+
+/// No sandbox stands still for longer, whatever holds up the evictions.
+const MAX_HOLD: Duration = Duration::from_secs(60);
+
+/// Returns whether a sandbox could leave the host with all its processes.
+pub(crate) fn may_evict(host: &Host, sandbox: &Sandbox) -> bool {
+    let info = sandbox.info();
+    let is_able = match host.membership {
+        Some(_) => matches!(info.state, SandboxState::Running | SandboxState::Paused),
+        None => {
+            let may_sleep = sandbox.record.sleep_after_s != Some(0);
+            info.state == SandboxState::Running && may_sleep && is_idle(sandbox)
+        }
+    };
+    is_able && info.lacks_processes.is_none() && !host.launcher.is_closed()
+}
+
+/// Saves a sandbox and ends its instance. Returns false if it runs on.
+pub(crate) async fn evict_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> bool {
+    let name = &sandbox.record.name;
+    let (evicted, outcome) = match &host.membership {
+        Some(membership) => (
+            save_and_park(&host, membership, &sandbox).await,
+            "it goes on where there is room",
+        ),
+        None => (
+            put_to_sleep(&host, &sandbox).await,
+            "it sleeps until its next request",
+        ),
+    };
+    if let Err(error) = evicted {
+        tracing::warn!(sandbox = %name, %error, "cannot evict a sandbox from a full host");
+        return false;
+    }
+    tracing::info!(sandbox = %name, "evicted a sandbox from a full host");
+    let message = format!("evicted sandbox {name} from its full host; {outcome}");
+    let event = NewEvent::new("sandbox.evicted", message);
+    host.events.note(event.about(name, sandbox.id));
+    true
+}
+
+async fn put_to_sleep(host: &Host, sandbox: &Sandbox) -> Result<()> {
+    let unused = sandbox.sleep.lock_if_unused();
+    let unused = unused.ok_or_else(|| HostError::conflict("a request uses it"))?;
+    fall_asleep(host, sandbox, unused, None).await.map(drop)
+}
+
+async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) -> Result<()> {
+    let mut state = sandbox.begin_turn().await;
+    sandbox.running_here(&mut state)?;
+    save_instance(host, sandbox, &mut state, "eviction", Processes::Required).await?;
+    if let Some(why) = sandbox.info().lacks_processes {
+        keep_instance(host, sandbox, &mut state).await;
+        let text = format!("it would lose its processes: {why}");
+        return Err(HostError::conflict(text));
+    }
+    park_sandbox(host, membership, sandbox, &mut state).await
+}
+
+async fn park_sandbox(
+    host: &Host,
+    membership: &Membership,
+    sandbox: &Sandbox,
+    state: &mut TurnState,
+) -> Result<()> {
+    let sizes = host.room.measure_each(|id| *id == sandbox.id);
+    (membership.moves).note_eviction(sandbox.id, sizes.into_values().sum());
+    host.launcher.tear_down(sandbox, state).await?;
+    membership.request_renewal();
+    Ok(())
+}
+
+/// Ends an instance in which the kernel has killed a process for the host's shortage. The sandbox
+/// goes on from its last checkpoint, as after a failover.
+pub(crate) async fn rescue_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) {
+    let mut state = sandbox.lock_turn_state().await;
+    let is_harmed = (state.running.as_ref()).is_some_and(|r| is_harmed_by_shortage(&host, r));
+    let Some(membership) = host.membership.as_ref().filter(|_| is_harmed) else {
+        return;
+    };
+    let what = format!("goes on from turn {}", state.turn);
+    let why = "its host ran out of memory before it could evict a sandbox";
+    note_trouble(&host, &sandbox, "sandbox.unsaved", &what, why);
+    if let Err(error) = park_sandbox(&host, membership, &sandbox, &mut state).await {
+        tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot end a harmed instance");
+    }
+}
+
+/// Freezes a sandbox until `release`. Its state stays locked, so its commands and turns wait.
+pub(crate) async fn hold_sandbox(
+    host: Arc<Host>,
+    sandbox: Arc<Sandbox>,
+    release: CancellationToken,
+) {
+    let Some(mut state) = release.run_until_cancelled(sandbox.lock_turn_state()).await else {
+        return;
+    };
+    let Ok(running) = sandbox.active_here(&mut state) else {
+        return;
+    };
+    if let Err(error) = sandbox.freeze_instance(&host, running).await {
+        tracing::warn!(sandbox = %sandbox.record.name, %error, "cannot freeze a growing sandbox");
+        return;
+    }
+    tokio::select! {
+        _ = tokio::time::timeout(MAX_HOLD, release.cancelled()) => {}
+        _ = host.wait_for_lost_lease() => {}
+    }
+    running.update_pause_mark(&host);
+    thaw_instance(&host, &sandbox, running.instance.clone()).await;
+}

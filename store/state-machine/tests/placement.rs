@@ -1,0 +1,337 @@
+//! The choice of hosts, the pace of failovers, and the choice of evictions.
+
+mod fleet;
+mod simulation;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidepool_proto::hosts::{Assignment, Host, HostProfile, HostState};
+use tidepool_proto::placement::{
+    Demand, HostLoad, MoveCost, PlaceSandboxes, Placement, Resident, START_BYTES, choose_evictions,
+};
+use tidepool_proto::{HostId, HostRun, SandboxId, needs};
+use tidepool_store_state_machine::op::Op;
+use tidepool_store_state_machine::supervisor::{Fleet, Leases, plan};
+
+const MIB: u64 = 1 << 20;
+
+fn encode_id(number: usize) -> [u8; 16] {
+    (number as u128 + 1).to_be_bytes()
+}
+
+fn decode_id(id: &[u8]) -> usize {
+    u128::from_be_bytes(id.try_into().unwrap()) as usize - 1
+}
+
+fn id(number: usize) -> Bytes {
+    encode_id(number).to_vec().into()
+}
+
+fn build_host(number: usize, memory_bytes: u64) -> Host {
+    Host {
+        id: id(number),
+        run: id(number),
+        name: format!("host-{number}"),
+        state: HostState::Active.code(),
+        profile: Some(HostProfile {
+            memory_bytes,
+            cpu_flags: "avx2 bmi2".into(),
+            features: vec![needs::PLACEMENT.into()],
+            ..HostProfile::default()
+        }),
+        ..Host::default()
+    }
+}
+
+fn build_load(used_mib: u64, sandboxes: u32) -> HostLoad {
+    HostLoad {
+        used_bytes: used_mib * MIB,
+        sandboxes,
+        free_disk_bytes: 1 << 40,
+        ..HostLoad::default()
+    }
+}
+
+/// The leader of hosts with 1000 MiB each.
+struct Leader {
+    fleet: Fleet,
+    leases: Leases,
+    now: Duration,
+}
+
+impl Leader {
+    /// Takes the used MiB and the number of sandboxes of each host.
+    fn new(loads: &[(u64, u32)]) -> Self {
+        let (fleet, leases, now) = Default::default();
+        let mut leader = Self { fleet, leases, now };
+        for (number, (used_mib, sandboxes)) in loads.iter().enumerate() {
+            leader.fleet.hosts.push(build_host(number, 1000 * MIB));
+            leader.report(number, build_load(*used_mib, *sandboxes));
+        }
+        leader
+    }
+
+    fn report(&mut self, number: usize, load: HostLoad) {
+        let (host, run) = (HostId(encode_id(number)), HostRun(encode_id(number)));
+        assert!(self.leases.renew(host, run, self.now));
+        self.leases.loads.accept_report(host, load, self.now);
+    }
+
+    fn profile(&mut self, number: usize) -> &mut HostProfile {
+        self.fleet.hosts[number].profile.as_mut().unwrap()
+    }
+
+    /// Asks as host 0.
+    fn place(&mut self, demands: Vec<Demand>, is_dry_run: bool) -> Vec<Placement> {
+        let request = PlaceSandboxes {
+            host: id(0),
+            demands,
+            is_dry_run,
+        };
+        self.leases.place(&self.fleet, &request, self.now)
+    }
+
+    fn advise(&mut self, demand: &Demand) -> Result<usize, String> {
+        let placement = self.place(vec![demand.clone()], true).remove(0);
+        match placement.misfit.is_empty() {
+            true => Ok(decode_id(&placement.host)),
+            false => Err(placement.misfit),
+        }
+    }
+
+    fn lose_first_host(&mut self, sandboxes: usize) {
+        self.fleet.hosts[0].state = HostState::Lost.code();
+        let assign = |number| Assignment {
+            sandbox: id(number),
+            holder: id(0),
+            wanted: true,
+            ..Assignment::default()
+        };
+        self.fleet.displaced = (0..sandboxes).map(assign).collect();
+    }
+
+    /// Makes a pass, and returns the sandboxes that it has assigned, with their hosts.
+    fn supervise(&mut self) -> Vec<(usize, usize)> {
+        let read = |command| match command {
+            Op::AssignSandbox(c) => (decode_id(&c.sandbox), decode_id(&c.host)),
+            other => panic!("{other:?}"),
+        };
+        let commands = plan(&self.fleet, &mut self.leases, self.now);
+        let assigned: Vec<_> = commands.into_iter().map(read).collect();
+        let is_left = |a: &Assignment| assigned.iter().all(|(n, _)| a.sandbox != id(*n));
+        self.fleet.displaced.retain(is_left);
+        assigned
+    }
+}
+
+fn describe_new(ticket: u64) -> Demand {
+    Demand {
+        ticket,
+        memory_bytes: START_BYTES,
+        is_new: true,
+        preferred: id(0),
+        ..Demand::default()
+    }
+}
+
+fn describe_move(mib: u64) -> Demand {
+    Demand {
+        memory_bytes: mib * MIB,
+        excluded: vec![id(0)],
+        ..Demand::default()
+    }
+}
+
+#[test]
+fn first_sandboxes_stay_on_the_asked_host_and_a_burst_spreads_before_any_report() {
+    let mut leader = Leader::new(&[(0, 0); 3]);
+    let mut create = |n| decode_id(&leader.place(vec![describe_new(n)], false)[0].host);
+    let hosts: Vec<usize> = (0..30).map(&mut create).collect();
+    assert_eq!(hosts[..4], [0; 4]);
+    let counts = [0, 1, 2].map(|n| hosts.iter().filter(|host| **host == n).count());
+    assert!(counts.iter().all(|n| (9..=11).contains(n)), "{counts:?}");
+}
+
+#[test]
+fn booking_ends_with_the_report_that_counts_it_and_a_dry_run_makes_none() {
+    let mut leader = Leader::new(&[(0, 0), (0, 0)]);
+    let (first, second) = (
+        describe_move(600),
+        Demand {
+            ticket: 1,
+            ..describe_move(600)
+        },
+    );
+    let both = leader.place(vec![first.clone(), second.clone()], true);
+    assert!(both[0].misfit.is_empty() && both[1].misfit.contains("600 MiB"));
+    leader.place(vec![first], false);
+    leader.report(1, build_load(0, 0));
+    assert!(leader.advise(&second).is_err(), "the first is on its way");
+    let tickets = vec![0];
+    leader.report(
+        1,
+        HostLoad {
+            tickets,
+            ..build_load(100, 1)
+        },
+    );
+    assert_eq!(leader.advise(&second), Ok(1));
+}
+
+#[test]
+fn fork_stays_with_its_pages_until_that_host_is_half_full() {
+    let fork = Demand {
+        has_data: true,
+        ..describe_new(0)
+    };
+    assert_eq!(Leader::new(&[(300, 5), (0, 0)]).advise(&fork), Ok(0));
+    assert_eq!(
+        Leader::new(&[(300, 5), (0, 0)]).advise(&describe_new(0)),
+        Ok(1)
+    );
+    assert_eq!(Leader::new(&[(600, 5), (0, 0)]).advise(&fork), Ok(1));
+}
+
+#[test]
+fn move_needs_features_a_like_cpu_memory_and_disk_space() {
+    let mut leader = Leader::new(&[(0, 0), (0, 0), (700, 1)]);
+    let mut demand = Demand {
+        origin: Some(leader.profile(0).clone()),
+        ..describe_move(200)
+    };
+    assert_eq!(leader.advise(&demand), Ok(1));
+    leader.profile(1).cpu_flags = "avx2".into();
+    assert_eq!(leader.advise(&demand), Ok(2));
+    let mut refuse = |demand: &Demand, why: &str| {
+        let misfit = leader.advise(demand).unwrap_err();
+        assert!(misfit.contains(why), "{misfit}");
+    };
+    demand.disk_bytes = 1 << 41;
+    refuse(&demand, "disk space");
+    demand.memory_bytes = 300 * MIB;
+    refuse(&demand, "300 MiB");
+    demand.excluded.push(id(2));
+    refuse(&demand, "host-1 has a CPU without bmi2");
+    demand.needs.push("gpu".into());
+    refuse(&demand, "gpu");
+}
+
+#[test]
+fn creation_never_goes_to_a_host_with_another_default_isolation_or_of_another_domain() {
+    let mut leader = Leader::new(&[(800, 9), (0, 0), (0, 0)]);
+    for (number, isolation, used_mib) in [(0, "vm", 800), (1, "container", 0), (2, "vm", 0)] {
+        let isolation = isolation.into();
+        leader.report(
+            number,
+            HostLoad {
+                isolation,
+                ..build_load(used_mib, 9)
+            },
+        );
+    }
+    let demand = Demand {
+        isolation: "vm".into(),
+        ..describe_new(0)
+    };
+    assert_eq!(leader.advise(&demand), Ok(2));
+    leader.fleet.hosts[2].domain = "other".into();
+    assert_eq!(leader.advise(&demand), Ok(0));
+}
+
+#[test]
+fn host_without_reports_is_judged_by_its_count_and_gets_no_creations() {
+    let mut leader = Leader::new(&[(300, 6), (300, 6)]);
+    leader.fleet.hosts.push(build_host(2, 1000 * MIB));
+    leader.profile(2).features.clear();
+    let old = HostId(encode_id(2));
+    assert!(leader.leases.renew(old, HostRun(old.0), leader.now));
+    assert_eq!(leader.advise(&describe_new(0)), Ok(0));
+    for (count, chosen) in [(5, 2), (7, 1)] {
+        leader.fleet.load.insert(old, count);
+        assert_eq!(leader.advise(&describe_move(10)), Ok(chosen));
+    }
+}
+
+#[test]
+fn rebalancing_gives_away_the_surplus_and_then_nothing() {
+    let count_moves = |loads: &[(u64, u32)]| {
+        let demand = Demand {
+            is_for_balance: true,
+            ..describe_move(50)
+        };
+        let placements = Leader::new(loads).place(vec![demand; loads[0].1 as usize], true);
+        placements.iter().filter(|p| p.misfit.is_empty()).count()
+    };
+    assert_eq!(count_moves(&[(450, 9), (450, 9), (0, 0)]), 3);
+    assert_eq!(count_moves(&[(300, 6), (300, 6), (300, 6)]), 0);
+    assert_eq!(count_moves(&[(50, 1), (0, 0)]), 0);
+}
+
+#[test]
+fn failover_goes_by_bytes_and_a_host_that_reports_drains_by_itself() {
+    let mut leader = Leader::new(&[(0, 0), (600, 1), (10, 3)]);
+    leader.lose_first_host(1);
+    leader.fleet.hosts[0].state = HostState::Draining.code();
+    assert_eq!(leader.supervise(), []);
+    leader.profile(0).features.clear();
+    assert_eq!(leader.supervise(), [(0, 2)]);
+}
+
+#[test]
+fn recovery_begins_with_awaited_sandboxes_and_leaves_the_rest_with_their_holder() {
+    let mut leader = Leader::new(&[(0, 0); 3]);
+    leader.lose_first_host(100);
+    leader.leases.failovers.note_awaited(&id(77), leader.now);
+    let first = leader.supervise();
+    assert_eq!((first.len(), first[0].0), (12, 77));
+    assert_eq!(leader.supervise(), [], "no slot is free");
+    // The host was only late, and all further slots would be free.
+    leader.fleet.hosts[0].state = HostState::Active.code();
+    leader.now += Duration::from_secs(11);
+    (0..3).for_each(|number| leader.report(number, build_load(0, 0)));
+    assert_eq!(leader.supervise(), []);
+}
+
+#[test]
+fn only_a_host_that_falls_silent_during_a_recovery_gets_more_time() {
+    let mut leader = Leader::new(&[(0, 0); 4]);
+    leader.lose_first_host(1000);
+    let mut lost_at_s = [None; 4];
+    // Host 1 was last heard before the recovery, and host 2 is heard once within it.
+    for second in 1..=20 {
+        leader.now = Duration::from_secs(second);
+        let living = if second == 2 { 2..4 } else { 3..4 };
+        living.for_each(|number| leader.report(number, build_load(0, 0)));
+        for command in plan(&leader.fleet, &mut leader.leases, leader.now) {
+            if let Op::SetHostState(lost) = command {
+                leader.fleet.hosts[decode_id(&lost.host)].state = lost.state;
+                lost_at_s[decode_id(&lost.host)] = Some(second);
+            }
+        }
+    }
+    assert_eq!(lost_at_s, [None, Some(4), Some(16), None]);
+}
+
+#[test]
+fn eviction_takes_the_cheapest_sandboxes_that_end_the_shortage() {
+    use MoveCost::{Bound, Busy, Idle, Moved};
+    let choose = |residents: &[(u64, MoveCost)], used_mib: u64| {
+        let describe = |(n, (mib, cost)): (usize, &(u64, MoveCost))| Resident {
+            id: SandboxId(encode_id(n)),
+            memory_bytes: mib * MIB,
+            cost: *cost,
+        };
+        let residents: Vec<_> = residents.iter().enumerate().map(describe).collect();
+        let chosen = choose_evictions(&residents, used_mib * MIB, 1000 * MIB);
+        Vec::from_iter(chosen.iter().map(|resident| decode_id(&resident.id.0)))
+    };
+    assert_eq!(choose(&[(500, Idle), (100, Idle), (70, Busy)], 1010), [1]);
+    assert_eq!(
+        choose(&[(100, Bound), (100, Moved), (100, Busy)], 1100),
+        [2, 1]
+    );
+    assert_eq!(choose(&[(1, Idle), (1, Idle), (300, Busy)], 1010), [2]);
+    assert_eq!(choose(&[(1200, Idle), (5, Idle)], 1205), [0; 0]);
+    assert_eq!(choose(&[(900, Idle)], 940), [0; 0]);
+}

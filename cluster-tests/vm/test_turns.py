@@ -43,7 +43,8 @@ def test_microvm_goes_on_at_another_host_with_its_files_processes_and_kernel_sta
 
     host.kill_machine()
     host = next(iter(cluster.values()))
-    wait_until("another host runs it", lambda: host.cli("sandbox show a").get("host") in cluster)
+    wait_until("it runs again", lambda: host.exec("a", "true"))
+    assert host.cli("sandbox show a")["host"] in cluster
     assert host.cli("fork a b")["contents_verified"]
     for name in "ab":
         found = run(host, name, f"hostname; cat /root/note /proc/sys/vm/swappiness; {COUNT}")

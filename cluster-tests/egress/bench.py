@@ -10,10 +10,12 @@ import tempfile
 import threading
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 from hosts import Host, build_root, run_hosts, wait_until_whole
 from outside import Outside
 from packages import publish_wheels
+from tasks import TaskBench, install_sdks
 
 URL = "https://api.good.test"
 # The server's cue for each kill, and the longest random delay after it, in seconds.
@@ -122,6 +124,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="ops/bench egress", description=__doc__)
     parser.add_argument("--binaries", type=Path, required=True, help="the programs to measure")
     parser.add_argument("--kills", type=int, default=200, help="hosts to kill; default: 200")
+    parser.add_argument("--tasks", type=int, default=200, help="tasks of SDKs; default: 200")
     parser.add_argument("--rounds", type=int, default=7, help="pairs of timed runs; default: 7")
     parser.add_argument("--mib", type=int, default=512, help="size of the download; default: 512")
     parser.add_argument("--json", action="store_true", help="end with one line of JSON")
@@ -129,8 +132,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     timed_root = build_root("clients") if options.rounds > 0 else ""
     # The first writer needs only Python.
-    killed_root = build_root("tasks" if options.kills > 1 else "lean")
-    figures: dict[str, float] = {}
+    killed_root = build_root("tasks" if options.kills > 1 or options.tasks else "lean")
+    sdks = install_sdks() if options.tasks > 0 else None
+    figures: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="tp-outside-") as directory:
         outside = Outside(Path(directory))
         if options.rounds > 0:
@@ -139,11 +143,17 @@ def main() -> int:
         if options.kills > 0:
             with run_hosts(options.binaries, outside, 3, killed_root) as hosts:
                 figures |= measure_kills(hosts, outside, options.kills)
+        if sdks:
+            with run_hosts(options.binaries, outside, 3, killed_root) as hosts:
+                figures |= TaskBench(hosts, outside, sdks).measure(options.tasks)
+            doubled = figures.get("doubled_writes", 0)
+            figures["doubled_writes"] = doubled + figures["doubled_in_tasks"]
     for name, value in figures.items():
         print(f"{name:28}{value}")
     if options.json:
         print(json.dumps(figures))
-    return int(bool(figures.get("doubled_writes") or figures.get("unreported_writes")))
+    faults = ("doubled_writes", "swallowed_writes", "unreported_writes")
+    return int(any(figures.get(name) for name in faults))
 
 
 if __name__ == "__main__":

@@ -62,6 +62,8 @@ class Outside:
         self.files.mkdir()
         self.names = dict(NAMES)
         self.requests: list[Request] = []
+        self.routes: dict[str, Callable[[Handler, bytes], None]] = {}
+        """Each serves the paths with this first segment."""
         self.contacts: list[str] = []
         """The address of each connection, and `udp` for each datagram."""
         self.lookups: list[str] = []
@@ -177,13 +179,17 @@ class Handler(SimpleHTTPRequestHandler):
     def do_POST(self) -> None:
         self.do_GET()
 
+    do_PUT = do_DELETE = do_POST
+
     def do_GET(self) -> None:
         outside = cast(Outside, self.server)
         headers = {name.lower(): value for name, value in self.headers.items()}
         body = self.read_body()
         outside.requests.append(Request(self.command, self.path, headers, body))
         outside.reach_cue(f"received {self.path}")
-        if ".git/" in self.path:
+        if route := outside.routes.get("".join(self.path.split("/")[1:2])):
+            route(self, body)
+        elif ".git/" in self.path:
             self.serve_git(body)
         elif self.path.startswith("/hang-up"):
             self.close_connection = True
@@ -217,6 +223,16 @@ class Handler(SimpleHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
+
+    def stream(self, kind: str, parts: list[bytes], pause: Callable[[], object]) -> None:
+        self.send_response(200)
+        self.send_header("Content-Type", kind)
+        self.send_header("Transfer-Encoding", "chunked")
+        self.end_headers()
+        for part in parts:
+            self.wfile.write(b"%x\r\n%s\r\n" % (len(part), part))
+            pause()
+        self.wfile.write(b"0\r\n\r\n")
 
     def serve_git(self, body: bytes) -> None:
         if "Authorization" not in self.headers:

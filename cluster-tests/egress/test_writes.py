@@ -1,4 +1,6 @@
 import shlex
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from tidepool import ConflictError
@@ -11,6 +13,11 @@ PAY = "ask('/pay', 'a')"
 WEB_SOCKET = r"""s = socket.create_connection(('api.good.test', 80)).makefile('rwb', 0)
 s.write(b'GET /socket HTTP/1.1\r\nHost: api.good.test\r\nUpgrade: websocket\r\n\r\n')
 status = list(iter(s.readline, b'\r\n'))[0][9:12]; s.write(b'x\n'); print(status + s.readline())"""
+
+
+def list_waiting(host, box):
+    shown = host.cli(f"sandbox show {box.id}")
+    return [write["number"] for write in shown.get("waiting_writes", [])]
 
 
 def test_rerun_gets_recorded_responses_and_refuses_an_unknown_write(create, host, outside):
@@ -32,11 +39,84 @@ def test_rerun_gets_recorded_responses_and_refuses_an_unknown_write(create, host
     )
     assert "write 5 (POST api.good.test:443/mail) is unknown" in str(result.egress)
     assert len(outside.requests) == 5
-    expect(box, (PAY, "201 - 4"), ("ask('/mail', 'n')", "422 unknown"))
-    host.cli(f"write resolve {box.id} 5 --as done")
+    # The agent tries its command again, and nobody has decided.
+    expect(box, (PAY, "422 answered"), ("ask('/mail', 'n')", "422 unknown"))
+    assert len(outside.requests) == 5
+    assert list_waiting(host, box) == [4, 5]
+    wait_until("the status warns", lambda: "a decision: 4, 5" in str(host.cli("status")))
+    host.cli(f"write resolve {box.id} --all --as done")
+    assert list_waiting(host, box) == []
+    expect(box, (PAY, "201 - 4"))
     expect(box, ("ask('/mail', 'm')", "422 answered"), ("ask('/mail', 'n')", "201 - 2"))
-    expect(box, ("ask('/hang-up', '')", "422 unknown"), ("ask('/hang-up', '')", "422 unknown"))
-    assert len(outside.list_writes("/hang-up")) == 1
+    hang_ups = [(f"ask('/hang-up', '{body}')", "422 unknown") for body in "aab"]
+    expect(box, *hang_ups)
+    assert outside.list_writes("/hang-up") == [b"a", b"b"]
+
+
+def test_stream_passes_while_it_is_recorded(create, outside):
+    box, has_read = create("--writes once"), threading.Event()
+    outside.cues["received /echo"] = has_read.set
+    lines = [b"first\n", b"second\n"]
+    outside.routes["lines"] = lambda request, _: request.stream("text/plain", lines, has_read.wait)
+    post = "r = urllib.request.urlopen('https://api.good.test/lines', b'a', timeout=100)"
+    expect(
+        box,
+        (f"{post}; print(r.readline())", "b'first"),
+        ("ask('/echo')", "200"),
+        ("print(r.read())", "b'second"),
+    )
+    box.rollback("@1")
+    expect(box, (f"{post}; print(r.read())", r"b'first\nsecond\n'"))
+    assert len(outside.list_writes("/lines")) == 1
+
+
+def test_heartbeat_waits_alone_and_passes_once_it_is_repeatable(create, host):
+    box = create("--writes once --repeatable @models=api.good.test")
+    assert "tidepool.repeatable-writes" in host.cli(f"sandbox show {box.id}")["needs"]
+    call = "ask('/v1/chat/completions', 'a')"
+    expect(box, ("ask('/beat?at=1', '')", "201"), (call, "201 - 1"))
+    box.rollback("@1")
+    beat = "ask('/beat?at=2', '')"
+    result = expect(box, (beat, "422 differs"), (PAY, "201 - 1"), (call, "201 - 2"))
+    assert "differs in the query parameter at" in str(result.egress)
+    box.sleep()
+    [waiting] = host.cli(f"sandbox show {box.id}")["waiting_writes"]
+    assert (waiting["path"], waiting["summary"]) == ("/beat", "at=1")
+    box.egress.update_policy(repeatable=["api.good.test/beat", "@models=api.good.test"])
+    expect(box, (beat, "201"))
+    with box.fork_many(1, writes="reject")[0] as fork:
+        expect(fork, (beat, "422 rejected"), (call, "201 - 3"))
+
+
+def test_sleep_waits_for_a_slow_write(create, host, outside):
+    box, may_answer = create("--writes once"), threading.Event()
+    outside.cues["received /pay"] = may_answer.wait
+    box.exec(f"python3 -c {shlex.quote(INSIDE + PAY)} >/said 2>&1 &")
+    wait_until("the write has arrived", lambda: outside.requests)
+    with ThreadPoolExecutor() as threads:
+        asleep = threads.submit(box.sleep)
+        # An ordinary checkpoint waits 5 s.
+        threading.Timer(7, may_answer.set).start()
+        asleep.result()
+    assert [write.state for write in box.egress.list_writes()] == ["answered"]
+    wait_until("the client has its response", lambda: box.exec("cat /said").text == "201 - 1\n")
+
+
+def test_undone_rollback_keeps_a_deferred_write_and_a_fork_sends_none(create, host, outside):
+    box = create("--writes once")
+    box.egress.begin("defer")
+    expect(box, ("ask('/pay', 'bad')", "202 deferred"))
+    turn = box.describe().turn
+    with box.fork() as fork:
+        expect(fork, (PAY, "422 rejected"))
+    box.rollback("@1")
+    expect(box, ("ask('/pay', 'other')", "202 deferred"))
+    box.rollback(f"@{turn}")
+    with pytest.raises(ConflictError, match="got status 500"):
+        box.egress.commit()
+    assert [write.number for write in box.egress.resolve_writes("done")] == [1]
+    assert box.egress.commit().state == "committed"
+    assert outside.list_writes("/pay") == [b"bad"]
 
 
 def test_rollbacks_forks_backups_and_retention_know_the_ledger(create, host, client, tmp_path):

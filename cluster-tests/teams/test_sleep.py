@@ -1,6 +1,8 @@
 """Sandboxes that sleep in the store."""
 
+import json
 import re
+import shlex
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -109,6 +111,43 @@ def test_agent_that_asks_its_model_stays_awake(hosts, operator, outside):
     finally:
         thought.set()
     wait_until("it sleeps after its last step", lambda: is_asleep(hosts[1], "inside"))
+
+
+@pytest.mark.parametrize("command", ["sleep inside", "stop inside", "move inside host-1"])
+def test_planned_stop_lets_a_model_finish_its_response(hosts, operator, outside, command):
+    path, thought = "/v1/chat/completions", threading.Event()
+    choice = {
+        "index": 0,
+        "message": {"role": "assistant", "content": "hi"},
+        "finish_reason": "stop",
+    }
+
+    def think(request, _body):
+        thought.wait()
+        reply = json.dumps({"choices": [choice]}).encode()
+        request.respond(200, reply, **{"Content-Type": "application/json"})
+
+    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hm"}]})
+    code = f"""import os, urllib.request as r
+url, kind = os.getenv('OPENAI_BASE_URL') + '/chat/completions', 'application/json'
+print(r.urlopen(r.Request(url, b'{body}', {{'Content-Type': kind}})).read())"""
+    outside.routes["v1"], before = think, len(outside.list_writes(path))
+    try:
+        operator("sandbox create inside root --agent other")
+        hosts[0].exec("inside", f"python3 -c {shlex.quote(code)} >/root/said 2>&1 &")
+        wait_until("the model thinks", lambda: outside.list_writes(path)[before:])
+        # The model takes longer than a stop that does not wait.
+        threading.Timer(3, thought.set).start()
+        operator(f"sandbox {command}")
+        assert thought.is_set()
+    finally:
+        thought.set()
+        del outside.routes["v1"]
+    if command.startswith("stop"):
+        operator("restore inside")
+    wait_until("the agent has ended", lambda: hosts[0].exec("inside", "cat /root/said")["text"])
+    assert "finish_reason" in hosts[0].exec("inside", "cat /root/said")["text"]
+    assert len(outside.list_writes(path)) == before + 1
 
 
 def test_gateway_lets_a_background_command_sleep(found, gateway):

@@ -86,8 +86,9 @@ fn egress_bench_doubles_a_write_only_without_the_ledger() {
     bench.args(["egress", "--binaries"]);
     bench.arg(program("tidepool-host").with_file_name(""));
     let figures = "doubled_without_ledger download_ratio install_ratio";
-    let report = run_command(bench, "--kills=7 --rounds=1 --mib=8", figures);
+    let report = run_command(bench, "--kills=7 --tasks=4 --rounds=1 --mib=8", figures);
     assert_eq!(report["doubled_writes"], 0);
+    assert_eq!(report["swallowed_writes"], 0);
 }
 
 #[test]

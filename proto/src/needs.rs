@@ -10,11 +10,14 @@ pub const BUILT_IN: &[&str] = &[
     // The host checks needs, and keeps unknown fields of a sandbox's record.
     "tidepool.needs",
     EGRESS,
+    REPEATABLE_WRITES,
     TEAMS,
     PLACEMENT,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
+/// The host lets the writes pass that a policy calls `repeatable`.
+pub const REPEATABLE_WRITES: &str = "tidepool.repeatable-writes";
 /// The host applies the quotas and grants of a sandbox's team.
 pub const TEAMS: &str = "tidepool.teams";
 /// The host reports its load, and moves its sandboxes by itself while it is draining.

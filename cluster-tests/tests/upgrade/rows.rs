@@ -55,10 +55,10 @@ fn check_team(host: &TestHost, [valid, revoked]: &[Value; 2]) {
     assert_eq!(ask_counter(host, "lab~sleeper"), Some(2));
 }
 
-/// Sends one write, and returns the head of its response.
-fn pay(host: &TestHost) -> String {
+/// Sends one write, and returns its response.
+fn pay(host: &TestHost, path: &str) -> String {
     let script = format!(
-        "bash -c 'exec 3<>/dev/tcp/{0}/80; printf \"POST /v2/ HTTP/1.1\\r\\nHost: {0}\\r\\n\
+        "bash -c 'exec 3<>/dev/tcp/{0}/80; printf \"POST {path} HTTP/1.1\\r\\nHost: {0}\\r\\n\
          Connection: close\\r\\n\\r\\n\" >&3; cat <&3'",
         ip(SERVER)
     );
@@ -75,7 +75,7 @@ fn write_ledger(host: &TestHost) {
     host.api().ask(calls::set_secret("KEY", &secret)).unwrap();
     let options = "--writes once --private-networks --secret KEY";
     run_line(host, &format!("sandbox create payer small {options}"));
-    assert!(pay(host).starts_with("HTTP/1.1 200"));
+    assert!(pay(host, "/v2/").starts_with("HTTP/1.1 200"));
     run_line(host, "rollback payer --to @1");
 }
 
@@ -98,7 +98,11 @@ fn rows_and_sleepers_of_the_last_release_open_whole() {
     upgrade_daemon(&mut host);
     assert_eq!(LISTINGS.map(|line| run_line(&host, line)), listed);
     check_team(&host, &tokens);
-    let response = pay(&host);
+    for path in ["/v2/?time=2", "/another/path"] {
+        let response = pay(&host, path);
+        assert!(response.contains("may repeat write 1"), "{response}");
+    }
+    let response = pay(&host, "/v2/");
     assert!(response.contains("replayed"), "{response}");
     assert_eq!(server.list_requests("/v2/").len(), 1);
 }

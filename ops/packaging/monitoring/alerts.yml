@@ -113,6 +113,13 @@ groups:
         annotations:
           summary: "A sandbox's newest checkpoint lacks its processes."
           description: "`tidepool sandbox show` names what prevents their dump."
+      - alert: TidepoolWritesWaiting
+        expr: max by (job) (tidepool_conditions{kind="writes_waiting"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes of a sandbox wait for a decision, and hold others back."
+          description: "`tidepool sandbox show` lists them, and `tidepool write resolve` decides."
       - alert: TidepoolBackupFailed
         expr: max by (job) (tidepool_conditions{kind="backup_failed"}) > 0
         for: 5m

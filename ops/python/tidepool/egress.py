@@ -27,6 +27,7 @@ class EgressPolicy(TypedDict, total=False):
     headers: dict[str, dict[str, str]]
     writes: WriteMode
     reads: list[str]
+    repeatable: list[str]
     opaque: list[str]
 
 
@@ -51,6 +52,10 @@ class WriteInfo:
     resolution: Resolution | None
     unseen: bool | None
     """The sandbox was restored to a state before this write, and has not repeated it."""
+    summary: str | None = None
+    """The operation and the subject that its query and body name."""
+    waiting: str | None = None
+    """Why it waits for a decision, if it does."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +116,7 @@ class AsyncEgress:
     async def resolve_writes(
         self, resolution: Resolution, numbers: Sequence[int] | None = None
     ) -> list[WriteInfo]:
-        """Decides about writes that block others; by default all unknown and all unseen ones."""
+        """Decides about writes that block others; by default the waiting, unknown and unseen."""
         if numbers is not None and not numbers:
             return []
         request = {"resolution": resolution, "numbers": list(numbers or ())}

@@ -29,6 +29,12 @@ pub struct EgressPolicy {
     pub writes: WriteMode,
     /// Endpoints whose POSTs change nothing, as `HOST/PATH`. They include all paths below.
     pub reads: Vec<String>,
+    /// Endpoints whose writes are safe to repeat, in the form of `reads`. They leave without an
+    /// entry in the ledger. `@models` names the generating calls of well-known model APIs, and
+    /// `@models=HOST` those at another host; only these also pass while writes are refused or
+    /// deferred.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repeatable: Vec<String>,
     /// Destinations whose TLS the host never opens.
     pub opaque: Vec<String>,
 }
@@ -87,6 +93,9 @@ pub struct WriteInfo {
     pub port: u16,
     /// The start of the path, without the query.
     pub path: String,
+    /// The operation and the subject that its query and body name, and the body's size.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub summary: String,
     pub state: WriteState,
     /// The HTTP status of its response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,6 +105,9 @@ pub struct WriteInfo {
     /// The running sandbox was restored to a state before this write, and has not repeated it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unseen: bool,
+    /// Why it waits for a decision, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<String>,
 }
 
 impl fmt::Display for WriteInfo {
@@ -139,7 +151,7 @@ pub enum Resolution {
 /// Decides about writes that block others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ResolveWrites {
-    /// Default: all unknown and all unseen writes.
+    /// Default: all waiting, all unknown and all unseen writes.
     #[serde(default)]
     pub numbers: Vec<u64>,
     pub resolution: Resolution,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::egress::EgressPolicy;
+use super::egress::{EgressPolicy, WriteInfo};
 use super::is_zero;
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
@@ -231,6 +231,10 @@ pub struct SandboxInfo {
     /// that its caller got.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged: Option<String>,
+    /// The oldest 100 writes that wait for a decision. A listing has them only for a sandbox that
+    /// runs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_writes: Vec<WriteInfo>,
     /// State that no checkpoint covers, such as `host directory /data at /mnt`.
     pub not_covered: Vec<String>,
     /// Lines of gitignore syntax: the daemon's rules, the agent's and the sandbox's own. Changes of

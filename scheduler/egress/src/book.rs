@@ -1,90 +1,25 @@
-//! The entries of a ledger, and all decisions about them. `ledger` commits what this decides.
+//! The entries of a ledger, and all changes of them. `guards` judges new writes, and `ledger`
+//! commits the changes.
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use tidepool_proto::api::egress::{Resolution, WriteInfo, WriteState};
 
+use crate::entry::{Dispute, Entry, Guard, LedgerMark};
+use crate::guards::{Guards, Verdict};
 use crate::refusal::Refusal;
+use crate::resemblance::Endpoints;
 
 /// Their numbers must fit into a manifest.
 const MAX_ENTRIES: usize = 10_000;
 const MAX_DEFERRED: usize = 256;
-const REMEDY: &str = "a person decides with `tidepool write resolve`";
-
-/// A write as the store has it, sealed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Entry {
-    pub info: WriteInfo,
-    /// Grows with each change.
-    pub version: u64,
-    pub(crate) fingerprint: String,
-    pub(crate) has_response: bool,
-    /// Its client got the status 202 from the proxy, and its attachment is the request.
-    pub(crate) was_deferred: bool,
-    /// The epoch of the last instance that has read its response.
-    pub delivered_in: u64,
-}
-
-impl Entry {
-    pub fn may_have_left(&self) -> bool {
-        !matches!(self.info.state, WriteState::NotSent | WriteState::Deferred)
-    }
-
-    pub fn is_in_doubt(&self) -> bool {
-        self.info.state == WriteState::Unknown && self.info.resolution.is_none()
-    }
-
-    /// Returns whether a commit has sent it without success.
-    pub(crate) fn has_failed_commit(&self) -> bool {
-        self.was_deferred && self.may_have_left() && self.info.status.is_none_or(|s| s >= 300)
-    }
-}
-
-/// A checkpoint's position in the ledger.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct LedgerMark {
-    /// The newest entry at the capture.
-    pub last: u64,
-    /// The entries up to `last` whose responses the checkpoint has not read, by their guard.
-    unseen: BTreeMap<Guard, BTreeSet<u64>>,
-}
-
-impl LedgerMark {
-    pub fn is_empty(&self) -> bool {
-        self.last == 0
-    }
-
-    pub fn has_seen(&self, number: u64) -> bool {
-        self.find_guard(number).is_none()
-    }
-
-    fn find_guard(&self, number: u64) -> Option<Guard> {
-        let listed = self
-            .unseen
-            .iter()
-            .find(|(_, numbers)| numbers.contains(&number));
-        listed
-            .map(|(guard, _)| *guard)
-            .or((number > self.last).then_some(Guard::Host))
-    }
-}
-
-/// The new writes that an unseen entry keeps from leaving.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Guard {
-    /// All to its host: a new id or time in the rerun may be anywhere, also in the path.
-    Host,
-    /// The same, after it has caused a refusal.
-    Contested,
-    /// Those with its method and path, after a rerun that contested it.
-    Endpoint,
-    /// Only an equal one, after a rerun that did not ask for it.
-    Equal,
-}
+/// Each costs a fork one commit.
+const MAX_WITNESSES: usize = 8;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
@@ -92,8 +27,48 @@ pub(crate) enum Admission {
     Replay(Entry),
 }
 
+/// The start of an instance.
+#[derive(Debug, Clone, Default)]
+pub struct Start {
+    /// The name of the sandbox, for the commands that refusals advise.
+    pub sandbox: String,
+    pub epoch: u64,
+    /// The mark of its newest checkpoint.
+    pub mark: LedgerMark,
+    /// The number at which a transaction begins that defers writes and can still commit.
+    pub first_deferred: Option<u64>,
+}
+
+/// The consequence of a restore for an entry that no write can repeat.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Aftermath {
+    /// The restored sandbox may open this connection again.
+    Reconnect,
+    /// The restored sandbox has not asked for this deferred write.
+    Drop,
+    /// A rollback has dropped this deferred write, and the restored sandbox has asked for it.
+    Requeue,
+    /// The same, but its transaction has ended.
+    Lost,
+}
+
+/// Selects the entries that a fork of the checkpoint with `mark` inherits: those that guard it, and
+/// those that show the endpoints of its background processes.
+pub fn select_inherited(mut entries: Vec<Entry>, mark: &LedgerMark) -> Vec<Entry> {
+    entries.retain(Entry::may_have_left);
+    let writes = entries
+        .iter()
+        .filter(|e| e.info.state != WriteState::Opaque);
+    let mut witnesses = Vec::from_iter(Endpoints::survey(writes).list_witnesses());
+    witnesses.sort_unstable_by(|a, b| b.cmp(a));
+    witnesses.truncate(MAX_WITNESSES);
+    entries.retain(|e| e.is_in_doubt() || !mark.has_seen(e) || witnesses.contains(&e.info.number));
+    entries
+}
+
 #[derive(Debug, Default)]
 pub struct Book {
+    start: Start,
     entries: BTreeMap<u64, Entry>,
     last: u64,
     /// `last` at the newest capture.
@@ -101,48 +76,119 @@ pub struct Book {
     unseen: BTreeMap<u64, Guard>,
     /// The number of clients that wait for each entry, or use its connection.
     open: BTreeMap<u64, usize>,
-    /// The commands of unseen entries that have ended since the restore.
-    ended: BTreeSet<String>,
+    /// The commands of unseen entries that have succeeded since the restore.
+    succeeded: BTreeSet<String>,
+    /// The commands that a restore has set going, and for which no request may wait yet.
+    resumed: Vec<String>,
+    /// The entries whose disputes the store lacks.
+    unsaved: BTreeSet<u64>,
 }
 
 impl Book {
-    /// Opens the book of the instance with `epoch`, whose newest checkpoint has `mark`.
-    pub fn new(entries: Vec<Entry>, mark: &LedgerMark, epoch: u64) -> Self {
-        let mut book = Self {
-            last: mark.last,
-            ..Self::default()
-        };
-        for entry in entries {
+    pub fn new(entries: Vec<Entry>, start: Start) -> Self {
+        let mut book = Self::default();
+        let mut sent_here = Vec::new();
+        for mut entry in entries {
             let number = entry.info.number;
-            let counts = entry.info.state != WriteState::NotSent && entry.delivered_in != epoch;
-            book.unseen.extend(
-                mark.find_guard(number)
-                    .filter(|_| counts)
-                    .map(|guard| (number, guard)),
-            );
+            match start.mark.find_guard(&entry) {
+                _ if entry.info.state == WriteState::NotSent => {}
+                Some(_) if entry.delivered_in == start.epoch => sent_here.push(number),
+                guard => book.unseen.extend(guard.map(|guard| (number, guard))),
+            }
+            if start.mark.is_disputed(number) {
+                entry.dispute.get_or_insert_with(|| Dispute {
+                    reason: "a write was refused because of it".into(),
+                    ..Dispute::default()
+                });
+            }
             book.last = book.last.max(number);
             book.entries.insert(number, entry);
         }
-        book.marked = book.last;
+        book.last = book.last.max(start.mark.last);
+        (book.marked, book.start) = (book.last, start);
+        book.note_earlier_daemon(&sent_here);
         book
     }
 
-    /// Takes the unseen entries that no write can repeat: connections and deferred writes.
-    pub(crate) fn take_unguarded(&mut self) -> Vec<WriteInfo> {
-        let mut taken = Vec::from_iter(self.unseen.keys().map(|n| self.entries[n].info.clone()));
-        taken.retain(|info| matches!(info.state, WriteState::Opaque | WriteState::Deferred));
-        for info in &taken {
-            self.unseen.remove(&info.number);
+    /// Ends the replays that the writes of an adopted instance have made out of date.
+    fn note_earlier_daemon(&mut self, sent: &[u64]) {
+        if sent.is_empty() || self.unseen.is_empty() {
+            return;
+        }
+        let endpoints = Endpoints::survey(self.entries.values());
+        let sent = sent.iter().map(|number| &self.entries[number]);
+        for new in sent.filter(|e| !e.was_replayed && e.info.state != WriteState::Opaque) {
+            for (number, guard) in &mut self.unseen {
+                let (old, new) = (&self.entries[number].info, &new.info);
+                guard.replays &= old.host != new.host || endpoints.have_other_senders(old, new);
+            }
+        }
+    }
+
+    fn guards(&self) -> Guards<'_> {
+        Guards {
+            sandbox: &self.start.sandbox,
+            entries: &self.entries,
+            unseen: &self.unseen,
+            open: &self.open,
+        }
+    }
+
+    /// Takes the connections and the deferred writes that the restore has affected.
+    pub(crate) fn take_aftermath(&mut self) -> Vec<(WriteInfo, Aftermath)> {
+        let mut taken = Vec::new();
+        for (number, Entry { info, .. }) in &self.entries {
+            let is_queued = self.start.first_deferred.is_some_and(|n| n <= *number);
+            let aftermath = match info.state {
+                WriteState::Opaque => self.unseen.remove(number).map(|_| Aftermath::Reconnect),
+                WriteState::Deferred => self.unseen.remove(number).map(|_| Aftermath::Drop),
+                WriteState::NotSent if !self.start.mark.has_accepted(*number) => None,
+                WriteState::NotSent if is_queued => Some(Aftermath::Requeue),
+                WriteState::NotSent => Some(Aftermath::Lost),
+                WriteState::Unknown | WriteState::Answered => None,
+            };
+            taken.extend(aftermath.map(|aftermath| (info.clone(), aftermath)));
         }
         taken
     }
 
-    pub(crate) fn list_entries(&self) -> Vec<Entry> {
-        let mut entries = Vec::from_iter(self.entries.values().cloned());
-        for Entry { info, .. } in &mut entries {
-            info.unseen = self.unseen.contains_key(&info.number) && info.resolution.is_none();
+    pub fn list_entries(&self) -> Vec<Entry> {
+        let describe = |entry: &Entry| Entry {
+            info: self.describe_entry(entry),
+            ..entry.clone()
+        };
+        self.entries.values().map(describe).collect()
+    }
+
+    /// Lists the writes that wait for a decision.
+    pub fn list_waiting(&self) -> impl Iterator<Item = WriteInfo> {
+        let entries = self.entries.values();
+        let waiting = entries.filter(|entry| self.find_wait(entry).is_some());
+        waiting.map(|entry| self.describe_entry(entry))
+    }
+
+    fn describe_entry(&self, entry: &Entry) -> WriteInfo {
+        let info = &entry.info;
+        WriteInfo {
+            unseen: self.unseen.contains_key(&info.number) && info.resolution.is_none(),
+            waiting: self.find_wait(entry).map(String::from),
+            ..info.clone()
         }
-        entries
+    }
+
+    /// Returns why an entry waits for a decision, if it does.
+    fn find_wait<'a>(&self, entry: &'a Entry) -> Option<&'a str> {
+        let (number, is_in_doubt) = (entry.info.number, entry.is_in_doubt());
+        if !(is_in_doubt || entry.is_disputed()) || self.is_open(number) {
+            return None;
+        }
+        let guard = self.unseen.get(&number);
+        if is_in_doubt && (entry.is_disputed() || guard != Some(&Guard::SETTLED)) {
+            return Some("its outcome is unknown");
+        }
+        let holds = guard.is_some() || entry.has_failed_commit();
+        let dispute = entry.dispute.as_ref().filter(|_| holds)?;
+        Some(&dispute.reason)
     }
 
     pub(crate) fn is_open(&self, number: u64) -> bool {
@@ -157,92 +203,63 @@ impl Book {
 
     /// Decides about a write or a connection. An admitted one is open until [`Self::close`].
     pub(crate) fn admit(&mut self, mut new: Entry) -> Result<Admission, Refusal> {
-        let earlier = if new.info.state == WriteState::Opaque {
-            self.find_connection(&new.info)
-        } else {
-            self.find_repeated(&new)?
-        };
-        if let Some(number) = earlier {
-            self.unseen.remove(&number);
-            *self.open.entry(number).or_default() += 1;
-            return Ok(Admission::Replay(self.entries[&number].clone()));
+        for key in &self.resumed {
+            if !new.info.commands.contains(key) {
+                new.info.commands.insert(0, key.clone());
+            }
         }
-        self.check_limits(&new)?;
-        self.last += 1;
-        (new.info.number, new.version) = (self.last, 1);
-        self.open.insert(self.last, 1);
-        self.entries.insert(self.last, new.clone());
-        Ok(Admission::New(new))
+        let verdict = if new.info.state == WriteState::Opaque {
+            let earlier = self.find_connection(&new.info);
+            earlier.map_or(Verdict::Send(Vec::new()), Verdict::Replay)
+        } else {
+            self.guards().judge(&new)
+        };
+        match verdict {
+            Verdict::Replay(number) => Ok(Admission::Replay(self.reopen_entry(number))),
+            Verdict::Send(outdated) => {
+                self.check_limits(&new)?;
+                for number in outdated {
+                    self.unseen.entry(number).and_modify(|g| g.replays = false);
+                }
+                self.last += 1;
+                (new.info.number, new.version) = (self.last, 1);
+                self.open.insert(self.last, 1);
+                self.entries.insert(self.last, new.clone());
+                Ok(Admission::New(new))
+            }
+            Verdict::Refuse(refusal, disputes) => {
+                for (number, dispute) in disputes {
+                    let entry = self.entries.get_mut(&number).expect("a judged entry");
+                    if entry.dispute.as_ref() != Some(&dispute) {
+                        entry.dispute = Some(dispute);
+                        self.unsaved.insert(number);
+                    }
+                }
+                Err(refusal)
+            }
+        }
+    }
+
+    fn reopen_entry(&mut self, number: u64) -> Entry {
+        self.unseen.remove(&number);
+        *self.open.entry(number).or_default() += 1;
+        let entry = self.entries.get_mut(&number).expect("a judged entry");
+        (entry.was_replayed, entry.dispute) = (true, None);
+        entry.clone()
+    }
+
+    /// Takes the numbers of the entries that refusals have changed.
+    pub(crate) fn take_unsaved(&mut self) -> BTreeSet<u64> {
+        std::mem::take(&mut self.unsaved)
     }
 
     /// One committed entry stands for all connections to a server between two captures.
     fn find_connection(&self, new: &WriteInfo) -> Option<u64> {
+        let is_same =
+            |old: &WriteInfo| (old.state, &old.host, old.port) == (new.state, &new.host, new.port);
         let mut recent = self.entries.range(self.marked + 1..);
-        let same = recent.find(|(_, e)| e.delivered_in > 0 && has_same_endpoint(&e.info, new));
+        let same = recent.find(|(_, e)| e.delivered_in > 0 && is_same(&e.info));
         same.map(|(number, _)| *number)
-    }
-
-    /// Returns the entry whose response the write gets, or `None` if it may leave.
-    fn find_repeated(&mut self, new: &Entry) -> Result<Option<u64>, Refusal> {
-        let is_equal = |old: &Entry| {
-            old.fingerprint == new.fingerprint && old.info.resolution != Some(Resolution::Repeat)
-        };
-        let equal = self
-            .unseen
-            .keys()
-            .map(|n| &self.entries[n])
-            .find(|old| is_equal(old));
-        if let Some(old) = equal.filter(|old| old.info.state == WriteState::Answered) {
-            if old.has_response || old.was_deferred {
-                return Ok(Some(old.info.number));
-            }
-            let (info, status) = (&old.info, old.info.status.unwrap_or_default());
-            let text = format!(
-                "not sent again: {info} got status {status}, and its response is not kept; {REMEDY}"
-            );
-            return Err(Refusal::of_write("answered", text));
-        }
-        for old in self
-            .entries
-            .values()
-            .filter(|old| old.info.state == WriteState::Unknown)
-        {
-            let info = &old.info;
-            if old.is_in_doubt() && !self.is_open(info.number) && has_same_endpoint(info, &new.info)
-            {
-                let text = format!("not sent: the outcome of {info} is unknown; {REMEDY}");
-                return Err(Refusal::of_write("unknown", text));
-            }
-            if info.resolution == Some(Resolution::Done) && is_equal(old) {
-                return Err(Refusal::of_write(
-                    "answered",
-                    format!("not sent again: a person has confirmed {info}"),
-                ));
-            }
-        }
-        self.check_guards(&new.info).map(|()| None)
-    }
-
-    fn check_guards(&mut self, new: &WriteInfo) -> Result<(), Refusal> {
-        let mut first = None;
-        for (number, guard) in &mut self.unseen {
-            let old = &self.entries[number].info;
-            let blocks = match guard {
-                Guard::Host | Guard::Contested => old.host == new.host,
-                Guard::Endpoint => has_same_endpoint(old, new),
-                Guard::Equal => false,
-            };
-            if blocks && old.resolution.is_none() {
-                *guard = (*guard).max(Guard::Contested);
-                first.get_or_insert(old);
-            }
-        }
-        first.map_or(Ok(()), |old| {
-            let text = format!(
-                "not sent: this write differs from {old}, which left before a restore; {REMEDY}"
-            );
-            Err(Refusal::of_write("differs", text))
-        })
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -277,64 +294,65 @@ impl Book {
 
     /// Takes back a replay that failed.
     pub(crate) fn mark_unseen(&mut self, number: u64) {
-        self.unseen.insert(number, Guard::Host);
+        self.unseen.insert(number, Guard::EXPECTED);
     }
 
     pub(crate) fn find_entry(&mut self, number: u64) -> Option<&mut Entry> {
         self.entries.get_mut(&number)
     }
 
-    /// Narrows the guards whose commands have all ended. Returns the writes that none repeated.
-    pub(crate) fn end_command(&mut self, key: &str) -> Vec<WriteInfo> {
-        let mut unasked = Vec::new();
-        for (number, guard) in &mut self.unseen {
-            let info = &self.entries[number].info;
-            if *guard > Guard::Contested || !info.commands.iter().any(|own| own == key) {
-                continue;
-            }
-            self.ended.insert(key.to_owned());
-            if info.commands.iter().all(|own| self.ended.contains(own)) {
-                let is_contested = *guard == Guard::Contested;
-                *guard = if is_contested {
-                    Guard::Endpoint
-                } else {
-                    Guard::Equal
-                };
-                unasked.extend(
-                    (!is_contested && info.state == WriteState::Answered).then(|| info.clone()),
-                );
-            }
+    /// Notes a command that runs without a request, until the next command ends.
+    pub(crate) fn resume_command(&mut self, key: &str) {
+        self.resumed.push(key.to_owned());
+    }
+
+    /// Settles and returns the unseen writes whose commands have all succeeded without them.
+    pub(crate) fn end_command(&mut self, key: &str, has_succeeded: bool) -> Vec<WriteInfo> {
+        self.resumed.clear();
+        let unseen = self.guards().list_undecided();
+        let own = unseen.filter(|(old, _)| old.info.commands.iter().any(|own| own == key));
+        let mut own = Vec::from_iter(own);
+        if !has_succeeded || own.is_empty() {
+            return Vec::new();
         }
-        unasked
+        let endpoints = Endpoints::survey(self.entries.values());
+        own.retain(|(old, guard)| *guard != Guard::SETTLED && !endpoints.is_background(&old.info));
+        // A program may end with 0 after a refusal, and its agent will try again all the same.
+        if own.iter().any(|(old, _)| old.is_disputed()) {
+            return Vec::new();
+        }
+        let mut settled = Vec::from_iter(own.into_iter().map(|(old, _)| old.info.clone()));
+        self.succeeded.insert(key.to_owned());
+        settled.retain(|info| info.commands.iter().all(|c| self.succeeded.contains(c)));
+        let guards = settled.iter().map(|info| (info.number, Guard::SETTLED));
+        self.unseen.extend(guards);
+        settled
     }
 
     pub(crate) fn take_mark(&mut self) -> LedgerMark {
         self.marked = self.last;
         self.unseen
             .retain(|n, _| self.entries[n].info.resolution != Some(Resolution::Repeat));
-        let mut unseen = BTreeMap::<_, BTreeSet<_>>::new();
-        for (number, guard) in self
-            .open
-            .keys()
-            .map(|n| (n, &Guard::Host))
-            .chain(&self.unseen)
-        {
-            unseen.entry(*guard).or_default().insert(*number);
+        let mut mark = LedgerMark::new(self.last);
+        for (number, entry) in &self.entries {
+            let open = self.is_open(*number).then_some(Guard::CUT);
+            mark.add_entry(entry, self.unseen.get(number).copied().or(open));
         }
-        LedgerMark {
-            last: self.last,
-            unseen,
-        }
+        mark
     }
 
     /// Removes the entries that the marks of all kept checkpoints have seen.
     pub(crate) fn take_expired(&mut self, marks: &[LedgerMark]) -> Vec<Entry> {
         let last = marks.iter().map(|mark| mark.last).min().unwrap_or(0);
-        let listed = marks.iter().flat_map(|mark| mark.unseen.values().flatten());
+        let listed = marks.iter().flat_map(LedgerMark::list_unseen);
         let needed = BTreeSet::from_iter(listed.chain(self.unseen.keys()).chain(self.open.keys()));
+        let unseen = self.guards().list_undecided().map(|(old, _)| old);
+        let waiting = unseen.filter(|old| old.is_disputed() && !old.info.commands.is_empty());
+        let waiting_commands = BTreeSet::from_iter(waiting.map(|old| &old.info.commands));
         let mut expired = Vec::from_iter(self.entries.range(..=last).map(|(_, e)| e.clone()));
         expired.retain(|e| {
             !needed.contains(&e.info.number)
+                && !waiting_commands.contains(&e.info.commands)
                 && !e.is_in_doubt()
                 && e.info.state != WriteState::Deferred
         });
@@ -342,93 +360,5 @@ impl Book {
             self.entries.remove(&entry.info.number);
         }
         expired
-    }
-}
-
-fn has_same_endpoint(a: &WriteInfo, b: &WriteInfo) -> bool {
-    (&a.method, &a.host, a.port, &a.path) == (&b.method, &b.host, b.port, &b.path)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Tries a write whose path is the first letter of its fingerprint. A new one is answered.
-    fn write(book: &mut Book, fingerprint: &str) -> &'static str {
-        let mut new = Entry {
-            fingerprint: fingerprint.into(),
-            has_response: true,
-            ..Entry::default()
-        };
-        (new.info.path, new.info.commands) = (fingerprint[..1].into(), vec!["k".into()]);
-        let (entry, outcome) = match book.admit(new) {
-            Ok(Admission::New(entry)) => (entry, "sent"),
-            Ok(Admission::Replay(entry)) => (entry, "replayed"),
-            Err(refusal) => return refusal.effect,
-        };
-        book.find_entry(entry.info.number).unwrap().info.state = WriteState::Answered;
-        book.close(entry.info.number);
-        outcome
-    }
-
-    fn restore_before(writes: &[&str]) -> Book {
-        let mut book = Book::default();
-        for fingerprint in writes {
-            assert_eq!(write(&mut book, fingerprint), "sent");
-        }
-        Book::new(book.list_entries(), &LedgerMark::default(), 2)
-    }
-
-    #[test]
-    fn each_unseen_write_is_replayed_once_across_checkpoints() {
-        let mut book = restore_before(&["a", "a", "b"]);
-        assert_eq!(write(&mut book, "b"), "replayed");
-        let mark = serde_json::to_string(&book.take_mark()).unwrap();
-        let mut book = Book::new(
-            book.list_entries(),
-            &serde_json::from_str(&mark).unwrap(),
-            3,
-        );
-        assert_eq!(
-            ["a", "a", "a", "b"].map(|w| write(&mut book, w)),
-            ["replayed", "replayed", "sent", "sent"]
-        );
-    }
-
-    #[test]
-    fn contested_write_guards_its_endpoint_after_the_rerun() {
-        let mut book = restore_before(&["a1"]);
-        assert_eq!(write(&mut book, "b"), "differs");
-        assert!(book.end_command("k").is_empty());
-        assert_eq!(
-            ["b", "a2"].map(|w| write(&mut book, w)),
-            ["sent", "differs"]
-        );
-    }
-
-    #[test]
-    fn write_that_the_rerun_left_out_is_reported_and_still_not_repeated() {
-        let mut book = restore_before(&["a1"]);
-        assert!(book.end_command("other").is_empty());
-        assert_eq!(book.end_command("k").len(), 1);
-        assert_eq!(
-            ["a2", "a1"].map(|w| write(&mut book, w)),
-            ["sent", "replayed"]
-        );
-    }
-
-    #[test]
-    fn only_settled_writes_before_all_checkpoints_expire() {
-        let mut book = Book::default();
-        let marks = ["a", "b", "c"].map(|w| {
-            write(&mut book, w);
-            book.take_mark()
-        });
-        book.find_entry(1).unwrap().info.state = WriteState::Unknown;
-        assert_eq!(
-            Vec::from_iter(book.take_expired(&marks[1..]).iter().map(|e| e.info.number)),
-            [2]
-        );
-        assert_eq!(write(&mut book, "a2"), "unknown");
     }
 }

@@ -24,7 +24,7 @@ use crate::target::{Destination, normalize_name};
 use crate::tunnel::admit_tunnel;
 use crate::upstream::{Spare, complete_headers, connect_http, mask_response};
 use crate::wire::is_malformed;
-use crate::writes::{Write, pass_write};
+use crate::writes::{Write, is_repeatable, pass_write, run_after_delivery};
 
 /// The bytes of all sandboxes' writes that a host holds at a time.
 static HOST_SPOOL: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Semaphore::new(1 << 30).into());
@@ -170,6 +170,14 @@ impl<'a> Exchanges<'a> {
         let is_read = is_safe(&head) || is_post && proxy.rules().names_read(&to, head.uri.path());
         if is_read || proxy.treatment() == Treatment::Pass {
             return self.forward(to, Request::from_parts(head, body)).await;
+        }
+        if is_repeatable(proxy, &to, &head) {
+            let (proxy, ports) = (proxy.clone(), (to.address.port(), self.client.port));
+            let under_way = proxy.ledger.begin_repeatable().await;
+            let response = self.forward(to, Request::from_parts(head, body)).await?;
+            return Ok(run_after_delivery(proxy, response, ports, async {
+                drop(under_way)
+            }));
         }
         let body = spool_body(proxy, &mut head, body).await?;
         if is_post && is_known_read(&head, &body) {

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use tidepool_proto::api::egress::WriteInfo;
 use tokio::net::TcpStream;
 
-use crate::book::{Entry, LedgerMark};
+use crate::entry::{Entry, LedgerMark};
 use crate::secrets::Secret;
 
 #[async_trait]

@@ -8,45 +8,57 @@
 //! | `connection` | accepts connections, and opens their TLS where needed |
 //! | `knock`, `session` | answer an attempt to connect; read the requests of one connection |
 //! | `exchange`, `tunnel` | pass on an HTTP request; pass on unread bytes |
-//! | `writes` | the steps of one write |
+//! | `writes`, `recording` | the steps of one write; its response while it passes |
 //! | `upstream` | connections and requests to servers |
 //! | `server`, `wire` | HTTP/1 with one server; its messages on a stream |
 //! | `proxy` | the settings and the state of one instance |
 //! | `ledger`, `notes` | commit the entries; tell the user |
 //! | `keeper`, `authority` | the host's side; certificates |
+//! | `guards`, `resemblance`, `entry` | the verdict on a write; its evidence; the stored forms |
+//! | `fingerprint`, `volatile`, `summary`, `graphql`, `models` | the content of a request |
 //! | `book`, `rules`, `target`, `secrets`, `message`, `sniff`, `refusal` | decisions, without IO |
 //! | `head`, `names` | heads of HTTP/1; the addresses that names have had; both without IO |
 
 mod authority;
 mod book;
 mod connection;
+mod entry;
 mod exchange;
+mod fingerprint;
+mod graphql;
+mod guards;
 mod head;
 mod keeper;
 mod knock;
 mod ledger;
 mod message;
+mod models;
 mod names;
 mod notes;
 mod proxy;
+mod recording;
 mod refusal;
+mod resemblance;
 mod rules;
 mod secrets;
 mod server;
 mod session;
 mod sniff;
+mod summary;
 mod target;
 mod tunnel;
 mod upstream;
+mod volatile;
 mod wire;
 mod writes;
 
 pub use authority::{Authority, read_roots_as_pem};
-pub use book::{Book, Entry, LedgerMark};
+pub use book::{Book, Start, select_inherited};
 pub use connection::serve;
+pub use entry::{Entry, LedgerMark};
 pub use keeper::Keeper;
 pub use knock::answer_knock;
-pub use ledger::{CaptureHold, Ledger};
+pub use ledger::{CaptureHold, Ledger, PATIENCE, Patience};
 pub use names::KnownNames;
 pub use notes::Notes;
 pub use proxy::{EgressProxy, Setup};

@@ -1,50 +1,22 @@
-//! Requests and responses as the ledger sees them: reads or writes, fingerprints, stored forms.
+//! Requests and responses as the ledger sees them: reads or writes, and stored forms.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request};
-use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use serde_json::Value;
 
+use crate::graphql::is_graphql_query;
 use crate::target::Destination;
 
-/// A header with one of these in its name differs between two runs of the same write.
-const VOLATILE: [&str; 27] = [
-    "authorization",
-    "cookie",
-    "token",
-    "api-key",
-    "signature",
-    "nonce",
-    "date",
-    "timestamp",
-    "idempotency",
-    "trace",
-    "baggage",
-    "x-b3-",
-    "request-id",
-    "correlation-id",
-    "invocation-id",
-    "retry",
-    "x-stainless-",
-    "amz-sdk-",
-    "telemetry",
-    "npm-session",
-    "user-agent",
-    "connection",
-    "keep-alive",
-    "content-length",
-    "content-type",
-    "transfer-encoding",
-    "expect",
-];
 pub(crate) const OVERRIDES: [&str; 3] = [
     "x-http-method-override",
     "x-http-method",
     "x-method-override",
 ];
+/// The most bytes of a kept response or a deferred request.
+pub(crate) const MAX_KEPT_BYTES: usize = 1_000_000;
 /// Parsing a longer body would take too much memory.
-const MAX_JSON_BYTES: usize = 1 << 20;
+pub(crate) const MAX_PARSED_BYTES: usize = 1 << 20;
 
 /// Returns whether a request is a read by its method.
 pub(crate) fn is_safe(head: &request::Parts) -> bool {
@@ -57,13 +29,17 @@ fn has_override(head: &request::Parts) -> bool {
         .any(|name| head.headers.contains_key(*name))
 }
 
-/// Returns whether a request is a POST whose path no server can take for another.
-pub(crate) fn is_plain_post(head: &request::Parts) -> bool {
+/// Returns whether no server can take a request's method or path for another.
+pub(crate) fn is_plain(head: &request::Parts) -> bool {
     let path = head.uri.path().to_ascii_lowercase();
     let is_odd = ["..", "%2e", "%23", ";", "\\"]
         .iter()
         .any(|odd| path.contains(odd));
-    head.method == Method::POST && !has_override(head) && !is_odd
+    !has_override(head) && !is_odd
+}
+
+pub(crate) fn is_plain_post(head: &request::Parts) -> bool {
+    head.method == Method::POST && is_plain(head)
 }
 
 /// Recognises the POSTs of common protocols that change nothing. Doubt means write.
@@ -75,70 +51,21 @@ pub(crate) fn is_known_read(head: &request::Parts, body: &[u8]) -> bool {
         // Git probes its credentials before a large push.
         "git-receive-pack" => body == b"0000",
         "batch" => path.ends_with("/lfs/objects/batch") && json()["operation"] == "download",
-        "graphql" => {
-            let is_query = |text: &str| text.contains('{') && !text.contains("mutation");
-            head.uri.query().is_none() && json()["query"].as_str().is_some_and(is_query)
+        _ if path.contains("/-/npm/v1/security/") => true,
+        _ => {
+            let is_bare = read_content_type(head).starts_with("application/graphql");
+            body.len() <= MAX_PARSED_BYTES && is_graphql_query(&head.uri, is_bare, body)
         }
-        _ => path.contains("/-/npm/v1/security/"),
     }
 }
 
-fn parse_json(body: &[u8]) -> Option<Value> {
-    (body.len() <= MAX_JSON_BYTES).then(|| serde_json::from_slice(body).ok())?
+pub(crate) fn parse_json(body: &[u8]) -> Option<Value> {
+    (body.len() <= MAX_PARSED_BYTES).then(|| serde_json::from_slice(body).ok())?
 }
 
-fn read_content_type(head: &request::Parts) -> &str {
+pub(crate) fn read_content_type(head: &request::Parts) -> &str {
     let value = head.headers.get(header::CONTENT_TYPE);
     value.and_then(|v| v.to_str().ok()).unwrap_or_default()
-}
-
-/// Returns a hash that is equal for a write and its repetition. Secrets are not in the request yet.
-pub(crate) fn compute_fingerprint(to: &Destination, head: &request::Parts, body: &[u8]) -> String {
-    let mut hash = blake3::Hasher::new();
-    let mut add = |part: &[u8]| {
-        hash.update(&(part.len() as u64).to_le_bytes()).update(part);
-    };
-    add(format!("{} {to} {}", head.method, head.uri).as_bytes());
-    let mut headers = Vec::from_iter(head.headers.iter().map(|(n, v)| (n.as_str(), v.as_bytes())));
-    headers.retain(|(name, _)| !is_volatile(name));
-    headers.sort_unstable();
-    for (name, value) in headers {
-        add(name.as_bytes());
-        add(value);
-    }
-    let kind = read_content_type(head);
-    let (kind, rest) = kind.split_once("boundary=").unwrap_or((kind, ""));
-    let boundary = rest.split(';').next().unwrap_or_default().trim_matches('"');
-    add(kind.as_bytes());
-    if !boundary.is_empty() {
-        let (delimiter, mut from) = (format!("--{boundary}"), 0);
-        for at in memmem::find_iter(body, &delimiter) {
-            add(&body[from..at]);
-            from = at + delimiter.len();
-        }
-        add(&body[from..]);
-    } else if let Some(mut json) = parse_json(body).filter(|_| kind.contains("json")) {
-        json.sort_all_objects();
-        add(json.to_string().as_bytes());
-        // Parsing rounds long numbers, so their digits count too.
-        let mut numbers = Vec::from_iter(
-            body.split(|b| !b.is_ascii_digit())
-                .filter(|n| !n.is_empty()),
-        );
-        numbers.sort_unstable();
-        numbers.into_iter().for_each(add);
-    } else {
-        add(body);
-    }
-    hash.finalize().to_hex()[..32].to_owned()
-}
-
-/// A word counts only at the start of a part: `x-update-mode` is no date.
-fn is_volatile(name: &str) -> bool {
-    let starts_part = |(at, _): (usize, &str)| at == 0 || name[..at].ends_with('-');
-    VOLATILE
-        .iter()
-        .any(|word| name.match_indices(word).any(starts_part))
 }
 
 /// The headers and the body of a message in the store.
@@ -203,51 +130,45 @@ mod tests {
     }
 
     #[test]
-    fn fingerprint_ignores_only_the_form_of_a_write() {
-        let to = Destination {
-            name: None,
-            address: "192.0.2.7:80".parse().unwrap(),
-        };
-        let of = |header, body: &str| {
-            compute_fingerprint(&to, &build_post("/", header), body.as_bytes())
-        };
-        let json = ("content-type", "application/json");
-        assert_eq!(
-            of(json, r#"{"a":1,"b":2}"#),
-            of(json, r#"{"b": 2, "a": 1}"#)
-        );
-        assert_ne!(of(json, r#"{"a":1,"b":2}"#), of(json, r#"{"a":2,"b":1}"#));
-        assert_ne!(
-            of(json, "100000000000000000000001"),
-            of(json, "100000000000000000000002")
-        );
-        assert_eq!(
-            of(("idempotency-key", "1"), ""),
-            of(("x-amz-date", "2"), "")
-        );
-        assert_ne!(
-            of(("x-update-mode", "1"), ""),
-            of(("x-update-mode", "2"), "")
-        );
-        let first = of(
-            ("content-type", "multipart/mixed; boundary=a"),
-            "--a\r\n1\r\n--a--",
-        );
-        assert_eq!(
-            first,
-            of(
-                ("content-type", "multipart/mixed; boundary=\"bb\""),
-                "--bb\r\n1\r\n--bb--"
-            )
-        );
-    }
-
-    #[test]
     fn doubtful_post_is_a_write() {
         for (path, body, is_read) in [
             ("/graphql", r#"{"query":"{ viewer }"}"#, true),
             ("/graphql", r#"{"query":"\u006dutation { pay }"}"#, false),
             ("/graphql", r#"{"id":"persisted"}"#, false),
+            (
+                "/graphql",
+                r#"{"query":"{__schema{mutationType{name}}}"}"#,
+                true,
+            ),
+            (
+                "/graphql",
+                r#"{"query":"{find(text:\"} mutation {\")}"}"#,
+                true,
+            ),
+            (
+                "/graphql",
+                r##"{"query":"# mutation\nquery A{...F} fragment F on Q{a}"}"##,
+                true,
+            ),
+            ("/graphql", r#"{"query":"query A{a} mutation B{b}"}"#, false),
+            ("/graphql", r#"{"query":"subscription{a}"}"#, false),
+            ("/graphql", r#"{"query":"{a"}"#, false),
+            ("/graphql", r#"[{"query":"{a}"},{"query":"{b}"}]"#, true),
+            (
+                "/graphql",
+                r#"[{"query":"{a}"},{"query":"mutation{b}"}]"#,
+                false,
+            ),
+            ("/graphql", "[]", false),
+            ("/api/graphql.json", r#"{"query":"{a}"}"#, true),
+            ("/graphql/v2?op=A", r#"{"query":"{a}"}"#, true),
+            (
+                "/graphql?%71uery=mutation%7Bb%7D",
+                r#"{"query":"{a}"}"#,
+                false,
+            ),
+            ("/graphql?doc_id=7", r#"{"query":"{a}"}"#, false),
+            ("/graphql/saved", r#"{"query":"{a}"}"#, false),
             ("/r.git/git-receive-pack", "0000", true),
             ("/r.git/git-receive-pack", "00a0", false),
             ("/-/npm/v1/security/%2E%2E/pay", "", false),

@@ -3,6 +3,7 @@
 use http::{HeaderName, HeaderValue};
 use tidepool_proto::api::egress::{EgressPolicy, WriteMode};
 
+use crate::models::{is_model_call, parse_preset};
 use crate::secrets::{check_name, list_references};
 use crate::target::{Destination, Hosts, Pattern};
 
@@ -35,6 +36,14 @@ pub(crate) enum Dial {
     Address,
 }
 
+/// A request that may arrive twice, and so needs no entry in the ledger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repeatable {
+    /// It changes nothing, so it also passes while writes are rejected or deferred.
+    ModelCall,
+    Write,
+}
+
 #[derive(Debug)]
 pub struct Rules {
     pub policy: EgressPolicy,
@@ -42,6 +51,8 @@ pub struct Rules {
     deny: Vec<Pattern>,
     opaque: Vec<Pattern>,
     reads: Vec<(Pattern, String)>,
+    repeatable: Vec<(Pattern, String)>,
+    model_hosts: Vec<Pattern>,
     headers: Vec<(Pattern, Headers)>,
 }
 
@@ -58,6 +69,8 @@ impl Rules {
             deny: Pattern::parse_all(&policy.deny)?,
             opaque: Pattern::parse_all(&policy.opaque)?,
             reads: Vec::new(),
+            repeatable: Vec::new(),
+            model_hosts: Vec::new(),
             headers: Vec::new(),
         };
         if !rules
@@ -68,10 +81,14 @@ impl Rules {
             return Err("only addresses can be denied: a sandbox could leave a name out".into());
         }
         for endpoint in &policy.reads {
-            let (host, path) = endpoint.split_at(endpoint.find('/').unwrap_or(endpoint.len()));
-            rules
-                .reads
-                .push((Pattern::parse(host)?, path.trim_end_matches('/').into()));
+            rules.reads.push(parse_endpoint(endpoint)?);
+        }
+        for text in &policy.repeatable {
+            if text.starts_with('@') {
+                rules.model_hosts.extend(parse_preset(text)?);
+            } else {
+                rules.repeatable.push(parse_endpoint(text)?);
+            }
         }
         for (host, headers) in &policy.headers {
             let headers: Result<Headers, _> =
@@ -164,6 +181,22 @@ impl Rules {
         reads.any(|(pattern, prefix)| pattern.has_host(to) && is_below(path, prefix))
     }
 
+    /// The request has passed `message::is_plain`.
+    pub(crate) fn find_repeatable(
+        &self,
+        to: &Destination,
+        is_post: bool,
+        path: &str,
+    ) -> Option<Repeatable> {
+        if is_post && is_model_call(path) && self.model_hosts.iter().any(|p| p.has_host(to)) {
+            return Some(Repeatable::ModelCall);
+        }
+        let mut endpoints = self.repeatable.iter();
+        let is_named =
+            endpoints.any(|(pattern, prefix)| pattern.has_host(to) && is_below(path, prefix));
+        is_named.then_some(Repeatable::Write)
+    }
+
     /// Returns the headers of the narrowest rule alone.
     pub(crate) fn find_headers(&self, to: &Destination) -> Headers {
         let matching = self.headers.iter().filter(|(p, _)| p.has_host(to));
@@ -216,6 +249,11 @@ pub fn check_endpoint(endpoint: &str) -> Result<(), String> {
         ));
     }
     Ok(())
+}
+
+fn parse_endpoint(text: &str) -> Result<(Pattern, String), String> {
+    let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
+    Ok((Pattern::parse(host)?, path.trim_end_matches('/').into()))
 }
 
 fn parse_header(name: &str, value: &str) -> Result<(HeaderName, String), String> {

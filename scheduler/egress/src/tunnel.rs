@@ -8,7 +8,8 @@ use tidepool_proto::api::egress::{WriteInfo, WriteState};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-use crate::book::{Admission, Entry};
+use crate::book::Admission;
+use crate::entry::Entry;
 use crate::ledger::Ticket;
 use crate::proxy::EgressProxy;
 use crate::refusal::Refusal;

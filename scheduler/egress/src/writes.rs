@@ -5,30 +5,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use http::{HeaderValue, Request, Response, StatusCode, header, request};
-use http_body_util::{BodyExt, BodyStream, StreamBody};
-use hyper::body::Frame;
+use http::{HeaderValue, Method, Request, Response, StatusCode, request};
+use http_body_util::BodyExt;
 use tidepool_model_proxy::Body;
 use tidepool_proto::api::egress::{Resolution, WriteInfo, WriteState};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::book::{Admission, Entry};
-use crate::ledger::Ticket;
-use crate::message::{Attachment, StoredMessage, compute_fingerprint};
+use crate::book::Admission;
+use crate::entry::{Dispute, Entry};
+use crate::fingerprint::{Content, compute_fingerprint};
+use crate::ledger::{Ticket, UnderWay};
+use crate::message::{Attachment, MAX_KEPT_BYTES, StoredMessage, is_plain};
 use crate::proxy::EgressProxy;
+use crate::recording::{BODY_TIME, record_response};
 use crate::refusal::{EFFECT, Refusal, build_body, build_response};
-use crate::rules::Treatment;
+use crate::rules::{Repeatable, Treatment};
+use crate::summary::summarize_write;
 use crate::target::Destination;
 use crate::upstream::{complete_headers, connect_http, mask_response};
 
-/// The most bytes of a kept response or a deferred request.
-const MAX_KEPT_BYTES: usize = 1_000_000;
 const RESPONSE_TIME: Duration = Duration::from_secs(900);
-/// A body that takes longer streams on, and is not kept.
-const BODY_TIME: Duration = Duration::from_secs(30);
-const EVENT_STREAM_TIME: Duration = Duration::from_secs(1);
 const FIRST_POLL: Duration = Duration::from_millis(5);
 const LONGEST_POLL: Duration = Duration::from_secs(1);
 /// A client may leave the closing alert of TLS unread.
@@ -41,6 +38,17 @@ pub(crate) struct Write {
     pub(crate) body: Bytes,
 }
 
+/// Returns whether a write leaves without an entry, since the policy calls it safe to repeat.
+pub(crate) fn is_repeatable(proxy: &EgressProxy, to: &Destination, head: &request::Parts) -> bool {
+    let (is_post, path) = (head.method == Method::POST, head.uri.path());
+    let found = proxy.rules().find_repeatable(to, is_post, path);
+    match found.filter(|_| is_plain(head)) {
+        Some(Repeatable::ModelCall) => true,
+        Some(Repeatable::Write) => proxy.treatment() == Treatment::Record,
+        None => false,
+    }
+}
+
 /// Sends, defers, replays or refuses the write of the client at `client_port`.
 pub(crate) async fn pass_write(
     proxy: &Arc<EgressProxy>,
@@ -50,8 +58,11 @@ pub(crate) async fn pass_write(
     let (treatment, Write { to, head, .. }) = (proxy.treatment(), &write);
     if treatment == Treatment::Reject {
         let (method, path) = (&head.method, head.uri.path());
-        let text =
-            format!("not sent: the sandbox may send no writes, such as {method} {to}{path:.80}");
+        let text = format!(
+            "not sent: the sandbox may send no writes, such as {method} {to}{path:.80}; see \
+             `tidepool egress show` and `tidepool transaction show`, or name a harmless POST with \
+             --read"
+        );
         return Err(Refusal::of_write("rejected", text));
     }
     let was_deferred = treatment == Treatment::Defer;
@@ -66,6 +77,7 @@ pub(crate) async fn pass_write(
             host: to.host(),
             port: to.address.port(),
             path: format!("{:.256}", head.uri.path()),
+            summary: summarize_write(head, &write.body),
             state: if was_deferred {
                 WriteState::Deferred
             } else {
@@ -74,6 +86,7 @@ pub(crate) async fn pass_write(
             ..proxy.keeper.describe_moment()
         },
         fingerprint: compute_fingerprint(to, head, &write.body),
+        content: Some(Content::new(to, head, &write.body)),
         was_deferred,
         ..Entry::default()
     };
@@ -82,7 +95,7 @@ pub(crate) async fn pass_write(
         .ledger
         .admit(new, || proxy.treatment() == treatment)
         .await?;
-    let proxy = proxy.clone();
+    let (proxy, under_way) = (proxy.clone(), proxy.ledger.note_under_way());
     // In a task, so that the response is recorded even if the client has gone.
     let finished = tokio::spawn(async move {
         let response = match admission {
@@ -91,7 +104,7 @@ pub(crate) async fn pass_write(
                 proxy.ledger.commit_intent(&entry, &queued).await?;
                 build_receipt(&entry)
             }
-            Admission::New(entry) => send_once(&proxy, &entry, write).await?,
+            Admission::New(entry) => send_once(&proxy, &entry, write, under_way).await?,
         };
         proxy.ledger.begin_delivery().await;
         Ok(watch_delivery(proxy, response, ticket, ports))
@@ -177,6 +190,7 @@ async fn send_once(
     proxy: &EgressProxy,
     entry: &Entry,
     mut write: Write,
+    under_way: UnderWay,
 ) -> Result<Response<Body>, Refusal> {
     let (ledger, info) = (&proxy.ledger, &entry.info);
     let prepared = tokio::try_join!(
@@ -200,75 +214,27 @@ async fn send_once(
         Err(e) => return Err(describe_doubt(info, e)),
     };
     let status = response.status().as_u16();
-    let (response, kept) = match mask_response(response, &masks) {
-        Some(response) => keep_response(response).await,
-        None => {
-            let text = format!(
-                "{info} got status {status}, with a compressed body that could hide a secret"
-            );
-            (
-                Refusal::of_write("answered", text).into_response(),
-                Vec::new(),
-            )
-        }
-    };
-    let answered = ledger.update(info.number, &kept, |entry| {
-        (entry.info.state, entry.info.status) = (WriteState::Answered, Some(status));
-        entry.has_response = !kept.is_empty();
+    let doubt = |e| describe_doubt(info, format!("cannot record its status {status}: {e}"));
+    if let Some(response) = mask_response(response, &masks) {
+        let recorded = record_response(ledger, info.number, response, under_way);
+        return recorded.await.map_err(doubt);
+    }
+    let answered = ledger.update(info.number, &[], |Entry { info, .. }| {
+        (info.state, info.status) = (WriteState::Answered, Some(status));
     });
-    answered
-        .await
-        .map_err(|e| describe_doubt(info, format!("cannot record its status {status}: {e}")))?;
-    Ok(response)
+    answered.await.map_err(doubt)?;
+    let text =
+        format!("{info} got status {status}, with a compressed body that could hide a secret");
+    Ok(Refusal::of_write("answered", text).into_response())
 }
 
 fn describe_doubt(info: &WriteInfo, cause: impl std::fmt::Display) -> Refusal {
     Refusal::of_write(
         "unknown",
-        format!("the outcome of {info} is unknown: {cause}"),
-    )
-}
-
-/// Returns the same response, and its stored form. That is empty for a long, slow or broken body.
-async fn keep_response(response: Response<Body>) -> (Response<Body>, Vec<u8>) {
-    let ((head, mut body), mut start) = (response.into_parts(), Vec::new());
-    let kind = head.headers.get(header::CONTENT_TYPE);
-    let is_stream = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
-    let read_whole = async {
-        while start.len() <= MAX_KEPT_BYTES {
-            let Some(frame) = body.frame().await else {
-                return Ok(true);
-            };
-            start.extend_from_slice(&frame?.into_data().unwrap_or_default());
-        }
-        io::Result::Ok(false)
-    };
-    let is_whole = timeout(
-        if is_stream {
-            EVENT_STREAM_TIME
-        } else {
-            BODY_TIME
-        },
-        read_whole,
-    )
-    .await
-    .unwrap_or(Ok(false));
-    if matches!(is_whole, Ok(true)) {
-        let kept = Attachment::Response(StoredMessage::new(&head.headers, &start)).encode();
-        let kept = if kept.len() <= MAX_KEPT_BYTES {
-            kept
-        } else {
-            Vec::new()
-        };
-        return (Response::from_parts(head, build_body(start)), kept);
-    }
-    let read = [Ok(Frame::data(Bytes::from(start)))]
-        .into_iter()
-        .chain(is_whole.err().map(Err));
-    let frames = futures::stream::iter(read).chain(BodyStream::new(body));
-    (
-        Response::from_parts(head, StreamBody::new(frames).boxed_unsync()),
-        Vec::new(),
+        format!(
+            "the outcome of {info} is unknown: {cause}; an equal write is refused until \
+             `tidepool write resolve` decides"
+        ),
     )
 }
 
@@ -277,7 +243,26 @@ fn watch_delivery(
     proxy: Arc<EgressProxy>,
     response: Response<Body>,
     ticket: Ticket,
+    ports: (u16, u16),
+) -> Response<Body> {
+    run_after_delivery(proxy.clone(), response, ports, async move {
+        // Only a daemon that adopts the instance needs this. Without it, the entry is unseen there.
+        let epoch = proxy.keeper.epoch();
+        proxy
+            .ledger
+            .edit_in_memory(ticket.number, |entry| entry.delivered_in = epoch);
+        let number = ticket.number;
+        drop(ticket);
+        let _ = proxy.ledger.update(number, &[], |_| ()).await;
+    })
+}
+
+/// Returns the same response, and runs `then` once its client has read it or has gone.
+pub(crate) fn run_after_delivery(
+    proxy: Arc<EgressProxy>,
+    response: Response<Body>,
     (server, client): (u16, u16),
+    then: impl Future<Output = ()> + Send + 'static,
 ) -> Response<Body> {
     let passed = CancellationToken::new();
     let on_drop = passed.clone().drop_guard();
@@ -290,14 +275,7 @@ fn watch_delivery(
             pause = LONGEST_POLL.min(pause * 2);
             sleep(pause).await;
         }
-        // Only a daemon that adopts the instance needs this. Without it, the entry is unseen there.
-        let epoch = proxy.keeper.epoch();
-        proxy
-            .ledger
-            .edit_in_memory(ticket.number, |entry| entry.delivered_in = epoch);
-        let number = ticket.number;
-        drop(ticket);
-        let _ = proxy.ledger.update(number, &[], |_| ()).await;
+        then.await;
     });
     let hold = move |e| {
         let _ = &on_drop;
@@ -325,6 +303,12 @@ pub async fn send_deferred(proxy: &EgressProxy, first: u64) -> io::Result<()> {
             let outcome = info.status.map_or("has an unknown outcome".into(), |s| {
                 format!("got status {s}")
             });
+            let dispute = Dispute {
+                reason: "a commit has stopped at it".into(),
+                ..Dispute::default()
+            };
+            let note = |entry: &mut Entry| entry.dispute = Some(dispute.clone());
+            proxy.ledger.update(info.number, &[], note).await?;
             return Err(io::Error::other(format!(
                 "{info} {outcome}; decide with `tidepool write resolve`"
             )));
@@ -356,12 +340,12 @@ async fn send_queued(proxy: &EgressProxy, entry: &Entry) -> io::Result<WriteInfo
         .await
         .map_err(io::Error::other)?;
     let set_state = |state, status| {
-        proxy
-            .ledger
-            .update(entry.info.number, &[], move |Entry { info, .. }| {
-                (info.state, info.status, info.resolution) = (state, status, None);
-            })
+        proxy.ledger.update(entry.info.number, &[], move |entry| {
+            (entry.info.state, entry.info.status) = (state, status);
+            (entry.info.resolution, entry.dispute) = (None, None);
+        })
     };
+    let _under_way = proxy.ledger.note_under_way();
     let intent = set_state(WriteState::Unknown, None).await?;
     if !proxy.keeper.has_lease() {
         return Ok(intent);

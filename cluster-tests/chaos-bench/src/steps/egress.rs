@@ -1,6 +1,7 @@
 //! The way to the outside: transactions, changes of rules, and a secret.
 
 use tidepool_cluster_tests::api::calls;
+use tidepool_cluster_tests::network::ip;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::api::egress::TransactionWrites::{Allow, Defer, Reject};
 use tidepool_proto::api::egress::{BeginTransaction, EgressPolicy, WriteState};
@@ -15,6 +16,7 @@ use super::turns::{
 use crate::plan::model::Sandbox;
 use crate::plan::script::{Action, Version};
 use crate::rig::client::unless_gone;
+use crate::rig::machines::CLIENT;
 use crate::violation::{Checked, Kind};
 use crate::world::World;
 
@@ -34,8 +36,8 @@ pub(super) fn run_transaction(world: &mut World, sandbox: &mut Sandbox) -> Check
     let before = sandbox.state.clone();
     let deferred = match request.writes {
         Allow => take_turn(world, sandbox, Action::Write).map(|()| None)?,
-        Reject => take_withheld_turn(world, sandbox).map(|_| None)?,
-        Defer => Some(take_withheld_turn(world, sandbox)?),
+        Reject => withhold_write(world, sandbox).map(|_| None)?,
+        Defer => Some(withhold_write(world, sandbox)?),
     };
     if world.random.one_in(3) {
         world.ask_about(sandbox, |api| api.ask(calls::abort_transaction(&name)))?;
@@ -46,6 +48,31 @@ pub(super) fn run_transaction(world: &mut World, sandbox: &mut Sandbox) -> Check
         return note_rollback(world, sandbox, &rollback, before);
     }
     commit_transaction(world, sandbox, deferred.as_deref())
+}
+
+/// A transaction holds a write back even if the rules call it safe to repeat. Returns its key.
+fn withhold_write(world: &mut World, sandbox: &mut Sandbox) -> Checked<String> {
+    if world.version < Version::V0_5 || world.random.one_in(2) {
+        return take_withheld_turn(world, sandbox);
+    }
+    let name = sandbox.name.clone();
+    let strict = world.client.ask(|| calls::show_egress(&name))?;
+    let lenient = EgressPolicy {
+        repeatable: vec![ip(CLIENT).to_string(), "@models".into()],
+        ..strict.clone()
+    };
+    world.ask_about(sandbox, |api| {
+        api.ask(calls::replace_egress(&name, &lenient))
+    })?;
+    let key = take_withheld_turn(world, sandbox)?;
+    let found = world.client.ask(|| calls::show_egress(&name))?;
+    Kind::WrongState.unless(found == lenient, || {
+        format!("{name} has the rules {found:?}")
+    })?;
+    world.ask_about(sandbox, |api| {
+        api.ask(calls::replace_egress(&name, &strict))
+    })?;
+    Ok(key)
 }
 
 fn commit_transaction(world: &World, sandbox: &Sandbox, deferred: Option<&str>) -> Checked {

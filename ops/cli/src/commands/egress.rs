@@ -61,6 +61,9 @@ pub(crate) struct EgressOptions {
     /// Endpoint whose POSTs are no writes; * stands for any part of one segment; repeatable
     #[arg(long, value_name = "HOST/PATH")]
     read: Vec<String>,
+    /// Endpoint whose writes are safe to send twice, or @models for the calls of model APIs; repeatable
+    #[arg(long, value_name = "HOST/PATH")]
+    repeatable: Vec<String>,
     /// Destination whose TLS the host never opens, as for pinned certificates; repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     opaque: Vec<String>,
@@ -107,6 +110,7 @@ impl EgressOptions {
             (&mut policy.allow, self.allow),
             (&mut policy.secrets, self.secret),
             (&mut policy.reads, split_endpoints(&self.read)),
+            (&mut policy.repeatable, split_endpoints(&self.repeatable)),
             (&mut policy.opaque, self.opaque),
         ] {
             if !new.is_empty() {
@@ -142,7 +146,9 @@ fn split_endpoints(lists: &[String]) -> Vec<String> {
                 .split_once('/')
                 .is_some_and(|(host, _)| host.contains('.'));
             match endpoints.last_mut() {
-                Some(last) if place > 0 && last.contains('/') && !has_host => {
+                Some(last)
+                    if place > 0 && last.contains('/') && !has_host && !part.starts_with('@') =>
+                {
                     last.extend([",", part])
                 }
                 _ => endpoints.push(part.into()),
@@ -224,6 +230,7 @@ fn describe_policy(policy: &EgressPolicy) -> String {
         ),
         ("writes", human::variant(&policy.writes)),
         ("reads", join(&policy.reads)),
+        ("repeatable", join(&policy.repeatable)),
         ("opaque", join(&policy.opaque)),
     ];
     rows.retain(|(_, text)| !text.is_empty());

@@ -456,6 +456,13 @@ fn describe(s: &SandboxInfo) -> String {
         let text = "raised until its restored processes fit";
         rows.push(("memory limit", text.to_owned()));
     }
+    for write in &s.waiting_writes {
+        rows.push(("waiting", super::write::describe_wait(write)));
+    }
+    if !s.waiting_writes.is_empty() {
+        let resolve = format!("tidepool write resolve {} N --as done", s.name);
+        rows.push(("to decide", format!("`{resolve}` or `--as repeat`")));
+    }
     if let Some(warning) = &s.programs_at_risk {
         rows.push(("programs at risk", human::escape(warning)));
     }

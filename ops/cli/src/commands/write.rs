@@ -16,14 +16,14 @@ const MAX_WARNINGS: usize = 20;
 pub(crate) enum WriteCommand {
     /// List the recorded writes of a sandbox
     List(SandboxArg),
-    /// Decide about writes that block others: unknown ones, and those that a restore has not undone
+    /// Decide about writes that hold others back, such as those that a restore has not undone
     Resolve {
         #[command(flatten)]
         sandbox: SandboxArg,
         /// Numbers of the writes
         #[arg(value_name = "N", required_unless_present = "all")]
         numbers: Vec<u64>,
-        /// All unknown and all unseen writes
+        /// All waiting, unknown and unseen writes
         #[arg(long, conflicts_with = "numbers")]
         all: bool,
         /// The decision
@@ -41,6 +41,7 @@ pub(crate) enum Decision {
 }
 
 pub(crate) async fn run(command: WriteCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let is_decision = matches!(command, WriteCommand::Resolve { .. });
     let call = match command {
         WriteCommand::List(sandbox) => calls::list_writes(&sandbox.name),
         WriteCommand::Resolve {
@@ -64,6 +65,9 @@ pub(crate) async fn run(command: WriteCommand, client: &Client, ui: Ui) -> Resul
         }
     };
     let writes = client.ask(&call).await?;
+    if is_decision && writes.is_empty() {
+        ui.note("no write needs a decision");
+    }
     ui.print_result(&writes, || build_table(&writes))
 }
 
@@ -79,15 +83,23 @@ pub(super) fn build_table(writes: &[WriteInfo]) -> String {
         state.extend(w.status.map(|status| status.to_string()));
         state.extend(w.resolution.as_ref().map(human::variant));
         state.extend(w.unseen.then(|| "unseen".into()));
-        let request = format!("{} {}:{}{}", w.method, w.host, w.port, w.path);
+        state.extend(w.waiting.is_some().then(|| "waiting".into()));
+        let request = format!("{} {}:{}{} {}", w.method, w.host, w.port, w.path, w.summary);
         vec![
             w.number.to_string(),
             human::time(w.time_ms),
-            human::escape(&request),
+            human::escape(request.trim_end()),
             state.join(", "),
         ]
     };
     table(&columns, writes.iter().map(row).collect())
+}
+
+/// Describes a write that waits for a decision.
+pub(super) fn describe_wait(write: &WriteInfo) -> String {
+    let named = format!("{write} {}", write.summary);
+    let reason = write.waiting.as_deref().unwrap_or_default();
+    human::escape(&format!("{}: {reason}", named.trim_end()))
 }
 
 /// Warns of the writes that have left, although their sandbox went back.
@@ -105,7 +117,7 @@ pub(super) fn warn_about_lasting_writes(writes: &[WriteInfo], ui: Ui) {
     }
     if writes.iter().any(|write| write.unseen) {
         ui.note(
-            "other writes to these hosts are refused until these are repeated, or \
+            "writes that may repeat these with other content are refused until \
              `tidepool write resolve` decides",
         );
     }

@@ -20,6 +20,7 @@ export interface Sandbox {
   processes_lost?: string;
   identity_lost?: string;
   diverged?: string;
+  waiting_writes?: Write[];
   needs?: string[];
   not_covered: string[];
   arrival?: Arrival;
@@ -114,8 +115,10 @@ export interface Write {
   host: string;
   port: number;
   path: string;
+  summary?: string;
   state: string;
   status?: number;
+  waiting?: string;
 }
 
 export interface Turn {

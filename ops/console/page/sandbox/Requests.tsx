@@ -1,4 +1,4 @@
-// A turn's requests to the outside: the refused ones, and its entries of the ledger.
+// Requests to the outside: those of a turn, and the writes that wait for a decision.
 
 import { sandboxPath } from "../api/client";
 import { useLoad } from "../api/load";
@@ -27,6 +27,29 @@ export function Requests({ sandbox, turn }: { sandbox: Sandbox; turn: Turn }) {
   );
 }
 
-function describeWrite({ number, method, host, port, path, state, status }: Write): string {
-  return `${number}  ${method} ${host}:${port}${path}  ${status ?? state.replace("_", " ")}`;
+export function WaitingWrites({ sandbox }: { sandbox: Sandbox }) {
+  return (
+    <>
+      {sandbox.waiting_writes?.map((write) => (
+        <Notice
+          key={write.number}
+          tone="warning"
+          text={
+            `Write ${write.number} (${describeRequest(write)}) waits for a decision: ` +
+            `${write.waiting}. Run \`tidepool write resolve ${sandbox.name} ${write.number} ` +
+            "--as done` or `--as repeat`."
+          }
+        />
+      ))}
+    </>
+  );
+}
+
+function describeRequest({ method, host, port, path, summary }: Write): string {
+  return `${method} ${host}:${port}${path} ${summary ?? ""}`.trimEnd();
+}
+
+function describeWrite(write: Write): string {
+  const outcome = write.status ?? write.state.replace("_", " ");
+  return `${write.number}  ${describeRequest(write)}  ${outcome}${write.waiting ? ", waiting" : ""}`;
 }

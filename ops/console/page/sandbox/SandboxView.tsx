@@ -12,6 +12,7 @@ import { adjust, link, type Route, readNumber } from "../shared/route";
 import { Steps } from "../shared/Steps";
 import { type Action, ActionDialog, type Outcome } from "./ActionDialog";
 import { Forks } from "./Forks";
+import { WaitingWrites } from "./Requests";
 import { TimeLine } from "./TimeLine";
 import { TurnDetails } from "./TurnDetails";
 import { TurnList } from "./TurnList";
@@ -31,6 +32,7 @@ export function SandboxView({ name, parameters }: Props) {
       {(sandbox) => (
         <>
           <Heading sandbox={sandbox} />
+          <WaitingWrites sandbox={sandbox} />
           {outcome && <Notice {...outcome} />}
           <History key={sandbox.id} sandbox={sandbox} parameters={parameters} onDone={setOutcome} />
         </>

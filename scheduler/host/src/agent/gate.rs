@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tidepool_model_proxy::{Answer, AnswerGate, ProxyError};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
+use tokio::sync::OwnedRwLockReadGuard;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -34,6 +35,8 @@ pub(crate) struct Gate {
     pub(super) gone: DropGuard,
     /// A turn on a WebSocket has no HTTP request that would count as work.
     pub(super) _work: Work,
+    /// A planned stop waits for this.
+    pub(super) _under_way: OwnedRwLockReadGuard<()>,
 }
 
 /// The place of an answer in the journal.

@@ -10,6 +10,7 @@ use tidepool_model_proxy::{EndOfTurn, ProxyError, TurnKeeper, TurnRequest};
 use tidepool_proto::ErrorKind;
 use tidepool_scheduler_core::engine::ModelLatencies;
 use tidepool_scheduler_core::journal::Asker;
+use tokio::sync::OwnedRwLockReadGuard;
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::checkpoint::RequestCheckpoints;
@@ -47,6 +48,7 @@ impl TurnKeeper for Keeper {
     ) -> Result<EndOfTurn<Gate>, ProxyError> {
         let turn = self.build_turn(request)?;
         let (store, sandbox) = (&turn.instance.host.store, &turn.instance.sandbox);
+        let under_way = self.wait_for_planned_stop(sandbox).await?;
         if !self.journal.is_loaded() {
             // A restored agent may ask before its restore is complete.
             let _state = sandbox.lock_turn_state().await;
@@ -61,6 +63,7 @@ impl TurnKeeper for Keeper {
         let (claim, journaled) = found.map(|found| (found.claim, found.answer)).unzip();
         let gate = Gate {
             _work: sandbox.sleep.begin_work(),
+            _under_way: under_way,
             pending,
             entry: JournalEntry::new(turn, claim),
             checkpoints: self.checkpoints.clone(),
@@ -88,6 +91,20 @@ impl TurnKeeper for Keeper {
 }
 
 impl Keeper {
+    /// Keeps a request from the model while its instance is about to end: nobody would read the
+    /// response. The restored agent asks again.
+    async fn wait_for_planned_stop(&self, sandbox: &Sandbox) -> Result<OwnedRwLockReadGuard<()>> {
+        if let Ok(share) = sandbox.model_requests.clone().try_read_owned() {
+            return Ok(share);
+        }
+        let share = sandbox.model_requests.clone().read_owned().await;
+        if !sandbox.runs_as(&*self.instance) {
+            let text = "the sandbox has stopped or moved; ask again";
+            return Err(HostError::new(ErrorKind::Unavailable, text));
+        }
+        Ok(share)
+    }
+
     fn build_turn(&self, request: &TurnRequest) -> Result<Arc<AgentTurn>> {
         let (Some(host), Some(sandbox)) = (self.host.upgrade(), self.sandbox.upgrade()) else {
             return Err(HostError::new(

@@ -29,6 +29,7 @@ use crate::cluster::search::{ask_chosen, find_roomier_host};
 use crate::error::{HostError, Result};
 use crate::host::{Host, listing};
 use crate::membership::peers::FORWARDED;
+use crate::operations::egress::add_waiting_writes;
 use crate::operations::restore::Restore;
 use crate::operations::salvage::salvage_sandbox;
 use crate::operations::{annotations, checkpoint, commands, exec, history, lifecycle, pause};
@@ -204,7 +205,9 @@ async fn show_sandbox(
     State(host): WithHost,
     Path(name): Path<String>,
 ) -> Result<Json<SandboxInfo>> {
-    host.locator().show_sandbox(&name).await.map(Json)
+    let mut info = host.locator().show_sandbox(&name).await?;
+    add_waiting_writes(&host, &mut info).await;
+    Ok(Json(info))
 }
 
 /// Lists the annotations of all sandboxes that have one.

@@ -14,6 +14,7 @@ use tidepool_proto::hosts::{Assignment, MAX_REASON};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 use tidepool_scheduler_core::turn::Occasion;
+use tokio::sync::RwLockWriteGuard;
 
 use crate::clock::now_ms;
 use crate::error::{HostError, Result};
@@ -21,7 +22,8 @@ use crate::host::Host;
 use crate::membership::Membership;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::operations::give_up::{
-    Processes, note_lost_changes, note_lost_processes, note_trouble, rescue_files, save_instance,
+    Processes, finish_model_requests, note_lost_changes, note_lost_processes, note_trouble,
+    rescue_files, save_instance,
 };
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
@@ -110,7 +112,7 @@ impl Departure<'_> {
     async fn try_move(&self, sandbox: &Sandbox) -> Result<Attempt> {
         let (host, reason) = (self.host, &self.assignment.reason);
         let prepared = self.prepare_new_holder(Prefetch::FILES).await;
-        let _boundary = self.wait_for_calm(sandbox).await;
+        let _calm = self.wait_for_calm(sandbox).await;
         let mut state = sandbox.lock_turn_state().await;
         let reason_to_stay = match prepared {
             Err(e) => Some(format!("it cannot move: {}", e.message)),
@@ -221,18 +223,22 @@ impl Departure<'_> {
         self.report_left(&reason).await;
     }
 
-    /// Waits until no interactive command runs and no agent reads an answer. The boundary holds
-    /// later answers back. Returns `None` if an evacuation cannot wait that long.
-    async fn wait_for_calm(&self, sandbox: &Sandbox) -> Option<Boundary> {
+    /// Waits until no interactive command runs and no agent waits for an answer. The result holds
+    /// later ones back. Returns `None` if an evacuation cannot wait that long.
+    async fn wait_for_calm<'s>(
+        &self,
+        sandbox: &'s Sandbox,
+    ) -> Option<(Boundary, Option<RwLockWriteGuard<'s, ()>>)> {
         let calm = async {
             sandbox.running_commands().wait_for_interactive().await;
+            let no_requests = finish_model_requests(sandbox).await;
             let boundary = sandbox.order().add_boundary();
             boundary.begin_capture().await;
-            boundary
+            (boundary, no_requests)
         };
         tokio::select! {
             biased;
-            boundary = calm => Some(boundary),
+            calm = calm => Some(calm),
             () = self.membership.last_call.wait() => None,
         }
     }

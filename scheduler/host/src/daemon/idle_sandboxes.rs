@@ -50,6 +50,9 @@ async fn follow_lull(
     lull: Option<Lull>,
     limit: Duration,
 ) -> Option<Lull> {
+    if (sandbox.egress()).is_some_and(|proxy| proxy.ledger.has_write_under_way()) {
+        return None;
+    }
     let unused = sandbox.sleep.lock_if_unused()?;
     let is_unbroken = |lull: &Lull| {
         !unused.was_used_since(lull.since) && !sandbox.sleep.has_worked_since(lull.since)

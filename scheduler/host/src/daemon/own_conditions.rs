@@ -223,6 +223,15 @@ impl OwnConditions {
                     "relieve its host, or let agents wait with `slow-checkpoint = \"block\"`",
                 ));
             }
+            if !info.waiting_writes.is_empty() {
+                let numbers =
+                    Vec::from_iter(info.waiting_writes.iter().map(|w| w.number.to_string()));
+                conditions.push(ConditionKind::WritesWaiting.raise(
+                    name,
+                    format!("writes of sandbox {name} wait for a decision: {}", numbers.join(", ")),
+                    format!("`tidepool sandbox show {name}` tells why, and `tidepool write resolve` decides"),
+                ));
+            }
             if info.lacks_processes.is_some() {
                 conditions.push(ConditionKind::ProcessesUnsaved.raise(
                     name,

@@ -7,9 +7,10 @@ pub(crate) mod trust;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use tidepool_egress::{Book, EgressProxy, Rules, Setup, answer_knock, serve};
+use tidepool_egress::{Book, EgressProxy, Rules, Setup, Start, answer_knock, serve};
 use tidepool_proto::Epoch;
 use tidepool_proto::manifest::Manifest;
+use tidepool_proto::teams::strip_team;
 use tidepool_runtime::{NameAnswer, Router, list_search_domains};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -53,7 +54,12 @@ impl RunningEgress {
         };
         let notes = past.checkpoint.map(|manifest| store.open_notes(manifest));
         let notes = notes.transpose()?.unwrap_or_default();
-        let mark = notes.ledger;
+        let start = Start {
+            sandbox: strip_team(&sandbox.record.name).to_owned(),
+            epoch: epoch.0,
+            mark: notes.ledger,
+            first_deferred: transaction.as_ref().and_then(|t| t.find_first_deferred()),
+        };
         let shared_epoch = Arc::new(AtomicU64::new(epoch.0));
         let proxy = EgressProxy::new(Setup {
             tls: trust::load_roots(host).await?.0.clone(),
@@ -66,11 +72,14 @@ impl RunningEgress {
             }),
             rules: Rules::parse(&egress.policy).map_err(HostError::invalid)?,
             transaction: transaction.and_then(|open| open.treatment()),
-            book: Book::new(entries, &mark, epoch.0),
+            book: Book::new(entries, start),
             is_adopted: past.is_adopted,
             authority: egress.authority,
         });
         let proxy = proxy.await.context("opening the sandbox's ledger")?;
+        for key in notes.open_jobs.iter().filter(|_| !past.is_adopted) {
+            proxy.ledger.resume_command(key);
+        }
         proxy.learn_names(notes.names);
         let (weak, search) = (Arc::downgrade(&proxy), Arc::new(list_search_domains()));
         router.filter_names(move |name| {

@@ -1,17 +1,22 @@
 //! The rules and the ledger of a sandbox, for the API, creations, forks and restores.
 
-use tidepool_egress::{Authority, Entry, LedgerMark, Rules, check_endpoint, name_placeholder};
-use tidepool_proto::api::ForkRequest;
-use tidepool_proto::api::egress::{EgressPolicy, ResolveWrites, WriteInfo, WriteMode};
+use tidepool_egress::{
+    Authority, Book, Entry, LedgerMark, Rules, Start, check_endpoint, name_placeholder,
+    select_inherited,
+};
+use tidepool_proto::api::egress::{
+    EgressPolicy, ResolveWrites, TransactionWrites, WriteInfo, WriteMode,
+};
 use tidepool_proto::api::egress_change::merge_spellings;
+use tidepool_proto::api::{ForkRequest, SandboxInfo, SandboxState};
 use tidepool_proto::{Epoch, ErrorKind, SandboxId, needs};
 use tidepool_runtime::Network;
 
 use crate::egress::trust::list_variables;
 use crate::error::{Context, HostError, Result};
 use crate::host::Host;
-use crate::sandbox::Sandbox;
 use crate::sandbox::record::{EgressRecord, SandboxRecord};
+use crate::sandbox::{MAX_WAITING_WRITES, Sandbox};
 
 /// Beyond this number, the secrets that a sandbox may no longer use lose their variables.
 const MAX_LATER_SECRETS: usize = 64;
@@ -25,7 +30,7 @@ async fn check_policy(
 ) -> Result<Rules> {
     let rules = Rules::parse(policy).map_err(HostError::invalid)?;
     let is_new = |endpoint: &&String| old.is_none_or(|old| !old.policy.reads.contains(endpoint));
-    for endpoint in policy.reads.iter().filter(is_new) {
+    for endpoint in policy.reads.iter().filter(is_new).chain(&policy.repeatable) {
         check_endpoint(endpoint).map_err(HostError::invalid)?;
     }
     let old = old.and_then(|old| Rules::parse(&old.policy).ok());
@@ -61,6 +66,10 @@ pub(crate) async fn apply_policy(
     }
     spec.filtered = true;
     spec.validate()?;
+    record.needs.retain(|need| need != needs::REPEATABLE_WRITES);
+    if !policy.repeatable.is_empty() {
+        record.needs.push(needs::REPEATABLE_WRITES.into());
+    }
     if !record.needs.iter().any(|need| need == needs::EGRESS) {
         record.needs.push(needs::EGRESS.into());
     }
@@ -106,8 +115,18 @@ pub(crate) async fn inherit_policy(
         }
         None => return Ok(()),
     };
+    // The fork has no transaction whose commit could send its writes.
+    if request.egress.is_none() && holds_writes_back(host, parent).await? {
+        policy.writes = WriteMode::Reject;
+    }
     policy.writes = request.writes.unwrap_or(policy.writes);
     apply_policy(host, fork, policy).await
+}
+
+async fn holds_writes_back(host: &Host, sandbox: &Sandbox) -> Result<bool> {
+    let transaction = host.store.find_transaction(sandbox.id).await?;
+    let holding = transaction.filter(|open| open.info.writes != TransactionWrites::Allow);
+    Ok(holding.is_some_and(|open| open.treatment().is_some()))
 }
 
 /// Copies the entries that guard a fork whose checkpoint has `mark`.
@@ -117,13 +136,13 @@ pub(crate) async fn inherit_ledger(
     mark: &LedgerMark,
     fork: (SandboxId, Epoch),
 ) -> Result<()> {
-    for mut entry in list_entries(host, parent).await? {
-        let number = entry.info.number;
-        if entry.is_in_doubt() || entry.may_have_left() && !mark.has_seen(number) {
-            (entry.delivered_in, entry.info.unseen) = (0, false);
-            let attachment = host.store.read_attachment(parent.id, number).await?;
-            host.store.save_entry(fork, &entry, &attachment).await?;
-        }
+    for mut entry in select_inherited(list_entries(host, parent).await?, mark) {
+        (entry.delivered_in, entry.info.unseen, entry.info.waiting) = (0, false, None);
+        let attachment = host
+            .store
+            .read_attachment(parent.id, entry.info.number)
+            .await?;
+        host.store.save_entry(fork, &entry, &attachment).await?;
     }
     Ok(())
 }
@@ -209,8 +228,38 @@ pub(crate) async fn change_policy(
 pub(crate) async fn list_entries(host: &Host, sandbox: &Sandbox) -> Result<Vec<Entry>> {
     match sandbox.egress() {
         Some(proxy) => Ok(proxy.ledger.list_entries()),
-        None if sandbox.record.egress.is_some() => host.store.list_entries(sandbox.id).await,
+        None if sandbox.record.egress.is_some() => {
+            Ok(load_book(host, sandbox).await?.list_entries())
+        }
         None => Ok(Vec::new()),
+    }
+}
+
+/// Opens the ledger of a sandbox that does not run here, as its next instance will find it.
+async fn load_book(host: &Host, sandbox: &Sandbox) -> Result<Book> {
+    let store = &host.store;
+    let (entries, head) = tokio::try_join!(store.list_entries(sandbox.id), store.head(sandbox.id))?;
+    let notes = head.map(|(_, manifest, _)| store.open_notes(&manifest));
+    let start = Start {
+        epoch: u64::MAX,
+        mark: notes.transpose()?.unwrap_or_default().ledger,
+        ..Start::default()
+    };
+    Ok(Book::new(entries, start))
+}
+
+/// Completes the description of a sandbox that runs nowhere. `tidepool write list` shows a failure.
+pub(crate) async fn add_waiting_writes(host: &Host, info: &mut SandboxInfo) {
+    if info.state == SandboxState::Dead
+        && let Some(sandbox) = host.sandboxes.get(info.id)
+        && sandbox.record.egress.is_some()
+    {
+        match load_book(host, &sandbox).await {
+            Ok(book) => {
+                info.waiting_writes = book.list_waiting().take(MAX_WAITING_WRITES).collect()
+            }
+            Err(error) => tracing::warn!(sandbox = %info.name, %error, "cannot read a ledger"),
+        }
     }
 }
 
@@ -220,7 +269,7 @@ pub(crate) fn list_writes_after(sandbox: &Sandbox, mark: &LedgerMark) -> Vec<Wri
         .egress()
         .into_iter()
         .flat_map(|proxy| proxy.ledger.list_entries());
-    let left = entries.filter(|e| e.may_have_left() && !mark.has_seen(e.info.number));
+    let left = entries.filter(|e| e.may_have_left() && !mark.has_seen(e));
     left.map(|entry| entry.info).collect()
 }
 
@@ -246,7 +295,8 @@ pub(crate) async fn resolve_writes(
     }
     let mut resolved = Vec::new();
     for entry in entries {
-        let (number, blocks) = (entry.info.number, entry.is_in_doubt() || entry.info.unseen);
+        let number = entry.info.number;
+        let blocks = entry.is_in_doubt() || entry.info.unseen || entry.info.waiting.is_some();
         if numbers.contains(&number) || numbers.is_empty() && blocks {
             let done = proxy.ledger.resolve(number, request.resolution).await;
             resolved.push(done.context(format!("resolving {}", entry.info))?);

@@ -2,13 +2,17 @@
 //! it without a thaw. Sleeps, stops, moves, drains and a machine's shutdown all go this way. See
 //! `docs/design/86-planned-stops.md`.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_egress::PATIENCE;
 use tidepool_proto::api::SandboxState;
 use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
+use tokio::sync::RwLockWriteGuard;
 
 use crate::backend::instance::Instance;
 use crate::context::HostContext;
@@ -33,6 +37,34 @@ pub(crate) enum Processes {
     /// The files alone are committed then, unless the sandbox requires its processes.
     IfPossible,
     Dropped,
+}
+
+/// Waits until the sandbox's agent has read the responses of its model, and holds new requests back
+/// until the result is dropped. It comes before the turn, since a response needs the turn's lock.
+pub(crate) async fn finish_model_requests(sandbox: &Sandbox) -> Option<RwLockWriteGuard<'_, ()>> {
+    if sandbox.state() != SandboxState::Running {
+        return None;
+    }
+    let finished = tokio::time::timeout(PATIENCE, sandbox.model_requests.write()).await;
+    finished.ok()
+}
+
+/// Lets the next capture wait for the responses to slow writes, until the host has no time left.
+async fn keep_patience(host: &Host, sandbox: &Sandbox) -> Infallible {
+    if let Some(proxy) = sandbox.egress().filter(|_| !host.launcher.is_closed()) {
+        let _patience = proxy.ledger.begin_patience();
+        let last_call = async {
+            match &host.membership {
+                Some(membership) => membership.last_call.wait().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            () = last_call => {}
+            _ = host.wait_for_lost_lease() => {}
+        }
+    }
+    pending().await
 }
 
 /// Freezes an instance and commits its whole state. The caller then ends the instance, or calls
@@ -69,7 +101,11 @@ pub(crate) async fn save_instance(
         drops_memory: processes == Processes::Dropped,
         ..FinishedCommand::new(key, format!("({occasion})"))
     };
-    let mut saved = sandbox.end_turn(host, state, turn, None).await.map(drop);
+    let mut saved = tokio::select! {
+        biased;
+        never = keep_patience(host, sandbox) => match never {},
+        saved = sandbox.end_turn(host, state, turn, None) => saved.map(drop),
+    };
     if (saved.is_ok() && must_heal && processes == Processes::Required)
         && let Some((_, manifest)) = &state.previous
     {

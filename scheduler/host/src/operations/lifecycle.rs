@@ -7,7 +7,7 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::operations::give_up::{Processes, save_instance};
+use crate::operations::give_up::{Processes, finish_model_requests, save_instance};
 use crate::operations::quotas::Demand;
 use crate::sandbox::{Sandbox, TurnState};
 
@@ -17,6 +17,7 @@ const MARK_TIME: Duration = Duration::from_secs(5);
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
     let sandbox = host.sandboxes.find(which)?;
+    let _no_requests = finish_model_requests(&sandbox).await;
     let mut state = sandbox.begin_turn().await;
     let processes = if files_only {
         Processes::Dropped

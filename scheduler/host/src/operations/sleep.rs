@@ -13,7 +13,7 @@ use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::give_up::{Processes, keep_instance, save_instance};
+use crate::operations::give_up::{Processes, finish_model_requests, keep_instance, save_instance};
 use crate::operations::quotas::Demand;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -40,6 +40,7 @@ pub(crate) async fn sleep_now(host: &Host, sandbox: &Sandbox) -> Result<bool> {
     if sandbox.is_asleep() {
         return Ok(false);
     }
+    let _no_requests = finish_model_requests(sandbox).await;
     fall_asleep(host, sandbox, unused, None).await
 }
 

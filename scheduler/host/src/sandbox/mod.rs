@@ -20,6 +20,7 @@ pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
 pub(crate) mod sleep;
+mod stored_policy;
 pub(crate) mod unknown_fields;
 
 use std::sync::Arc;
@@ -56,12 +57,17 @@ use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
 use crate::sandbox::sleep::SleepState;
 use crate::state::lease::PauseMark;
 
+/// A sandbox's description lists so many of its waiting writes.
+pub(crate) const MAX_WAITING_WRITES: usize = 100;
+
 /// A sandbox that the store knows, whether it runs here or not.
 pub struct Sandbox {
     pub id: SandboxId,
     pub record: SandboxRecord,
     pub dir: SandboxDir,
     pub(crate) sleep: SleepState,
+    /// Each request of its agent for a next step shares this lock. A planned stop takes it alone.
+    pub(crate) model_requests: Arc<tokio::sync::RwLock<()>>,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -225,6 +231,7 @@ impl Sandbox {
         let rules = IgnoreRules::new(&ignore).unwrap_or_default();
         let sandbox = Self {
             sleep: SleepState::default(),
+            model_requests: Arc::default(),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -296,6 +303,9 @@ impl Sandbox {
             programs_at_risk: p.programs_at_risk,
             durability: self.record.durability,
             diverged: p.diverged,
+            waiting_writes: (p.egress.iter())
+                .flat_map(|proxy| proxy.ledger.list_waiting(MAX_WAITING_WRITES))
+                .collect(),
             not_covered,
             ignore: self.ignore.clone(),
             agent: self.record.agent.clone(),
@@ -344,6 +354,13 @@ impl Sandbox {
     /// Returns the egress proxy of a filtered sandbox that runs here.
     pub(crate) fn egress(&self) -> Option<Arc<EgressProxy>> {
         self.public.lock().egress.clone()
+    }
+
+    /// Waits for the writes under way. A checkpoint during a write holds a client without a socket.
+    pub(crate) async fn wait_for_writes(&self) {
+        if let Some(proxy) = self.egress() {
+            proxy.ledger.wait_for_responses().await;
+        }
     }
 
     /// Finds the sandbox's model proxy.

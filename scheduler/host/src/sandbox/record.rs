@@ -94,6 +94,7 @@ pub struct SandboxRecord {
 /// The rules of a filtered sandbox. No checkpoint has them, so no rollback changes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EgressRecord {
+    #[serde(flatten, with = "super::stored_policy")]
     pub policy: EgressPolicy,
     pub authority: Authority,
     /// The secrets that it got after its creation, oldest first. Commands get their placeholders.

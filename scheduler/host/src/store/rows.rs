@@ -29,6 +29,16 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
+    /// Returns the number of its first write, if it may still send deferred ones.
+    pub(crate) fn find_first_deferred(&self) -> Option<u64> {
+        let may_commit = matches!(
+            self.info.state,
+            TransactionState::Open | TransactionState::Committing
+        );
+        (may_commit && self.info.writes == TransactionWrites::Defer)
+            .then_some(self.info.first_write)
+    }
+
     /// Returns `None` once it has ended.
     pub(crate) fn treatment(&self) -> Option<Treatment> {
         match (self.info.state, self.info.writes) {

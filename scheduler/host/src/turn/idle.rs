@@ -60,6 +60,7 @@ async fn wait_until_due(sandbox: &Sandbox, lull: Duration) -> TurnGuard<'_> {
         if !is_due(sandbox, &mut *sandbox.lock_turn_state().await).await {
             continue;
         }
+        sandbox.wait_for_writes().await;
         let mut guard = sandbox.begin_turn_for(Occasion::Interval).await;
         if is_due(sandbox, &mut guard).await {
             return guard;

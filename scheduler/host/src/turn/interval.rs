@@ -47,6 +47,7 @@ async fn repeat_checkpoints(
         let interval = every.unwrap_or_else(|| choose_interval(frozen));
         let due = async {
             sandbox.order().wait_for_lull(interval).await;
+            sandbox.wait_for_writes().await;
             sandbox.begin_turn_for(Occasion::Interval).await
         };
         let Some(TurnGuard {

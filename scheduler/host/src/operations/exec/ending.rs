@@ -80,7 +80,8 @@ impl EndedCommand {
         let running = running.filter(|r| r.instance.is_same(&*self.copy.instance));
         let running = running.ok_or_else(|| sandbox.explain_end(&self.copy, self.started_ms))?;
         running.jobs.remove(key);
-        let ledger = running.ledger().inspect(|ledger| ledger.end_command(key));
+        let has_succeeded = output.status == ExitStatus::Code(0);
+        let ledger = (running.ledger()).inspect(|ledger| ledger.end_command(key, has_succeeded));
         let (code, rerun) = (output.status.shell_code(), self.plan_rerun(state, &output));
         let command = FinishedCommand {
             started_ms: self.started_ms,

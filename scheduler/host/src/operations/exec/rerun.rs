@@ -33,6 +33,7 @@ pub(crate) async fn rerun_command(
     let running = sandbox.running_here(state)?;
     let variables = Vec::from_iter(running.egress.iter().flat_map(|e| e.list_variables()));
     let init = running.init.clone();
+    let ledger = (running.ledger()).inspect(|ledger| ledger.resume_command(&turn.key));
     // Init enforces `MAX_TIME`, but is frozen while this host has no lease.
     let ran = tokio::select! {
         ran = run_job(host, &init, request, &variables) => ran?,
@@ -46,8 +47,9 @@ pub(crate) async fn rerun_command(
         (Outcome::Refused(why), _) => Some(format!("it could not start: {why:.200}")),
         (Outcome::Ended(_), None) => return Err(HostError::failed("the turn has no result")),
     };
-    if let Some(ledger) = sandbox.running_here(state)?.ledger() {
-        ledger.end_command(&turn.key);
+    if let Some(ledger) = ledger {
+        let has_succeeded = matches!(&ran, Outcome::Ended(again) if again.status.shell_code() == 0);
+        ledger.end_command(&turn.key, has_succeeded);
     }
     METRICS.reruns.inc();
     let (name, number) = (&sandbox.record.name, turn.turn);

@@ -18,6 +18,10 @@ from machine import BenchError, now_ms
 TIMEOUT_S = 900
 
 
+class UnavailableError(BenchError):
+    """Another try of the request may work."""
+
+
 @dataclass(frozen=True)
 class Turn:
     """A command that succeeded. The times are readings of `now_ms`."""
@@ -33,6 +37,7 @@ class Turn:
 class Api:
     def __init__(self, socket_path: Path) -> None:
         self.socket_path = socket_path
+        self.pid = 0
 
     def connect(self) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX)
@@ -60,7 +65,8 @@ class Api:
                 connection.request(method, f"/v1/{path}", data, kind)
             response = connection.getresponse()
             if response.status >= 300:
-                raise BenchError(f"{method} {path}: {response.status} {response.read().decode()}")
+                kind = UnavailableError if response.status == 503 else BenchError
+                raise kind(f"{method} {path}: {response.status} {response.read().decode()}")
             yield response
 
     def call(self, method: str, path: str, body: object = None) -> Any:
@@ -73,12 +79,12 @@ class Api:
             for event in read_events(path, response):
                 if event["type"] == "done":
                     return event["result"]
-        raise BenchError(f"POST {path} ended without a result")
+        raise UnavailableError(f"POST {path} ended without a result")
 
-    def exec(self, sandbox: str, *argv: str) -> Turn:
+    def exec(self, sandbox: str, *argv: str, **options: object) -> Turn:
         path, began_ms = f"sandboxes/{sandbox}/exec", now_ms()
         output, responded_ms = b"", None
-        with self.open("POST", path, {"argv": argv}) as response:
+        with self.open("POST", path, {"argv": argv, **options}) as response:
             for event in read_events(path, response):
                 arrived_ms = now_ms()
                 if event["type"] in ("stdout", "stderr"):
@@ -90,7 +96,7 @@ class Api:
                         raise BenchError(f"a command in {sandbox}: {event['status']}: {text}")
                     responded_ms = responded_ms or arrived_ms
                     return Turn(text, began_ms, responded_ms, arrived_ms, event["turn"])
-        raise BenchError(f"POST {path} ended without an exit status")
+        raise UnavailableError(f"POST {path} ended without an exit status")
 
     def ask_port(self, sandbox: str, port: int, line: str) -> str:
         """Exchanges a line with a server in a sandbox. That is no turn, so nothing is captured."""
@@ -129,5 +135,9 @@ def read_events(path: str, response: http.client.HTTPResponse) -> Iterator[dict[
             continue
         event = json.loads(line)
         if event["type"] == "error":
-            raise BenchError(f"POST {path}: {event['error']['message']}")
+            error = event["error"]
+            has_died = error.get("reason") in ("dead", "out_of_memory")
+            may_pass = error["kind"] in ("unavailable", "fenced") and not has_died
+            kind = UnavailableError if may_pass else BenchError
+            raise kind(f"POST {path}: {error['message']}")
         yield event

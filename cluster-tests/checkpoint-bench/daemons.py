@@ -20,7 +20,8 @@ def choose_address() -> str:
 
 
 @contextmanager
-def run_daemon(log: Path, is_ready: Callable[[], bool], *argv: str | Path) -> Iterator[None]:
+def run_daemon(log: Path, is_ready: Callable[[], bool], *argv: str | Path) -> Iterator[int]:
+    """Yields the daemon's pid."""
     with log.open("ab") as file:
         # In its own session it outlives a Ctrl-C, and can still remove its sandboxes.
         daemon = subprocess.Popen(
@@ -30,7 +31,7 @@ def run_daemon(log: Path, is_ready: Callable[[], bool], *argv: str | Path) -> It
         wait_until(f"{argv[0]} is ready", lambda: daemon.poll() is not None or is_ready())
         if daemon.poll() is not None:
             raise BenchError(f"{argv[0]} ended with {daemon.returncode}")
-        yield
+        yield daemon.pid
     except Exception:
         say(f"--- the end of {log}\n" + "\n".join(log.read_text().splitlines()[-15:]))
         raise
@@ -69,7 +70,7 @@ def start_host(binaries: Path, directory: Path, *options: str | Path) -> Iterato
         stack.callback(remove_directory, dumps)
         places = ["--state-dir", directory / "state", "--socket", api.socket_path]
         argv = [binaries / "tidepool-host", *places, "--dump-dir", dumps, *options]
-        stack.enter_context(run_daemon(directory / "log", is_ready, *map(str, argv)))
+        api.pid = stack.enter_context(run_daemon(directory / "log", is_ready, *map(str, argv)))
         yield api
 
 

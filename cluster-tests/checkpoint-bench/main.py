@@ -36,30 +36,14 @@ import workspace_part
 from figures import Figures
 from idle_part import PROGRAMS, measure_idle_turns
 from machine import BenchError, isolate_network, now_ms, remove_directory, run, say
+from options import choose_from, choose_programs, find_directory
 from part import QUICK_ROUNDS_FACTOR, Part
 from workload import build_root
 
 OPS = Path(__file__).resolve().parents[2] / "ops"
-CACHE = Path(os.environ.get("TIDEPOOL_CACHE", Path.home() / ".cache/tidepool"))
 EARLIER_RELEASE = "b337477"
 PARTS = ["small", "1gib", "durable", "fork", "forks", "create", "image", "upload", "idle"]
 PARTS += ["workspace"]
-
-
-def choose_from(known: list[str]) -> Callable[[str], list[str]]:
-    def parse_names(text: str) -> list[str]:
-        names = list(dict.fromkeys(text.split(",")))
-        if unknown := [name for name in names if name not in known]:
-            raise argparse.ArgumentTypeError(f"{unknown[0]!r} is none of {', '.join(known)}")
-        return names
-
-    return parse_names
-
-
-def find_directory(text: str) -> Path:
-    if not Path(text).is_dir():
-        raise argparse.ArgumentTypeError(f"{text} is no directory")
-    return Path(text).resolve()
 
 
 def parse_options() -> argparse.Namespace:
@@ -119,15 +103,7 @@ def prepare_inputs(options: argparse.Namespace) -> None:
         options.workspace_root = options.workspace_root or ask_script("rootfs", "tasks")
     options.small_root = ask_script("rootfs", "small") if "image" in options.parts else None
     options.binaries = options.binaries or build_binaries()
-    # The baseline and every daemon get the same runc and CRIU.
-    os.environ["PATH"] = f"{CACHE / 'runc'}:{CACHE / 'criu'}:{os.environ['PATH']}"
-    for name in [name for name in os.environ if name.startswith("TIDEPOOL_")]:
-        del os.environ[name]
-    for program in ("runc", "criu"):
-        path = shutil.which(program)
-        if not path:
-            raise BenchError(f"{program} is missing: run ops/setup")
-        os.environ[f"TIDEPOOL_{program.upper()}"] = path
+    choose_programs()
 
 
 def measure(name: str, part: Part, options: argparse.Namespace) -> None:

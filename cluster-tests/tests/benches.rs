@@ -98,6 +98,25 @@ fn failover_bench_recovers_from_a_kill() {
 }
 
 #[test]
+fn fleet_bench_starts_sandboxes_and_loses_a_host() {
+    let mut bench = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/bench"));
+    bench.args(["fleet", "--binaries"]);
+    bench.arg(program("tidepool-host").with_file_name(""));
+    let mut options = "--sandboxes=6 --hosts=3 --burst=9 --host-mib=128 --episodes=2".to_owned();
+    let mut figures = "start_cpu_ratio starts_per_s turns_per_s one_host_orphans".to_owned();
+    if is_long_run() {
+        options += " --death-every=2";
+        figures += " storm_ratio restores_per_orphan spread_ratio episodes";
+    } else {
+        options += " --parts=failover";
+    }
+    let report = run_command(bench, &options, &figures);
+    if is_long_run() {
+        assert_eq!(report["wrong_rewards"], 0);
+    }
+}
+
+#[test]
 fn inspector_bench_times_verdicts() {
     run_bench("inspector", "--quick --only=verdicts", "verdict_ms_p50");
 }

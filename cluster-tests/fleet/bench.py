@@ -1,0 +1,134 @@
+"""Measures a cluster with hundreds of sandboxes, on real daemons. Needs root.
+
+docs/benchmarks.md has the method.
+
+parts:
+  starts   three hosts fill with sandboxes: the CPU time of a start, starts and turns a second
+  failover the same, and then one of the three hosts dies
+  storm    a third of many hosts dies; `storm_ratio` needs `failover` too
+  memory   a burst of creations asks one host, and the sandboxes grow to 80 % of the memory
+  rewards  graded episodes while hosts die and are replaced, beside plain containers
+"""
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from http.client import HTTPException
+from pathlib import Path
+
+from machine import BenchError, isolate_network, remove_directory, say
+from options import choose_from, choose_programs, find_directory
+
+from cluster import run_cluster
+from memory import measure_memory
+from rewards import measure_rewards
+from storms import Figures, add_sandboxes, measure_starts, measure_storm, measure_turns
+
+OPS = Path(__file__).resolve().parents[2] / "ops"
+PARTS = ["starts", "failover", "storm", "memory", "rewards"]
+FEW_HOSTS = 3
+# Each option with its default, its least value and its meaning.
+SIZES = {
+    "--sandboxes": (480, 3, "in starts, failover and storm"),
+    "--hosts": (24, 3, "in storm"),
+    "--burst": (24, 9, "the sandboxes in memory"),
+    "--host-mib": (512, 64, "the memory of each host in memory"),
+    "--episodes": (300, 1, "in rewards"),
+    "--death-every": (20, 1, "the seconds between two deaths in rewards"),
+}
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "ops/bench fleet", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    add = parser.add_argument
+    add("--json", action="store_true", help="end with one line of JSON")
+    add("--parts", type=choose_from(PARTS), default=PARTS, help="with commas [default: all]")
+    text = "has tidepool-host and tidepool-store, of 0.4 or later [default: builds them]"
+    add("--binaries", type=find_directory, metavar="DIR", required=True, help=text)
+    add("--logs", type=find_directory, metavar="DIR", help="gets the logs of the daemons")
+    for flag, (default, _, text) in SIZES.items():
+        add(flag, type=int, default=default, metavar="N", help=f"{text} [default: {default}]")
+    options = parser.parse_args()
+    for flag, (_, least, _) in SIZES.items():
+        if getattr(options, flag[2:].replace("-", "_")) < least:
+            parser.error(f"{flag} is at least {least}")
+    if "failover" in options.parts and "starts" in options.parts:
+        options.parts = [part for part in options.parts if part != "starts"]
+    return options
+
+
+def measure(part: str, options: argparse.Namespace, directory: Path, root: Path) -> Figures:
+    hosts = options.hosts if part == "storm" else FEW_HOSTS
+    limits = [f"--total-memory={options.host_mib}MiB"] if part == "memory" else []
+    with run_cluster(options.binaries, directory, root, hosts, *limits) as cluster:
+        if part == "memory":
+            figures = measure_memory(cluster, options.burst, options.host_mib)
+        elif part == "rewards":
+            figures = measure_rewards(cluster, root, options.episodes, options.death_every)
+        elif part == "storm":
+            add_sandboxes(cluster, 0, options.sandboxes)
+            measure_turns(cluster)
+            figures = measure_storm(cluster, "")
+        else:
+            figures = measure_starts(cluster, options.sandboxes) | measure_turns(cluster)
+            if part == "failover":
+                figures |= measure_storm(cluster, "one_host_")
+        # Before the cleanup, which takes a while.
+        say(" ".join(f"{name}={value:.2f}" for name, value in figures.items()))
+    return figures
+
+
+def run_parts(options: argparse.Namespace, root: Path) -> tuple[Figures, dict[str, str]]:
+    """Returns the figures of the parts that succeeded, and the errors of the others."""
+    figures: Figures = {}
+    errors = {}
+    for part in options.parts:
+        directory = Path(tempfile.mkdtemp(prefix="tp-fleet-", dir="/var/tmp"))
+        began = time.monotonic()
+        try:
+            figures |= measure(part, options, directory, root)
+            say(f"{part}: done in {time.monotonic() - began:.0f} s")
+        except (BenchError, OSError, HTTPException, subprocess.CalledProcessError) as error:
+            errors[part] = str(error)
+            say(f"{part}: failed: {error}")
+        finally:
+            for log in directory.glob("*/log") if options.logs else []:
+                shutil.copy(log, options.logs / f"{part}-{log.parent.name}.log")
+            remove_directory(directory)
+    if {"last_response_ms", "one_host_last_response_ms"} <= figures.keys():
+        figures["storm_ratio"] = figures["last_response_ms"] / figures["one_host_last_response_ms"]
+    return {name: round(value, 3) for name, value in figures.items()}, errors
+
+
+def main() -> int:
+    options = parse_options()
+    if os.geteuid() != 0:
+        raise BenchError("the benchmark runs sandboxes, so it needs root")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    root = Path(subprocess.check_output([OPS / "rootfs", "lean"], text=True).strip())
+    choose_programs()
+    isolate_network()
+    figures, errors = run_parts(options, root)
+    for name, value in figures.items():
+        print(f"{name:32}{value}")
+    if options.json:
+        sizes = {"sandboxes": options.sandboxes, "hosts": options.hosts}
+        print(json.dumps({**figures, **sizes, "errors": errors}))
+    return 1 if errors else 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except BenchError as failure:
+        sys.exit(f"error: {failure}")
+    except KeyboardInterrupt:
+        sys.exit(130)

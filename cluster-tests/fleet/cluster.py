@@ -1,0 +1,156 @@
+"""A cluster with a separate store of three nodes, whose hosts can die and be replaced."""
+
+import itertools
+import os
+import signal
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any, TypeVar
+
+from api import Api, UnavailableError
+from daemons import choose_address, run_daemon, start_host
+from machine import BenchError, say, wait_until
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+IMAGE = "base"
+# The requests that are under way at a time.
+CLIENTS = 16
+RETRY_FOR_S = 600
+RETRY_PAUSE_S = 0.25
+
+
+def run_all(work: Callable[[T], R], items: Iterable[T], at_once: int = CLIENTS) -> list[R]:
+    pool = ThreadPoolExecutor(at_once)
+    try:
+        return list(pool.map(work, items))
+    finally:
+        # After an error, the removal of all sandboxes ends the requests that still wait.
+        pool.shutdown(wait=False, cancel_futures=True)
+
+
+class Cluster:
+    def __init__(self, binaries: Path, directory: Path, options: list[str]) -> None:
+        self.binaries, self.directory = binaries, directory
+        self.living: dict[str, Api] = {}
+        self._options = options
+        self._addresses: dict[str, str] = {}
+        self._turns = itertools.count()
+        self._daemons = ExitStack()
+
+    def start_store(self) -> None:
+        secret, key = self.directory / "secret", self.directory / "key"
+        for file in (secret, key):
+            file.touch(0o600)
+            file.write_text(os.urandom(32).hex())
+        addresses = [choose_address() for _ in range(3)]
+        for number, address in enumerate(addresses):
+            place = self.directory / f"store-{number}"
+            place.mkdir()
+            argv = [f"{self.binaries}/tidepool-store", "run", f"--data={place}/data"]
+            argv += [f"--listen={address}", f"--secret={secret}"]
+            argv += [f"--peers={peer}" for peer in addresses]
+            # The hosts wait for their store.
+            self._daemons.enter_context(run_daemon(place / "log", lambda: True, *argv))
+        self._options = [*self._options, f"--store-secret={secret}", f"--domain-key={key}"]
+        self._options += ["--registries=none", *(f"--store={node}" for node in addresses)]
+
+    def add_host(self) -> None:
+        name = f"host-{len(self._addresses)}"
+        self._addresses[name] = choose_address()
+        self._start_host(name)
+
+    def _start_host(self, name: str) -> None:
+        own = [f"--host-name={name}", f"--listen={self._addresses[name]}"]
+        host = start_host(self.binaries, self.directory / name, *own, *self._options)
+        self.living = self.living | {name: self._daemons.enter_context(host)}
+
+    def kill_hosts(self, names: list[str]) -> None:
+        """Kills the daemons of these hosts, and all processes of their sandboxes."""
+        daemons = [self.living[name].pid for name in names]
+        pids = self._list_sandbox_pids(names)
+        self.living = {name: api for name, api in self.living.items() if name not in names}
+        for pid in daemons + pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+    def _list_sandbox_pids(self, hosts: list[str]) -> list[int]:
+        # The directory of a host that is dead already has ids that run elsewhere by now.
+        ids = {info["id"] for info in self.list_sandboxes() if info.get("host") in hosts}
+        pids = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                cgroups = (process / "cgroup").read_text()
+                if any(f"/{sandbox}-" in cgroups for sandbox in ids):
+                    pids.append(int(process.name))
+        return pids
+
+    def ask(self, request: Callable[[Api], T], first: str = "") -> T:
+        """Sends a request to the host `first`, or to the next in turn. Retries as clients do."""
+        deadline = time.monotonic() + RETRY_FOR_S
+        while True:
+            hosts = list(self.living.values())
+            try:
+                return request(self.living.get(first) or hosts[next(self._turns) % len(hosts)])
+            except (UnavailableError, OSError, HTTPException):
+                if time.monotonic() > deadline:
+                    raise
+            first = ""
+            time.sleep(RETRY_PAUSE_S)
+
+    def create(self, name: str, first: str = "", **options: object) -> None:
+        self.ask(lambda api: api.create(name, IMAGE, key=name, **options), first)
+
+    def exec(self, sandbox: str, script: str, first: str = "") -> str:
+        key = uuid.uuid4().hex
+        turn = self.ask(lambda api: api.exec(sandbox, "bash", "-ec", script, key=key), first)
+        return turn.output.strip()
+
+    def show(self, sandbox: str) -> Any:
+        return self.ask(lambda api: api.call("GET", f"sandboxes/{sandbox}"))
+
+    def list_sandboxes(self) -> list[Any]:
+        return list(self.ask(lambda api: api.call("GET", "sandboxes")))
+
+    def remove(self, sandbox: str) -> None:
+        # A retry finds no sandbox. `close` looks for sandboxes that are left.
+        with suppress(BenchError):
+            self.ask(lambda api: api.forget(sandbox))
+
+    def close(self) -> None:
+        """Removes all sandboxes. Dead hosts return to clean up their mounts and cgroups."""
+        with self._daemons:
+            if not self.living:
+                return
+            run_all(self.remove, [info["id"] for info in self.list_sandboxes()])
+            run_all(self._start_host, self._addresses.keys() - self.living.keys(), 4)
+            instances = "*/state/run/sandboxes/*"
+            wait_until("no instance is left", lambda: not any(self.directory.glob(instances)))
+
+
+@contextmanager
+def run_cluster(
+    binaries: Path, directory: Path, root: Path, hosts: int, *options: str
+) -> Iterator[Cluster]:
+    """Runs a cluster in which each host has used the image once."""
+    cluster = Cluster(binaries, directory, list(options))
+    try:
+        cluster.start_store()
+        for _ in range(hosts):
+            cluster.add_host()
+        cluster.ask(lambda api: api.import_image(IMAGE, root))
+        run_all(lambda name: cluster.create(f"first-on-{name}", name, host=name), cluster.living, 4)
+        run_all(lambda name: cluster.remove(f"first-on-{name}"), cluster.living)
+        # Otherwise the fetch of the image would count as the cost of the first starts.
+        images = [file.parent for file in directory.glob("*/state/images/*/image.erofs")]
+        wait_until("the image is fetched", lambda: all((at / "complete").exists() for at in images))
+        say(f"{hosts} hosts are ready")
+        yield cluster
+    finally:
+        cluster.close()

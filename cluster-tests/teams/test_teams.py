@@ -279,8 +279,6 @@ def test_output_and_older_checkpoints_count_against_their_quotas(operator, found
     older = [str(one["id"]) for one in member.cli("checkpoint list a")[:-1]]
     member.cli("checkpoint rm a", *older)
     wait_until("there is room again", lambda: member.cli(create))
-    with refused("cannot name a team"):
-        operator("retention set --keep-last 1 --team", member.team)
     with refused("leave out --team"):
         operator("retention show --team", member.team)
 

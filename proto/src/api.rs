@@ -16,6 +16,7 @@ pub mod health;
 mod history;
 mod hosts;
 mod images;
+mod lifetimes;
 pub mod overview;
 pub mod retention;
 mod sandboxes;
@@ -27,6 +28,7 @@ pub use exec::*;
 pub use history::*;
 pub use hosts::*;
 pub use images::*;
+pub use lifetimes::*;
 pub use sandboxes::*;
 
 use serde::{Deserialize, Serialize};

@@ -24,6 +24,8 @@ pub enum Feature {
     Rows,
     /// Announced restarts of hosts, and the deletion of lost ones.
     Absences,
+    /// Retention rules for a team.
+    TeamRules,
 }
 
 impl Feature {
@@ -40,6 +42,7 @@ impl Feature {
         Feature::Needs,
         Feature::Rows,
         Feature::Absences,
+        Feature::TeamRules,
     ];
 
     /// Returns the name in messages and files. It never changes.
@@ -55,6 +58,7 @@ impl Feature {
             Feature::Needs => "needs",
             Feature::Rows => "rows",
             Feature::Absences => "absences",
+            Feature::TeamRules => "team-rules",
         }
     }
 

@@ -43,6 +43,7 @@ pub mod features;
 pub mod history;
 pub mod hosts;
 pub mod ids;
+pub mod labels;
 pub mod manifest;
 mod messages;
 pub mod needs;

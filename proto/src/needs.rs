@@ -13,6 +13,7 @@ pub const BUILT_IN: &[&str] = &[
     REPEATABLE_WRITES,
     TEAMS,
     PLACEMENT,
+    LIFETIMES,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
@@ -22,6 +23,8 @@ pub const REPEATABLE_WRITES: &str = "tidepool.repeatable-writes";
 pub const TEAMS: &str = "tidepool.teams";
 /// The host reports its load, and moves its sandboxes by itself while it is draining.
 pub const PLACEMENT: &str = "tidepool.placement";
+/// The host gives new sandboxes times to live and labels, and can watch the former.
+pub const LIFETIMES: &str = "tidepool.lifetimes";
 /// The host runs microVMs under KVM.
 pub const VM_KVM: &str = "tidepool.vm-kvm";
 /// The host emulates microVMs. A sandbox never changes between the two.

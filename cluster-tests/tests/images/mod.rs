@@ -203,6 +203,41 @@ fn unused_image_is_evicted_and_shared_contents_stay() {
 }
 
 #[test]
+fn host_that_fetches_only_used_files_lacks_the_others_also_after_a_restart() {
+    let mut host = TestHost::new();
+    host.stop();
+    for dir in ["fs/images", "fs/contents"] {
+        fs::remove_dir_all(host.state().join(dir)).unwrap();
+    }
+    host.add_option("--image-fetch", "used");
+    host.start();
+    host.create("a");
+    let late = fs::read(rootfs().join(LATE)).unwrap();
+    let has_late_file = |host: &TestHost| {
+        let mut pool = list_dir(host, "fs/contents").into_iter();
+        pool.any(|file| fs::read(file).is_ok_and(|content| content == late))
+    };
+    // Its time to live is longer than the wait of the background fetch.
+    let image = host.cli(["sandbox", "show", "a"]).json()["image"].clone();
+    let clock = ["sandbox", "create", "clock", image.as_str().unwrap()];
+    host.cli(
+        clock
+            .iter()
+            .chain(&["--ttl", "2s", "--on-expiry", "remove"]),
+    )
+    .json();
+    wait_until("the clock expires", || {
+        host.cli(["sandbox", "show", "clock"]).code != 0
+    });
+    assert!(!has_late_file(&host));
+    host.stop();
+    host.start();
+    assert_eq!(run(&host, "seq 2 | tac"), "2\n1\n");
+    assert!(has_late_file(&host));
+    assert!(!list_dir(&host, "fs/images")[0].join("complete").exists());
+}
+
+#[test]
 fn process_with_a_removed_image_file_is_restored_before_the_image_has_arrived() {
     let mut host = TestHost::new();
     let id = id_of(&host.create("a"));

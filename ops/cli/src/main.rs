@@ -26,7 +26,6 @@ mod terminal;
 mod ui;
 
 use clap::{CommandFactory, Parser};
-use tidepool_proto::ErrorKind;
 
 use crate::cli::{Cli, Command};
 use crate::client::Client;
@@ -70,16 +69,12 @@ fn run_blocking(cli: Cli, ui: Ui) -> Result<u8, Failure> {
 async fn run(cli: Cli, ui: Ui) -> Result<u8, Failure> {
     let mut client = Client::new(&cli.global.socket, &cli.global.hosts, ui)?;
     let team = cli.global.team;
-    if team.is_some() && matches!(cli.command, Command::Retention(RetentionCommand::Set(_))) {
-        let failure = Failure::new(ErrorKind::Denied, "a retention rule cannot name a team");
-        return Err(failure
-            .hint("leave out --team, and choose sandboxes with --sandbox TEAM~NAME or --label")
-            .hint("`tidepool team set --history` sets a quota for a team's older checkpoints"));
-    }
-    if let Some(team) = team
-        .as_ref()
-        .filter(|_| !matches!(cli.command, Command::Token(_)))
-    {
+    // These commands name a team, and are an operator's own.
+    let names_team = matches!(
+        cli.command,
+        Command::Token(_) | Command::Retention(RetentionCommand::Set(_))
+    );
+    if let Some(team) = team.as_ref().filter(|_| !names_team) {
         client = client.for_team(team).await?;
     }
     // `exec` and `run` handle signals themselves, to forward Ctrl-C to their command.
@@ -136,7 +131,7 @@ async fn dispatch(
         Command::Certificate(command) => commands::certificate::run(command, client, ui).await,
         Command::Node(args) => commands::node::run(args, client, ui).await,
         Command::Gc(command) => commands::gc::run(command, client, ui).await,
-        Command::Retention(command) => commands::retention::run(command, client, ui).await,
+        Command::Retention(command) => commands::retention::run(command, team, client, ui).await,
         Command::Scrub(command) => commands::scrub::run(command, client, ui).await,
         Command::Backup(command) => commands::backup::run(command, client, ui).await,
         Command::Completions { shell } => {

@@ -33,6 +33,8 @@ host:
   # The limit of all sandboxes of a node, such as 48Gi. Its pod requests that much, so that
   # Kubernetes counts them. Default: 9/16 of the node's memory, which it does not count.
   sandboxMemory: ""
+  # With `used`, a host fetches only the files of images that programs open.
+  imageFetch: all
   # Ports at each node's address. With 0, there is no E2B API.
   ports: {api: 7440, metrics: 9440, e2b: 0}
   # More options and variables of `tidepool-host`, and the volumes with their files.

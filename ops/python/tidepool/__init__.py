@@ -4,7 +4,7 @@
         print(sandbox.exec("uname -a").text)
 
 Layers, from the top: `adapters`, `sync`, `client`, `builds`, `sandbox`, then `commands`, `files`,
-`ports`, `egress` and `monitoring`, then `api`, `endpoints`.
+`ports`, `egress`, `monitoring` and `renewals`, then `api`, `endpoints`.
 `sync` runs the async logic on a thread.
 """
 
@@ -24,7 +24,17 @@ from .errors import (
 )
 from .files import AsyncFiles
 from .monitoring import Condition, Event, EventPage, Health, MissedEventsError
-from .records import ExecResult, Exit, FileEvent, FileInfo, ImageInfo, Output, SandboxInfo, Started
+from .records import (
+    ExecResult,
+    Exit,
+    FileEvent,
+    FileInfo,
+    ImageInfo,
+    Lifetime,
+    Output,
+    SandboxInfo,
+    Started,
+)
 from .sandbox import AsyncSandbox
 from .sync import Client, Command, Egress, Files, Sandbox
 
@@ -54,6 +64,7 @@ __all__ = [
     "Health",
     "ImageInfo",
     "InvalidError",
+    "Lifetime",
     "MissedEventsError",
     "NotFoundError",
     "Output",

@@ -4,6 +4,7 @@ Async programs create an `AsyncClient`. `sync.py` wraps it for blocking ones.
 """
 
 import asyncio
+import logging
 from base64 import b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
@@ -16,12 +17,18 @@ from .builds import build_image
 from .commands import format_env
 from .egress import EgressPolicy, SecretInfo
 from .endpoints import find_endpoints
+from .errors import InvalidError, NotFoundError
 from .monitoring import Event, EventPage, Health, build_query, follow_log, parse_health, parse_page
-from .records import ImageInfo, SandboxInfo, parse_record
+from .records import ImageInfo, Json, OnExpiry, SandboxInfo, parse_record, parse_sandbox
+from .renewals import Renewer
 from .sandbox import AsyncSandbox, make_name
 
 RETRY_TIME_S = 120
 UPLOAD_PIECE_BYTES = 1 << 20
+MAX_TTL_S = (1 << 32) - 1
+# At the plain route, an older host would create the sandbox without these.
+STRICT_FIELDS = {"needs", "egress", "sleep_after_s", "isolation", "host"}
+STRICT_FIELDS |= {"ttl_s", "on_expiry", "labels"}
 
 
 class FileContent:
@@ -59,6 +66,7 @@ class AsyncClient:
         retry_for: float = RETRY_TIME_S,
     ) -> None:
         self._api = Api(find_endpoints(hosts, identity, token), retry_for)
+        self._renewer = Renewer(self._api)
 
     async def __aenter__(self) -> Self:
         return self
@@ -67,7 +75,8 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Closes the connections. Sandboxes run on."""
+        """Closes the connections. Sandboxes run on, until their time to live ends."""
+        await self._renewer.close()
         for endpoint in self._api.endpoints:
             await endpoint.transport.aclose()
 
@@ -93,6 +102,9 @@ class AsyncClient:
         isolation: Literal["container", "vm"] | None = None,
         host: str | None = None,
         wait: int | None = None,
+        ttl: int | None = None,
+        on_expiry: OnExpiry = "sleep",
+        labels: Mapping[str, str] | None = None,
     ) -> AsyncSandbox:
         """Starts a sandbox. `cwd`, `env` and `user` are the defaults of its commands.
 
@@ -108,6 +120,10 @@ class AsyncClient:
 
         It starts on a host with free memory, or on `host`. If there is none, the call is repeated
         like any other, or waits for `wait` seconds. The error then has the reason `no_room`.
+
+        With a `ttl` in seconds, this client renews the sandbox until it is closed. So long after
+        the last renewal, the sandbox sleeps, or is deleted if `on_expiry` is "remove". Forks
+        inherit both, and the `labels`.
 
         With the durability `journaled`, a result returns before its checkpoint. If the host dies
         in between, the command runs again, and the next result has `diverged` if that went
@@ -144,15 +160,37 @@ class AsyncClient:
             request["host"] = host
         if wait:
             request["wait_s"] = wait
-        # At the plain route, a host before 0.4 would create the sandbox without its needs.
-        is_strict = request.keys() & {"needs", "egress", "sleep_after_s", "isolation", "host"}
-        route = "strict/sandboxes" if is_strict else "sandboxes"
-        final = "" if wait is None else "no_room"
-        created = await self._api.call("POST", route, final=final, json=request)
-        sandbox = AsyncSandbox(self._api, created)
+        if ttl:
+            if not isinstance(ttl, int) or not 0 < ttl <= MAX_TTL_S:
+                raise InvalidError(f"ttl={ttl!r}: choose whole seconds from 1 to {MAX_TTL_S}")
+            request["ttl_s"] = ttl
+        if on_expiry != "sleep":
+            request["on_expiry"] = on_expiry
+        if labels:
+            request["labels"] = dict(labels)
+        info = await self._send_creation(request, "" if wait is None else "no_room")
+        self._renewer.begin(info["id"], info.get("lifetime"))
+        sandbox = AsyncSandbox(self._api, info, renewer=self._renewer)
         if cwd:
             await sandbox.exec(["mkdir", "-p", cwd], cwd="/", user="0")
         return sandbox
+
+    async def _send_creation(self, request: Json, final: str) -> Json:
+        route = "strict/sandboxes" if request.keys() & STRICT_FIELDS else "sandboxes"
+        try:
+            return dict(await self._api.call("POST", route, final=final, json=request))
+        except (InvalidError, NotFoundError):
+            # Adapters always ask for a time that ends in sleep, and must work with older hosts.
+            if "ttl_s" not in request or "on_expiry" in request or await self._knows_lifetimes():
+                raise
+        logging.getLogger("tidepool").warning(
+            "the host is older than 0.5, so %s has no time to live", request["name"]
+        )
+        return await self._send_creation({k: v for k, v in request.items() if k != "ttl_s"}, final)
+
+    async def _knows_lifetimes(self) -> bool:
+        async with self._api.open("GET", "openapi.json") as response:
+            return b"/v1/sandboxes/{sandbox}/renew" in await response.aread()
 
     async def build_image(
         self,
@@ -201,14 +239,28 @@ class AsyncClient:
         return await build_image(self._api, request, Path(context), dockerfile, on_log)
 
     async def get(self, name: str) -> AsyncSandbox:
-        """Finds a sandbox by its name or id."""
+        """Finds a sandbox by its name or id. This client renews it only after its `renew`."""
         info = await self._api.call("GET", f"sandboxes/{quote(name, safe='')}")
-        return AsyncSandbox(self._api, info)
+        return AsyncSandbox(self._api, info, renewer=self._renewer)
 
-    async def list_sandboxes(self) -> list[SandboxInfo]:
-        """Lists the sandboxes of all hosts, oldest first."""
-        sandboxes = await self._api.call("GET", "sandboxes")
-        return [parse_record(SandboxInfo, info) for info in sandboxes]
+    async def list_sandboxes(self, *, labels: Mapping[str, str] | None = None) -> list[SandboxInfo]:
+        """Lists the sandboxes of all hosts, or those that have all `labels`, oldest first."""
+        query = [("label", f"{key}={value}") for key, value in (labels or {}).items()]
+        route = "strict/sandboxes" if query else "sandboxes"
+        return [parse_sandbox(info) for info in await self._api.call("GET", route, params=query)]
+
+    async def remove_sandboxes(
+        self, *, labels: Mapping[str, str], keep_checkpoints: bool = False
+    ) -> list[SandboxInfo]:
+        """Ends and deletes the sandboxes that have all `labels`. Returns them as they were."""
+        if not labels:
+            raise InvalidError("give at least one label; without any, all sandboxes would match")
+        chosen = await self.list_sandboxes(labels=labels)
+        for info in chosen:
+            fields = {"id": info.id, "name": info.name}
+            sandbox = AsyncSandbox(self._api, fields, renewer=self._renewer)
+            await sandbox.remove(keep_checkpoints=keep_checkpoints)
+        return chosen
 
     async def set_secret(self, name: str, value: str, *, hosts: list[str]) -> SecretInfo:
         """Stores or replaces a secret, which only `hosts` get, and no sandbox sees."""
@@ -306,19 +358,28 @@ class AsyncClient:
         limit: int = 100,
         sandbox: str | None = None,
         kind: str | None = None,
+        label: str | None = None,
     ) -> EventPage:
         """Lists the newest events, or those that follow the number `after`.
 
         `sandbox` is a name or an id. `kind` is a kind of events, or the group before its dot.
+        `label` is `KEY=VALUE`.
         """
-        query = build_query(after=after, before=before, limit=limit, sandbox=sandbox, kind=kind)
+        query = build_query(
+            after=after, before=before, limit=limit, sandbox=sandbox, kind=kind, label=label
+        )
         return parse_page(await self._api.call("GET", "events", params=query))
 
     def follow_events(
-        self, *, after: int | None = None, sandbox: str | None = None, kind: str | None = None
+        self,
+        *,
+        after: int | None = None,
+        sandbox: str | None = None,
+        kind: str | None = None,
+        label: str | None = None,
     ) -> AsyncGenerator[Event, None]:
         """Yields the events that follow the number `after`, or those from the first read on.
 
         It never ends, and goes on through the loss of a host without a gap.
         """
-        return follow_log(self._api, after, sandbox, kind)
+        return follow_log(self._api, after, build_query(sandbox=sandbox, kind=kind, label=label))

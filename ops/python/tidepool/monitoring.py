@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from .api import Api, Retry, describe_cut_answer, read_lines
@@ -48,6 +48,8 @@ class Event:
     details: dict[str, str]
     steps: dict[str, int]
     """The time of each step of a failover or a move, in their order."""
+    labels: dict[str, str] = field(default_factory=dict)
+    """Those of its sandbox."""
 
 
 @dataclass(frozen=True)
@@ -75,7 +77,9 @@ def parse_health(fields: Json) -> Health:
 
 def parse_event(fields: Json) -> Event:
     steps = {step["name"]: step["time_ms"] for step in fields.get("steps", [])}
-    return replace(parse_record(Event, fields), details=fields.get("details", {}), steps=steps)
+    return replace(
+        parse_record(Event, {"labels": {}} | fields), details=fields.get("details", {}), steps=steps
+    )
 
 
 def parse_page(fields: Json) -> EventPage:
@@ -90,12 +94,12 @@ def build_query(**parameters: str | int | None) -> dict[str, str | int]:
 
 
 async def follow_log(
-    api: Api, after: int | None, sandbox: str | None, kind: str | None
+    api: Api, after: int | None, filters: dict[str, str | int]
 ) -> AsyncGenerator[Event, None]:
     """Yields events for ever. After a break, the next host goes on behind the last one."""
     retry = Retry(api, "")
     while True:
-        query = build_query(after=after, sandbox=sandbox, kind=kind)
+        query = build_query(after=after) | filters
         has_worked = False
         async with (
             retry,

@@ -38,6 +38,18 @@ class ImageInfo:
     """Warnings about parts of its source that were left out or changed."""
 
 
+OnExpiry = Literal["sleep", "remove"]
+
+
+@dataclass(frozen=True)
+class Lifetime:
+    """A sandbox expires `ttl_s` seconds after `renewed_ms`, at the earliest."""
+
+    ttl_s: int
+    on_expiry: OnExpiry
+    renewed_ms: int
+
+
 @dataclass(frozen=True)
 class SandboxInfo:
     id: str
@@ -54,11 +66,19 @@ class SandboxInfo:
     asleep_since_ms: int | None = None
     placement: str | None = None
     """Why it is on its host."""
+    lifetime: Lifetime | None = None
+    labels: dict[str, str] = field(default_factory=dict, hash=False)
 
     @property
     def needs_restore(self) -> bool:
         """The sandbox was stopped or killed, and no host will start it unasked."""
         return self.state == "dead" and self.stranded is None and self.asleep_since_ms is None
+
+
+def parse_sandbox(fields: Json) -> SandboxInfo:
+    lifetime = fields.get("lifetime")
+    parsed = {"lifetime": lifetime and parse_record(Lifetime, lifetime)}
+    return parse_record(SandboxInfo, {"labels": {}} | fields | parsed)
 
 
 @dataclass(frozen=True)

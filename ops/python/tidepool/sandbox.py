@@ -14,7 +14,8 @@ from .errors import CommandError, ConflictError, DeadSandboxError, NotFoundError
 from .files import AsyncFiles
 from .output import collect_result
 from .ports import PortForwarder
-from .records import ExecEvent, ExecResult, Json, SandboxInfo, parse_record
+from .records import ExecEvent, ExecResult, Json, OnExpiry, SandboxInfo, parse_sandbox
+from .renewals import Renewer
 
 
 def make_name(prefix: str) -> str:
@@ -24,7 +25,15 @@ def make_name(prefix: str) -> str:
 class AsyncSandbox:
     """A sandbox on any host. The end of a `with` block removes it."""
 
-    def __init__(self, api: Api, info: Json, *, contents_verified: bool = False) -> None:
+    def __init__(
+        self,
+        api: Api,
+        info: Json,
+        *,
+        contents_verified: bool = False,
+        renewer: Renewer | None = None,
+    ) -> None:
+        self._renewer = renewer or Renewer(api)
         self._contents_verified = contents_verified
         self.id: str = info["id"]
         self.name: str = info["name"]
@@ -46,7 +55,7 @@ class AsyncSandbox:
 
     async def describe(self) -> SandboxInfo:
         """Fetches the present state."""
-        return parse_record(SandboxInfo, await self._api.call("GET", self._url))
+        return parse_sandbox(await self._api.call("GET", self._url))
 
     async def exec(
         self,
@@ -172,6 +181,14 @@ class AsyncSandbox:
             if verify or (await self.describe()).needs_restore:
                 raise
 
+    async def renew(self, *, ttl: int | None = None, on_expiry: OnExpiry | None = None) -> None:
+        """Begins the time to live anew, and lets this client renew it from now on.
+
+        `ttl` and `on_expiry` replace those of `create`. With a `ttl` of 0, it never expires.
+        """
+        change = {"ttl_s": ttl, "on_expiry": on_expiry}
+        self._renewer.begin(self.id, await self._renewer.renew(self.id, change))
+
     async def sleep(self) -> None:
         """Takes a checkpoint and frees the host. The next call that needs the sandbox wakes it."""
         await self._api.call("POST", f"{self._url}/sleep", needs=self.id)
@@ -183,12 +200,15 @@ class AsyncSandbox:
 
     async def remove(self, *, keep_checkpoints: bool = False) -> None:
         """Ends the sandbox and deletes it. It may be gone already."""
+        self._renewer.end(self.id)
         with suppress(NotFoundError):
             await self._api.call("DELETE", self._url, params={"forget": not keep_checkpoints})
 
     def _open_fork(self, made: Json) -> "AsyncSandbox":
         verified = made.get("contents_verified", False)
-        return AsyncSandbox(self._api, made["sandbox"], contents_verified=verified)
+        info = made["sandbox"]
+        self._renewer.begin(info["id"], info.get("lifetime"))
+        return AsyncSandbox(self._api, info, contents_verified=verified, renewer=self._renewer)
 
     async def _post(
         self,

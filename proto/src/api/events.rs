@@ -36,6 +36,9 @@ pub struct LoggedEvent {
     pub sandbox: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sandbox_id: Option<SandboxId>,
+    /// The labels of its sandbox.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// One sentence for people.
     pub message: String,
     /// Further facts, which depend on the kind.
@@ -68,6 +71,8 @@ pub struct EventRange {
     pub sandbox: Option<String>,
     /// Only this kind, such as `sandbox.forked`, or this group, such as `failover`.
     pub kind: Option<String>,
+    /// Only the events of sandboxes with this label, as `KEY=VALUE`.
+    pub label: Option<String>,
 }
 
 /// Chooses the events of a stream.
@@ -80,6 +85,8 @@ pub struct FollowEvents {
     pub sandbox: Option<String>,
     /// Only this kind or this group.
     pub kind: Option<String>,
+    /// Only the events of sandboxes with this label, as `KEY=VALUE`.
+    pub label: Option<String>,
 }
 
 /// A part of the log.

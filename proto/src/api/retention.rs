@@ -21,6 +21,8 @@ pub enum Scope {
     Label { key: String, value: String },
     /// One sandbox.
     Sandbox(SandboxId),
+    /// The sandboxes of one team.
+    Team(String),
 }
 
 /// The checkpoints that a rule keeps. The default keeps only those that are always kept.
@@ -85,13 +87,16 @@ pub struct RuleList {
     pub rules: Vec<Rule>,
 }
 
-/// Sets or removes one rule. At most one of `sandbox`, `label` and `domain` narrows its scope.
+/// Sets or removes one rule. At most one of `sandbox`, `label`, `team` and `domain` narrows its
+/// scope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetRule {
     /// A name or an id.
     pub sandbox: Option<String>,
     pub label: Option<Label>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub team: Option<String>,
     pub domain: Option<DomainId>,
     /// Exactly one of `keep` and `clear` is set.
     pub keep: Option<Keep>,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::egress::{EgressPolicy, WriteInfo};
-use super::is_zero;
+use super::{Lifetime, OnExpiry, is_zero};
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
 
@@ -83,6 +83,17 @@ pub struct CreateSandbox {
     /// If no host has free memory, waits for so many seconds, at most a day. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait_s: Option<u32>,
+    /// It expires so many seconds after its last renewal. Default: never. Send it to the strict
+    /// route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_s: Option<u32>,
+    /// Needs `ttl_s`. Default: [`OnExpiry::Sleep`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_expiry: Option<OnExpiry>,
+    /// At most 64, with 128 bytes in each key or value and 4 KiB in all. Forks inherit them. Send
+    /// them to the strict route.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// The text of its [`Annotation`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub annotation: String,
@@ -194,6 +205,15 @@ pub struct SandboxInfo {
     /// Set for a dead sandbox that only sleeps: the next request that needs it wakes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asleep_since_ms: Option<u64>,
+    /// Absent if it never expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime: Option<Lifetime>,
+    /// The labels of its creation, and `retention_labels` over them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The labels that an operator gave it. Only these select retention rules.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub retention_labels: BTreeMap<String, String>,
     /// The host of the cluster that runs it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,

@@ -6,7 +6,8 @@
 //! - Decisions: [`capture_policy`] (what to capture after a turn), [`ignore`] (paths that are not
 //!   worth a checkpoint), [`turn`] (the order of captures and answers in a sandbox), [`journal`]
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
-//!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`].
+//!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
+//!   [`expiry`] (times to live).
 //! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
 //!   (three), [`pages`] (memory images) and [`rechunking`] (changed files) over [`chunking`].
 //! - Parsers: [`mountinfo`].
@@ -39,6 +40,7 @@ pub mod changes;
 pub mod chunking;
 pub mod diff;
 pub mod engine;
+pub mod expiry;
 pub mod idleness;
 pub mod ignore;
 pub mod journal;

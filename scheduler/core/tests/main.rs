@@ -5,6 +5,7 @@ mod chunking;
 mod common;
 mod diff;
 mod engine;
+mod expiry;
 mod mountinfo;
 mod pages;
 mod rechunking;

@@ -128,6 +128,20 @@ pub fn list_sandbox_range(range: &SandboxRange) -> Call<Vec<SandboxInfo>> {
     get(&["sandboxes"]).query(range).document()
 }
 
+/// Lists the sandboxes that have all these labels.
+pub fn list_labelled(labels: &[(String, String)]) -> Call<Vec<SandboxInfo>> {
+    let terms = labels.iter().map(|(k, v)| ("label", format!("{k}={v}")));
+    get(&["strict", "sandboxes"])
+        .query(&Vec::from_iter(terms))
+        .document()
+}
+
+pub fn renew_sandbox(sandbox: &str, request: &RenewSandbox) -> Call<Renewal> {
+    post(&["sandboxes", sandbox, "renew"])
+        .json(request)
+        .document()
+}
+
 pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
     // At the plain route, a host before 0.4 would create the sandbox without its needs.
     let route: &[&str] = if request.needs.is_empty()
@@ -135,6 +149,9 @@ pub fn create_sandbox(request: &CreateSandbox) -> Call<SandboxInfo> {
         && request.sleep_after_s.is_none()
         && request.isolation.is_none()
         && request.host.is_none()
+        && request.ttl_s.is_none()
+        && request.on_expiry.is_none()
+        && request.labels.is_empty()
     {
         &["sandboxes"]
     } else {

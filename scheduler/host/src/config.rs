@@ -90,6 +90,15 @@ pub struct LimitOptions {
     pub chunk_cache: Option<u64>,
 }
 
+/// The files of images that a host fetches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ImageFetch {
+    /// Those that programs open, and the others in the background
+    All,
+    /// Only those that programs open
+    Used,
+}
+
 /// Where the host pulls images.
 #[derive(Debug, Clone, Args)]
 pub struct RegistryOptions {
@@ -527,6 +536,10 @@ pub struct Config {
     /// How long an image that no sandbox uses stays on this host, unless the disk runs short.
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub keep_images: humantime::Duration,
+
+    /// The files of images that this host fetches.
+    #[arg(long, value_enum, value_name = "FILES", default_value_t = ImageFetch::All)]
+    pub image_fetch: ImageFetch,
 
     #[command(flatten)]
     pub registries: RegistryOptions,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tidepool_proto::api::events::{EventStep, LoggedEvent, OWN_ACTOR};
 use tidepool_proto::api::health::{Condition, ConditionKind};
 use tidepool_proto::events::{AppendEvents, MAX_APPENDED, StoredEvent, join_events, name_subject};
+use tidepool_proto::labels::Labels;
 use tidepool_proto::teams::{find_team, qualify};
 use tidepool_proto::{DomainId, DomainKey, SandboxId};
 use tokio::sync::{Notify, watch};
@@ -19,6 +20,8 @@ const MAX_WAITING: usize = 10_000;
 const BATCH_BYTES: usize = 128 << 10;
 /// Messages and details are cut after so many characters.
 const MAX_TEXT_CHARS: usize = 500;
+/// The labels of a creation always fit.
+const MAX_LABELS_JSON: usize = 9 << 10;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// Events that have waited so long are a condition.
@@ -76,6 +79,24 @@ impl NewEvent {
         (self.event.sandbox, self.event.sandbox_id) = (Some(name.to_owned()), Some(id));
         self.subjects.extend([name_subject(name), id.to_string()]);
         self.of_team(find_team(name))
+    }
+
+    /// Gives it the labels of its sandbox.
+    pub fn labelled(mut self, mut labels: Labels) -> Self {
+        // An operator's labels can exceed an event. The event matters more than the last of them.
+        while serde_json::to_vec(&labels).is_ok_and(|json| json.len() > MAX_LABELS_JSON) {
+            labels.pop_last();
+        }
+        self.event.labels = labels;
+        self
+    }
+
+    /// Asks for the labels of its sandbox, unless it has some.
+    pub fn complete_labels(self, find: impl FnOnce(SandboxId) -> Labels) -> Self {
+        match self.event.sandbox_id {
+            Some(id) if self.event.labels.is_empty() => self.labelled(find(id)),
+            _ => self,
+        }
     }
 
     /// Shows it to a team.

@@ -84,6 +84,7 @@ fn parse_rule(text: &str) -> Result<SetRule, String> {
     let rule = SetRule {
         sandbox: None,
         label: None,
+        team: None,
         domain: None,
         keep: Some(keep),
         clear: false,

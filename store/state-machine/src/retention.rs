@@ -1,10 +1,10 @@
 //! Retention: decides which checkpoints of a sandbox are kept, and gives the reason.
 //!
 //! Each rule has a scope. The narrowest matching scope decides alone: the sandbox, then a label,
-//! then the domain, then `Scope::All`. Without a matching rule, all checkpoints are kept. A
-//! checkpoint is kept if any part of its rule keeps it. Three kinds are always kept: the head of
-//! the sandbox, checkpoints kept on request, and the origin of a fork while the fork's first
-//! checkpoint exists.
+//! then the team, then the domain, then `Scope::All`. Without a matching rule, all checkpoints are
+//! kept. A checkpoint is kept if any part of its rule keeps it. Three kinds are always kept: the
+//! head of the sandbox, checkpoints kept on request, and the origin of a fork while the fork's
+//! first checkpoint exists.
 //!
 //! [`plan_retention`] removes nothing. `tidepool retention apply` sends its removals as
 //! `RemoveCheckpoints` commands, and the leader of the meta group those of automatic rules. A shard
@@ -17,6 +17,8 @@ pub use tidepool_proto::api::retention::{
     Decision, Expiry, Keep, Reason, Rule, SandboxPlan, Scope,
 };
 use tidepool_proto::codec::{Reader, Writer};
+pub use tidepool_proto::labels::{MAX_LABEL, MAX_LABELS};
+use tidepool_proto::teams::{MAX_TEAM_BYTES, find_team};
 use tidepool_proto::{CheckpointId, DomainId, FormatError, SandboxId, TurnNo};
 
 use crate::kv::ReadError;
@@ -27,10 +29,6 @@ const VERSION: u8 = 1;
 const AUTO_VERSION: u8 = 2;
 /// The most rules in a cluster.
 pub const MAX_RULES: usize = 4096;
-/// The most labels of a sandbox.
-pub const MAX_LABELS: usize = 64;
-/// The longest key or value of a label, in bytes.
-pub const MAX_LABEL: usize = 128;
 const HOUR_MS: u64 = 3_600_000;
 /// The longest name of a domain, in bytes.
 const MAX_DOMAIN: usize = 64;
@@ -68,6 +66,10 @@ impl RetentionRules {
                 Scope::Sandbox(id) => {
                     w.u8(3);
                     w.raw(&id.0);
+                }
+                Scope::Team(team) => {
+                    w.u8(4);
+                    w.bytes(team.as_bytes());
                 }
             }
             let k = &rule.keep;
@@ -107,6 +109,7 @@ impl RetentionRules {
                     value: r.text(MAX_LABEL)?,
                 },
                 3 => Scope::Sandbox(SandboxId(r.array()?)),
+                4 => Scope::Team(r.text(MAX_TEAM_BYTES)?),
                 v => return Err(r.invalid(format!("unknown scope {v}")).into()),
             };
             let keep = Keep {
@@ -139,6 +142,10 @@ impl RetentionRules {
 
     pub fn has_automatic(&self) -> bool {
         self.rules.iter().any(|rule| rule.auto)
+    }
+
+    pub fn has_team_rule(&self) -> bool {
+        (self.rules.iter()).any(|rule| matches!(rule.scope, Scope::Team(_)))
     }
 
     /// Sets a rule that is not automatic, or removes the rule of a scope if `keep` is `None`.
@@ -176,12 +183,14 @@ impl RetentionRules {
             Scope::Domain(domain) => sandbox.domain.as_ref() == Some(domain),
             Scope::Label { key, value } => sandbox.labels.get(key) == Some(value),
             Scope::Sandbox(id) => sandbox.id == *id,
+            Scope::Team(team) => find_team(&sandbox.name) == Some(team.as_str()),
         };
         let width = |scope: &Scope| match scope {
             Scope::Sandbox(_) => 0,
             Scope::Label { .. } => 1,
-            Scope::Domain(_) => 2,
-            Scope::All => 3,
+            Scope::Team(_) => 2,
+            Scope::Domain(_) => 3,
+            Scope::All => 4,
         };
         let matching = self.rules.iter().filter(|r| matches(&r.scope));
         matching.min_by_key(|r| width(&r.scope))

@@ -191,7 +191,8 @@ fn checkpoint_is_kept_if_any_part_of_the_rule_keeps_it() {
 
 #[test]
 fn narrowest_matching_rule_decides_alone() {
-    let s = history(1, &[3 * DAY, 2 * DAY, 0]);
+    let mut s = history(1, &[3 * DAY, 2 * DAY, 0]);
+    s.name = "red~web".into();
     let keep = |last| Keep {
         last,
         ..Keep::default()
@@ -200,12 +201,14 @@ fn narrowest_matching_rule_decides_alone() {
     let scopes = [
         Scope::All,
         Scope::Domain(domain("d")),
+        Scope::Team("red".into()),
         label("env", "test"),
         Scope::Sandbox(s.id),
     ];
     for at in 0..scopes.len() {
         let rules = scopes[..=at].iter().enumerate();
         let rules = rules_of(rules.map(|(i, scope)| (scope.clone(), keep((at - i) as u32 * 2))));
+        assert_eq!(RetentionRules::decode(&rules.encode()).unwrap(), rules);
         let expected = Reason::NotKeptByRule(scopes[at].clone());
         let found = reasons(&rules, &s);
         assert_eq!(found[..2], [expected.clone(), expected], "{:?}", scopes[at]);
@@ -213,6 +216,7 @@ fn narrowest_matching_rule_decides_alone() {
     // Rules for other sandboxes do not apply, nor does a removed rule.
     let mut others = rules_of([
         (Scope::Domain(domain("other")), keep(0)),
+        (Scope::Team("re".into()), keep(0)),
         (label("env", "prod"), keep(0)),
         (label("test", "env"), keep(0)),
         (Scope::Sandbox(SandboxId([9; 16])), keep(0)),

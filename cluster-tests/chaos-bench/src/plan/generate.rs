@@ -192,6 +192,9 @@ pub(crate) fn draw_script(seed: u64, length: usize, fault_weight: u64, version: 
         add_steps_of_0_4(&mut script.steps, seed);
         add_sequences(&mut script.steps, seed);
     }
+    if version >= Version::V0_5 {
+        add_lifetimes(&mut script, seed);
+    }
     script.setup.verifies = version >= Version::V0_5 && seed % 5 == 1;
     if is_mixed {
         script.setup.is_mixed = true;
@@ -316,6 +319,32 @@ fn add_sequences(steps: &mut Vec<Step>, seed: u64) {
             seed: random.number() as u32,
             ..step
         }));
+    }
+}
+
+/// Adds expiries, times to live that must not end, and images that come only on demand.
+fn add_lifetimes(Script { setup, steps }: &mut Script, seed: u64) {
+    let random = &mut Random::new(seed.rotate_left(8) ^ 2);
+    if random.one_in(4) {
+        setup.host_options.push("--image-fetch=used".into());
+    }
+    for options in setup
+        .sandbox_options
+        .iter_mut()
+        .filter(|_| random.one_in(3))
+    {
+        options.extend(["--ttl=1d", "--on-expiry=remove", "--label=drawn=yes"].map(String::from));
+    }
+    for step in std::mem::take(steps) {
+        steps.push(step);
+        let is_fault = matches!(step.operation, Operation::Fault(_));
+        if random.one_in(if is_fault { 12 } else { 400 }) {
+            steps.push(Step {
+                operation: Operation::Expire,
+                seed: random.number() as u32,
+                ..step
+            });
+        }
     }
 }
 

@@ -82,6 +82,8 @@ pub(crate) enum Operation {
     Wake,
     /// Puts a sandbox to sleep, and wakes it with a turn on another host.
     Sleep,
+    /// Renews a labelled sandbox for a while, and lets it and its fork expire.
+    Expire,
     VisitAsTeam,
     /// Revokes a team's token after a backup, and restores that backup.
     RevokeAfterBackup,

@@ -7,6 +7,7 @@ mod history;
 pub(crate) mod hosts;
 mod images;
 mod life;
+mod lifetimes;
 mod placement;
 mod secret;
 pub(crate) mod store;
@@ -136,6 +137,7 @@ fn dispatch(
         Operation::Wake => lend(world, place, life::wake_sandbox),
         Operation::Restore => lend(world, place, life::restore_sandbox),
         Operation::Sleep => lend(world, place, life::sleep_and_wake),
+        Operation::Expire => lifetimes::let_expire(world),
         Operation::VisitAsTeam => teams::visit_as_team(world),
         Operation::RevokeAfterBackup => teams::revoke_after_backup(world),
         Operation::VisitByE2b => e2b::visit_by_e2b(world),

@@ -27,6 +27,9 @@ pub(crate) struct EventsArgs {
     /// List only this kind, such as sandbox.forked, or this group, such as failover
     #[arg(long)]
     kind: Option<String>,
+    /// List only the events of sandboxes with this label
+    #[arg(long, value_name = "KEY=VALUE")]
+    label: Option<String>,
     /// Begin after the event with this number [default: list the newest events]
     #[arg(long, value_name = "SEQ")]
     after: Option<u64>,
@@ -46,6 +49,7 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
         limit: Some(args.limit),
         sandbox: args.sandbox,
         kind: args.kind,
+        label: args.label,
     };
     let page = client.ask(&calls::list_events(&range)).await?;
     warn_of_missed(page.missed, ui);
@@ -57,6 +61,7 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
             after: Some(page.next_after),
             sandbox: range.sandbox,
             kind: range.kind,
+            label: range.label,
         };
         return keep_following(follow, client, ui).await;
     }

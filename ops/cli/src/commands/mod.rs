@@ -16,6 +16,7 @@ pub(crate) mod host;
 pub(crate) mod image;
 mod image_import;
 mod image_pull;
+mod lifetime;
 pub(crate) mod merge;
 pub(crate) mod node;
 pub(crate) mod port;

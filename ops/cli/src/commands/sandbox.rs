@@ -5,15 +5,17 @@ use serde::Serialize;
 use tidepool_host_client::{Call, calls};
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::{
-    Arrival, CreateSandbox, DeathReason, Fallback, Isolation, MountSpec, MoveSandbox,
+    Arrival, CreateSandbox, DeathReason, Fallback, Isolation, MountSpec, MoveSandbox, OnExpiry,
     ResultDurability, SandboxDeath, SandboxInfo, SandboxLimits, SandboxRange, SandboxState,
 };
+use tidepool_proto::labels::parse_label;
 use tidepool_startup::seconds::parse_seconds;
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
 use crate::commands::egress::EgressOptions;
 use crate::commands::image_pull::create_with_login;
+use crate::commands::lifetime::{self, RenewArgs, renew_sandbox};
 use crate::commands::{name_state_or_sleep, warn_about_gaps, warn_about_unrecognized_requests};
 use crate::failure::{Failure, kind_name};
 use crate::help;
@@ -35,6 +37,9 @@ pub(crate) enum SandboxCommand {
         /// Begin the page after the sandbox that has this full id
         #[arg(long, value_name = "ID", requires = "limit")]
         after: Option<SandboxId>,
+        /// List only the sandboxes with this label; repeatable
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label, conflicts_with = "limit")]
+        label: Vec<(String, String)>,
     },
     /// Show one sandbox
     #[command(after_help = help::SANDBOX_SHOW_AFTER)]
@@ -56,6 +61,8 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
+    /// Begin the time to live of a sandbox anew, or change it
+    Renew(RenewArgs),
     /// Save a sandbox and end it; `tidepool restore` starts the sandbox again
     #[command(long_about = help::SANDBOX_STOP, after_help = help::SANDBOX_STOP_AFTER)]
     Stop {
@@ -183,6 +190,15 @@ pub(crate) struct SandboxOptions {
     /// If no host has free memory, wait up to this time, such as 5m [default: fail at once]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     wait: Option<u32>,
+    /// Time to live, such as 2h, which `tidepool sandbox renew` begins anew [default: none]
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    ttl: Option<u32>,
+    /// At the end of --ttl: sleep, or remove to delete it with its checkpoints [default: sleep]
+    #[arg(long, value_name = "ACTION", requires = "ttl")]
+    on_expiry: Option<OnExpiry>,
+    /// Label by which lists, removals and events can select it; repeatable
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, clap::ValueEnum)]
@@ -244,6 +260,9 @@ impl SandboxOptions {
             sleep_after_s: self.sleep_after,
             host: self.host,
             wait_s: self.wait,
+            ttl_s: self.ttl,
+            on_expiry: self.on_expiry,
+            labels: self.label.into_iter().collect(),
             ..CreateSandbox::default()
         }
     }
@@ -267,8 +286,13 @@ fn parse_model_url(text: &str) -> Result<(String, String), String> {
 #[derive(Debug, Args)]
 pub(crate) struct RmArgs {
     /// Sandbox names, ids, or id prefixes of at least 4 digits
-    #[arg(value_name = "SANDBOX", required = true, value_parser = parse_not_empty)]
+    #[arg(value_name = "SANDBOX", required_unless_present = "label")]
+    #[arg(value_parser = parse_not_empty)]
     sandboxes: Vec<String>,
+    /// Remove the sandboxes with this label; if it is repeated, those with all these labels
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    #[arg(conflicts_with = "sandboxes")]
+    label: Vec<(String, String)>,
     /// Also delete the checkpoints and turns, and free the name. The sandbox can never be restored
     #[arg(long)]
     forget: bool,
@@ -306,19 +330,20 @@ fn parse_mount(text: &str) -> Result<MountSpec, String> {
 pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
     match command {
         SandboxCommand::Create(args) => create_sandbox(*args, client, ui).await,
-        SandboxCommand::List { limit, after } => {
+        SandboxCommand::List {
+            limit,
+            after,
+            label,
+        } => {
             let until = None;
-            list_sandboxes(
-                SandboxRange {
-                    after,
-                    until,
-                    limit,
-                },
-                client,
-                ui,
-            )
-            .await
+            let range = SandboxRange {
+                after,
+                until,
+                limit,
+            };
+            list_sandboxes(range, &label, client, ui).await
         }
+        SandboxCommand::Renew(args) => renew_sandbox(args, client, ui).await,
         SandboxCommand::Show { sandbox } => {
             let info = client.ask(&calls::show_sandbox(&sandbox.name)).await?;
             warn_about_unrecognized_requests(&info, ui);
@@ -367,10 +392,16 @@ async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(),
     })
 }
 
-async fn list_sandboxes(range: SandboxRange, client: &Client, ui: Ui) -> Result<(), Failure> {
+async fn list_sandboxes(
+    range: SandboxRange,
+    labels: &[(String, String)],
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
     let call = match range.limit {
         Some(_) => calls::list_sandbox_range(&range),
-        None => calls::list_sandboxes(),
+        None if labels.is_empty() => calls::list_sandboxes(),
+        None => calls::list_labelled(labels),
     };
     let sandboxes = client.ask(&call).await?;
     if let Some(last) = sandboxes.last()
@@ -443,6 +474,12 @@ fn describe(s: &SandboxInfo) -> String {
         ("created", human::time(s.created_ms)),
         ("limits", describe_limits(s.limits)),
     ];
+    if let Some(lifetime) = &s.lifetime {
+        rows.push(("time to live", lifetime::describe(lifetime)));
+    }
+    if !s.labels.is_empty() {
+        rows.push(("labels", describe_labels(s)));
+    }
     if !s.isolation.is_container() {
         rows.push(("isolation", s.isolation.name().into()));
     }
@@ -520,6 +557,19 @@ fn describe(s: &SandboxInfo) -> String {
         rows.push(("not covered", all.join("\n")));
     }
     fields(&rows)
+}
+
+fn describe_labels(s: &SandboxInfo) -> String {
+    let lines = s.labels.iter().map(|(key, value)| {
+        let is_of_operator = s.retention_labels.contains_key(key);
+        let note = if is_of_operator {
+            " (also for retention)"
+        } else {
+            ""
+        };
+        format!("{}={}{note}", human::escape(key), human::escape(value))
+    });
+    Vec::from_iter(lines).join("\n")
 }
 
 /// Names the state, and in a cluster the host.
@@ -651,7 +701,7 @@ struct Removal {
 
 #[derive(Serialize)]
 struct Removed {
-    /// The name or id that the user gave.
+    /// The name or id that the user gave, or the name of a sandbox with the given labels.
     sandbox: String,
     /// Set only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -674,9 +724,18 @@ async fn remove_sandboxes(args: RmArgs, client: &Client, ui: Ui) -> Result<(), F
         failed: Vec::new(),
     };
     let mut first_failure: Option<Failure> = None;
-    for sandbox in args.sandboxes {
-        match remove_sandbox(&sandbox, args.forget, args.dry_run, client).await {
-            Ok(removed) => done.removed.push(removed),
+    let mut chosen = Vec::from_iter(args.sandboxes.into_iter().map(|s| (s.clone(), s)));
+    if !args.label.is_empty() {
+        // By id, since a sandbox without the label may take a name meanwhile.
+        let labelled = client.ask(&calls::list_labelled(&args.label)).await?;
+        chosen.extend(labelled.into_iter().map(|s| (s.name, s.id.to_string())));
+        if chosen.is_empty() {
+            ui.note("no sandbox has these labels");
+        }
+    }
+    for (sandbox, which) in chosen {
+        match remove_sandbox(&which, args.forget, args.dry_run, client).await {
+            Ok(removed) => done.removed.push(Removed { sandbox, ..removed }),
             Err(e) => {
                 done.failed.push(NotRemoved {
                     sandbox,

@@ -241,6 +241,7 @@ export interface Expiry {
 export interface NarrowScope {
   sandbox?: string;
   label?: { key: string; value: string };
+  team?: string;
   domain?: string;
 }
 

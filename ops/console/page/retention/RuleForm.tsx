@@ -6,6 +6,7 @@ const SCOPES: Record<Draft["scope"], [name: string, example: string]> = {
   all: ["All sandboxes", ""],
   label: ["A label", "tier=test"],
   sandbox: ["One sandbox", "name"],
+  team: ["A team", "name"],
   domain: ["A domain", "name"],
 };
 

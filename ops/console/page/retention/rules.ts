@@ -38,12 +38,12 @@ export function readScope({ scope }: Rule): NarrowScope {
 }
 
 export function toDraft(rule: Rule): Draft {
-  const { sandbox, label, domain } = readScope(rule);
+  const { sandbox, label, team, domain } = readScope(rule);
   const { last, within_ms, hourly, daily, weekly } = rule.keep;
   const show = (value: number) => (value ? String(value) : "");
   return {
-    scope: sandbox ? "sandbox" : label ? "label" : domain ? "domain" : "all",
-    target: sandbox ?? domain ?? (label ? `${label.key}=${label.value}` : ""),
+    scope: sandbox ? "sandbox" : label ? "label" : team ? "team" : domain ? "domain" : "all",
+    target: sandbox ?? team ?? domain ?? (label ? `${label.key}=${label.value}` : ""),
     last: last === ALL ? "all" : show(last),
     within: within_ms ? formatSpan(within_ms) : "",
     hourly: show(hourly),
@@ -73,9 +73,10 @@ export function toRequest(draft: Draft): SetRule {
   };
 }
 
-export function describeScope({ sandbox, label, domain }: NarrowScope): string {
+export function describeScope({ sandbox, label, team, domain }: NarrowScope): string {
   if (sandbox) return `sandbox ${sandbox}`;
   if (label) return `label ${label.key}=${label.value}`;
+  if (team) return `team ${team}`;
   return domain ? `domain ${domain}` : "all sandboxes";
 }
 

@@ -47,6 +47,9 @@ spec:
             {{- with $host.sandboxMemory }}
             - --total-memory={{ . }}B
             {{- end }}
+            {{- if ne $host.imageFetch "all" }}
+            - --image-fetch={{ $host.imageFetch }}
+            {{- end }}
             {{- range $host.args }}
             - {{ quote . }}
             {{- end }}

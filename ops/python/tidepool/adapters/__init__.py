@@ -2,9 +2,19 @@
 
 from collections.abc import Sequence
 
+from .. import AsyncSandbox
+
 MAX_OUTPUT_BYTES = 10 << 20
+# The sandboxes of a harness that has crashed fall asleep after this time.
+TTL_S = 15 * 60
 
 
 def merge_output(argv: Sequence[str]) -> list[str]:
     """Wraps a command so that its errors go to stdout, in the order of writing."""
     return ["/bin/sh", "-c", 'exec "$@" 2>&1', "sh", *argv]
+
+
+async def adopt_sandbox(sandbox: AsyncSandbox) -> None:
+    """Lets this process renew a sandbox that an earlier one has created."""
+    if (await sandbox.describe()).lifetime:
+        await sandbox.renew()

@@ -18,7 +18,7 @@ from pydantic import Field
 from .. import AsyncClient, AsyncFiles, AsyncSandbox, ImageInfo, InvalidError, NotFoundError
 from ..egress import EgressPolicy
 from ..sandbox import make_name
-from . import MAX_OUTPUT_BYTES
+from . import MAX_OUTPUT_BYTES, TTL_S
 
 # The trials of a task build one after the other, so that only the first one runs its steps.
 _build_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -115,6 +115,7 @@ class TidepoolEnvironment(BaseEnvironment):
             egress=translate_policy(self.network_policy) if self._needs_rules() else None,
             memory_bytes=memory_mb << 20 if memory_mb else None,
             disk_bytes=disk_mb << 20 if disk_mb else None,
+            ttl=TTL_S,
         )
         if image.entrypoint:
             # The same command as in Harbor's Docker environment.

@@ -28,6 +28,7 @@ from pydantic import BaseModel
 
 from .. import AsyncClient, AsyncSandbox, InvalidError, UnavailableError
 from ..sandbox import make_name
+from . import TTL_S, adopt_sandbox
 from .compose import Service, read_service
 from .service import ServiceImages, start_service
 
@@ -121,7 +122,7 @@ class TidepoolEnvironment(SandboxEnvironment):
         client, name = AsyncClient(), make_name(NAME_PREFIX)
         try:
             if isinstance(config, TidepoolConfig):
-                created = await client.create(name=name, **config.model_dump())
+                created = await client.create(name=name, ttl=TTL_S, **config.model_dump())
                 return {"default": cls(client, created)}
             service = load_service(config, metadata)
             images = _images_by_task.setdefault(task_name, ServiceImages())
@@ -225,6 +226,7 @@ async def resume_sandbox(state: TaskState, attempt: str) -> ResumeReport:
         )
     environment = sandbox().as_type(TidepoolEnvironment)
     resumed = await environment.client.get(saved["sandbox"])
+    await adopt_sandbox(resumed)
     await resumed.rollback(saved["checkpoint"])
     unused, environment.sandbox = environment.sandbox, resumed
     environment.is_resumable = True

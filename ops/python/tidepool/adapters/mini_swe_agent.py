@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from .. import Client, Sandbox
 from ..blocking import is_loop_thread
 from ..sandbox import make_name
-from . import MAX_OUTPUT_BYTES, merge_output
+from . import MAX_OUTPUT_BYTES, TTL_S, merge_output
 
 SUBMIT_LINE = "COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT"
 
@@ -41,6 +41,7 @@ class TidepoolEnvironment:
             cwd=config.cwd,
             env=forwarded | config.env,
             network=config.network,
+            ttl=TTL_S,
         )
         # The harness never calls this. It expects an environment to clean up when it is dropped.
         self.cleanup = weakref.finalize(self, remove_sandbox, client, self.sandbox)

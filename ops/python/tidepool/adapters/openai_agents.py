@@ -16,7 +16,7 @@ from agents.sandbox.util.tar_utils import validate_tar_bytes
 
 from .. import AsyncClient, AsyncFiles, AsyncSandbox, NotFoundError
 from ..sandbox import make_name
-from . import MAX_OUTPUT_BYTES
+from . import MAX_OUTPUT_BYTES, TTL_S, adopt_sandbox
 
 
 class TidepoolOptions(BaseSandboxClientOptions):
@@ -155,6 +155,7 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
         state.assert_path_grants_rebound()
         try:
             sandbox, is_resumed = await self._client.get(state.sandbox_id), True
+            await adopt_sandbox(sandbox)
         except NotFoundError:
             sandbox, is_resumed = await self._create_sandbox(state.manifest, state.options), False
             state.sandbox_id, state.workspace_root_ready = sandbox.id, False
@@ -171,5 +172,9 @@ class TidepoolSandboxClient(BaseSandboxClient[TidepoolOptions]):
 
     async def _create_sandbox(self, manifest: Manifest, options: TidepoolOptions) -> AsyncSandbox:
         return await self._client.create(
-            options.image, name=make_name("openai"), cwd=manifest.root, network=options.network
+            options.image,
+            name=make_name("openai"),
+            cwd=manifest.root,
+            network=options.network,
+            ttl=TTL_S,
         )

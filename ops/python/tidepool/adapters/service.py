@@ -6,6 +6,7 @@ import time
 from weakref import WeakValueDictionary
 
 from .. import AsyncClient, AsyncSandbox, ImageInfo
+from . import TTL_S
 from .compose import Healthcheck, Service
 
 # Their only purpose is to keep a container alive, which a sandbox does not need.
@@ -49,7 +50,7 @@ def choose_argv(service: Service, image: ImageInfo) -> list[str]:
 async def start_service(
     client: AsyncClient, service: Service, image: ImageInfo, name: str
 ) -> AsyncSandbox:
-    sandbox = await client.create(image.name, name=name, **service.create)
+    sandbox = await client.create(image.name, name=name, ttl=TTL_S, **service.create)
     try:
         if service.hosts:
             files = sandbox.files.as_user("0")

@@ -162,7 +162,7 @@ impl Actor {
     pub(super) fn changed(&self, verb: &str, sandbox: &Sandbox) -> NewEvent {
         let name = &sandbox.record.name;
         let event = self.did(&format!("sandbox.{verb}"), format!("{verb} sandbox {name}"));
-        event.about(name, sandbox.id)
+        event.about(name, sandbox.id).labelled(sandbox.labels())
     }
 
     pub(super) fn created(&self, info: &SandboxInfo) -> NewEvent {
@@ -171,6 +171,7 @@ impl Actor {
             info.name, info.image
         );
         let event = self.did("sandbox.created", message);
+        let event = event.labelled(info.labels.clone());
         (event.about(&info.name, info.id).with("image", &info.image)).once_for(info.id)
     }
 
@@ -180,6 +181,7 @@ impl Actor {
         let event = (self
             .did("sandbox.forked", message)
             .about(&fork.name, fork.id))
+        .labelled(fork.labels.clone())
         .involving("parent", parent_name, parent.id)
         .with_optional("processes_lost", made.processes_lost.as_ref())
         .once_for(fork.id);

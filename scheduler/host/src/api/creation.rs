@@ -14,6 +14,7 @@ use tidepool_proto::placement::Placement;
 use tokio_util::sync::CancellationToken;
 
 use super::actor::Actor;
+use super::labels::OperatorClient;
 use super::responses::stream_work;
 use crate::cluster::entrypoint;
 use crate::cluster::search::{Search, ask_chosen};
@@ -38,6 +39,7 @@ struct Creation {
 pub(super) fn respond(
     host: Arc<Host>,
     actor: Actor,
+    operator: OperatorClient,
     headers: &HeaderMap,
     request: CreateSandbox,
 ) -> Response {
@@ -47,15 +49,17 @@ pub(super) fn respond(
     let listening = client_left.clone().drop_guard();
     let response = stream_work(|report| async move {
         let creation = Creation {
-            host,
-            actor,
+            host: host.clone(),
+            actor: actor.clone(),
             request,
             report,
         };
-        match why {
-            Some(why) => creation.create_here(&why).await,
-            None => creation.create_anywhere(&client_left).await,
-        }
+        let mut info = match why {
+            Some(why) => creation.create_here(&why).await?,
+            None => creation.create_anywhere(&client_left).await?,
+        };
+        operator.vouch_for_labels(&host, &actor, &mut info).await?;
+        Ok(info)
     });
     let hold = move |error| {
         let _held = &listening;

@@ -9,6 +9,7 @@ use axum::response::Response;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::events::{MAX_PAGE, MAX_TERM, name_subject};
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::labels::parse_label;
 use tidepool_proto::teams::{qualify, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId};
 use tokio::sync::mpsc;
@@ -63,7 +64,9 @@ fn check_range(host: &Host, actor: &Actor, range: EventRange) -> Result<PageRequ
                 _ => name_subject(&which),
             }
         });
+    let label = range.label.as_deref().map(parse_label).transpose();
     Ok(PageRequest {
+        label: label.map_err(HostError::invalid)?,
         after: range.after,
         before: range.before,
         limit,
@@ -106,6 +109,7 @@ async fn follow_events(
     let range = EventRange {
         sandbox: follow.sandbox,
         kind: follow.kind,
+        label: follow.label,
         ..EventRange::default()
     };
     let (request, log) = (check_range(&host, &actor, range)?, host.events.clone());

@@ -21,6 +21,8 @@ mod health;
 mod hosts;
 mod images;
 mod inside;
+mod labels;
+mod lifetimes;
 mod member;
 pub mod model;
 mod responses;
@@ -38,7 +40,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
 use axum::middleware::{
@@ -47,6 +48,7 @@ use axum::middleware::{
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::ListenerExt;
+use axum::{Extension, Router};
 use tidepool_console::{refuse_other_origins, serve_files};
 use tidepool_proto::api::ApiError;
 use tidepool_proto::api::files::FileError;
@@ -56,6 +58,7 @@ use utoipa_axum::router::OpenApiRouter;
 
 use self::actor::{Caller, identify_caller};
 use self::authority::Operator;
+use self::labels::OperatorClient;
 use self::socket::SocketListener;
 use crate::cluster::forwarding::{forward, forward_to_running};
 use crate::daemon::Daemon;
@@ -82,6 +85,8 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| {
         .merge_from(backups::list_routes().into_openapi())
         .merge_from(images::list_routes().into_openapi())
         .merge_from(sandboxes::list_own_routes().into_openapi())
+        .merge_from(labels::list_routes().into_openapi())
+        .merge_from(lifetimes::list_routes().into_openapi())
         .merge_from(builds::list_routes().into_openapi())
         .merge_from(sandboxes::list_forwarded_routes().into_openapi())
         .merge_from(forks::list_routes().into_openapi())
@@ -123,7 +128,11 @@ fn router(daemon: Arc<Daemon>) -> Router {
         .route_layer(awake)
         .merge(inside::list_quiet_routes())
         .merge(sleep::list_routes());
+    let operator = OperatorClient(daemon.require_operator().ok().cloned());
     let of_host = sandboxes::list_own_routes()
+        .layer(Extension(operator))
+        .merge(labels::list_routes())
+        .merge(lifetimes::list_routes())
         .merge(events::list_routes())
         .merge(images::list_routes())
         .merge(views::list_routes())

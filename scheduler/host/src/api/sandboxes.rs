@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::HeaderMap;
 use axum::response::Response;
+use axum::{Extension, Json};
 use futures::StreamExt;
 use serde::Serialize;
 use tidepool_host_client::{ACTOR, calls};
@@ -21,6 +21,7 @@ use utoipa_axum::routes;
 
 use super::actor::Actor;
 use super::creation;
+use super::labels::OperatorClient;
 use super::responses::{BYTES, Done, LINES, stream_events, stream_work};
 use super::strict::Strict;
 use crate::cluster::exec::ExecRelay;
@@ -173,10 +174,11 @@ async fn list_sandboxes(
 async fn create_sandbox(
     State(host): WithHost,
     actor: Actor,
+    Extension(operator): Extension<OperatorClient>,
     headers: HeaderMap,
     Json(request): Json<CreateSandbox>,
 ) -> Response {
-    creation::respond(host, actor, &headers, request)
+    creation::respond(host, actor, operator, &headers, request)
 }
 
 /// Creates and starts a sandbox, unless this host would ignore a field of the request.
@@ -190,10 +192,11 @@ async fn create_sandbox(
 async fn create_sandbox_strictly(
     host: WithHost,
     actor: Actor,
+    operator: Extension<OperatorClient>,
     headers: HeaderMap,
     Json(request): Json<Strict<CreateSandbox>>,
 ) -> Result<Response> {
-    Ok(create_sandbox(host, actor, headers, Json(request.into_known()?)).await)
+    Ok(create_sandbox(host, actor, operator, headers, Json(request.into_known()?)).await)
 }
 
 /// Shows a sandbox.

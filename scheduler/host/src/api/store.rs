@@ -178,7 +178,7 @@ async fn list_rules(State(daemon): WithDaemon) -> Result<Json<RuleList>> {
     Ok(Json(retention::list_rules(store).await?))
 }
 
-/// Sets or removes the rule for all sandboxes, a domain, a label or one sandbox.
+/// Sets or removes the rule for all sandboxes, a domain, a team, a label or one sandbox.
 #[utoipa::path(
     post, path = "/v1/retention/rules", tag = "retention",
     request_body = SetRule, responses((status = 200, body = RuleList)),
@@ -224,6 +224,10 @@ async fn set_labels(
 ) -> Result<Json<SandboxLabels>> {
     let store = daemon.require_operator()?;
     let labelled = retention::set_labels(store, &request).await?;
+    if let Ok(sandbox) = daemon.host.sandboxes.find(&labelled.sandbox) {
+        // After a failure, this host learns of the labels with its next listing.
+        let _ = sandbox.load_record(&daemon.host.store).await;
+    }
     let message = format!("changed labels of sandbox {}", labelled.sandbox);
     let event = actor.managed("retention.labels_changed", message);
     let event = event.with("labels", serde_json::json!(request.labels));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::ImageFetch;
 use crate::error::Result;
 use crate::host::Host;
 use crate::images::dirs::ImageForm;
@@ -43,9 +44,10 @@ fn choose_further_pause(nodes: usize) -> Duration {
 }
 
 /// Fetches the images that a failover is likely to need, as long as the daemon lives. A host that
-/// starts sandboxes before their image has arrived fetches none.
+/// starts sandboxes before their image has arrived fetches none, nor does one that is told not to.
 pub(crate) async fn fetch_images(host: Arc<Host>) {
-    while host.images.local.form() != ImageForm::Lazy {
+    while host.config.image_fetch == ImageFetch::All && host.images.local.form() != ImageForm::Lazy
+    {
         tokio::time::sleep(IMAGE_INTERVAL).await;
         if let Err(e) = fetch_likely_images(&host).await {
             tracing::debug!(error = %e, "cannot fetch an image in advance");

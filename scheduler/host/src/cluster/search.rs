@@ -73,11 +73,14 @@ impl<'a> Search<'a> {
             let text = format!("a creation waits for at most {MAX_WAIT_S} seconds");
             return Err(HostError::invalid(text));
         }
-        let way = match named {
+        let mut way = match named {
             Some(name) => find_named(host, &name).await?,
             None if host.membership.is_none() || is_tied_to_host(request) => Way::Here,
             None => describe_creation(host, request).await?,
         };
+        if request.ttl_s.is_some() || !request.labels.is_empty() {
+            avoid_older_hosts(&mut way);
+        }
         if matches!(way, Way::Named(_)) && !request.mounts.is_empty() {
             let text =
                 "mounts are directories of the host that is asked; ask the named host itself";
@@ -107,13 +110,16 @@ impl<'a> Search<'a> {
             true => read_manifest(host, parent, wanted).await,
             false => None,
         };
-        let way = manifest.map_or(Way::Here, |manifest| {
+        let mut way = manifest.map_or(Way::Here, |manifest| {
             Way::Advised(Box::new(Demand {
                 preferred: host.encode_id(),
                 has_data: true,
                 ..describe_fork(host, parent, &manifest, &request.name)
             }))
         });
+        if parent.lifetime().is_some() || !parent.record.labels.is_empty() {
+            avoid_older_hosts(&mut way);
+        }
         Ok(Self::new(host, way))
     }
 
@@ -170,6 +176,13 @@ impl<'a> Search<'a> {
             return Err(error);
         }
         Ok(())
+    }
+}
+
+/// A host before 0.5 cannot give a new sandbox a time to live or labels.
+fn avoid_older_hosts(way: &mut Way) {
+    if let Way::Advised(demand) = way {
+        demand.needs.push(tidepool_proto::needs::LIFETIMES.into());
     }
 }
 

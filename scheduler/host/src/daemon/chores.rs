@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::expiry::keep_expiring;
 use super::idle_sandboxes::keep_finding_idle;
 use super::images::{keep_evicting_images, keep_removing_layers};
 use super::pressure::keep_relieving_memory;
@@ -22,6 +23,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_finding_idle(host.clone()));
     tokio::spawn(keep_relieving_memory(host.clone()));
     tokio::spawn(keep_moving_sandboxes(host.clone()));
+    tokio::spawn(keep_expiring(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_retrying_comebacks(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));

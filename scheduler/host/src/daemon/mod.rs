@@ -1,6 +1,7 @@
 //! The daemon as a whole: its start, its status and its end. `main.rs` owns the [`Daemon`].
 
 mod chores;
+mod expiry;
 pub(crate) mod health;
 mod idle_sandboxes;
 mod images;

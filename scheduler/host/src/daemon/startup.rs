@@ -31,8 +31,8 @@ use crate::cluster::link_monitor::monitor_links;
 use crate::cluster::readiness::{fetch_images, probe_store};
 use crate::cluster::reconciler::Reconciler;
 use crate::cluster::watcher::watch_assignments;
-use crate::config::Config;
 use crate::container::ContainerBackend;
+use crate::config::{Config, ImageFetch};
 use crate::container::compat::{read_compat, read_xsave_bytes};
 use crate::container::host::ContainerHost;
 use crate::container::memory::ProcessMemory;
@@ -45,6 +45,7 @@ use crate::error::{Context, HostError, Result};
 use crate::events::EventLog;
 use crate::events::webhook::Webhook;
 use crate::host::Host;
+use crate::images::dirs::ImageForm;
 use crate::images::setup::open_images;
 use crate::kubernetes::KubernetesNode;
 use crate::membership::certificate::HostCertificate;
@@ -121,6 +122,7 @@ pub async fn start_daemon(config: Config) -> Result<(Arc<Daemon>, Option<TlsList
 
     let (deaths, reported_deaths) = unbounded_channel();
     let host = Arc::new(Host::new(Arc::new(context), membership, deaths));
+    host.label_events();
     tokio::spawn(resume_images(host.clone()));
     take_over_sandboxes(&host, succession).await?;
     tokio::spawn(handle_deaths(host.clone(), reported_deaths));
@@ -209,12 +211,15 @@ async fn build_context(
     );
     let teams = Teams::start(&store);
     let images = Arc::new(open_images(
-        registries,
+        (registries, config.image_fetch),
         shortcuts,
         &state,
         (&store, &teams),
         &disks.trash,
     )?);
+    if config.image_fetch == ImageFetch::Used && images.local.form() != ImageForm::Lazy {
+        tracing::warn!("this host lacks the shortcut lazy-images, so it fetches used images whole");
+    }
     let compat = read_compat(runtime.capabilities())?;
     let inspector = load_inspector(&config, warnings)?;
     prove_changed_ranges(&runtime, &inspector);

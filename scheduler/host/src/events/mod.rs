@@ -5,11 +5,13 @@ mod pages;
 pub(crate) mod webhook;
 mod webhook_secrets;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tidepool_proto::SandboxId;
 use tidepool_proto::api::events::EventPage;
 use tidepool_proto::events::ReadEvents;
+use tidepool_proto::labels::Labels;
 use tidepool_store_client::event_queue::EventQueue;
 pub(crate) use tidepool_store_client::event_queue::NewEvent;
 use tokio::sync::{Semaphore, watch};
@@ -24,9 +26,12 @@ const WRITE_TIME: Duration = Duration::from_secs(2);
 const TAIL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const MAX_STREAMS: usize = 256;
 
+type FindLabels = dyn Fn(SandboxId) -> Labels + Send + Sync;
+
 pub(crate) struct EventLog {
     store: Store,
     host_name: String,
+    find_labels: OnceLock<Box<FindLabels>>,
     pub(crate) queue: EventQueue,
     /// The number of the newest event. One task reads it for all that wait.
     tail: watch::Sender<u64>,
@@ -39,6 +44,7 @@ impl EventLog {
         let log = Arc::new(Self {
             store,
             host_name,
+            find_labels: OnceLock::new(),
             queue: EventQueue::default(),
             tail: watch::Sender::default(),
             streams: Arc::new(Semaphore::new(MAX_STREAMS)),
@@ -48,9 +54,17 @@ impl EventLog {
         log
     }
 
+    /// Lets events carry the labels of their sandboxes. The log starts before the registry does.
+    pub(crate) fn take_labels_from(&self, find: Box<FindLabels>) {
+        self.find_labels.get_or_init(|| find);
+    }
+
     /// Adds an event, without waiting for the store.
     pub(crate) fn note(&self, event: NewEvent) {
-        let event = event.on_host(&self.host_name);
+        let mut event = event.on_host(&self.host_name);
+        if let Some(find) = self.find_labels.get() {
+            event = event.complete_labels(find);
+        }
         let sealed = event.into_sealed(|event| self.store.seal_record(event));
         self.queue.push(&self.store.domain, sealed);
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::events::{EventPage, LoggedEvent, OWN_ACTOR};
-use tidepool_proto::events::{EventBatch, NumberedEvent, ReadEvents, StoredEvent};
+use tidepool_proto::events::{EventBatch, MAX_PAGE, NumberedEvent, ReadEvents, StoredEvent};
 use tidepool_proto::sealed::SealedRecord;
 
 use crate::error::{HostError, Result};
@@ -22,10 +22,50 @@ pub(crate) struct PageRequest {
     pub(crate) subject: String,
     pub(crate) team: Option<Arc<Team>>,
     pub(crate) kind: String,
+    pub(crate) label: Option<(String, String)>,
     pub(crate) for_operators: bool,
 }
 
 pub(super) async fn read_page(store: &Store, request: &PageRequest) -> Result<EventPage> {
+    let Some((key, value)) = &request.label else {
+        return read_indexed(store, request).await;
+    };
+    // Labels are sealed, so the store has no index of them.
+    let has_label = |event: &LoggedEvent| event.labels.get(key) == Some(value);
+    let (mut part, limit) = (request.clone(), request.limit as usize);
+    part.limit = MAX_PAGE;
+    let mut page = EventPage::default();
+    while page.events.len() < limit {
+        let read = read_indexed(store, &part).await?;
+        page.missed += read.missed;
+        page.next_after = page.next_after.max(read.next_after);
+        page.next_before = read.next_before;
+        let found = read.events.into_iter().filter(has_label);
+        let has_more = if let Some(after) = &mut part.after {
+            page.events.extend(found);
+            std::mem::replace(after, read.next_after) < read.next_after
+        } else {
+            page.events.splice(..0, found);
+            part.before = read.next_before;
+            part.before.is_some()
+        };
+        if !has_more {
+            break;
+        }
+    }
+    let surplus = page.events.len().saturating_sub(limit);
+    if surplus > 0 && request.after.is_some() {
+        page.next_after = page.events[limit].seq - 1;
+        page.events.truncate(limit);
+    } else if surplus > 0 {
+        page.next_before = Some(page.events[surplus - 1].seq + 1);
+        page.events.drain(..surplus);
+    }
+    Ok(page)
+}
+
+/// Reads a page by all filters but the label.
+async fn read_indexed(store: &Store, request: &PageRequest) -> Result<EventPage> {
     let range = ReadEvents {
         domain: String::new(),
         after: request.after,

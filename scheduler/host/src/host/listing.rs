@@ -210,6 +210,15 @@ async fn describe_if_assigned(
 /// Replaces the description of each sandbox that lives elsewhere with that of its host.
 fn prefer_living(known: Vec<SandboxInfo>, elsewhere: Vec<SandboxInfo>) -> Vec<SandboxInfo> {
     let mut elsewhere: HashMap<_, _> = elsewhere.into_iter().map(|s| (s.id, s)).collect();
-    let choose = |known: SandboxInfo| elsewhere.remove(&known.id).unwrap_or(known);
+    let choose = |known: SandboxInfo| match elsewhere.remove(&known.id) {
+        // This host has just read these from the store. The other host may not know of a change.
+        Some(living) => SandboxInfo {
+            lifetime: known.lifetime,
+            labels: known.labels,
+            retention_labels: known.retention_labels,
+            ..living
+        },
+        None => known,
+    };
     known.into_iter().map(choose).collect()
 }

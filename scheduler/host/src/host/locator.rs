@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tidepool_proto::api::{SandboxInfo, SandboxState};
 use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostState};
@@ -14,6 +15,9 @@ use crate::host::registry::Registry;
 use crate::membership::Membership;
 use crate::sandbox::Sandbox;
 use crate::store::transfer::Store;
+
+/// How long the description of a sandbox waits for its present record.
+const REFRESH_TIME: Duration = Duration::from_millis(500);
 
 /// The place of a sandbox.
 pub(crate) enum Location {
@@ -219,6 +223,10 @@ impl Locator<'_> {
     /// Describes a sandbox, and why it runs nowhere if it should run.
     pub(crate) async fn show_sandbox(&self, which: &str) -> Result<SandboxInfo> {
         let sandbox = self.sandboxes.find(which)?;
+        if self.membership.is_some() {
+            // Another host may have renewed or labelled it. Without the store, the last values do.
+            let _ = tokio::time::timeout(REFRESH_TIME, sandbox.load_record(self.store)).await;
+        }
         let mut info = self.sandboxes.describe(&sandbox);
         if let Some(membership) = self.membership
             && info.state == SandboxState::Dead

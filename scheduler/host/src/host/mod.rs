@@ -71,6 +71,15 @@ impl Host {
         }
     }
 
+    /// Lets each event about a sandbox carry its labels.
+    pub(crate) fn label_events(self: &Arc<Self>) {
+        let host = Arc::downgrade(self);
+        self.events.take_labels_from(Box::new(move |id| {
+            let sandbox = host.upgrade().and_then(|host| host.sandboxes.get(id));
+            sandbox.map(|sandbox| sandbox.labels()).unwrap_or_default()
+        }));
+    }
+
     pub(crate) fn locator(&self) -> Locator<'_> {
         Locator {
             store: &self.store,

@@ -247,10 +247,9 @@ impl Registry {
             if sandbox.sleep.is_older_than(stored.meta_version)
                 && let Some(record) = SandboxRecord::open(store, stored)?
             {
-                sandbox
-                    .sleep
-                    .learn(stored.meta_version, record.asleep_since_ms);
+                sandbox.learn_record(stored.meta_version, &record);
             }
+            sandbox.learn_labels(stored);
             return Ok(Some(sandbox));
         }
         let Some(record) = SandboxRecord::open(store, stored)? else {
@@ -261,9 +260,8 @@ impl Registry {
         }
         let state = TurnState::new(stored.epoch, stored.last_turn);
         let sandbox = self.build_sandbox(stored.id, record, state);
-        sandbox
-            .sleep
-            .learn(stored.meta_version, sandbox.record.asleep_since_ms);
+        sandbox.learn_record(stored.meta_version, &sandbox.record);
+        sandbox.learn_labels(stored);
         // Another task may have learned it meanwhile. The first one stays.
         let mut known = self.known.write();
         if !known.by_id.contains_key(&stored.id) {

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::disks::detached_mount::name_descriptor;
 use crate::error::{Context, HostError, Result};
-use crate::images::dirs::{ImageDir, ImageDirs};
+use crate::images::dirs::{ImageDir, ImageDirs, Mark};
 use crate::images::hook::{ImageHook, LOST, SOCKET};
 use crate::store::history::restore_error;
 use crate::store::transfer::Store;
@@ -88,16 +88,19 @@ impl IncompleteImage {
         UnixListener::bind(path).context("listening for the image hook")
     }
 
+    /// Fetches the contents that the hooks ask for. It never ends.
+    pub(super) async fn serve(self: Arc<Self>, listener: UnixListener) {
+        loop {
+            match listener.accept().await {
+                Ok((hook, _)) => drop(tokio::spawn(self.clone().serve_request(hook))),
+                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            }
+        }
+    }
+
     /// Serves the hooks and fetches in the background, until the image is complete.
     pub(super) async fn fill(self: Arc<Self>, listener: UnixListener) {
-        let serve = async {
-            loop {
-                match listener.accept().await {
-                    Ok((hook, _)) => drop(tokio::spawn(self.clone().serve_request(hook))),
-                    Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
-                }
-            }
-        };
+        let serve = self.clone().serve(listener);
         let fetch = async {
             let mut pause = HEAD_START;
             loop {
@@ -132,7 +135,7 @@ impl IncompleteImage {
         while let Some(fetched) = running.join_next().await {
             fetched??;
         }
-        self.dir.mark_complete()?;
+        self.dir.mark(Mark::Complete)?;
         self.dir.sync_later();
         Ok(())
     }

@@ -47,6 +47,8 @@ pub(crate) enum Mark {
     Complete,
     /// It is complete and survives a crash of the machine.
     Synced,
+    /// No sandbox uses it, so a new daemon need not serve its missing contents.
+    Closed,
 }
 
 impl Mark {
@@ -54,6 +56,7 @@ impl Mark {
         match self {
             Self::Complete => "complete",
             Self::Synced => "synced",
+            Self::Closed => "closed",
         }
     }
 }
@@ -90,9 +93,17 @@ impl ImageDir {
         name.is_some_and(|name| name.parse::<TreeId>().is_ok())
     }
 
-    pub(crate) fn mark_complete(&self) -> Result<()> {
-        let path = self.0.join(Mark::Complete.file_name());
+    pub(crate) fn mark(&self, mark: Mark) -> Result<()> {
+        let path = self.0.join(mark.file_name());
         fs::write(&path, "").context(format!("writing {}", path.display()))
+    }
+
+    pub(crate) fn unmark(&self, mark: Mark) -> Result<()> {
+        let path = self.0.join(mark.file_name());
+        match fs::remove_file(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.context(format!("removing {}", path.display())),
+        }
     }
 
     /// Syncs a complete image on a thread of its own. That takes long on a busy disk.

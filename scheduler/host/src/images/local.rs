@@ -19,6 +19,7 @@ use tidepool_proto::TreeId;
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::config::ImageFetch;
 use crate::disks::loop_device::LoopDevice;
 use crate::error::{Context, Result};
 use crate::images::contents::IncompleteImage;
@@ -32,9 +33,14 @@ use crate::store::transfer::Store;
 /// How long a freeze waits for files that programs are opening. It has a limit of its own too.
 const REQUEST_WAIT: Duration = Duration::from_secs(60);
 
+/// How long an unused image that never becomes complete keeps its hook, its device and its tree.
+const KEEP_OPEN: Duration = Duration::from_secs(60);
+
 /// The images on this host.
 pub(crate) struct LocalImages {
     builder: ImageBuilder,
+    /// Contents are fetched only when a program opens them.
+    is_on_demand: bool,
     slots: Mutex<HashMap<TreeId, Arc<Slot>>>,
 }
 
@@ -68,8 +74,9 @@ impl Drop for ImageInUse {
 }
 
 impl LocalImages {
-    pub(crate) fn new(store: Store, dirs: ImageDirs, form: ImageForm) -> Self {
+    pub(crate) fn new(store: Store, dirs: ImageDirs, form: ImageForm, fetch: ImageFetch) -> Self {
         Self {
+            is_on_demand: fetch == ImageFetch::Used && form == ImageForm::Lazy,
             builder: ImageBuilder { store, dirs, form },
             slots: Mutex::default(),
         }
@@ -134,6 +141,7 @@ impl LocalImages {
         let (builder, dir) = (self.builder.clone(), self.builder.dirs.locate(tree, form));
         let opened = spawn_blocking(move || -> Result<_> {
             let mut loaded = None;
+            dir.unmark(Mark::Closed)?;
             if !dir.0.exists() {
                 loaded = builder.build(tree, None)?;
             } else if dir.has(Mark::Complete) && !dir.has(Mark::Synced) {
@@ -154,7 +162,7 @@ impl LocalImages {
         })
     }
 
-    /// Starts to fetch the contents of an image, unless it is complete.
+    /// Starts to serve and to fetch the contents of an image, unless it is complete.
     async fn start_filling(
         &self,
         tree: TreeId,
@@ -172,12 +180,19 @@ impl LocalImages {
         let image = IncompleteImage::new(store, dirs, dir.clone(), loaded);
         let listener = image.listen()?;
         *slot.incomplete.lock() = Arc::downgrade(&image);
-        let filling = tokio::spawn(image.fill(listener));
+        let filling = if self.is_on_demand {
+            tokio::spawn(image.serve(listener))
+        } else {
+            tokio::spawn(image.fill(listener))
+        };
         Ok(Some(AbortOnDropHandle::new(filling)))
     }
 
     /// Keeps an image that was imported here, so that its contents need no fetch.
     pub(super) async fn keep_imported(&self, tree: TreeId, import: StagingDir) -> Result<()> {
+        if self.is_on_demand {
+            return Ok(spawn_blocking(move || drop(import)).await?);
+        }
         let (slot, builder) = (self.find_slot(tree), self.builder.clone());
         let _open = slot.open.lock().await;
         *slot.last_used.lock() = Instant::now();
@@ -193,7 +208,7 @@ impl LocalImages {
     /// Takes over the incomplete images of an earlier daemon. Programs may be waiting for them.
     pub(crate) async fn resume_incomplete(&self) -> Result<()> {
         let mut images = self.builder.dirs.list()?;
-        images.retain(|(_, dir)| !dir.has(Mark::Complete));
+        images.retain(|(_, dir)| !dir.has(Mark::Complete) && !dir.has(Mark::Closed));
         let resumed = images.into_iter().map(|(tree, dir)| async move {
             let slot = self.find_slot(tree);
             let mut open = slot.open.lock().await;
@@ -223,8 +238,8 @@ impl LocalImages {
         }
     }
 
-    /// Removes the images that nothing has used for `keep`. `list_in_use` names the images of the
-    /// sandboxes on this host.
+    /// Removes the images that nothing has used for `keep`, and closes incomplete ones sooner.
+    /// `list_in_use` names the images of the sandboxes on this host.
     pub(crate) async fn evict_unused(
         &self,
         keep: Duration,
@@ -243,7 +258,12 @@ impl LocalImages {
                 continue;
             };
             // The table holds the slot once, and this function too.
-            if Arc::strong_count(&slot) > 2 || *slot.last_used.lock() + keep >= listed_at {
+            let is_unused_for =
+                |time| Arc::strong_count(&slot) <= 2 && *slot.last_used.lock() + time < listed_at;
+            if !is_unused_for(keep) {
+                if self.is_on_demand && is_unused_for(KEEP_OPEN) && open.take().is_some() {
+                    dir.mark(Mark::Closed)?;
+                }
                 continue;
             }
             *open = None;
@@ -306,7 +326,7 @@ impl ImageBuilder {
             }
         }
         if incomplete.is_none() {
-            dir.mark_complete()?;
+            dir.mark(Mark::Complete)?;
         }
         let place = self.dirs.locate(tree, self.form);
         self.dirs.place(staged, &place)?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tidepool_image_registry::RegistrySettings;
 use tidepool_runtime::Shortcuts;
 
+use crate::config::ImageFetch;
 use crate::disks::trash::Trash;
 use crate::error::Result;
 use crate::images::Images;
@@ -17,7 +18,7 @@ use crate::teams::Teams;
 
 /// Opens the images of this host, in the best form that works here.
 pub(crate) fn open_images(
-    registries: RegistrySettings,
+    (registries, fetch): (RegistrySettings, ImageFetch),
     shortcuts: &Shortcuts,
     state: &StateDir,
     (store, teams): (&Store, &Arc<Teams>),
@@ -30,7 +31,7 @@ pub(crate) fn open_images(
         cache: None,
         ..store.clone()
     };
-    let local = LocalImages::new(uncached, dirs, form);
+    let local = LocalImages::new(uncached, dirs, form, fetch);
     let downloads = state.root().join("downloads");
     Ok(Images::new(
         store.clone(),

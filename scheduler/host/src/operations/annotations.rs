@@ -41,7 +41,11 @@ pub(crate) async fn replace_annotation(host: &Host, which: &str, new: Annotation
     }
 }
 
-async fn load_record(host: &Host, which: &str) -> Result<(StoredSandbox, SandboxRecord)> {
+/// Reads the present record of a sandbox, wherever that runs.
+pub(super) async fn load_record(
+    host: &Host,
+    which: &str,
+) -> Result<(StoredSandbox, SandboxRecord)> {
     let client = &host.store.client;
     let mut stored = client
         .sandbox(host.sandboxes.find_or_learn(which).await?.id)

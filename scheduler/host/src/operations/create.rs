@@ -12,6 +12,7 @@ use tidepool_proto::api::files::FILE_TOOL;
 use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
+use tidepool_proto::labels::check_labels;
 use tidepool_proto::teams::{find_team, strip_team};
 use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs, placement};
 use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
@@ -25,6 +26,7 @@ use crate::models::list_variables;
 use crate::operations::egress::apply_policy;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
+use crate::operations::lifetimes::begin_lifetime;
 use crate::operations::quotas::{Demand, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
@@ -52,6 +54,7 @@ pub(crate) async fn create_sandbox(
 ) -> Result<SandboxInfo> {
     check_sandbox_name(&request.name)?;
     host.check_needs(&request.needs)?;
+    check_labels(&request.labels).map_err(HostError::invalid)?;
     let origin = Origin::of(&request.key, &request)?;
     let team = admit_to_team(host, &request.name).await?;
     let image = host.images.obtain_image(&request.image, &report).await?;
@@ -143,6 +146,7 @@ fn build_record(
         None if request.accept_older => Fallback::Older,
         None => Fallback::Files,
     };
+    let lifetime = begin_lifetime(&request)?;
     Ok(SandboxRecord {
         name: request.name,
         ignore: request.ignore,
@@ -166,6 +170,9 @@ fn build_record(
         pause: None,
         asleep_since_ms: None,
         sleep_after_s: request.sleep_after_s,
+        lifetime,
+        has_expired: false,
+        labels: request.labels,
         needs: request.needs,
         egress: None,
         unknown: UnknownFields::default(),

@@ -24,6 +24,7 @@ use crate::operations::create::{
 use crate::operations::egress::{inherit_ledger, inherit_policy, list_writes_after};
 use crate::operations::isolation::{add_need, choose_isolation};
 use crate::operations::lifecycle::discard_sandbox;
+use crate::operations::lifetimes::inherit_lifetime;
 use crate::operations::lineage::extend_lineage;
 use crate::operations::reboot::note_due_start;
 use crate::operations::repeated::{
@@ -66,6 +67,10 @@ pub(crate) async fn fork_sandbox(
         plan_fork(host, &parent, manifest, &request, team.as_ref())?;
     let mut record = build_record(host, &parent, &manifest, &request, origin.clone())?;
     record.forked_from = Some(checkpoint);
+    // A stopped fork is to keep its checkpoint, whatever becomes of its parent.
+    if !request.stopped {
+        record.lifetime = inherit_lifetime(host, &parent).await?;
+    }
     join_team(&mut record, team.as_ref());
     add_need(host, &mut record)?;
     inherit_policy(host, &parent, &request, &mut record).await?;
@@ -248,6 +253,9 @@ fn build_record(
         pause: None,
         asleep_since_ms: None,
         sleep_after_s: parent.record.sleep_after_s,
+        lifetime: None,
+        has_expired: false,
+        labels: parent.record.labels.clone(),
         needs: parent.record.needs.clone(),
         egress: None,
         // Other fields may tell of the parent's own state.

@@ -19,6 +19,7 @@ pub(crate) mod healing;
 pub(crate) mod history;
 pub(crate) mod isolation;
 pub(crate) mod lifecycle;
+pub(crate) mod lifetimes;
 mod lineage;
 pub(crate) mod merge;
 pub(crate) mod pause;

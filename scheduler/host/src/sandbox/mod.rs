@@ -19,6 +19,7 @@ mod pause;
 pub(crate) mod proxy;
 pub mod record;
 pub(crate) mod restore_plan;
+mod settings;
 pub(crate) mod sleep;
 mod stored_policy;
 pub(crate) mod unknown_fields;
@@ -54,6 +55,7 @@ use crate::sandbox::order::TurnOrder;
 use crate::sandbox::proxy::{Proxy, RunningEgress, RunningProxy};
 use crate::sandbox::record::{LocalRecord, SandboxRecord, name_instance};
 use crate::sandbox::restore_plan::NO_USER_NAMESPACE;
+use crate::sandbox::settings::Settings;
 use crate::sandbox::sleep::SleepState;
 use crate::state::lease::PauseMark;
 
@@ -68,6 +70,7 @@ pub struct Sandbox {
     pub(crate) sleep: SleepState,
     /// Each request of its agent for a next step shares this lock. A planned stop takes it alone.
     pub(crate) model_requests: Arc<tokio::sync::RwLock<()>>,
+    settings: Mutex<Settings>,
     /// The ignore rules as given, and parsed.
     ignore: Vec<String>,
     rules: IgnoreRules,
@@ -232,6 +235,7 @@ impl Sandbox {
         let sandbox = Self {
             sleep: SleepState::default(),
             model_requests: Arc::default(),
+            settings: Mutex::new(Settings::new(&record)),
             ignore,
             rules,
             public: Mutex::new(Public {
@@ -289,6 +293,9 @@ impl Sandbox {
                 .sleep
                 .since_ms()
                 .filter(|_| p.life.state() == SandboxState::Dead),
+            lifetime: self.lifetime(),
+            labels: self.labels(),
+            retention_labels: self.retention_labels(),
             host: None,
             placement: None,
             epoch: p.epoch,

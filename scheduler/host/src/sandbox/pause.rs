@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
+use tidepool_proto::api::OnExpiry;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::{Epoch, ErrorKind, TurnNo};
 use tidepool_store_client::SandboxRecord as StoredSandbox;
 
+use crate::clock::now_ms;
 use crate::error::{HostError, Result};
 use crate::sandbox::Sandbox;
 use crate::sandbox::record::{Pause, SandboxRecord};
@@ -14,6 +16,14 @@ use crate::store::transfer::Store;
 
 /// The time in which the store has to note a pause or its end.
 const WRITE_TIME: Duration = Duration::from_secs(30);
+
+/// Without this, a sandbox that sleeps for its expiry would still be expired after its wake.
+fn renew_after_sleep(record: &mut SandboxRecord) {
+    let lifetime = record.lifetime.as_mut();
+    if let Some(lifetime) = lifetime.filter(|lifetime| lifetime.on_expiry == OnExpiry::Sleep) {
+        *lifetime = lifetime.renew(now_ms());
+    }
+}
 
 impl Sandbox {
     /// Reads since when the sandbox is paused. `newest` is its newest checkpoint.
@@ -66,15 +76,17 @@ impl Sandbox {
                 if record == old {
                     return Ok(());
                 }
+                if old.asleep_since_ms.is_some() && record.asleep_since_ms.is_none() {
+                    renew_after_sleep(&mut record);
+                }
                 stored.epoch = epoch;
                 let meta = record.seal(store);
                 match store.client.swap_sandbox_meta(&stored, meta).await {
-                    // A client has replaced the annotation meanwhile.
+                    // A client has replaced the annotation, or renewed the sandbox meanwhile.
                     Err(e) if e.kind() == ErrorKind::Conflict => {}
                     Err(e) => return Err(e.into()),
                     Ok(()) => {
-                        self.sleep
-                            .learn(stored.meta_version + 1, record.asleep_since_ms);
+                        self.learn_record(stored.meta_version + 1, &record);
                         return Ok(());
                     }
                 }
@@ -92,8 +104,8 @@ impl Sandbox {
         let absent = || HostError::not_found(format!("{} was removed", self.record.name));
         let stored = store.client.sandbox(self.id).await?.ok_or_else(absent)?;
         let record = SandboxRecord::open(store, &stored)?.ok_or_else(absent)?;
-        self.sleep
-            .learn(stored.meta_version, record.asleep_since_ms);
+        self.learn_record(stored.meta_version, &record);
+        self.learn_labels(&stored);
         Ok((stored, record))
     }
 }

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tidepool_egress::Authority;
-use tidepool_proto::api::ResultDurability;
 use tidepool_proto::api::egress::EgressPolicy;
+use tidepool_proto::api::{Lifetime, ResultDurability};
+use tidepool_proto::labels::Labels;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs::is_of_later_release;
 use tidepool_proto::{CheckpointId, DomainId, Epoch, SandboxId, TreeId, TurnNo};
@@ -81,6 +82,15 @@ pub struct SandboxRecord {
     pub asleep_since_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sleep_after_s: Option<u32>,
+    /// It is current only in the store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime: Option<Lifetime>,
+    /// Its removal at the end of its lifetime has begun, and no renewal can stop that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_expired: bool,
+    /// The labels of its creation. They never change, and select no retention rule.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// Features that each of its hosts must have. They never change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,

@@ -56,6 +56,7 @@ async fn restore_keeps_the_note_of_a_stop_and_warns_of_an_automatic_rule() {
     let rule = SetRule {
         sandbox: None,
         label: None,
+        team: None,
         domain: None,
         keep: Some(Keep {
             last: 2,

@@ -1,9 +1,9 @@
 //! The inputs of retention: its rules, the labels of sandboxes, and checkpoints kept on request.
 
-use std::collections::BTreeMap;
-
 use tidepool_proto::api::retention::*;
 use tidepool_proto::features::Feature;
+use tidepool_proto::labels::Labels;
+use tidepool_proto::teams::is_team_name;
 use tidepool_proto::turn::TurnRecord;
 use tidepool_proto::{CheckpointId, ErrorKind, SandboxId, TurnNo};
 use tidepool_store_state_machine::retention::{
@@ -28,10 +28,11 @@ pub async fn set_rule(store: &Client, request: &SetRule) -> Result<RuleList> {
     let mut all = change_rules(store, request).await?;
     drop_rules_of_deleted_sandboxes(store, &mut all).await?;
     // An old node would propose these rules unchecked, and refuse them while new nodes apply them.
-    if request.auto && !wait_for_expiry_feature(store).await? {
-        let text = "automatic rules need every store node to be upgraded, and to have responded \
-                    once since; see `tidepool node list`";
-        return Err(ClientError::new(ErrorKind::Conflict, text));
+    if request.auto {
+        require_feature(store, Feature::Expiry, "automatic rules").await?;
+    }
+    if request.team.is_some() && !request.clear {
+        require_feature(store, Feature::TeamRules, "rules for a team").await?;
     }
     if all.rules.len() > MAX_RULES {
         return Err(invalid(format!("a store has at most {MAX_RULES} rules")));
@@ -58,17 +59,27 @@ pub(super) async fn change_rules(store: &Client, request: &SetRule) -> Result<Re
         return Err(invalid("a rule needs exactly one of `keep` and `clear`"));
     }
     check_automation(request)?;
-    let scope = match (&request.sandbox, &request.label, &request.domain) {
-        (None, None, None) => Scope::All,
-        (Some(which), None, None) => Scope::Sandbox(find_sandbox(store, which).await?.id),
-        (None, Some(Label { key, value }), None) => {
-            check_label(key, value)?;
-            let (key, value) = (key.clone(), value.clone());
+    let SetRule {
+        sandbox,
+        label,
+        team,
+        domain,
+        ..
+    } = request.clone();
+    let scope = match (sandbox, label, team, domain) {
+        (None, None, None, None) => Scope::All,
+        (Some(which), None, None, None) => Scope::Sandbox(find_sandbox(store, &which).await?.id),
+        (None, Some(Label { key, value }), None, None) => {
+            check_label(&key, &value)?;
             Scope::Label { key, value }
         }
-        (None, None, Some(domain)) => Scope::Domain(domain.clone()),
+        (None, None, Some(team), None) if is_team_name(&team) => Scope::Team(team),
+        (None, None, Some(team), None) => {
+            return Err(invalid(format!("\"{team:.80}\" cannot name a team")));
+        }
+        (None, None, None, Some(domain)) => Scope::Domain(domain),
         _ => {
-            let text = "a rule has at most one of `sandbox`, `label` and `domain`";
+            let text = "a rule has at most one of `sandbox`, `label`, `team` and `domain`";
             return Err(invalid(text));
         }
     };
@@ -98,22 +109,32 @@ pub fn check_automation(request: &SetRule) -> Result<()> {
     if times.iter().any(|ms| (1..MIN_EXPIRY_MS).contains(ms)) {
         return Err(invalid("the time until an expiry is at least 1s"));
     }
-    if expire.images_ms > 0 && (request.sandbox.is_some() || request.label.is_some()) {
+    let is_narrow = request.sandbox.is_some() || request.label.is_some() || request.team.is_some();
+    if expire.images_ms > 0 && is_narrow {
         let text = "images expire only by a rule for all sandboxes or for a domain";
         return Err(invalid(text));
     }
     Ok(())
 }
 
-/// Returns whether all nodes know automatic rules. Nodes that have just started need a moment.
-async fn wait_for_expiry_feature(store: &Client) -> Result<bool> {
+/// Fails unless all nodes know a kind of rules. Nodes that have just started need a moment.
+async fn require_feature(store: &Client, feature: Feature, rules: &str) -> Result<()> {
     for _ in 0..30 {
-        if store.has_feature(Feature::Expiry).await? {
-            return Ok(true);
+        if store.has_feature(feature).await? {
+            return Ok(());
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Ok(false)
+    let text = format!(
+        "{rules} need every store node to be upgraded, and to have responded once since; see \
+         `tidepool node list`"
+    );
+    Err(ClientError::new(ErrorKind::Conflict, text))
+}
+
+/// Gives a new sandbox its labels.
+pub async fn label_new_sandbox(store: &Client, id: SandboxId, labels: &Labels) -> Result<()> {
+    store.label_sandbox(id, encode_labels(labels)).await
 }
 
 /// Changes some labels of a sandbox, and returns all.
@@ -158,7 +179,7 @@ pub async fn fetch_rules(store: &Client) -> Result<RetentionRules> {
     RetentionRules::decode(&bytes).map_err(|e| ClientError::new(ErrorKind::Corruption, e.0))
 }
 
-pub(super) fn read_labels(record: &SandboxRecord) -> Result<BTreeMap<String, String>> {
+pub fn read_labels(record: &SandboxRecord) -> Result<Labels> {
     decode_labels(&record.labels).map_err(|e| ClientError::new(ErrorKind::Corruption, e.0))
 }
 

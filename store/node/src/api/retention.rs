@@ -168,6 +168,9 @@ pub(super) async fn set_retention_rules(
     if r.rules != rules.encode() || rules.has_automatic() {
         features::require(context, Feature::Expiry).await?;
     }
+    if rules.has_team_rule() {
+        features::require(context, Feature::TeamRules).await?;
+    }
     let op = op::Op::SetRetentionRules(r);
     // A rule is the way out of a full disk.
     context.propose_deleting(GroupId::META, op).await?;

@@ -35,6 +35,7 @@ fn keep_last(last: u32, auto: bool) -> SetRule {
     SetRule {
         sandbox: None,
         label: None,
+        team: None,
         domain: None,
         keep: Some(keep),
         clear: false,

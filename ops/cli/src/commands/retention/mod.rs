@@ -12,8 +12,9 @@ use clap::Subcommand;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
 use tidepool_proto::api::retention::{KeepCheckpoint, KeptCheckpoint, SetLabels};
+use tidepool_proto::labels::parse_label;
 
-use self::rules::{SetArgs, parse_label, print_rules, set_rule};
+use self::rules::{SetArgs, print_rules, set_rule};
 use crate::args::parse_not_empty;
 use crate::client::Client;
 use crate::failure::Failure;
@@ -24,7 +25,7 @@ use crate::ui::Ui;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetentionCommand {
-    /// Set the rule for all sandboxes, a domain, a label or one sandbox
+    /// Set the rule for all sandboxes, a domain, a team (with --team), a label or one sandbox
     #[command(after_help = help::RETENTION_SET_AFTER)]
     Set(SetArgs),
     /// List the rules
@@ -72,9 +73,14 @@ pub(crate) enum RetentionCommand {
     },
 }
 
-pub(crate) async fn run(command: RetentionCommand, client: &Client, ui: Ui) -> Result<(), Failure> {
+pub(crate) async fn run(
+    command: RetentionCommand,
+    team: Option<String>,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
     match command {
-        RetentionCommand::Set(args) => set_rule(args, client, ui).await,
+        RetentionCommand::Set(args) => set_rule(args, team, client, ui).await,
         RetentionCommand::Show { store } => {
             print_rules(&store.open(client).await?.list_rules().await?, ui)
         }

@@ -57,6 +57,7 @@ pub(super) fn format_scope(scope: &Scope) -> String {
     match scope {
         Scope::All => "all".to_owned(),
         Scope::Domain(domain) => format!("domain {domain}"),
+        Scope::Team(team) => format!("team {}", human::escape(team)),
         Scope::Label { key, value } => {
             format!("label {}={}", human::escape(key), human::escape(value))
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use tidepool_proto::DomainId;
 use tidepool_proto::api::retention::{Expiry, Keep, Label, Rule, RuleList, SetRule};
+use tidepool_proto::labels::parse_label;
 
 use super::plan::{format_scope, name_scope};
 use crate::client::Client;
@@ -60,13 +61,6 @@ pub(crate) struct SetArgs {
     clear: bool,
 }
 
-pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE")),
-    }
-}
-
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).map_err(|e| e.to_string())?;
     if time.as_secs() == 0 {
@@ -79,7 +73,11 @@ fn count_ms(time: Option<Duration>) -> u64 {
     time.map_or(0, |d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
+fn build_request(args: &SetArgs, team: Option<String>) -> Result<SetRule, Failure> {
+    if team.is_some() && (args.sandbox.is_some() || args.label.is_some() || args.domain.is_some()) {
+        let text = "--team cannot be combined with --sandbox, --label or --domain";
+        return Err(Failure::usage(text).hint("name a team's sandbox as --sandbox TEAM~NAME"));
+    }
     let mut keep = Keep {
         last: args.keep_last.unwrap_or(0),
         within_ms: count_ms(args.keep_within),
@@ -112,6 +110,7 @@ fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
     Ok(SetRule {
         sandbox: args.sandbox.clone(),
         label: args.label.clone().map(|(key, value)| Label { key, value }),
+        team,
         domain: args.domain.clone(),
         keep: (!args.clear).then_some(keep),
         clear: args.clear,
@@ -120,8 +119,13 @@ fn build_request(args: &SetArgs) -> Result<SetRule, Failure> {
     })
 }
 
-pub(super) async fn set_rule(args: SetArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let request = build_request(&args)?;
+pub(super) async fn set_rule(
+    args: SetArgs,
+    team: Option<String>,
+    client: &Client,
+    ui: Ui,
+) -> Result<(), Failure> {
+    let request = build_request(&args, team)?;
     let store = args.store.open(client).await?;
     let before = store.list_rules().await?;
     let after = store.set_rule(&request).await?;

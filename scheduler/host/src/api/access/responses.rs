@@ -16,7 +16,7 @@ use crate::api::responses::LINES;
 /// The fields that hold the name of a sandbox, an image or a secret.
 const NAMES: [&str; 6] = ["name", "sandbox", "parent", "source", "image", "secret"];
 /// The fields below which users choose the keys.
-const OF_USERS: [&str; 2] = ["metadata", "labels"];
+const OF_USERS: [&str; 3] = ["metadata", "labels", "retention_labels"];
 
 /// Rewrites a response that has one JSON document in each line. Unless it `returns_names`, only its
 /// errors change.

@@ -11,7 +11,7 @@ pub(super) enum Right {
     Open,
     Read,
     Write,
-    /// A write that serves a running command. The rate of requests does not hold it up.
+    /// A write that serves a running command or keeps a sandbox. No rate of requests holds it up.
     Continue,
     /// A write that a team at its quota of stored bytes may not send.
     Store,
@@ -106,6 +106,7 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/builds/prune", Write),
 
     rule("GET", "/v1/sandboxes", Read),
+    rule("GET", "/v1/strict/sandboxes", Read),
     rule("POST", "/v1/sandboxes", Write).with(Payload::Sandbox),
     rule("POST", "/v1/strict/sandboxes", Write).with(Payload::Sandbox),
     rule("GET", "/v1/sandboxes/{sandbox}", Read),
@@ -114,6 +115,7 @@ const RULES: &[Rule] = &[
     rule("POST", "/v1/sandboxes/{sandbox}/annotation", Write),
     rule("GET", "/v1/sandboxes/{sandbox}/usage", Read),
     rule("POST", "/v1/sandboxes/{sandbox}/pause", Write),
+    rule("POST", "/v1/sandboxes/{sandbox}/renew", Continue),
     rule("POST", "/v1/sandboxes/{sandbox}/resume", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/sleep", Write),
     rule("POST", "/v1/sandboxes/{sandbox}/stop", Write),

@@ -274,7 +274,7 @@ fn plan_sandbox(
 ) -> Result<Vec<Step>, RequestError> {
     let history = SandboxHistory {
         id,
-        name: String::new(),
+        name: sandbox.name.clone(),
         domain: Some(sandbox.domain.clone()),
         labels: decode_labels(&shard.get(&keys::labels(&id))?.unwrap_or_default())?,
         changes: sandbox.changes,

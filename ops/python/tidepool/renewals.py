@@ -1,0 +1,83 @@
+"""Renews the times to live of a client's sandboxes in the background.
+
+Each `AsyncClient` has one `Renewer`, which its sandboxes share.
+"""
+
+import asyncio
+import logging
+from typing import Any
+
+from .api import Api
+from .errors import ConflictError, DeniedError, NotFoundError, TidepoolError
+from .records import Json
+
+# After an outage, hosts wait for a renewal for the time to live, but for at most 15 minutes.
+RENEWALS_PER_TTL = 3
+LONGEST_PAUSE_S = 300.0
+RETRY_PAUSE_S = 0.5
+
+_log = logging.getLogger("tidepool")
+
+
+class Renewer:
+    """Has a task for each sandbox that it keeps alive."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+
+    def begin(self, sandbox_id: str, lifetime: Json | None) -> None:
+        """Keeps a sandbox alive that was just created or renewed, unless it never expires."""
+        self.end(sandbox_id)
+        if lifetime:
+            task = asyncio.create_task(self._keep_renewing(sandbox_id, lifetime))
+            self._tasks[sandbox_id] = task
+
+    def end(self, sandbox_id: str) -> None:
+        if task := self._tasks.pop(sandbox_id, None):
+            task.cancel()
+
+    async def close(self) -> None:
+        # A forked process has the tasks of its parent's loop too.
+        loop = asyncio.get_running_loop()
+        tasks = [task for task in self._tasks.values() if task.get_loop() is loop]
+        self._tasks.clear()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def renew(self, sandbox_id: str, change: Json) -> Any:
+        """Renews a sandbox once, at a host that knows how. Returns its lifetime, or None."""
+        url = f"sandboxes/{sandbox_id}"
+        for _ in range(len(self._api.endpoints)):
+            try:
+                return (await self._api.call("POST", f"{url}/renew", json=change)).get("lifetime")
+            except NotFoundError:
+                asked = self._api.endpoints[0]
+                # This raises if the sandbox is gone. Otherwise the host lacks the route.
+                await self._api.call("GET", url)
+                self._api.skip_endpoint(asked)
+        raise TidepoolError("hosts before 0.5 cannot renew a sandbox; upgrade them")
+
+    async def _keep_renewing(self, sandbox_id: str, lifetime: Json | None) -> None:
+        while lifetime:
+            await asyncio.sleep(min(lifetime["ttl_s"] / RENEWALS_PER_TTL, LONGEST_PAUSE_S))
+            lifetime = await self._insist(sandbox_id)
+        self._tasks.pop(sandbox_id, None)
+
+    async def _insist(self, sandbox_id: str) -> Any:
+        """Tries a renewal through outages of any length. Returns None if there can be none."""
+        has_warned = False
+        while True:
+            try:
+                return await self.renew(sandbox_id, {})
+            except NotFoundError:
+                return None
+            except (ConflictError, DeniedError) as error:
+                _log.warning("sandbox %s is no longer renewed: %s", sandbox_id, error)
+                return None
+            except (TidepoolError, OSError, ValueError) as error:
+                if not has_warned:
+                    _log.warning("cannot renew sandbox %s, trying again: %s", sandbox_id, error)
+                has_warned = True
+            await asyncio.sleep(RETRY_PAUSE_S)

@@ -1,0 +1,203 @@
+//! Puts sandboxes to sleep or removes them at the end of their time to live. `chores.rs` starts the
+//! loop on each host, but only one host of a domain watches. See `docs/design/88-lifetimes.md`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidepool_host_client::{ACTOR, ClientError, HostClient, calls};
+use tidepool_proto::api::events::OWN_ACTOR;
+use tidepool_proto::api::{Lifetime, OnExpiry};
+use tidepool_proto::hosts::HostState;
+use tidepool_proto::{ErrorKind, ErrorReason, SandboxId, TurnNo, needs};
+use tidepool_scheduler_core::expiry::{ExpiryWatch, Sighting};
+use tidepool_store_client::SandboxRecord as StoredSandbox;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::clock::now_ms;
+use crate::error::Result;
+use crate::events::NewEvent;
+use crate::host::Host;
+use crate::operations::lifetimes::confirm_expiry;
+use crate::sandbox::record::SandboxRecord;
+use crate::state::lease;
+
+const SHORTEST_PAUSE: Duration = Duration::from_secs(1);
+/// The pause of a host that leaves the watch to another.
+const STANDBY_PAUSE: Duration = Duration::from_secs(5);
+/// A pause is this many times as long as the listings before it.
+const PAUSE_FACTOR: u32 = 50;
+/// While no sandbox can expire, a pause is at least this long for each record.
+const IDLE_PAUSE_PER_RECORD: Duration = Duration::from_millis(5);
+/// A listing that is this much later than the last ones suggest counts as an outage.
+const STALL: Duration = Duration::from_secs(3);
+/// Sandboxes that expire at the same time. Each may take a checkpoint.
+const PARALLEL_EXPIRIES: usize = 8;
+
+pub(super) async fn keep_expiring(host: Arc<Host>) {
+    let mut watcher = Watcher {
+        host,
+        watch: ExpiryWatch::default(),
+        lifetimes: HashMap::new(),
+        expiries: JoinSet::new(),
+        slots: Arc::new(Semaphore::new(PARALLEL_EXPIRIES)),
+    };
+    let (mut pause, mut durations) = (SHORTEST_PAUSE, [Duration::ZERO; 2]);
+    loop {
+        let before_pause = lease::now();
+        tokio::time::sleep(pause).await;
+        let began = lease::now();
+        match watcher.list_sightings().await {
+            Ok(Some(sightings)) => {
+                // The store's client hides a short outage by its retries.
+                let is_late = lease::now() - before_pause > pause + STALL + 4 * durations[1];
+                watcher.expire_due(&sightings, (!is_late).then_some(pause));
+                durations = [durations[1], lease::now() - began];
+                // One slow listing must not cause a long pause.
+                pause = (durations[0].min(durations[1]) * PAUSE_FACTOR).max(SHORTEST_PAUSE);
+                if sightings.is_empty() {
+                    pause = pause.max(IDLE_PAUSE_PER_RECORD * watcher.lifetimes.len() as u32);
+                }
+            }
+            Ok(None) => {
+                watcher.watch = ExpiryWatch::default();
+                watcher.lifetimes.clear();
+                pause = STANDBY_PAUSE;
+            }
+            Err(e) => {
+                tracing::debug!(error = %e, "cannot check the times to live");
+                // The next listing is then the first sight of each sandbox.
+                watcher.watch = ExpiryWatch::default();
+            }
+        }
+    }
+}
+
+struct Watcher {
+    host: Arc<Host>,
+    watch: ExpiryWatch,
+    /// By sandbox: the last version of its record, and the lifetime that can end in that version.
+    lifetimes: HashMap<SandboxId, (u64, Option<Lifetime>)>,
+    /// Each task returns its sandbox if it has failed.
+    expiries: JoinSet<Option<Sighting>>,
+    slots: Arc<Semaphore>,
+}
+
+impl Watcher {
+    /// Lists the sandboxes that can expire. Returns `None` if another host watches.
+    async fn list_sightings(&mut self) -> Result<Option<Vec<Sighting>>> {
+        if !self.is_responsible().await? {
+            return Ok(None);
+        }
+        let all = self.host.store.client.sandboxes().await?;
+        let (earlier, mut sightings) = (std::mem::take(&mut self.lifetimes), Vec::new());
+        // The time of a sandbox does not run during its creation.
+        for stored in all.iter().filter(|stored| stored.last_turn > TurnNo(0)) {
+            let (id, epoch) = (stored.id, stored.epoch);
+            let lifetime = match earlier.get(&id) {
+                Some(&(version, lifetime)) if version == stored.meta_version => lifetime,
+                _ => self.read_lifetime(stored),
+            };
+            self.lifetimes.insert(id, (stored.meta_version, lifetime));
+            sightings.extend(lifetime.map(|lifetime| Sighting {
+                id,
+                epoch,
+                lifetime,
+            }));
+            // A host without a cluster lists from memory, and has no other way to learn of them.
+            if let Some(sandbox) = self.host.sandboxes.get(id) {
+                sandbox.learn_labels(stored);
+            }
+        }
+        Ok(Some(sightings))
+    }
+
+    /// The watch belongs to the living host with the lowest id. Two watchers would do no harm.
+    async fn is_responsible(&self) -> Result<bool> {
+        let Some(membership) = &self.host.membership else {
+            return Ok(true);
+        };
+        let (mut hosts, need) = (
+            self.host.store.client.hosts().await?,
+            [needs::LIFETIMES.into()],
+        );
+        hosts.retain(|host| HostState::of(host.state).is_some_and(HostState::has_lease));
+        let comes_first = hosts
+            .iter()
+            .all(|other| other.id[..] >= membership.id.0[..] || !other.meets(&need));
+        Ok(comes_first && membership.has_lease())
+    }
+
+    /// A damaged record has no lifetime. Each request for its sandbox reports the damage.
+    fn read_lifetime(&self, stored: &StoredSandbox) -> Option<Lifetime> {
+        let record = SandboxRecord::open(&self.host.store, stored).ok()??;
+        let is_awake = record.asleep_since_ms.is_none();
+        (record.lifetime).filter(|lifetime| is_awake || lifetime.on_expiry == OnExpiry::Remove)
+    }
+
+    /// `passed` is the pause before the listing, or `None` after an outage.
+    fn expire_due(&mut self, sightings: &[Sighting], passed: Option<Duration>) {
+        while let Some(ended) = self.expiries.try_join_next() {
+            if let Ok(Some(failed)) = ended {
+                self.watch.note_failure(&failed);
+            }
+        }
+        if passed.is_none() {
+            self.watch.note_outage();
+        }
+        let passed = passed.unwrap_or_default();
+        for expired in self.watch.observe(sightings, passed, now_ms()) {
+            let (host, slots) = (self.host.clone(), self.slots.clone());
+            self.expiries.spawn(async move {
+                let _slot = slots.acquire().await;
+                let error = expire_sandbox(&host, &expired).await.err()?;
+                tracing::info!(sandbox = %expired.id, %error, "an expired sandbox stays");
+                Some(expired)
+            });
+        }
+    }
+}
+
+/// Asks this host's own API, which finds the sandbox's host, whatever the release of that is.
+async fn expire_sandbox(host: &Host, expired: &Sighting) -> Result<(), String> {
+    let confirmed = confirm_expiry(host, expired).await;
+    let Some(record) = confirmed.map_err(|e| e.message)? else {
+        return Ok(());
+    };
+    let api = HostClient::on_socket(&host.config.socket).with_header(ACTOR, OWN_ACTOR);
+    let (id, name, lifetime) = (expired.id.to_string(), &record.name, expired.lifetime);
+    let known = host.sandboxes.get(expired.id);
+    let labels = known.map_or_else(|| record.labels.clone(), |sandbox| sandbox.labels());
+    let done = match lifetime.on_expiry {
+        OnExpiry::Sleep => api.ask(&calls::put_to_sleep(&id)).await.map(drop),
+        OnExpiry::Remove => api.ask(&calls::remove_sandbox(&id, true)).await,
+    };
+    let note = |event: NewEvent| {
+        let event = (event.about(name, expired.id).labelled(labels))
+            .with("ttl_s", lifetime.ttl_s)
+            .with("on_expiry", lifetime.on_expiry.name());
+        let occasion = format!("{id} {} {}", expired.epoch, lifetime.renewed_ms);
+        host.events.note(event.once_for(occasion));
+    };
+    match done {
+        Ok(()) => {
+            let message = format!("the time to live of sandbox {name} has ended");
+            note(NewEvent::new("sandbox.timed_out", message));
+            Ok(())
+        }
+        // A stopped sandbox takes nothing from a host, and needs no sleep.
+        Err(ClientError::Api { error, .. })
+            if error.reason == Some(ErrorReason::Dead) && lifetime.on_expiry == OnExpiry::Sleep =>
+        {
+            Ok(())
+        }
+        Err(e) => {
+            if !matches!(e.kind(), ErrorKind::Unavailable | ErrorKind::NotFound) {
+                let message = format!("sandbox {name} stays, although its time to live has ended");
+                note(NewEvent::new("sandbox.overdue", message).with("error", &e));
+            }
+            Err(e.to_string())
+        }
+    }
+}

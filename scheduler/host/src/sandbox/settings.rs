@@ -1,0 +1,62 @@
+//! The settings of a sandbox that any host or operator can change in the store, as this host has
+//! last read them. The registry and `pause.rs` report each reading.
+
+use tidepool_proto::api::Lifetime;
+use tidepool_proto::labels::Labels;
+use tidepool_store_client::SandboxRecord as StoredSandbox;
+use tidepool_store_client::operator::retention::read_labels;
+
+use crate::sandbox::Sandbox;
+use crate::sandbox::record::SandboxRecord;
+
+/// Each value comes with the store's counter at its reading, so that a late reading undoes nothing.
+pub(super) struct Settings {
+    lifetime: (u64, Option<Lifetime>),
+    retention_labels: (u64, Labels),
+}
+
+impl Settings {
+    pub(super) fn new(record: &SandboxRecord) -> Self {
+        Self {
+            lifetime: (0, record.lifetime),
+            retention_labels: (0, Labels::new()),
+        }
+    }
+}
+
+impl Sandbox {
+    /// Notes a version of its record.
+    pub(crate) fn learn_record(&self, version: u64, record: &SandboxRecord) {
+        self.sleep.learn(version, record.asleep_since_ms);
+        let known = &mut self.settings.lock().lifetime;
+        if known.0 <= version {
+            *known = (version, record.lifetime);
+        }
+    }
+
+    /// Notes the labels that an operator has given it.
+    pub(crate) fn learn_labels(&self, stored: &StoredSandbox) {
+        let known = &mut self.settings.lock().retention_labels;
+        // Retention reports damaged labels.
+        if known.0 <= stored.changes
+            && let Ok(labels) = read_labels(stored)
+        {
+            *known = (stored.changes, labels);
+        }
+    }
+
+    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
+        self.settings.lock().lifetime.1
+    }
+
+    pub(crate) fn retention_labels(&self) -> Labels {
+        self.settings.lock().retention_labels.1.clone()
+    }
+
+    /// Returns all its labels. Those of an operator come before those of its creation.
+    pub(crate) fn labels(&self) -> Labels {
+        let mut labels = self.record.labels.clone();
+        labels.extend(self.retention_labels());
+        labels
+    }
+}

@@ -16,6 +16,10 @@ pub fn check_ext4(upper_dir: &Path) -> Result<(), String> {
     let dev = fs::metadata(upper_dir)
         .map_err(|e| format!("cannot read {}: {e}", upper_dir.display()))?
         .dev();
+    // The mount table grows with the number of sandboxes, so only a refusal reads it.
+    if is_device_of_ext4(dev) {
+        return Ok(());
+    }
     let mounts = fs::read("/proc/self/mountinfo")
         .map_err(|e| format!("cannot read /proc/self/mountinfo: {e}"))?;
     match find_filesystem(&mounts, dev).as_deref() {
@@ -29,6 +33,13 @@ pub fn check_ext4(upper_dir: &Path) -> Result<(), String> {
             upper_dir.display()
         )),
     }
+}
+
+/// Returns whether the driver of ext4 lists a block device among those that it has mounted.
+fn is_device_of_ext4(dev: u64) -> bool {
+    let link = format!("/sys/dev/block/{}:{}", libc::major(dev), libc::minor(dev));
+    let device = fs::read_link(link).unwrap_or_default();
+    (device.file_name()).is_some_and(|name| Path::new("/sys/fs/ext4").join(name).exists())
 }
 
 /// Finds the file system type of a device in a mount table.

@@ -69,7 +69,7 @@ impl Reconciler {
         let mut steps = Vec::new();
         for (id, assignment) in membership.list_assignments() {
             let known = self.host.sandboxes.get(id);
-            let runs_here = known.is_some_and(|s| s.state() != SandboxState::Dead);
+            let runs_here = known.is_some_and(|s| s.noted_state() != SandboxState::Dead);
             if let Some(step) = choose_step(membership.id, &assignment, runs_here)
                 && !membership.is_busy(id)
                 && !self.waits_for_memory(id, &assignment)

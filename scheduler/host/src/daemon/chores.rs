@@ -13,7 +13,7 @@ use crate::host::Host;
 use crate::operations::deaths::keep_retrying_comebacks;
 use crate::state::freed_memory::return_freed_memory;
 
-/// How often the free disk space is shared anew.
+/// How often the free disk space is shared anew, if it is short or the disks are few.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts the loops.
@@ -36,7 +36,8 @@ async fn keep_sharing_disk_space(host: Arc<Host>) {
     let mut has_warned = false;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if let Err(e) = host.share_disk_space().await
+        if host.disks.space.is_share_due()
+            && let Err(e) = host.share_disk_space().await
             && !std::mem::replace(&mut has_warned, true)
         {
             tracing::warn!(

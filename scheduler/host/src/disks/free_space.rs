@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::fs::statvfs;
@@ -28,9 +29,18 @@ const STORE_SHARE: u64 = 16;
 const SMALL_SHARE: u64 = 8;
 /// A promise of at most a sixty-fourth of the kept space is small.
 const SMALL_PROMISE: u64 = 64;
-/// Free space and disks are read again if the free space changed by more than this meanwhile.
+/// Free space and disks are read again if the free space changed by more than this meanwhile, and
+/// by more than this part of the space beyond twice the kept one.
 const STEADY_BYTES: u64 = 1 << 20;
+const STEADY_PART: u64 = 256;
 const READ_TRIES: usize = 8;
+/// Unless space is short, a division holds one share back for each so many disks.
+const DISKS_PER_SPARE_SHARE: usize = 8;
+/// Unless space is short, a division lasts so long for each disk, up to the longest time.
+const DIVISION_TIME_PER_DISK: Duration = Duration::from_millis(25);
+const LONGEST_DIVISION_TIME: Duration = Duration::from_secs(10);
+/// A division ends early once this part of its free space is gone: a sixteenth.
+const DIVISION_DROP: u64 = 16;
 
 /// The free space of one file system.
 #[derive(Debug)]
@@ -39,10 +49,39 @@ pub struct DiskSpace {
     /// Bytes that sandboxes leave to the store.
     kept: u64,
     promised: Mutex<Promised>,
-    /// The disks of the last [`Self::share`]. Locked while rooms are read and set.
-    disks: Mutex<Vec<Disk>>,
+    /// Locked while rooms are read and set.
+    division: Mutex<Division>,
+    /// The end of the last division, and the free bytes below which it ends sooner.
+    term: Mutex<Option<(Instant, u64)>>,
     /// The bytes that those disks had taken, and that the host's disk did not have yet.
     unwritten: AtomicU64,
+}
+
+/// The result of the last [`DiskSpace::share`].
+#[derive(Debug, Default)]
+struct Division {
+    disks: Vec<Disk>,
+    /// The disks that [`DiskSpace::admit`] has added since.
+    admitted: Vec<Disk>,
+    spare: SpareRoom,
+}
+
+/// The free space that is in the room of no disk.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct SpareRoom {
+    bytes: u64,
+    /// The most that one new disk gets. Without it, a disk gets its whole limit or nothing.
+    share: Option<u64>,
+}
+
+impl SpareRoom {
+    /// Returns the room of a new disk with `(used, limit)` bytes, or `None` if others must yield.
+    fn take(&mut self, (used, limit): (u64, u64)) -> Option<u64> {
+        let size = self.share.map_or(limit, |share| share.min(limit));
+        let room = size.checked_sub(used)?;
+        self.bytes = self.bytes.checked_sub(size)?;
+        Some(room)
+    }
 }
 
 /// The bytes of live [`Promise`]s, whether they are written yet or not.
@@ -88,7 +127,8 @@ impl DiskSpace {
             dir: dir.to_owned(),
             kept,
             promised: Mutex::default(),
-            disks: Mutex::default(),
+            division: Mutex::default(),
+            term: Mutex::default(),
             unwritten: AtomicU64::new(0),
         }
     }
@@ -141,7 +181,10 @@ impl DiskSpace {
         let mut free = self.read_free_bytes()?;
         // Reserved space stays free on the host, so it would be promised to any number of forks.
         if !self.is_small(reserved) {
-            let disks = self.disks.lock().clone();
+            let disks = {
+                let division = self.division.lock();
+                [division.disks.as_slice(), &division.admitted].concat()
+            };
             let usages = disks.iter().filter_map(read_usage);
             free = free.saturating_sub(usages.map(|usage| usage.count_unwritten()).sum());
         }
@@ -199,7 +242,8 @@ impl DiskSpace {
                 .filter_map(|disk| Some((disk, read_usage(disk)?)));
             let usages = usages.collect();
             let free = self.read_free_bytes()?;
-            if free.abs_diff(before) <= STEADY_BYTES || tries == READ_TRIES {
+            let steady = STEADY_BYTES.max(free.saturating_sub(2 * self.kept) / STEADY_PART);
+            if free.abs_diff(before) <= steady || tries == READ_TRIES {
                 return Ok((free, usages));
             }
             before = free;
@@ -207,12 +251,40 @@ impl DiskSpace {
         }
     }
 
+    /// Returns whether the last division is too old, or the free space has dropped since.
+    pub(crate) fn is_share_due(&self) -> bool {
+        let Some((end, least_free)) = *self.term.lock() else {
+            return true;
+        };
+        let free = self.read_free_bytes().unwrap_or(0);
+        Instant::now() >= end || free.saturating_sub(self.promised.lock().total()) < least_free
+    }
+
+    /// Gives a new disk its room from the space that the last division has held back. It reads no
+    /// other disk. Returns false if the caller has to [`Self::share`] instead. Blocks.
+    pub(crate) fn admit(&self, disk: Disk) -> bool {
+        let mut division = self.division.lock();
+        let usage = read_usage(&disk).filter(|_| !self.is_share_due());
+        let Some(room) = usage.and_then(|usage| division.spare.take(usage.count_charge())) else {
+            return false;
+        };
+        let is_set = disk.set_room(room / BLOCK * BLOCK).is_ok();
+        division.admitted.push(disk);
+        is_set
+    }
+
     /// Gives each sandbox's disk room up to its limit, or a fair share if there is less.
     pub fn share(&self, disks: &[Disk]) -> Result<()> {
-        let mut known = self.disks.lock();
-        disks.clone_into(&mut known);
-        let (free, shared) = self.read_together(disks)?;
+        let mut division = self.division.lock();
+        // The caller's list may be older than an admission.
+        let mut disks = [disks, &std::mem::take(&mut division.admitted)].concat();
+        disks.sort_unstable_by(|a, b| a.root().as_os_str().cmp(b.root().as_os_str()));
+        disks.dedup_by(|a, b| a.root().as_os_str() == b.root().as_os_str());
+        disks.clone_into(&mut division.disks);
+        let (free, shared) = self.read_together(&disks)?;
         let promised = self.promised.lock().total();
+        let is_short = free / 2 < self.kept;
+        let unpromised = free.saturating_sub(promised);
         let unwritten = shared.iter().map(|(_, usage)| usage.count_unwritten());
         let unwritten = unwritten.sum();
         self.unwritten.store(unwritten, Relaxed);
@@ -220,7 +292,16 @@ impl DiskSpace {
         let uses = shared.iter().map(|(_, usage)| usage.count_charge());
         let uses: Vec<(u64, u64)> = uses.collect();
         let free = free.saturating_sub(taken);
-        let rooms = divide_room(free, self.kept / SMALL_SHARE, &uses);
+        let spares = if is_short {
+            0
+        } else {
+            uses.len() / DISKS_PER_SPARE_SHARE
+        };
+        let (rooms, spare) = divide_with_spares(free, self.kept / SMALL_SHARE, &uses, spares);
+        division.spare = spare;
+        let time = (DIVISION_TIME_PER_DISK * uses.len() as u32).min(LONGEST_DIVISION_TIME);
+        let least_free = unpromised.saturating_sub(free / DIVISION_DROP);
+        *self.term.lock() = (!is_short).then(|| (Instant::now() + time, least_free));
         // Deleted files keep their space on the host until a trim. Trim sooner if space is short.
         let trim_above = (free / 4).clamp(LEAST_TRIM_BYTES, TRIM_BYTES);
         let mut changes: Vec<_> = shared.iter().zip(rooms).collect();
@@ -270,6 +351,20 @@ fn adjust_disk(disk: &Disk, usage: &DiskUsage, room: u64, trim_above: u64) -> st
         disk.trim()?;
     }
     Ok(())
+}
+
+/// As [`divide_room`], but holds the shares of so many `spares` back for new disks.
+fn divide_with_spares(
+    free: u64,
+    small: u64,
+    disks: &[(u64, u64)],
+    spares: usize,
+) -> (Vec<u64>, SpareRoom) {
+    let all = [disks, &vec![(0, u64::MAX); spares]].concat();
+    let mut rooms = divide_room(free, small, &all);
+    let share = rooms.drain(disks.len()..).min();
+    let bytes = free.saturating_sub(rooms.iter().sum());
+    (rooms, SpareRoom { bytes, share })
 }
 
 /// Divides free space among disks of which each has `(used, limit)` bytes. Returns the room of
@@ -380,6 +475,20 @@ mod tests {
             [0, 25, 35]
         );
         assert_eq!(divide_room(0, 0, &[(5, 4)]), [0]);
+    }
+
+    #[test]
+    fn new_disks_get_the_shares_that_were_held_back_and_no_more() {
+        let (rooms, mut spare) = divide_with_spares(1000, 0, &[(0, 500); 8], 2);
+        assert_eq!(rooms, [100; 8]);
+        assert_eq!(spare.take((101, 500)), None, "it is beyond its share");
+        assert_eq!(spare.take((30, 500)), Some(70));
+        assert_eq!(spare.take((0, 60)), Some(60));
+        assert_eq!(spare.take((0, 500)), None);
+        // Without spare shares, only space that no other disk wants is left.
+        let (rooms, mut spare) = divide_with_spares(1000, 0, &[(0, 400)], 0);
+        assert_eq!(rooms, [400]);
+        assert_eq!([(); 2].map(|()| spare.take((0, 400))), [Some(400), None]);
     }
 
     #[test]

@@ -101,7 +101,11 @@ impl Host {
     pub(crate) async fn publish_running(&self, sandbox: &Sandbox, state: &TurnState) {
         sandbox.finish_start(state);
         self.comebacks.remove(sandbox.id);
-        if let Err(e) = self.share_disk_space().await {
+        let (space, disk) = (self.disks.space.clone(), sandbox.dir.disk());
+        let admitted = tokio::task::spawn_blocking(move || space.admit(disk)).await;
+        if !admitted.unwrap_or(false)
+            && let Err(e) = self.share_disk_space().await
+        {
             tracing::debug!(error = %e, "cannot share the disk space yet");
         }
     }
@@ -110,7 +114,7 @@ impl Host {
     pub(crate) async fn share_disk_space(&self) -> Result<()> {
         let mut sandboxes = self.sandboxes.list_on_disk()?;
         // A start needs room for the overlay's directories, also on a full disk.
-        sandboxes.retain(|s| s.state() != SandboxState::Starting);
+        sandboxes.retain(|s| s.noted_state() != SandboxState::Starting);
         let mut disks = self.disks.list_builds();
         disks.extend(sandboxes.iter().map(|s| s.dir.disk()));
         let space = self.disks.space.clone();

@@ -50,6 +50,12 @@ impl Sandbox {
         self.look().life.state()
     }
 
+    /// As [`Self::state`], for loops over all sandboxes. It does not ask the kernel about init, so
+    /// it shows a death only once the `DeathWatch` has reported that.
+    pub(crate) fn noted_state(&self) -> SandboxState {
+        self.public.lock().life.state()
+    }
+
     pub(crate) fn is_asleep(&self) -> bool {
         self.sleep.since_ms().is_some() && self.state() == SandboxState::Dead
     }

@@ -5,6 +5,7 @@
 //!
 //! `Resources`, the back ends and `SandboxFreezer` use [`Cgroups`].
 
+use super::cpu_counter::CpuCounter;
 use crate::config::TotalLimits;
 use crate::error::{Context, Result, SandboxError};
 use crate::mount_table::read_mount_table;
@@ -198,10 +199,13 @@ impl Cgroups {
 
     /// Reads how long the processes of a cgroup have run. An absent cgroup never ran.
     pub(crate) fn read_processor_time(&self, cgroup: &str) -> Duration {
-        let read = |file, label| self.read_number(cgroup, file, label);
-        let v1 = read("cpuacct.usage", "").map(Duration::from_nanos);
-        let v2 = || read("cpu.stat", "usage_usec ").map(Duration::from_micros);
-        v1.or_else(v2).unwrap_or_default()
+        let counter = self.open_cpu_counter(cgroup);
+        counter.and_then(|open| open.read()).unwrap_or_default()
+    }
+
+    /// Returns `None` for an absent cgroup.
+    pub(crate) fn open_cpu_counter(&self, cgroup: &str) -> Option<CpuCounter> {
+        CpuCounter::open(self.mounts.iter().map(|mount| mount.join(cgroup)))
     }
 
     /// Reads the number after `label` in a file of any hierarchy.

@@ -4,6 +4,8 @@
 //! `docs/design/35-processor-shares.md`.
 
 use super::Resources;
+use super::cgroup::Cgroups;
+use super::cpu_counter::CpuCounter;
 use crate::config::SandboxName;
 use crate::error::Result;
 use std::collections::BTreeMap;
@@ -29,6 +31,7 @@ pub struct ProcessorShares {
 #[derive(Default)]
 struct Share {
     cgroup: String,
+    counter: Option<CpuCounter>,
     /// The cgroup's processor time at the last update.
     used: Duration,
     /// The processor time that it used beyond its `FREE_PART`. Idle time reduces it.
@@ -54,8 +57,8 @@ impl ProcessorShares {
             let Some(mut share) = known.remove(&name).or_else(|| self.load_share(&name)) else {
                 continue;
             };
-            if let Some(weight) =
-                share.count_use(cgroups.read_processor_time(&share.cgroup), elapsed)
+            let used = share.read_use(cgroups);
+            if let Some(weight) = share.count_use(used, elapsed)
                 && let Err(e) = cgroups.set_weight(&share.cgroup, weight)
             {
                 tracing::debug!(sandbox = %name, error = %e, "cannot set a processor weight");
@@ -76,6 +79,16 @@ impl ProcessorShares {
 }
 
 impl Share {
+    /// Reads the cgroup's total processor time. A restore replaces the cgroup and its counter.
+    fn read_use(&mut self, cgroups: &Cgroups) -> Duration {
+        let used = self.counter.as_ref().and_then(CpuCounter::read);
+        let reopen = || {
+            self.counter = cgroups.open_cpu_counter(&self.cgroup);
+            self.counter.as_ref()?.read()
+        };
+        used.or_else(reopen).unwrap_or_default()
+    }
+
     /// Takes the cgroup's total processor time and returns the weight to set.
     /// `None` keeps the weight: the sandbox had no excess and has not run since.
     fn count_use(&mut self, used: Duration, elapsed: Duration) -> Option<u32> {

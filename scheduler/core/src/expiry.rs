@@ -1,5 +1,5 @@
 //! Decides when a sandbox has outlived its time to live. One host of a domain drives an
-//! [`ExpiryWatch`] with its listings of the store. See `docs/design/88-lifetimes.md`.
+//! [`ExpiryWatch`] with its listings of the store. See `docs/design/89-lifetimes.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

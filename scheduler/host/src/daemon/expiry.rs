@@ -1,5 +1,5 @@
 //! Puts sandboxes to sleep or removes them at the end of their time to live. `chores.rs` starts the
-//! loop on each host, but only one host of a domain watches. See `docs/design/88-lifetimes.md`.
+//! loop on each host, but only one host of a domain watches. See `docs/design/89-lifetimes.md`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

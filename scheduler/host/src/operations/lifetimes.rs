@@ -1,5 +1,5 @@
 //! The time to live in the record of a sandbox. Any host renews it, and `daemon/expiry.rs` ends
-//! it. See `docs/design/88-lifetimes.md`.
+//! it. See `docs/design/89-lifetimes.md`.
 
 use tidepool_proto::api::{CreateSandbox, Lifetime, OnExpiry, RenewSandbox, Renewal};
 use tidepool_proto::{ErrorKind, SandboxId};

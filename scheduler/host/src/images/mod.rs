@@ -135,7 +135,7 @@ impl Images {
         }
         let mut missing = describe_missing(name);
         if !is_registry_name(name) {
-            missing.message += ", and a name with a tag is pulled";
+            missing.message += "; to pull an image, give its name a tag";
             return Err(missing);
         }
         let request = PullImage {

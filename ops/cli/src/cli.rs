@@ -156,7 +156,7 @@ pub(crate) enum Command {
     /// Store secrets, which sandboxes use without seeing them
     #[command(subcommand, arg_required_else_help = true, after_help = help::SECRET_AFTER)]
     Secret(SecretCommand),
-    /// List the writes of a sandbox to the outside, and decide about doubtful ones
+    /// List a sandbox's writes to the outside, and decide about the writes that are in doubt
     #[command(subcommand, arg_required_else_help = true, after_help = help::WRITE_AFTER)]
     Write(WriteCommand),
     /// Begin, commit and abort transactions of a sandbox

@@ -59,8 +59,8 @@ pub struct LimitOptions {
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub sandbox_memory: Option<u64>,
 
-    /// Memory of all sandboxes together; beyond it, some move or wait [default: 7/8 of the memory,
-    /// less --dump-memory]
+    /// Memory of all sandboxes together. Above this limit, some sandboxes move to other hosts or
+    /// wait [default: 7/8 of the memory, less --dump-memory]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub total_memory: Option<u64>,
 

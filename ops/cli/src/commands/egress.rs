@@ -16,20 +16,20 @@ use crate::ui::{Ui, fields};
 pub(crate) enum EgressCommand {
     /// Show the rules of a sandbox
     Show(SandboxArg),
-    /// Allow further destinations
+    /// Allow more destinations
     Allow(DestinationArgs),
-    /// Take back allowed destinations, and close their connections
+    /// Remove allowed destinations, and close the connections to them
     Revoke(DestinationArgs),
-    /// Replace the rules that the options name, and keep the others
+    /// Replace the rules that the options name, and keep all other rules
     Set {
         #[command(flatten)]
         sandbox: SandboxArg,
         #[command(flatten)]
         options: EgressOptions,
-        /// End --report-only
+        /// Turn --report-only off, so that the rules block again
         #[arg(long, conflicts_with = "report_only")]
         enforce: bool,
-        /// Take back all secrets
+        /// Remove all secrets from the sandbox
         #[arg(long, conflicts_with = "secret")]
         no_secrets: bool,
     },
@@ -46,36 +46,40 @@ pub(crate) struct DestinationArgs {
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct EgressOptions {
-    /// Reach only this name, *.name, address or range, with an optional :PORT; repeatable
+    /// Allow connections to this name, *.name, address or range, with an optional :PORT. All other
+    /// destinations are blocked; repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     allow: Vec<String>,
-    /// Report the destinations that --allow does not name, and let them pass
+    /// Do not block the destinations that --allow does not name, but report them
     #[arg(long)]
     report_only: bool,
-    /// Secret that it may use; commands have its placeholder in $NAME; repeatable
+    /// Let the sandbox use this secret. Commands see only a placeholder, in the variable $NAME;
+    /// repeatable
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     secret: Vec<String>,
-    /// The treatment of requests that change something outside
+    /// What to do with writes, which are requests that change something outside the sandbox
     #[arg(long, value_enum, value_name = "MODE")]
     writes: Option<WritesOption>,
-    /// Endpoint whose POSTs are no writes; * stands for any part of one segment; repeatable
+    /// Treat POST requests to this endpoint as reads, not as writes. A * stands for any part of one
+    /// path segment; repeatable
     #[arg(long, value_name = "HOST/PATH")]
     read: Vec<String>,
     /// Endpoint whose writes are safe to send twice, or @models for the calls of model APIs; repeatable
     #[arg(long, value_name = "HOST/PATH")]
     repeatable: Vec<String>,
-    /// Destination whose TLS the host never opens, as for pinned certificates; repeatable
+    /// Never decrypt connections to this destination, for programs that pin certificates;
+    /// repeatable
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     opaque: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
 pub(crate) enum WritesOption {
-    /// Send them unrecorded; a recovery may repeat them
+    /// Send writes without recording them; a restored sandbox may send a write again
     Allow,
-    /// Record them, so that no recovery sends one again
+    /// Record writes, so that a restored sandbox sends no write twice
     Once,
-    /// Refuse them
+    /// Refuse all writes
     Reject,
 }
 

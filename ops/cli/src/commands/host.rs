@@ -57,14 +57,15 @@ pub(crate) enum HostCommand {
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
         uses: u32,
     },
-    /// Close a host to new sandboxes, and move all that fit other hosts
+    /// Move the sandboxes of a host to other hosts, and let the host take no new sandboxes
     Drain {
         /// Name of the host, or the start of its id
         host: String,
         /// Let the host take sandboxes again
         #[arg(long)]
         undo: bool,
-        /// Only print the moves, and warn of sandboxes that would stay or lose their processes
+        /// Change nothing; print the moves, and warn of sandboxes that would stay or lose their
+        /// processes
         #[arg(long, conflicts_with = "undo")]
         dry_run: bool,
     },
@@ -77,7 +78,7 @@ pub(crate) enum HostCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         deadline: Duration,
     },
-    /// Move sandboxes from full hosts to emptier ones
+    /// Move sandboxes from full hosts to hosts with more free memory
     Rebalance {
         /// Only print the moves
         #[arg(long)]

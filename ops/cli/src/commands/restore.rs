@@ -75,10 +75,10 @@ pub(crate) struct ForkArgs {
     /// `container` or `vm`. If this differs from the parent's isolation, you must add --files-only
     #[arg(long, value_name = "KIND", conflicts_with = "count")]
     isolation: Option<Isolation>,
-    /// Start it on this host [default: that of its parent, while that has free memory]
+    /// Start the fork on this host [default: the parent's host, if that host has free memory]
     #[arg(long, value_name = "HOST", value_parser = parse_not_empty, conflicts_with = "count")]
     host: Option<String>,
-    /// The treatment of the fork's writes to the outside [default: that of its parent]
+    /// What to do with the fork's writes to the outside [default: the parent's setting]
     #[arg(long, value_enum, value_name = "MODE")]
     writes: Option<WritesOption>,
     /// Checkpoint id, a unique prefix of it, or @N for turn N [default: the current state]

@@ -184,7 +184,8 @@ pub(crate) struct SandboxOptions {
     /// the host's `sleep-after`]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     sleep_after: Option<u32>,
-    /// Start it on this host, by its name or the start of its id [default: one with free memory]
+    /// Start the sandbox on this host, given by its name or the start of its id [default: a host
+    /// with free memory]
     #[arg(long, value_name = "HOST", value_parser = parse_not_empty)]
     host: Option<String>,
     /// If no host has free memory, wait up to this time, such as 5m [default: fail at once]

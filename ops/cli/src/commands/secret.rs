@@ -18,12 +18,13 @@ const MAX_READ_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretCommand {
-    /// Store or replace a secret; its value comes from stdin
+    /// Store or replace a secret; the value is read from stdin
     Set {
-        /// Name of the secret, and of the variable with its placeholder
+        /// Name of the secret. The variable that holds its placeholder has the same name
         #[arg(value_parser = parse_not_empty)]
         name: String,
-        /// Name, *.name or address that may get the value, with an optional :PORT; repeatable
+        /// Server that may get the value: a name, *.name or address, with an optional :PORT;
+        /// repeatable
         #[arg(long, value_name = "HOST", required = true, value_delimiter = ',')]
         host: Vec<String>,
     },

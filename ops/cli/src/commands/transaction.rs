@@ -14,11 +14,11 @@ use crate::ui::Ui;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TransactionCommand {
-    /// Take a checkpoint that an abort returns to
+    /// Begin a transaction, with a checkpoint to which an abort returns
     Begin {
         #[command(flatten)]
         sandbox: SandboxArg,
-        /// The treatment of writes until the end
+        /// What to do with the sandbox's writes until the transaction ends
         #[arg(long, value_enum, value_name = "MODE", default_value_t)]
         writes: WritesOption,
         #[command(flatten)]
@@ -26,7 +26,7 @@ pub(crate) enum TransactionCommand {
     },
     /// Send the deferred writes in order, and keep the sandbox's state
     Commit(SandboxArg),
-    /// Roll the sandbox back, drop the deferred writes, and list those that have left
+    /// Roll the sandbox back, drop the deferred writes, and list the writes that were already sent
     Abort(SandboxArg),
     /// Show the newest transaction with its writes
     Show(SandboxArg),
@@ -34,12 +34,12 @@ pub(crate) enum TransactionCommand {
 
 #[derive(Debug, Clone, Copy, Default, ValueEnum)]
 pub(crate) enum WritesOption {
-    /// Send them
+    /// Send writes at once
     #[default]
     Allow,
-    /// Refuse them
+    /// Refuse all writes
     Reject,
-    /// Respond with 202, and send them at the commit
+    /// Answer each write with status 202, and send the writes at the commit
     Defer,
 }
 

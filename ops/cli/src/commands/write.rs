@@ -16,17 +16,18 @@ const MAX_WARNINGS: usize = 20;
 pub(crate) enum WriteCommand {
     /// List the recorded writes of a sandbox
     List(SandboxArg),
-    /// Decide about writes that hold others back, such as those that a restore has not undone
+    /// Decide what happens to a write that blocks later writes, for example because it is unknown
+    /// whether the write arrived
     Resolve {
         #[command(flatten)]
         sandbox: SandboxArg,
         /// Numbers of the writes
         #[arg(value_name = "N", required_unless_present = "all")]
         numbers: Vec<u64>,
-        /// All waiting, unknown and unseen writes
+        /// Decide about all writes in the states waiting, unknown and unseen
         #[arg(long, conflicts_with = "numbers")]
         all: bool,
-        /// The decision
+        /// What has become of the writes
         #[arg(long = "as", value_enum, value_name = "DECISION")]
         decision: Decision,
     },
@@ -34,9 +35,9 @@ pub(crate) enum WriteCommand {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Decision {
-    /// It may be sent again
+    /// The write may be sent again
     Repeat,
-    /// It took effect; an equal write is not sent
+    /// The service got the write, so a repeat of the write stays blocked
     Done,
 }
 

@@ -314,7 +314,11 @@ impl Images {
             import::import_with(&source, &root, &key, &options, &mut sink, &mut progress)
         });
         let imported = imported.await?;
-        imported.map_err(|e| HostError::from(e).context(format!("importing {}", request.source)))
+        imported.map_err(|e| match e {
+            // This error names the source itself.
+            import::ImageError::NotAnImage { .. } => e.into(),
+            _ => HostError::from(e).context(format!("importing {}", request.source)),
+        })
     }
 
     /// Returns the GC round for a sandbox's first commit.

@@ -93,9 +93,9 @@ pub struct LimitOptions {
 /// The files of images that a host fetches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ImageFetch {
-    /// Those that programs open, and the others in the background
+    /// Fetch the files that programs open first, and all other files in the background
     All,
-    /// Only those that programs open
+    /// Fetch only the files that programs open
     Used,
 }
 
@@ -537,7 +537,7 @@ pub struct Config {
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub keep_images: humantime::Duration,
 
-    /// The files of images that this host fetches.
+    /// Which files of an image this host fetches.
     #[arg(long, value_enum, value_name = "FILES", default_value_t = ImageFetch::All)]
     pub image_fetch: ImageFetch,
 

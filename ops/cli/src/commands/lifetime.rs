@@ -15,10 +15,11 @@ use crate::ui::Ui;
 pub(crate) struct RenewArgs {
     #[command(flatten)]
     sandbox: SandboxArg,
-    /// New time to live, such as 2h; 0s for none [default: the present one]
+    /// New time to live, such as 2h; 0s removes the time to live [default: unchanged]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     ttl: Option<u32>,
-    /// sleep, or remove to delete it with its checkpoints [default: the present action, or sleep]
+    /// What happens at the end: `sleep`, or `remove`, which deletes the sandbox with its
+    /// checkpoints [default: unchanged, else sleep]
     #[arg(long, value_name = "ACTION")]
     on_expiry: Option<OnExpiry>,
 }

@@ -61,7 +61,7 @@ pub(crate) enum SandboxCommand {
         #[command(flatten)]
         sandbox: SandboxArg,
     },
-    /// Begin the time to live of a sandbox anew, or change it
+    /// Restart the time to live of a sandbox, or change that time
     Renew(RenewArgs),
     /// Save a sandbox and end it; `tidepool restore` starts the sandbox again
     #[command(long_about = help::SANDBOX_STOP, after_help = help::SANDBOX_STOP_AFTER)]
@@ -191,13 +191,14 @@ pub(crate) struct SandboxOptions {
     /// If no host has free memory, wait up to this time, such as 5m [default: fail at once]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     wait: Option<u32>,
-    /// Time to live, such as 2h, which `tidepool sandbox renew` begins anew [default: none]
+    /// Time to live, such as 2h; `tidepool sandbox renew` restarts the time [default: none]
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     ttl: Option<u32>,
-    /// At the end of --ttl: sleep, or remove to delete it with its checkpoints [default: sleep]
+    /// What happens at the end of --ttl: `sleep`, or `remove`, which deletes the sandbox with its
+    /// checkpoints [default: sleep]
     #[arg(long, value_name = "ACTION", requires = "ttl")]
     on_expiry: Option<OnExpiry>,
-    /// Label by which lists, removals and events can select it; repeatable
+    /// Label by which lists, removals and events can select the sandbox; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
 }
@@ -290,7 +291,8 @@ pub(crate) struct RmArgs {
     #[arg(value_name = "SANDBOX", required_unless_present = "label")]
     #[arg(value_parser = parse_not_empty)]
     sandboxes: Vec<String>,
-    /// Remove the sandboxes with this label; if it is repeated, those with all these labels
+    /// Remove the sandboxes with this label. If you repeat the option, a sandbox must have all the
+    /// labels
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     #[arg(conflicts_with = "sandboxes")]
     label: Vec<(String, String)>,

@@ -28,7 +28,8 @@ export function hasFailed(turn: Turn): boolean {
   return turn.status !== null && describeStatus(turn) !== "exit 0";
 }
 
-/** Leaves out the shell around a script, which is the same in most turns. */
+/** Leaves out the shell and the quotes around a script, which are the same in most turns. */
 export function shortenCommand(command: string): string {
-  return reveal(command.replace(/^(?:\S*\/)?(?:ba)?sh -l?c /, ""));
+  const script = command.replace(/^(?:\S*\/)?(?:ba)?sh -l?c /, "");
+  return reveal(script === command ? command : script.replace(/^'([^']*)'$/, "$1"));
 }

@@ -11,6 +11,7 @@ use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
 use crate::cluster::mover::keep_moving_sandboxes;
 use crate::host::Host;
 use crate::operations::deaths::keep_retrying_comebacks;
+use crate::operations::lifecycle::keep_deleting_unfinished;
 use crate::state::freed_memory::return_freed_memory;
 
 /// How often the free disk space is shared anew, if it is short or the disks are few.
@@ -26,6 +27,7 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_expiring(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
     tokio::spawn(keep_retrying_comebacks(host.clone()));
+    tokio::spawn(keep_deleting_unfinished(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(keep_removing_layers(host.clone()));
     tokio::spawn(return_freed_memory());

@@ -42,6 +42,8 @@ pub struct Host {
     pub(crate) claims: Claims,
     /// Held, by team, during a change of its reservations.
     pub(crate) reserving: KeyedLocks,
+    /// Failed creations that a host without a cluster could not delete yet.
+    pub(crate) undeleted: parking_lot::Mutex<Vec<SandboxId>>,
     /// None if this host is alone.
     pub(crate) membership: Option<Arc<Membership>>,
 }
@@ -66,6 +68,7 @@ impl Host {
             launcher: Launcher::new(context.clone(), deaths),
             claims: Claims::new(context.store.client.clone(), membership.clone()),
             reserving: KeyedLocks::default(),
+            undeleted: Default::default(),
             membership,
             context,
         }

@@ -1,7 +1,9 @@
 //! Stop and removal of sandboxes. The API calls them; failed creations and forks end here too.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use tidepool_proto::TurnNo;
 use tidepool_scheduler_core::life_cycle::LifeEvent;
 
 use crate::clock::now_ms;
@@ -13,6 +15,7 @@ use crate::sandbox::{Sandbox, TurnState};
 
 /// The time in which the store has to note a stop.
 const MARK_TIME: Duration = Duration::from_secs(5);
+const DELETION_RETRY: Duration = Duration::from_secs(1);
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
@@ -115,11 +118,31 @@ pub(crate) async fn remove_sandbox(
 }
 
 /// Deletes a sandbox whose creation failed and was not reported. If that fails too, the cluster
-/// tries again; a host without one does so at its next start.
+/// tries again, or [`keep_deleting_unfinished`] on a host without a cluster.
 pub(crate) async fn discard_sandbox(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
     if let Err(e) = delete_sandbox(host, sandbox, state).await {
         let name = &sandbox.record.name;
         tracing::warn!(sandbox = %name, error = %e, "cannot delete unfinished sandbox");
+        if host.membership.is_none() {
+            host.undeleted.lock().push(sandbox.id);
+        }
+    }
+}
+
+/// Frees the names of failed creations, as long as the daemon lives. A full disk fails both the
+/// creation and its deletion.
+pub(crate) async fn keep_deleting_unfinished(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(DELETION_RETRY).await;
+        let undeleted = std::mem::take(&mut *host.undeleted.lock());
+        for sandbox in undeleted.iter().filter_map(|id| host.sandboxes.get(*id)) {
+            let mut state = sandbox.lock_turn_state().await;
+            // Its first turn may have arrived after all, and a user may have restored it.
+            let is_unused = state.turn == TurnNo(0) && state.running.is_none();
+            if is_unused && delete_sandbox(&host, &sandbox, &mut state).await.is_err() {
+                host.undeleted.lock().push(sandbox.id);
+            }
+        }
     }
 }
 

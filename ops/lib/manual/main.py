@@ -40,7 +40,8 @@ def list_files() -> list[str]:
 
 def build_binaries() -> Path:
     script = '. ops/lib.sh; claim_target_dir; cargo build --quiet --workspace "$@"'
-    targets = [f"--bin={name}" for name in BINARIES]
+    # A test target turns on the features of the tests' build, so the daemon is not compiled again.
+    targets = [*(f"--bin={name}" for name in BINARIES), "--test=trees"]
     subprocess.run(["bash", "-ec", script, "build", *targets], cwd=ROOT, check=True)
     return Path(os.environ["CARGO_TARGET_DIR"]) / "debug"
 

@@ -32,6 +32,7 @@ fn stop_warns_if_an_e2b_client_would_restore_the_sandbox() {
         let text = json!({"e2b_phase": phase}).to_string();
         let annotation = json!({"sandbox": "e2b12", "text": text, "version": 1});
         let server = Server::new([
+            ("/v1/sandboxes/e2b12/stop", Reply::json(json!({}))),
             ("/v1/sandboxes/e2b12", Reply::json(info)),
             (&path, Reply::json(annotation)),
         ]);

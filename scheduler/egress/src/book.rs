@@ -66,6 +66,15 @@ pub fn select_inherited(mut entries: Vec<Entry>, mark: &LedgerMark) -> Vec<Entry
     entries
 }
 
+/// A response that was replayed while commands ran.
+#[derive(Debug)]
+struct Replay {
+    /// Those of the commands that still run.
+    commands: Vec<String>,
+    /// No new write has left for its host since.
+    is_current: bool,
+}
+
 #[derive(Debug, Default)]
 pub struct Book {
     start: Start,
@@ -80,6 +89,7 @@ pub struct Book {
     succeeded: BTreeSet<String>,
     /// The commands that a restore has set going, and for which no request may wait yet.
     resumed: Vec<String>,
+    replays: BTreeMap<u64, Replay>,
     /// The entries whose disputes the store lacks.
     unsaved: BTreeSet<u64>,
 }
@@ -91,7 +101,7 @@ impl Book {
         for mut entry in entries {
             let number = entry.info.number;
             match start.mark.find_guard(&entry) {
-                _ if entry.info.state == WriteState::NotSent => {}
+                _ if entry.info.state == WriteState::NotSent || entry.was_denied() => {}
                 Some(_) if entry.delivered_in == start.epoch => sent_here.push(number),
                 guard => book.unseen.extend(guard.map(|guard| (number, guard))),
             }
@@ -215,9 +225,22 @@ impl Book {
             self.guards().judge(&new)
         };
         match verdict {
-            Verdict::Replay(number) => Ok(Admission::Replay(self.reopen_entry(number))),
+            Verdict::Replay(number) => {
+                if new.info.state != WriteState::Opaque && !new.info.commands.is_empty() {
+                    let replay = Replay {
+                        commands: new.info.commands,
+                        is_current: true,
+                    };
+                    self.replays.insert(number, replay);
+                }
+                Ok(Admission::Replay(self.reopen_entry(number)))
+            }
             Verdict::Send(outdated) => {
                 self.check_limits(&new)?;
+                for (number, replay) in &mut self.replays {
+                    let old = self.entries.get(number);
+                    replay.is_current &= old.is_some_and(|old| old.info.host != new.info.host);
+                }
                 for number in outdated {
                     self.unseen.entry(number).and_modify(|g| g.replays = false);
                 }
@@ -309,6 +332,7 @@ impl Book {
     /// Settles and returns the unseen writes whose commands have all succeeded without them.
     pub(crate) fn end_command(&mut self, key: &str, has_succeeded: bool) -> Vec<WriteInfo> {
         self.resumed.clear();
+        self.end_replays(key, has_succeeded);
         let unseen = self.guards().list_undecided();
         let own = unseen.filter(|(old, _)| old.info.commands.iter().any(|own| own == key));
         let mut own = Vec::from_iter(own);
@@ -327,6 +351,52 @@ impl Book {
         let guards = settled.iter().map(|info| (info.number, Guard::SETTLED));
         self.unseen.extend(guards);
         settled
+    }
+
+    /// A command that fails halfway through a repetition will be tried again from its start. So the
+    /// writes that it has repeated are unseen again, like those that it has not reached.
+    fn end_replays(&mut self, key: &str, has_succeeded: bool) {
+        let mut ended = Vec::new();
+        self.replays.retain(|number, replay| {
+            replay.commands.retain(|command| command != key);
+            ended.extend((replay.commands.is_empty()).then_some((*number, replay.is_current)));
+            !replay.commands.is_empty()
+        });
+        if has_succeeded || ended.is_empty() {
+            return;
+        }
+        let endpoints = Endpoints::survey(self.entries.values());
+        let expected = self.guards().list_undecided();
+        let unreached =
+            expected.filter(|(old, guard)| guard.is_wide && !endpoints.is_background(&old.info));
+        let unfinished = BTreeSet::from_iter(unreached.map(|(old, _)| &old.info.commands));
+        ended.retain(|(number, _)| {
+            self.entries.get(number).is_some_and(|old| {
+                unfinished.contains(&old.info.commands)
+                    && !old.was_deferred
+                    && !endpoints.is_background(&old.info)
+            })
+        });
+        for (number, is_current) in ended {
+            let guard = if is_current {
+                Guard::CUT
+            } else {
+                Guard::SETTLED
+            };
+            self.unseen.entry(number).or_insert(guard);
+        }
+    }
+
+    /// Finds a later write with other content to the path of an entry, which may have undone it.
+    pub(crate) fn find_overwrite(&self, number: u64) -> Option<u64> {
+        let first = self.entries.get(&number)?;
+        let later = self.unseen.range(number + 1..);
+        let same = later.map(|(n, _)| &self.entries[n]).find(|later| {
+            let (a, b) = (&first.info, &later.info);
+            let replaces = a.method != "POST" || b.method != "POST";
+            replaces && (&a.host, &a.path) == (&b.host, &b.path) && !first.is_equal(later)
+        });
+        same.map(|later| later.info.number)
     }
 
     pub(crate) fn take_mark(&mut self) -> LedgerMark {

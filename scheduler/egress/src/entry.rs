@@ -20,6 +20,8 @@ pub struct Entry {
     pub(crate) fingerprint: String,
     /// `None` in an entry of release 0.4.
     pub(crate) content: Option<Content>,
+    /// A hash of the credentials, which make no two writes differ. Empty in an entry of 0.4.
+    pub(crate) credentials: String,
     pub(crate) has_response: bool,
     /// Its client got the status 202 from the proxy, and its attachment is the request.
     pub(crate) was_deferred: bool,
@@ -55,13 +57,20 @@ impl Entry {
         self.was_deferred && self.may_have_left() && self.info.status.is_none_or(|s| s >= 300)
     }
 
+    /// Returns whether the server has refused its credentials, so that it had no effect.
+    pub(crate) fn was_denied(&self) -> bool {
+        matches!(self.info.status, Some(401 | 403)) && !self.was_deferred
+    }
+
     pub(crate) fn is_disputed(&self) -> bool {
         self.dispute.is_some() && self.info.resolution.is_none()
     }
 
     pub(crate) fn is_equal(&self, other: &Self) -> bool {
-        let contents = self.content.as_ref().zip(other.content.as_ref());
-        self.fingerprint == other.fingerprint || contents.is_some_and(|(a, b)| a.hash == b.hash)
+        match self.content.as_ref().zip(other.content.as_ref()) {
+            Some((a, b)) => a.hash == b.hash,
+            None => self.fingerprint == other.fingerprint,
+        }
     }
 }
 

@@ -10,7 +10,8 @@ use serde_json::Value;
 use crate::message::{MAX_PARSED_BYTES, parse_json, read_content_type};
 use crate::target::Destination;
 use crate::volatile::{
-    is_volatile_field, is_volatile_header, is_volatile_in_0_4, list_lasting_parameters,
+    is_credential_header, is_credential_parameter, is_volatile_field, is_volatile_header,
+    is_volatile_in_0_4, list_lasting_parameters,
 };
 
 /// An entry has a hash for so many parts. Others count, but no refusal names them.
@@ -202,6 +203,22 @@ fn split_parts<'a>(body: &'a [u8], boundary: &str) -> Vec<&'a [u8]> {
     parts
 }
 
+pub(crate) fn hash_credentials(head: &request::Parts) -> String {
+    let headers = head.headers.iter();
+    let headers = headers.filter(|(name, _)| is_credential_header(name.as_str()));
+    let parameters = head.uri.query().unwrap_or_default().split('&');
+    let parameters = parameters.filter_map(|text| text.split_once('='));
+    let parameters = parameters.filter(|(name, _)| is_credential_parameter(name));
+    let mut values = Vec::from_iter(headers.map(|(_, value)| value.as_bytes()));
+    values.extend(parameters.map(|(_, value)| value.as_bytes()));
+    values.sort_unstable();
+    let mut hash = blake3::Hasher::new();
+    for value in values {
+        add_framed(&mut hash, value);
+    }
+    finish_hash(&hash)
+}
+
 /// Returns the hash by which release 0.4 compares writes. It must never change.
 pub(crate) fn compute_fingerprint(to: &Destination, head: &request::Parts, body: &[u8]) -> String {
     let mut hash = blake3::Hasher::new();
@@ -292,6 +309,17 @@ mod tests {
     }
 
     #[test]
+    fn credentials_have_a_hash_of_their_own() {
+        let hash = |target, name, value| {
+            let request = http::Request::post(target).header(name, value).body(());
+            hash_credentials(&request.unwrap().into_parts().0)
+        };
+        assert_ne!(hash("/", "cookie", "a"), hash("/", "cookie", "b"));
+        assert_ne!(hash("/?token=a", "b3", "a"), hash("/?token=b", "b3", "a"));
+        assert_eq!(hash("/?page=1", "b3", "a"), hash("/?page=2", "b3", "b"));
+    }
+
+    #[test]
     fn any_other_difference_counts_and_is_named() {
         for (request, part) in [
             (["/", JSON, r#"{"a":{"time":@}}"#], "the field a.time"),
@@ -304,6 +332,15 @@ mod tests {
             (["/", FORM, "a=1&b=@"], "the field b"),
             (["/?expires=@", JSON, ""], "the query parameter expires"),
             (["/", "x-update-mode: @", ""], "the header x-update-mode"),
+            (["/", "lock-token: @", ""], "the header lock-token"),
+            (
+                ["/", "x-amz-meta-token: @", ""],
+                "the header x-amz-meta-token",
+            ),
+            (
+                ["/", "x-amz-object-lock-retain-until-date: @", ""],
+                "the header x-amz-object-lock-retain-until-date",
+            ),
             (["/", "mcp-session-id: @", ""], "the header mcp-session-id"),
             (["/", "accept: */*", "at @"], "the body"),
         ] {

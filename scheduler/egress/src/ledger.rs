@@ -172,6 +172,10 @@ impl Ledger {
         self.state.borrow().book.list_entries()
     }
 
+    pub(crate) fn find_overwrite(&self, number: u64) -> Option<u64> {
+        self.state.borrow().book.find_overwrite(number)
+    }
+
     /// Lists the oldest writes that wait for a decision.
     pub fn list_waiting(&self, limit: usize) -> Vec<WriteInfo> {
         self.state

@@ -55,6 +55,8 @@ const HEADER_WORDS: &[&str] = &[
     "content-sha256",
     "content-digest",
 ];
+/// Words that make a header a part of the write, whatever other words its name has.
+const SUBJECT_WORDS: &[&str] = &["meta-", "metadata-", "lock-token", "until-date", "expir"];
 /// Fields at the top of a JSON body or a form, in lower case and without `-` and `_`.
 const FIELDS: &[&str] = &[
     "clienttoken",
@@ -113,7 +115,18 @@ pub(crate) fn is_volatile_in_0_4(header: &str) -> bool {
 }
 
 pub(crate) fn is_volatile_header(name: &str) -> bool {
-    is_volatile_in_0_4(name) || has_word(name, HEADER_WORDS) || name.ends_with("-auth")
+    let has_volatile_word = is_volatile_in_0_4(name) || has_word(name, HEADER_WORDS);
+    (has_volatile_word || name.ends_with("-auth")) && !has_word(name, SUBJECT_WORDS)
+}
+
+/// Returns whether a volatile header may tell the server who writes.
+pub(crate) fn is_credential_header(name: &str) -> bool {
+    let words = ["authorization", "cookie", "token", "api-key", "apikey"];
+    has_word(name, &words) || name.ends_with("-auth")
+}
+
+pub(crate) fn is_credential_parameter(name: &str) -> bool {
+    is_among(name, PARAMETERS)
 }
 
 fn is_among(name: &str, names: &[&str]) -> bool {

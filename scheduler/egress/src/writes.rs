@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::book::Admission;
 use crate::entry::{Dispute, Entry};
-use crate::fingerprint::{Content, compute_fingerprint};
+use crate::fingerprint::{Content, compute_fingerprint, hash_credentials};
 use crate::ledger::{Ticket, UnderWay};
 use crate::message::{Attachment, MAX_KEPT_BYTES, StoredMessage, is_plain};
 use crate::proxy::EgressProxy;
@@ -71,6 +71,7 @@ pub(crate) async fn pass_write(
     } else {
         Vec::new()
     };
+    let credentials = hash_credentials(head);
     let new = Entry {
         info: WriteInfo {
             method: format!("{:.24}", head.method.as_str()),
@@ -87,6 +88,7 @@ pub(crate) async fn pass_write(
         },
         fingerprint: compute_fingerprint(to, head, &write.body),
         content: Some(Content::new(to, head, &write.body)),
+        credentials: credentials.clone(),
         was_deferred,
         ..Entry::default()
     };
@@ -99,7 +101,7 @@ pub(crate) async fn pass_write(
     // In a task, so that the response is recorded even if the client has gone.
     let finished = tokio::spawn(async move {
         let response = match admission {
-            Admission::Replay(entry) => replay(&proxy, &entry).await?,
+            Admission::Replay(entry) => replay(&proxy, &entry, &credentials).await?,
             Admission::New(entry) if was_deferred => {
                 proxy.ledger.commit_intent(&entry, &queued).await?;
                 build_receipt(&entry)
@@ -154,7 +156,11 @@ async fn read_attachment(proxy: &EgressProxy, entry: &Entry) -> io::Result<Attac
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-async fn replay(proxy: &EgressProxy, entry: &Entry) -> Result<Response<Body>, Refusal> {
+async fn replay(
+    proxy: &EgressProxy,
+    entry: &Entry,
+    credentials: &str,
+) -> Result<Response<Body>, Refusal> {
     let info = &entry.info;
     let mut response = match read_attachment(proxy, entry).await {
         Ok(Attachment::Request { .. }) => build_receipt(entry),
@@ -178,10 +184,15 @@ async fn replay(proxy: &EgressProxy, entry: &Entry) -> Result<Response<Body>, Re
     response
         .headers_mut()
         .insert(EFFECT, HeaderValue::from_static("replayed"));
-    proxy.ledger.notes.add(
-        "replayed",
-        &format!("{info} was not sent again, and got its recorded response"),
-    );
+    let mut text = format!("{info} was not sent again, and got its recorded response");
+    if !entry.credentials.is_empty() && entry.credentials != credentials {
+        text += "; it had other credentials or cookies, so if this write is for another user, \
+                 send it again";
+    }
+    if let Some(later) = proxy.ledger.find_overwrite(info.number) {
+        text += &format!("; write {later} has changed that path since, and is not repeated yet");
+    }
+    proxy.ledger.notes.add("replayed", &text);
     Ok(response)
 }
 

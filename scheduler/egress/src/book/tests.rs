@@ -83,6 +83,54 @@ fn each_unseen_write_is_replayed_once_across_checkpoints() {
 }
 
 #[test]
+fn retries_of_a_repetition_that_failed_halfway_send_nothing_twice() {
+    let (pay, mail) = ("POST /pay x", "POST /mail x");
+    let mut book = restore_before(&[("k", pay), ("k", mail)]);
+    for key in ["first", "second"] {
+        expect(&mut book, key, &[(pay, "replayed")]);
+        book.end_command(key, false);
+    }
+    let mark = book.take_mark();
+    let mut book = restore(&book, &mark);
+    expect(&mut book, "third", &[(pay, "replayed"), (mail, "replayed")]);
+    book.end_command("third", false);
+    expect(&mut book, "new", &[(pay, "sent")]);
+
+    let mut book = restore_before(&[("k", pay), ("k", mail)]);
+    expect(
+        &mut book,
+        "k",
+        &[(pay, "replayed"), ("DELETE /pay x", "sent")],
+    );
+    book.end_command("k", false);
+    expect(&mut book, "retry", &[(pay, "answered")]);
+}
+
+#[test]
+fn write_that_the_server_denied_is_sent_again() {
+    let mut book = Book::default();
+    expect(&mut book, "k", &[("POST /a x", "sent")]);
+    book.find_entry(1).unwrap().info.status = Some(401);
+    let mut book = restore(&book, &LedgerMark::default());
+    expect(&mut book, "k", &[("POST /a x", "sent")]);
+}
+
+#[test]
+fn unseen_write_that_replaces_an_earlier_one_is_found() {
+    let writes = [
+        "PUT /flag on",
+        "POST /log a",
+        "POST /log b",
+        "PUT /flag off",
+    ];
+    let book = restore_before(&writes.map(|write| ("k", write)));
+    assert_eq!(
+        [1, 2, 4].map(|n| book.find_overwrite(n)),
+        [Some(4), None, None]
+    );
+}
+
+#[test]
 fn refusal_names_the_difference_and_outlasts_its_command() {
     let mut book = restore_before(&[("k", "POST /order x"), ("k", "POST /mail/brave at 1")]);
     expect(&mut book, "k", &[("POST /order x", "replayed")]);

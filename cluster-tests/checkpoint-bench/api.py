@@ -65,8 +65,8 @@ class Api:
                 connection.request(method, f"/v1/{path}", data, kind)
             response = connection.getresponse()
             if response.status >= 300:
-                kind = UnavailableError if response.status == 503 else BenchError
-                raise kind(f"{method} {path}: {response.status} {response.read().decode()}")
+                error = UnavailableError if response.status == 503 else BenchError
+                raise error(f"{method} {path}: {response.status} {response.read().decode()}")
             yield response
 
     def call(self, method: str, path: str, body: object = None) -> Any:

@@ -189,4 +189,5 @@ def test_free_room_shrinks_with_sandboxes_and_grows_with_sleep(hosts, operator):
     hosts[0].exec("web", "head -c 8M /dev/zero | tr '\\0' x >/dev/shm/big")
     assert 2 << 30 < read_free_bytes() < (3 << 30) - (7 << 20)
     operator("sandbox sleep web")
-    assert read_free_bytes() == 3 << 30
+    # A container that was made ahead counts as used memory until it expires.
+    wait_until("all memory is free", lambda: read_free_bytes() == 3 << 30)

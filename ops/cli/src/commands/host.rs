@@ -239,7 +239,7 @@ async fn drain_host(client: &Client, ui: Ui, host: &str, dry_run: bool) -> Resul
     }
     warnings.iter().for_each(|warning| ui.warn(warning));
     if dry_run && meant.is_empty() {
-        let text = format!("there is no host {name}; `tidepool host list` shows those there are");
+        let text = format!("there is no host {name}; `tidepool host list` lists all hosts");
         return Err(Failure::new(ErrorKind::NotFound, text));
     }
     if dry_run {

@@ -227,7 +227,7 @@ pub(super) async fn find_host_record(host: &Host, which: &str) -> Result<HostRec
     }
     found.pop().ok_or_else(|| {
         HostError::not_found(format!(
-            "there is no host {which:?}; `tidepool host list` shows those there are"
+            "there is no host {which:?}; `tidepool host list` lists all hosts"
         ))
     })
 }

@@ -154,7 +154,7 @@ impl Registry {
         match prefixed.as_slice() {
             [one] => Ok(Arc::clone(one)),
             [] => Err(HostError::not_found(format!(
-                "there is no sandbox {which:?}; `tidepool sandbox list` shows those there are"
+                "there is no sandbox {which:?}; `tidepool sandbox list` lists all sandboxes"
             ))),
             _ => Err(HostError::invalid(format!(
                 "{which:?} begins the ids of several sandboxes"

@@ -43,7 +43,13 @@ pub(super) fn shorten_names(response: Response, team: &str, returns_names: bool)
                 "/error/message"
             };
             if let Some(Value::String(message)) = document.pointer_mut(message) {
-                *message = shorten_words(message, &prefix);
+                let short = shorten_words(message, &prefix);
+                if !returns_names {
+                    // The line keeps the order of its fields.
+                    let quote = |text: &str| Value::from(text).to_string();
+                    return line.replacen(&quote(message), &quote(&short), 1) + "\n";
+                }
+                *message = short;
             } else if !returns_names {
                 return line + "\n";
             }

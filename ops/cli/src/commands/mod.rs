@@ -24,6 +24,7 @@ pub(crate) mod restore;
 pub(crate) mod retention;
 pub(crate) mod run;
 pub(crate) mod sandbox;
+mod sandbox_text;
 pub(crate) mod scrub;
 pub(crate) mod secret;
 pub(crate) mod status;

@@ -12,6 +12,7 @@ pub mod egress_change;
 pub mod events;
 mod exec;
 pub mod files;
+pub mod groups;
 pub mod health;
 mod history;
 mod hosts;

@@ -14,6 +14,7 @@ pub const BUILT_IN: &[&str] = &[
     TEAMS,
     PLACEMENT,
     LIFETIMES,
+    GROUPS,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
 pub const EGRESS: &str = "tidepool.egress";
@@ -25,6 +26,8 @@ pub const TEAMS: &str = "tidepool.teams";
 pub const PLACEMENT: &str = "tidepool.placement";
 /// The host gives new sandboxes times to live and labels, and can watch the former.
 pub const LIFETIMES: &str = "tidepool.lifetimes";
+/// The host runs sandboxes of several containers.
+pub const GROUPS: &str = "tidepool.groups";
 /// The host runs microVMs under KVM.
 pub const VM_KVM: &str = "tidepool.vm-kvm";
 /// The host emulates microVMs. A sandbox never changes between the two.

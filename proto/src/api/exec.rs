@@ -20,6 +20,9 @@ pub struct ExecRequest {
     pub env: Vec<String>,
     pub cwd: Option<String>,
     pub user: Option<String>,
+    /// The service of a group in which it runs. Default: the default service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// Runs the command on a pseudo-terminal of this size.
     pub tty: Option<Resize>,
     /// The caller sends stdin. Without this it is closed from the start.

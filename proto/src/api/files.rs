@@ -20,6 +20,9 @@ pub struct FileQuery {
     pub path: String,
     /// The user whose permissions apply. Default: that of the sandbox.
     pub user: Option<String>,
+    /// The service of a group in which it acts. Default: the default service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// The path is a directory, and the bytes are a tar of its entries.
     pub archive: bool,
     /// The permission bits of a written file, in decimal. Default: unchanged, or 0o644.
@@ -52,6 +55,9 @@ pub struct ChangeFiles {
     #[serde(flatten)]
     pub change: FileChange,
     pub user: Option<String>,
+    /// The service of a group in which it acts. Default: the default service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     /// The idempotency key. A repeated request gets the first answer.
     #[serde(default)]
     pub key: String,

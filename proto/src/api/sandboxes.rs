@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::egress::{EgressPolicy, WriteInfo};
+use super::groups::{Group, ServiceInfo};
 use super::{Lifetime, OnExpiry, is_zero};
 use crate::ids::{CheckpointId, DomainId, Epoch, SandboxId, TurnNo};
 use crate::turn::Verdict;
@@ -17,6 +18,10 @@ pub struct CreateSandbox {
     pub name: String,
     /// An unknown image is pulled if its name has a tag, a digest or a `/`.
     pub image: String,
+    /// Makes a sandbox of several containers, and returns once its services are ready. `image` is
+    /// empty then. Send it to the strict route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<Group>,
     /// Starts the image's entrypoint and command, as the background command `entrypoint`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub run_entrypoint: bool,
@@ -287,6 +292,9 @@ pub struct SandboxInfo {
     pub limits: SandboxLimits,
     #[serde(default)]
     pub isolation: Isolation,
+    /// The containers of a group. Empty for other sandboxes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<ServiceInfo>,
     #[serde(default, skip_serializing_if = "Activity::is_empty")]
     pub activity: Activity,
 }

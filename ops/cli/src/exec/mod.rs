@@ -181,6 +181,7 @@ impl Exec {
             env.push(format!("TERM={term}"));
         }
         let request = ExecRequest {
+            service: None,
             argv: args.command,
             env,
             cwd: args.workdir,

@@ -91,6 +91,7 @@ pub(super) async fn read_info(caller: &Caller, path: &str) -> Result<FileInfo> {
 
 async fn apply_change(caller: &Caller, change: FileChange) -> Result<EntryResponse> {
     let request = ChangeFiles {
+        service: None,
         change,
         user: Some(caller.user.clone()),
         key: generate_id(),

@@ -284,6 +284,7 @@ impl Sandbox {
             not_covered.push(format!("its processes: {NO_USER_NAMESPACE}"));
         }
         SandboxInfo {
+            services: Vec::new(),
             id: self.id,
             name: self.record.name.clone(),
             image: self.record.image_name.clone(),

@@ -1,4 +1,4 @@
-//! Pages of what a turn did: the files that it changed, their lines, and its command's output.
+//! What turns did: the files that they changed, as pages or as a patch, and their commands' output.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -150,4 +150,78 @@ pub struct StreamPage {
     pub data: String,
     /// The length of the whole stream.
     pub total_bytes: u64,
+}
+
+/// Selects two checkpoints, and the files of a patch between them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PatchQuery {
+    /// An id, a unique prefix or `@TURN`.
+    pub from: String,
+    /// The same. Default: the newest checkpoint.
+    pub to: Option<String>,
+    /// An absolute path. The patch has only the files below this directory, with paths relative to
+    /// it. Default: `/`.
+    pub dir: Option<String>,
+    /// Paths to leave out, as the lines of a `.gitignore` in `dir`.
+    pub exclude: Option<String>,
+    /// Whether the patch holds binary files. Default: true.
+    pub binary: Option<bool>,
+    /// The most bytes of the patch. Default: 32 MiB; more count as 32 MiB.
+    pub max_bytes: Option<u32>,
+}
+
+/// The changes of files between two checkpoints, as `git apply` takes them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Patch {
+    pub from: CheckpointId,
+    pub to: CheckpointId,
+    /// The patch in the format of `git diff --binary`. It is empty if no file differs.
+    pub text: String,
+    /// The number of files in the patch.
+    pub files: u64,
+    /// The first 1000 changed paths that the patch lacks. Excluded paths and `.git` are not listed.
+    pub left_out: Vec<LeftOutPath>,
+    /// The patch holds every changed file and link that the request has selected.
+    pub is_complete: bool,
+}
+
+/// A changed path that a patch lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LeftOutPath {
+    /// Relative to `dir`, and escaped like the path of a change.
+    pub path: String,
+    pub reason: LeftOutReason,
+}
+
+/// The reason why a patch lacks a changed path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LeftOutReason {
+    /// A version of the file has more than 16 MiB.
+    TooLarge,
+    /// The patch has reached `max_bytes` or 50,000 paths, or has compared 512 MiB.
+    PatchFull,
+    /// The file is binary, and the request says `binary=false`.
+    Binary,
+    /// Git refuses the name, because some file systems take it for a file of git's own.
+    RefusedName,
+    /// Git knows no devices, pipes and sockets.
+    Special,
+    /// Git knows no empty directories.
+    EmptyDirectory,
+}
+
+impl LeftOutReason {
+    /// Describes the reason for people.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::TooLarge => "it has more than 16 MiB",
+            Self::PatchFull => "the patch is full",
+            Self::Binary => "it is binary",
+            Self::RefusedName => "git refuses its name",
+            Self::Special => "it is a device, a pipe or a socket",
+            Self::EmptyDirectory => "it is an empty directory",
+        }
+    }
 }

@@ -477,6 +477,12 @@ pub fn list_changed_lines(sandbox: &str, range: &LineRange) -> Call<LinePage> {
         .document()
 }
 
+pub fn make_patch(sandbox: &str, query: &PatchQuery) -> Call<Patch> {
+    get(&["sandboxes", sandbox, "patch"])
+        .query(query)
+        .document()
+}
+
 pub fn read_turn_output(sandbox: &str, turn: u64, range: &OutputRange) -> Call<OutputPage> {
     get(&["sandboxes", sandbox, "turns", &turn.to_string(), "output"])
         .query(range)

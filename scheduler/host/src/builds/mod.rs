@@ -28,7 +28,7 @@ use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::images::records::normalize_name;
-use crate::operations::quotas::{Demand, fit_default_memory, limit_cpus};
+use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::progress::{QUEUED_EVENTS, Reporter};
 use crate::teams::Team;
 
@@ -99,7 +99,7 @@ async fn build_within_quotas(
     if request.memory_bytes.is_none() {
         fit_default_memory(&mut spec, &team.settings);
     }
-    let demand = Demand {
+    let share = QuotaShare {
         host,
         name: &qualify(Some(&team.name), "build"),
         id: SandboxId(rand::random()),
@@ -130,14 +130,14 @@ async fn build_within_quotas(
     if !may_run {
         return build.await;
     }
-    demand.reserve().await?;
+    share.reserve().await?;
     loop {
         if let Ok(built) = tokio::time::timeout(RENEWAL_PAUSE, &mut build).await {
-            demand.release().await;
+            share.release().await;
             return built;
         }
-        if let Err(error) = demand.reserve().await {
-            tracing::warn!(build = demand.name, %error, "cannot renew a reservation");
+        if let Err(error) = share.reserve().await {
+            tracing::warn!(build = share.name, %error, "cannot renew a reservation");
         }
     }
 }

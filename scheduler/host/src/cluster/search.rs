@@ -14,7 +14,6 @@ use tidepool_proto::{ErrorKind, ErrorReason};
 use crate::cluster::fleet::find_host_record;
 use crate::error::{HostError, Result};
 use crate::host::Host;
-use crate::operations::create::admit_to_team;
 use crate::operations::fork::describe_fork;
 use crate::operations::isolation::choose_isolation;
 use crate::progress::Reporter;
@@ -201,7 +200,7 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
     if tidepool_proto::needs::check_names(&request.needs).is_err() {
         return Ok(Way::Here);
     }
-    let team = admit_to_team(host, &request.name).await?;
+    let team = host.teams.find_settings(&request.name).await?;
     let mut demand = host.describe_new(&request.name, &request.needs);
     if choose_isolation(host, request.isolation, team.as_ref())? == Isolation::Vm {
         let vms = host.backends.find(Isolation::Vm).ok();

@@ -10,12 +10,14 @@ use super::pressure::keep_relieving_memory;
 use super::upkeep::{keep_following_upkeep, keep_stopping_paused};
 use crate::cluster::mover::keep_moving_sandboxes;
 use crate::host::Host;
-use crate::operations::deaths::keep_retrying_comebacks;
-use crate::operations::lifecycle::keep_deleting_unfinished;
+use crate::operations::deaths::retry_comebacks;
+use crate::operations::lifecycle::delete_unfinished;
 use crate::state::freed_memory::return_freed_memory;
 
 /// How often the free disk space is shared anew, if it is short or the disks are few.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// How often the host looks for failed work to try again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the loops.
 pub(super) fn start_chores(host: &Arc<Host>) {
@@ -26,12 +28,19 @@ pub(super) fn start_chores(host: &Arc<Host>) {
     tokio::spawn(keep_moving_sandboxes(host.clone()));
     tokio::spawn(keep_expiring(host.clone()));
     tokio::spawn(keep_sharing_disk_space(host.clone()));
-    tokio::spawn(keep_retrying_comebacks(host.clone()));
-    tokio::spawn(keep_deleting_unfinished(host.clone()));
+    tokio::spawn(keep_retrying_failures(host.clone()));
     tokio::spawn(keep_evicting_images(host.clone()));
     tokio::spawn(keep_removing_layers(host.clone()));
     tokio::spawn(return_freed_memory());
     host.backends.start_maintenance();
+}
+
+async fn keep_retrying_failures(host: Arc<Host>) {
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        delete_unfinished(&host).await;
+        retry_comebacks(&host).await;
+    }
 }
 
 async fn keep_sharing_disk_space(host: Arc<Host>) {

@@ -13,8 +13,9 @@ use tidepool_proto::api::teams::TeamSettings;
 use tidepool_proto::api::*;
 use tidepool_proto::ids::valid_label;
 use tidepool_proto::labels::check_labels;
+use tidepool_proto::placement::Demand;
 use tidepool_proto::teams::{find_team, strip_team};
-use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs, placement};
+use tidepool_proto::{ErrorKind, SandboxId, TurnNo, needs};
 use tidepool_runtime::{HostMount, InitClient, JobRequest, Network, SandboxSpec};
 use tidepool_scheduler_core::ignore::IgnoreRules;
 
@@ -27,7 +28,7 @@ use crate::operations::egress::apply_policy;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
 use crate::operations::lifetimes::begin_lifetime;
-use crate::operations::quotas::{Demand, fit_default_memory, limit_cpus};
+use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
 use crate::sandbox::file_job::check_exit;
@@ -207,11 +208,7 @@ async fn is_name_taken(host: &Host, name: &str) -> Result<bool> {
 }
 
 /// Sets memory aside for a new sandbox. A repeated request needs none to find its first try.
-pub(crate) async fn admit_new(
-    host: &Host,
-    name: &str,
-    demand: &placement::Demand,
-) -> Result<Option<Promise>> {
+pub(crate) async fn admit_new(host: &Host, name: &str, demand: &Demand) -> Result<Option<Promise>> {
     match host.room.admit(demand, None) {
         Ok(promise) => Ok(Some(promise)),
         Err(_) if is_name_taken(host, name).await? => Ok(None),
@@ -227,13 +224,13 @@ pub(crate) async fn register_sandbox(
     why: &str,
 ) -> Result<Arc<Sandbox>> {
     let (name, spec) = (&record.name.clone(), &record.spec.clone());
-    let demand = Demand {
+    let share = QuotaShare {
         host,
         name,
         id,
         spec,
     };
-    if let Err(refusal) = demand.reserve().await {
+    if let Err(refusal) = share.reserve().await {
         if is_name_taken(host, name).await? {
             return Err(HostError::conflict(format!(
                 "a sandbox {name} exists already"
@@ -243,7 +240,7 @@ pub(crate) async fn register_sandbox(
     }
     let registered = register_name(host, id, record, why).await;
     if registered.is_err() {
-        demand.release().await;
+        share.release().await;
     }
     registered
 }

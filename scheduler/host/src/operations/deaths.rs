@@ -2,7 +2,7 @@
 //! failed disk. `daemon/startup.rs` starts [`handle_deaths`]; execs and merges also check first.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tidepool_proto::api::*;
 use tidepool_proto::{ErrorKind, SandboxId};
@@ -20,9 +20,6 @@ use crate::sandbox::record::{LocalRecord, name_instance};
 use crate::sandbox::{RunningSandbox, Sandbox, TurnState};
 use crate::state::comebacks::Comeback;
 use crate::turn::oom_kills::count_oom_kills;
-
-/// How often the host looks for comebacks to try again.
-const RETRY_POLL: Duration = Duration::from_millis(500);
 
 /// Handles the deaths that the death watches report, as long as the daemon lives.
 pub(crate) async fn handle_deaths(host: Arc<Host>, mut deaths: UnboundedReceiver<SandboxId>) {
@@ -71,22 +68,19 @@ pub(crate) async fn handle_death(host: &Host, sandbox: &Arc<Sandbox>, state: &mu
     restore_dead(host, sandbox, state).await;
 }
 
-/// Repeats the comebacks that have failed for a passing cause, as long as the daemon lives. In a
-/// cluster, the reconciler does that.
-pub(crate) async fn keep_retrying_comebacks(host: Arc<Host>) {
-    loop {
-        tokio::time::sleep(RETRY_POLL).await;
-        if host.launcher.is_closed() || host.disks.space.is_exhausted().unwrap_or(false) {
-            continue;
-        }
-        for id in host.comebacks.take_due_retries(Instant::now()) {
-            if let Some(sandbox) = host.sandboxes.get(id)
-                && let Some(mut state) = sandbox.lock_dead().await
-                && let Ok(Some(comeback)) = host.comebacks.load(id)
-                && comeback.epoch == state.epoch
-            {
-                restore_dead(&host, &sandbox, &mut state).await;
-            }
+/// Repeats the comebacks that have failed for a passing cause. In a cluster, the reconciler does
+/// that.
+pub(crate) async fn retry_comebacks(host: &Host) {
+    if host.launcher.is_closed() || host.disks.space.is_exhausted().unwrap_or(false) {
+        return;
+    }
+    for id in host.comebacks.take_due_retries(Instant::now()) {
+        if let Some(sandbox) = host.sandboxes.get(id)
+            && let Some(mut state) = sandbox.lock_dead().await
+            && let Ok(Some(comeback)) = host.comebacks.load(id)
+            && comeback.epoch == state.epoch
+        {
+            restore_dead(host, &sandbox, &mut state).await;
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Stop and removal of sandboxes. The API calls them; failed creations and forks end here too.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidepool_proto::TurnNo;
@@ -10,12 +9,11 @@ use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
 use crate::operations::give_up::{Processes, finish_model_requests, save_instance};
-use crate::operations::quotas::Demand;
+use crate::operations::quotas::QuotaShare;
 use crate::sandbox::{Sandbox, TurnState};
 
 /// The time in which the store has to note a stop.
 const MARK_TIME: Duration = Duration::from_secs(5);
-const DELETION_RETRY: Duration = Duration::from_secs(1);
 
 /// Checkpoints a sandbox and ends it. No host starts it again until it is restored.
 pub(crate) async fn stop_sandbox(host: &Host, which: &str, files_only: bool) -> Result<()> {
@@ -76,7 +74,7 @@ async fn end_until_restored(host: &Host, sandbox: &Sandbox, state: &mut TurnStat
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     let was_paused = state.running.as_ref().is_some_and(|r| r.local.paused);
     host.launcher.tear_down(sandbox, state).await?;
-    Demand::of(host, sandbox).release().await;
+    QuotaShare::of(host, sandbox).release().await;
     host.claims.stop_assignment(sandbox.id).await?;
     if was_paused {
         // After a failure, `restore` ends the pause all the same.
@@ -118,7 +116,7 @@ pub(crate) async fn remove_sandbox(
 }
 
 /// Deletes a sandbox whose creation failed and was not reported. If that fails too, the cluster
-/// tries again, or [`keep_deleting_unfinished`] on a host without a cluster.
+/// tries again, or [`delete_unfinished`] on a host without a cluster.
 pub(crate) async fn discard_sandbox(host: &Host, sandbox: &Sandbox, state: &mut TurnState) {
     if let Err(e) = delete_sandbox(host, sandbox, state).await {
         let name = &sandbox.record.name;
@@ -129,19 +127,15 @@ pub(crate) async fn discard_sandbox(host: &Host, sandbox: &Sandbox, state: &mut 
     }
 }
 
-/// Frees the names of failed creations, as long as the daemon lives. A full disk fails both the
-/// creation and its deletion.
-pub(crate) async fn keep_deleting_unfinished(host: Arc<Host>) {
-    loop {
-        tokio::time::sleep(DELETION_RETRY).await;
-        let undeleted = std::mem::take(&mut *host.undeleted.lock());
-        for sandbox in undeleted.iter().filter_map(|id| host.sandboxes.get(*id)) {
-            let mut state = sandbox.lock_turn_state().await;
-            // Its first turn may have arrived after all, and a user may have restored it.
-            let is_unused = state.turn == TurnNo(0) && state.running.is_none();
-            if is_unused && delete_sandbox(&host, &sandbox, &mut state).await.is_err() {
-                host.undeleted.lock().push(sandbox.id);
-            }
+/// Frees the names of failed creations. A full disk fails both the creation and its deletion.
+pub(crate) async fn delete_unfinished(host: &Host) {
+    let undeleted = std::mem::take(&mut *host.undeleted.lock());
+    for sandbox in undeleted.iter().filter_map(|id| host.sandboxes.get(*id)) {
+        let mut state = sandbox.lock_turn_state().await;
+        // Its first turn may have arrived after all, and a user may have restored it.
+        let is_unused = state.turn == TurnNo(0) && state.running.is_none();
+        if is_unused && delete_sandbox(host, &sandbox, &mut state).await.is_err() {
+            host.undeleted.lock().push(sandbox.id);
         }
     }
 }
@@ -154,7 +148,7 @@ pub(crate) async fn delete_sandbox(
 ) -> Result<()> {
     sandbox.note(LifeEvent::BeginStop(state.epoch));
     host.launcher.tear_down(sandbox, state).await?;
-    Demand::of(host, sandbox).release().await;
+    QuotaShare::of(host, sandbox).release().await;
     let client = &host.store.client;
     client.remove_sandbox(sandbox.id, state.epoch).await?;
     host.disks.replaced.discard_of_sandbox(sandbox.id);

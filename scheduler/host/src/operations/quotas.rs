@@ -46,8 +46,8 @@ pub(crate) fn fit_default_memory(spec: &mut SandboxSpec, team: &TeamSettings) {
     }
 }
 
-/// The claim of one sandbox or build on the quotas of its team.
-pub(crate) struct Demand<'a> {
+/// The part that one sandbox or build takes of the quotas of its team.
+pub(crate) struct QuotaShare<'a> {
     pub(crate) host: &'a Host,
     /// A full name. Without a team in it, all methods do nothing.
     pub(crate) name: &'a str,
@@ -55,7 +55,7 @@ pub(crate) struct Demand<'a> {
     pub(crate) spec: &'a SandboxSpec,
 }
 
-impl<'a> Demand<'a> {
+impl<'a> QuotaShare<'a> {
     pub(crate) fn of(host: &'a Host, sandbox: &'a Sandbox) -> Self {
         let (name, spec) = (&sandbox.record.name, &sandbox.record.spec);
         Self {

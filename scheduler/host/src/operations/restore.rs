@@ -24,7 +24,7 @@ use crate::operations::checkpoint::{find_newest_checkpoint, take_checkpoint};
 use crate::operations::egress::list_writes_after;
 use crate::operations::exec::rerun::rerun_command;
 use crate::operations::pause::pause_instance;
-use crate::operations::quotas::Demand;
+use crate::operations::quotas::QuotaShare;
 use crate::operations::repeated::{describe_repeated, verify_repeated};
 use crate::operations::verification::verify_checkpoint;
 use crate::progress::Reporter;
@@ -176,9 +176,9 @@ impl<'a> Restore<'a> {
         let admit = || host.room.admit(&demand, Some(sandbox.id));
         let _promise = (!is_admitted).then(admit).transpose()?;
         if self.is_unattended {
-            Demand::of(host, sandbox).insist().await;
+            QuotaShare::of(host, sandbox).insist().await;
         } else {
-            Demand::of(host, sandbox).reserve().await?;
+            QuotaShare::of(host, sandbox).reserve().await?;
         }
         self.claim_sandbox().await?;
         // Discard the dead copy's files before fetching. If space is short, wait for their

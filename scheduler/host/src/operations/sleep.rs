@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use rand::seq::IteratorRandom;
 use tidepool_proto::api::RestoreRequest;
 use tidepool_proto::hosts::Host as HostRecord;
-use tidepool_proto::placement;
+use tidepool_proto::placement::Demand;
 use tidepool_proto::{Epoch, ErrorKind, ErrorReason, HostId};
 
 use crate::clock::now_ms;
@@ -14,7 +14,7 @@ use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
 use crate::operations::give_up::{Processes, finish_model_requests, keep_instance, save_instance};
-use crate::operations::quotas::Demand;
+use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
 use crate::sandbox::Sandbox;
@@ -64,7 +64,7 @@ pub(crate) async fn fall_asleep(
     }
     host.comebacks.remove(sandbox.id);
     host.launcher.tear_down(sandbox, &mut state).await?;
-    Demand::of(host, sandbox).release().await;
+    QuotaShare::of(host, sandbox).release().await;
     host.claims.stop_assignment(sandbox.id).await.map(|()| true)
 }
 
@@ -132,10 +132,10 @@ async fn wake_sandbox(host: Arc<Host>, sandbox: Arc<Sandbox>) -> Result<()> {
 }
 
 /// Returns `None` on a host that is alone, and if the restore will fail anyway.
-async fn describe_sleeper(host: &Host, sandbox: &Sandbox) -> Option<placement::Demand> {
+async fn describe_sleeper(host: &Host, sandbox: &Sandbox) -> Option<Demand> {
     host.membership.as_ref()?;
     let (_, manifest, _) = host.store.head(sandbox.id).await.ok()??;
-    Some(placement::Demand {
+    Some(Demand {
         // A wake here saves each request of this client a way over the network.
         preferred: host.encode_id(),
         has_data: true,
@@ -145,11 +145,7 @@ async fn describe_sleeper(host: &Host, sandbox: &Sandbox) -> Option<placement::D
 }
 
 /// Leaves the start to the cluster, since it has failed here. Returns whether any host will try.
-async fn hand_over(
-    host: &Host,
-    sandbox: &Sandbox,
-    demand: Option<placement::Demand>,
-) -> Result<bool> {
+async fn hand_over(host: &Host, sandbox: &Sandbox, demand: Option<Demand>) -> Result<bool> {
     if host.membership.is_none() {
         return Ok(false);
     }
@@ -178,7 +174,7 @@ async fn wake_elsewhere(host: &Host, sandbox: &Sandbox, target: &[u8]) -> Result
     let Ok(target) = target.try_into().map(HostId) else {
         return Ok(false);
     };
-    Demand::of(host, sandbox).reserve().await?;
+    QuotaShare::of(host, sandbox).reserve().await?;
     let (client, needs) = (&host.store.client, &sandbox.record.needs);
     match client
         .assign_with_needs(sandbox.id, needs, target, "woken by a request", true)

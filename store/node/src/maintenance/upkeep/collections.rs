@@ -29,7 +29,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The reason for a collection, in the order of urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Demand {
+enum Trigger {
     Schedule,
     /// Retention has removed something.
     Removals,
@@ -48,19 +48,19 @@ struct LastRun {
 
 impl LastRun {
     /// Returns the pause before the next collection. Its factors are the budget of collections.
-    fn choose_pause(&self, demand: Demand, every: Duration) -> Duration {
+    fn choose_pause(&self, trigger: Trigger, every: Duration) -> Duration {
         let cost = self.cost;
         let scheduled = (cost * 100).min(DAY).max(cost * 4).max(every);
-        match demand {
-            Demand::Schedule => scheduled,
-            Demand::Removals => (cost * 20).max(Duration::from_secs(10)).min(scheduled),
-            Demand::Space if self.was_useful => Duration::ZERO,
-            Demand::Space => (cost * 4).min(scheduled),
+        match trigger {
+            Trigger::Schedule => scheduled,
+            Trigger::Removals => (cost * 20).max(Duration::from_secs(10)).min(scheduled),
+            Trigger::Space if self.was_useful => Duration::ZERO,
+            Trigger::Space => (cost * 4).min(scheduled),
         }
     }
 
-    fn find_time_left(&self, demand: Demand, every: Duration) -> Duration {
-        let pause = self.choose_pause(demand, every);
+    fn find_time_left(&self, trigger: Trigger, every: Duration) -> Duration {
+        let pause = self.choose_pause(trigger, every);
         pause.saturating_sub(self.ended.elapsed())
     }
 }
@@ -130,7 +130,7 @@ impl Collections {
         self.wanted.fetch_max(ticket, Relaxed);
         self.is_hasty.fetch_or(r.is_short, Relaxed);
         self.wake.notify_one();
-        let time_left = self.last.lock().find_time_left(Demand::Space, self.every);
+        let time_left = self.last.lock().find_time_left(Trigger::Space, self.every);
         if time_left > MAX_AWAITED_PAUSE || !self.context.space.may_delete() {
             return Ok(response::Reclaimed::default());
         }
@@ -146,10 +146,10 @@ impl Collections {
 
     /// Runs until the task is aborted.
     pub(super) async fn run(self: Arc<Self>) {
-        let (mut demand, mut was_leader) = (Demand::Schedule, false);
+        let (mut trigger, mut was_leader) = (Trigger::Schedule, false);
         loop {
-            let pause = match demand {
-                Demand::Space => URGENT_CHECK_INTERVAL,
+            let pause = match trigger {
+                Trigger::Space => URGENT_CHECK_INTERVAL,
                 _ => CHECK_INTERVAL,
             };
             let _ = tokio::time::timeout(pause, self.wake.notified()).await;
@@ -158,22 +158,22 @@ impl Collections {
                 self.recall_last_run().await;
             }
             if !leads {
-                demand = Demand::Schedule;
+                trigger = Trigger::Schedule;
                 continue;
             }
             if self.is_wanted() {
-                demand = Demand::Space;
+                trigger = Trigger::Space;
             } else if self.retainer.take_removals() {
-                demand = Demand::Removals;
+                trigger = Trigger::Removals;
             }
             let is_due = self
                 .last
                 .lock()
-                .find_time_left(demand, self.every)
+                .find_time_left(trigger, self.every)
                 .is_zero();
             // Without space for its log entries, a collection would only stall the node.
-            if is_due && self.context.space.may_delete() && self.collect(demand).await {
-                demand = Demand::Schedule;
+            if is_due && self.context.space.may_delete() && self.collect(trigger).await {
+                trigger = Trigger::Schedule;
             }
         }
     }
@@ -191,7 +191,7 @@ impl Collections {
         let mut last = self.last.lock();
         let cost = measure_cost(&report);
         let recalled = LastRun { cost, ..*last };
-        let age = age.min(recalled.choose_pause(Demand::Schedule, self.every));
+        let age = age.min(recalled.choose_pause(Trigger::Schedule, self.every));
         if let Some(ended) = Instant::now()
             .checked_sub(age)
             .filter(|_| report.ended_ms > 0)
@@ -201,9 +201,9 @@ impl Collections {
     }
 
     /// Runs a collection. Returns false if an operator's has precedence.
-    async fn collect(&self, demand: Demand) -> bool {
+    async fn collect(&self, trigger: Trigger) -> bool {
         let ticket = self.begun.fetch_add(1, Relaxed) + 1;
-        if demand == Demand::Space {
+        if trigger == Trigger::Space {
             let is_hasty = self.is_hasty.load(Relaxed);
             let min_age_ms = if is_hasty { 0 } else { MIN_AGE_MS };
             if let Err(e) = self.retainer.apply_rules(min_age_ms).await {
@@ -255,15 +255,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_grows_with_the_cost_and_shrinks_with_the_demand() {
+    fn pause_grows_with_the_cost_and_shrinks_with_the_urgency() {
         let pauses = |cost_s, was_useful| {
             let last = LastRun {
                 ended: Instant::now(),
                 cost: Duration::from_secs(cost_s),
                 was_useful,
             };
-            let pause = |demand| last.choose_pause(demand, Duration::from_secs(600));
-            [Demand::Schedule, Demand::Removals, Demand::Space].map(|d| pause(d).as_secs())
+            let pause = |trigger| last.choose_pause(trigger, Duration::from_secs(600));
+            [Trigger::Schedule, Trigger::Removals, Trigger::Space].map(|d| pause(d).as_secs())
         };
         assert_eq!(pauses(0, true), [600, 10, 0]);
         assert_eq!(pauses(60, true), [6000, 1200, 0]);

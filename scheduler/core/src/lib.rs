@@ -8,8 +8,9 @@
 //!   (which answers to replay), [`engine`] (the order of captures on a host), [`agents`],
 //!   [`life_cycle`] (the phases of a sandbox on a host), [`quotas`] (those of teams), [`idleness`],
 //!   [`expiry`] (times to live).
-//! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images), [`merge`]
-//!   (three), [`pages`] (memory images) and [`rechunking`] (changed files) over [`chunking`].
+//! - Algorithms: [`diff`] (two trees), [`changes`] (two checkpoints with their images),
+//!   [`patch_paths`] (the same, as git sees them), [`merge`] (three), [`pages`] (memory images) and
+//!   [`rechunking`] (changed files) over [`chunking`].
 //! - Parsers: [`mountinfo`].
 //!
 //! ```
@@ -49,6 +50,7 @@ pub mod merge;
 pub mod mountinfo;
 mod overlay;
 pub mod pages;
+pub mod patch_paths;
 pub mod quotas;
 pub mod rechunking;
 pub mod slicing;

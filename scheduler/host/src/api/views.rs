@@ -14,7 +14,7 @@ use utoipa_axum::routes;
 use super::actor::Actor;
 use crate::error::Result;
 use crate::host::{Host, overview};
-use crate::operations::{changes, relatives, turn_output};
+use crate::operations::{changes, patch, relatives, turn_output};
 
 type WithHost = State<Arc<Host>>;
 
@@ -24,6 +24,7 @@ pub(super) fn list_routes() -> OpenApiRouter<Arc<Host>> {
         .routes(routes!(list_relatives))
         .routes(routes!(list_changed_paths))
         .routes(routes!(list_changed_lines))
+        .routes(routes!(make_patch))
         .routes(routes!(read_turn_output))
 }
 
@@ -92,6 +93,22 @@ async fn list_changed_lines(
 ) -> Result<Json<LinePage>> {
     let listed = changes::list_changed_lines(&host, &name, range);
     listed.await.map(Json)
+}
+
+/// Makes a patch between two checkpoints, which `git apply` takes.
+///
+/// It includes the files of the image, and leaves out everything named `.git`. Of a file's mode, it
+/// keeps only whether the owner may execute the file.
+#[utoipa::path(
+    get, path = "/v1/sandboxes/{sandbox}/patch", tag = "checkpoints",
+    params(PatchQuery), responses((status = 200, body = Patch)),
+)]
+async fn make_patch(
+    State(host): WithHost,
+    Path(name): Path<String>,
+    Query(query): Query<PatchQuery>,
+) -> Result<Json<Patch>> {
+    patch::make_patch(&host, &name, query).await.map(Json)
 }
 
 /// Reads a page of the output of a turn's command.

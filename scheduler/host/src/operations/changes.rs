@@ -78,7 +78,7 @@ async fn resolve_both(
     Ok([from, host.store.resolve_checkpoint(sandbox.id, to).await?])
 }
 
-fn load_visible_root(
+pub(super) fn load_visible_root(
     source: &mut dyn ChunkSource,
     manifest: &Manifest,
 ) -> std::result::Result<VisibleRoot, SourceError> {

@@ -22,6 +22,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod lifetimes;
 mod lineage;
 pub(crate) mod merge;
+pub(crate) mod patch;
 pub(crate) mod pause;
 pub(crate) mod quotas;
 pub(crate) mod reboot;

@@ -142,6 +142,7 @@ const RULES: &[Rule] = &[
     rule("GET", "/v1/sandboxes/{sandbox}/changes", Read).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/changes/lines", Read).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/diff", Read).raw(),
+    rule("GET", "/v1/sandboxes/{sandbox}/patch", Read).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/checkpoints", Read),
     rule("POST", "/v1/sandboxes/{sandbox}/checkpoints", Write).raw(),
     rule("GET", "/v1/sandboxes/{sandbox}/checkpoints/{checkpoint}", Read),

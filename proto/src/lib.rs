@@ -9,7 +9,7 @@
 //!   with a version byte, bounds checked before any allocation, and golden files in
 //!   `proto/tests/golden`; `docs/formats.md` describes them;
 //! - [`certificates`], [`cluster`], [`events`], [`hosts`] and [`wire`], the messages of the store,
-//!   defined in `proto/wire`, and [`placement`], the rules by which sandboxes fit hosts;
+//!   defined in `proto/wire`, and [`placement`] and [`image_keys`], by which sandboxes fit hosts;
 //! - [`api`], the host daemon's HTTP API, and [`exec_output`], which joins its answers for one
 //!   command.
 //!
@@ -43,6 +43,7 @@ pub mod features;
 pub mod history;
 pub mod hosts;
 pub mod ids;
+pub mod image_keys;
 pub mod labels;
 pub mod manifest;
 mod messages;

@@ -46,7 +46,8 @@ pub struct HostMemory {
     /// The memory that sandboxes use or are about to use, without their cached files.
     pub used_bytes: u64,
     pub free_bytes: u64,
-    /// The number of the host's sandboxes that wait in the store until a host has memory for them.
+    /// The number of sandboxes that wait until a host has memory for them: the host's own, and
+    /// those whose creation it was asked for.
     pub waiting: u64,
 }
 

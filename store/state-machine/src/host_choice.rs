@@ -3,7 +3,7 @@
 
 use tidepool_proto::HostId;
 use tidepool_proto::hosts::{Host, HostProfile};
-use tidepool_proto::placement::{Demand, HostLoad};
+use tidepool_proto::placement::{Demand, HostLoad, START_BYTES};
 
 /// Each sandbox makes its host look this much fuller, so that idle sandboxes spread too.
 const SANDBOX_WEIGHT: u64 = 16 << 20;
@@ -11,6 +11,8 @@ const SANDBOX_WEIGHT: u64 = 16 << 20;
 const FULL: u128 = 1 << 32;
 /// A preferred host keeps so many sandboxes whatever the others have, while it is nearly empty.
 const FEW_SANDBOXES: u32 = 4;
+/// A host that has the image may be this much fuller than others: two idle sandboxes.
+const IMAGE_WEIGHT: u64 = 2 * (START_BYTES + SANDBOX_WEIGHT);
 
 /// A host that takes sandboxes.
 #[derive(Debug, Clone)]
@@ -23,6 +25,8 @@ pub(crate) struct Candidate<'a> {
     pub(crate) is_measured: bool,
     /// It has renewed its lease lately, and can begin another start.
     pub(crate) is_ready: bool,
+    /// It has the image of the sandbox that is being placed.
+    pub(crate) has_image: bool,
 }
 
 /// The best of all candidates, by its index.
@@ -39,7 +43,7 @@ impl Candidate<'_> {
     }
 
     fn weigh(&self) -> u128 {
-        u128::from(self.load.used_bytes) + u128::from(self.load.sandboxes) * SANDBOX_WEIGHT as u128
+        weigh_sandboxes(self.load.used_bytes, self.load.sandboxes)
     }
 
     /// Returns the part of the host's memory that a weight is, where [`FULL`] is all of it.
@@ -52,7 +56,11 @@ impl Candidate<'_> {
     }
 
     fn fill_with(&self, demand: &Demand) -> u128 {
-        self.scale(self.weigh() + weigh_demand(demand))
+        let bytes = self.load.used_bytes.saturating_add(demand.memory_bytes);
+        self.scale(weigh_sandboxes(
+            bytes,
+            self.load.sandboxes.saturating_add(1),
+        ))
     }
 
     /// Returns whether the sandbox could ever run on this host.
@@ -95,13 +103,22 @@ impl Candidate<'_> {
         !self.is_measured || self.load.free_disk_bytes > demand.disk_bytes
     }
 
-    /// Returns whether this host, which the demand prefers, is good enough beside the `best` one.
-    fn keeps(&self, demand: &Demand, best: &Self) -> bool {
+    /// Returns whether this host, which the demand prefers, keeps it whatever the others have.
+    fn insists(&self, demand: &Demand) -> bool {
         let fill = self.fill();
         !self.is_measured
             || (self.load.sandboxes < FEW_SANDBOXES && fill < FULL / 4)
             || (demand.has_data && fill < FULL / 2)
-            || fill <= best.fill() + best.fill() / 10
+    }
+
+    /// Returns whether this host is no fuller than `best`, or within a tenth of it afterwards.
+    fn is_even_with(&self, best: &Self, demand: &Demand) -> bool {
+        self.fill() <= best.fill() || self.fill_with(demand) <= add_tenth(best.fill())
+    }
+
+    /// Returns whether the image makes up for the memory that this host uses beyond `best`.
+    fn saves_fetch(&self, best: &Self) -> bool {
+        self.has_image && self.fill() <= add_tenth(best.fill()) + self.scale(IMAGE_WEIGHT.into())
     }
 
     /// Counts a sandbox that is on its way to this host.
@@ -116,6 +133,17 @@ impl Candidate<'_> {
         self.load.used_bytes = self.load.used_bytes.saturating_sub(memory_bytes);
         self.load.sandboxes = self.load.sandboxes.saturating_sub(1);
     }
+}
+
+fn add_tenth(fill: u128) -> u128 {
+    fill + fill / 10
+}
+
+/// A sandbox that has started weighs no less than one on its way. Otherwise the host that starts
+/// a burst fastest would look the emptiest.
+fn weigh_sandboxes(used_bytes: u64, count: u32) -> u128 {
+    let bytes = used_bytes.max(u64::from(count) * START_BYTES);
+    u128::from(bytes) + u128::from(count) * u128::from(SANDBOX_WEIGHT)
 }
 
 fn weigh_demand(demand: &Demand) -> u128 {
@@ -153,11 +181,25 @@ pub(crate) fn choose_host(demand: &Demand, candidates: &[Candidate<'_>]) -> Opti
     } else {
         (!is_ready).then(|| "no host that fits it responds".to_owned())
     };
-    let best = (left.iter()).min_by_key(|(_, c)| (c.fill_with(demand), c.id))?;
-    let preferred = left.iter().find(|(_, c)| c.is_preferred(demand));
-    let kept = preferred.filter(|(_, c)| c.keeps(demand, best.1));
-    let (index, _) = *kept.unwrap_or(best);
+    let index = choose_among_fitting(demand, &left)?;
     Some(Choice { index, misfit })
+}
+
+/// Weighs the preferred host, the hosts that have the image, and the emptiest host.
+fn choose_among_fitting(demand: &Demand, fitting: &[(usize, &Candidate<'_>)]) -> Option<usize> {
+    let rank = |(_, c): &(usize, &Candidate<'_>)| (c.fill_with(demand), c.id);
+    let all = || fitting.iter().copied();
+    let best = all().min_by_key(rank)?;
+    let with_image = all()
+        .filter(|(_, c)| c.saves_fetch(best.1))
+        .min_by_key(rank);
+    let kept = all()
+        .find(|(_, c)| c.is_preferred(demand))
+        .filter(|(_, c)| {
+            c.insists(demand)
+                || (c.is_even_with(best.1, demand) && (c.has_image || with_image.is_none()))
+        });
+    Some(kept.or(with_image).unwrap_or(best).0)
 }
 
 /// Returns whether a move from `source` to `target` brings all hosts nearer to the same fill.

@@ -4,12 +4,13 @@
 //! Nothing here grows with the number of running sandboxes. A new leader has all reports again
 //! after one renewal of each host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::HostId;
 use tidepool_proto::hosts::Host;
+use tidepool_proto::image_keys::ImageKeys;
 use tidepool_proto::placement::{Demand, HostLoad, MAX_TICKETS, PlaceSandboxes, Placement};
 
 use crate::host_choice::{Candidate, choose_host, evens_out};
@@ -37,10 +38,11 @@ struct Booking {
     until: Duration,
 }
 
-/// The reports of hosts, and the bookings by their ticket.
+/// The reports and the images of hosts, and the bookings by their ticket.
 #[derive(Debug, Default)]
 pub struct Loads {
     reports: BTreeMap<HostId, (Duration, HostLoad)>,
+    images: BTreeMap<HostId, ImageKeys>,
     bookings: BTreeMap<u64, Booking>,
 }
 
@@ -56,6 +58,9 @@ impl Loads {
                 starts_before = starts_before.saturating_add(booking.is_paced.into());
                 self.bookings.remove(ticket);
             }
+        }
+        if let Some(range) = load.images.take() {
+            self.images.entry(host).or_default().accept_range(&range);
         }
         let has_freed_slot = load.starts < starts_before;
         load.host = Bytes::copy_from_slice(&host.0);
@@ -84,6 +89,7 @@ impl Loads {
         self.bookings.retain(|_, booking| now < booking.until);
         if self.reports.len() > hosts.len() {
             (self.reports).retain(|id, _| hosts.iter().any(|host| host.id == id.0[..]));
+            self.images.retain(|id, _| self.reports.contains_key(id));
         }
     }
 
@@ -102,6 +108,10 @@ impl Loads {
         };
         if self.bookings.len() < MAX_BOOKINGS {
             self.bookings.insert(demand.ticket, booking);
+        }
+        // A host with many images would report this one only many seconds later.
+        if let Some(images) = self.images.get_mut(&host) {
+            images.insert(demand.image);
         }
     }
 
@@ -127,6 +137,7 @@ impl Loads {
                 load: report.cloned().unwrap_or_else(estimate),
                 is_measured: report.is_some(),
                 is_ready: is_heard(id) && (report.is_some() || !host.knows_placement()),
+                has_image: false,
             };
             Some((id, candidate))
         };
@@ -156,7 +167,7 @@ impl Loads {
         if let Some(asker) = asker {
             candidates[asker].is_ready = true;
         }
-        let mut must_wait = false;
+        let (mut must_wait, mut coming) = (false, BTreeSet::new());
         let place_one = |demand: &Demand| {
             // The other moves are paced by their host, which takes few checkpoints at a time.
             let is_paced = asker.is_some() && !request.is_dry_run && is_passed_on(demand);
@@ -164,6 +175,7 @@ impl Loads {
                 must_wait = true;
                 return describe_misfit("other restores go first".into());
             }
+            self.mark_images(demand, &mut candidates, &coming);
             let Some(mut choice) = choose_host(demand, &candidates) else {
                 return describe_lack_of_hosts(demand);
             };
@@ -178,6 +190,7 @@ impl Loads {
             let chosen = &mut candidates[choice.index];
             if choice.misfit.is_none() || demand.must_go {
                 chosen.add_sandbox(demand.memory_bytes, demand.disk_bytes);
+                coming.insert((chosen.id, demand.image));
                 free -= u32::from(is_paced);
                 if !request.is_dry_run {
                     self.book(demand, chosen.id, is_paced, now);
@@ -191,6 +204,23 @@ impl Loads {
             }
         };
         (request.demands.iter().map(place_one).collect(), must_wait)
+    }
+
+    /// Marks the candidates that have the image of a demand, or to which it is `coming`.
+    fn mark_images(
+        &self,
+        demand: &Demand,
+        candidates: &mut [Candidate<'_>],
+        coming: &BTreeSet<(HostId, u32)>,
+    ) {
+        // A rebalancing is about memory alone.
+        let counts = demand.image != 0 && !demand.is_for_balance;
+        for candidate in candidates {
+            let known = self.images.get(&candidate.id);
+            let has_image = known.is_some_and(|images| images.contains(demand.image))
+                || coming.contains(&(candidate.id, demand.image));
+            candidate.has_image = counts && has_image;
+        }
     }
 }
 

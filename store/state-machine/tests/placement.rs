@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidepool_proto::hosts::{Assignment, Host, HostProfile, HostState};
+use tidepool_proto::image_keys::{ImageKeys, ImageRange, MAX_RANGE_KEYS};
 use tidepool_proto::placement::{
     Demand, HostLoad, MoveCost, PlaceSandboxes, Placement, Resident, START_BYTES, choose_evictions,
 };
@@ -151,6 +152,73 @@ fn first_sandboxes_stay_on_the_asked_host_and_a_burst_spreads_before_any_report(
     assert_eq!(hosts[..4], [0; 4]);
     let counts = [0, 1, 2].map(|n| hosts.iter().filter(|host| **host == n).count());
     assert!(counts.iter().all(|n| (9..=11).contains(n)), "{counts:?}");
+}
+
+#[test]
+fn burst_spreads_evenly_although_the_asked_host_ends_its_starts_first() {
+    let (mut leader, mut counts) = (Leader::new(&[(0, 0); 3]), [0; 3]);
+    for ticket in 0..24 {
+        let host = decode_id(&leader.place(vec![describe_new(ticket)], false)[0].host);
+        counts[host] += 1;
+        // A started sandbox uses 1 MiB, and a start is promised 8.
+        let mib_each = if host == 0 { 1 } else { 8 };
+        let mut load = build_load(u64::from(counts[host]) * mib_each, counts[host]);
+        load.tickets.push(ticket);
+        leader.report(host, load);
+    }
+    assert_eq!(counts, [8; 3]);
+}
+
+#[test]
+fn host_with_the_image_is_preferred_until_it_is_clearly_fuller() {
+    const IMAGE: u32 = 7;
+    let advise = |holder: usize, holder_mib: u64, demand: Demand| {
+        let mut leader = Leader::new(&[(300, 6); 3]);
+        let (mut images, mut load) = (ImageKeys::default(), build_load(holder_mib, 6));
+        images.insert(IMAGE);
+        load.images = Some(images.take_next_range());
+        leader.report(holder, load);
+        let image = IMAGE;
+        leader.advise(&Demand { image, ..demand })
+    };
+    assert_eq!(advise(2, 350, describe_new(0)), Ok(2));
+    assert_eq!(advise(2, 350, describe_move(10)), Ok(2));
+    assert_eq!(advise(0, 350, describe_new(0)), Ok(0));
+    assert_eq!(advise(2, 450, describe_new(0)), Ok(0));
+    assert_eq!(advise(2, 450, describe_move(10)), Ok(1));
+}
+
+#[test]
+fn moves_of_one_image_share_a_host_in_threes() {
+    let demand = Demand {
+        image: 7,
+        ..describe_move(8)
+    };
+    let placements = Leader::new(&[(0, 0); 4]).place(vec![demand; 6], true);
+    let hosts = Vec::from_iter(placements.iter().map(|p| decode_id(&p.host)));
+    assert_eq!(hosts, [1, 1, 1, 2, 2, 2]);
+}
+
+#[test]
+fn one_round_of_short_ranges_tells_all_images_and_all_removals() {
+    let keys = Vec::from_iter((1..5000).map(|n| n * 800_000).chain([u32::MAX]));
+    let (mut host, mut leader) = (ImageKeys::default(), ImageKeys::default());
+    keys.iter().for_each(|key| host.insert(*key));
+    for removed in [0, 2500, 5000] {
+        keys[..removed].iter().for_each(|key| host.remove(*key));
+        for _ in 0..keys.len().div_ceil(MAX_RANGE_KEYS) + 1 {
+            let range = host.take_next_range();
+            assert!(range.keys.len() <= MAX_RANGE_KEYS);
+            leader.accept_range(&range);
+        }
+        let known = keys.iter().copied().filter(|key| leader.contains(*key));
+        assert_eq!(Vec::from_iter(known), keys[removed..]);
+    }
+    for (first, last) in [(9, 1), (1, 2)] {
+        let keys = vec![5];
+        leader.accept_range(&ImageRange { first, last, keys });
+        assert!(!leader.contains(5));
+    }
 }
 
 #[test]

@@ -100,12 +100,13 @@ impl Creation {
     }
 
     async fn create_there(&mut self, target: &Placement, why: &str) -> Result<SandboxInfo> {
+        let (images, request) = (&self.host.images, &self.request);
         // The other host may lack this one's registries and accounts.
-        (self
-            .host
-            .images
-            .obtain_image(&self.request.image, &self.report))
-        .await?;
+        if images.find_image(&request.image).await.is_err() {
+            // A team that may store no more must not pull.
+            create::admit_to_team(&self.host, &request.name).await?;
+            images.obtain_image(&request.image, &self.report).await?;
+        }
         // With a key, the next host finds a sandbox whose response was lost.
         self.request.key = checked_key(self.request.key.clone(), "create")?;
         let headers = [(ACTOR, self.actor.name.as_str()), (PLACEMENT, why)];

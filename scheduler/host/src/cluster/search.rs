@@ -2,12 +2,14 @@
 //! the last word: after a refusal, the [`Search`] goes on to the next one. The API calls this. See
 //! `docs/design/87-placement.md`.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderName;
 use tidepool_host_client::Call;
 use tidepool_proto::api::{CreateSandbox, ForkRequest, Isolation, RestoreRequest};
 use tidepool_proto::hosts::{Host as HostRecord, HostState};
+use tidepool_proto::image_keys::derive_image_key;
 use tidepool_proto::placement::{Demand, Placement};
 use tidepool_proto::{ErrorKind, ErrorReason};
 
@@ -42,6 +44,8 @@ pub(crate) struct Search<'a> {
     began: Instant,
     /// How long the request waits for memory.
     patience: Duration,
+    /// Set once the request has begun to wait.
+    wait: Option<Arc<()>>,
 }
 
 enum Way {
@@ -61,6 +65,7 @@ impl<'a> Search<'a> {
             is_exhausted: false,
             began: Instant::now(),
             patience: Duration::ZERO,
+            wait: None,
         }
     }
 
@@ -167,6 +172,7 @@ impl<'a> Search<'a> {
             (demand.excluded).push(tried.unwrap_or_else(|| self.host.encode_id()));
         } else if lacks_room && elapsed < self.patience {
             report.progress("waiting for memory", 0, None);
+            self.wait.get_or_insert_with(|| self.host.room.begin_wait());
             tokio::time::sleep(ROOM_POLL).await;
             if let Way::Advised(demand) = &mut self.way {
                 demand.excluded.clear();
@@ -212,6 +218,10 @@ async fn describe_creation(host: &Host, request: &CreateSandbox) -> Result<Way> 
     if request.isolation.is_none() {
         // The sandbox must not get a weaker isolation than this host would give it.
         demand.isolation = host.config.isolation.name().into();
+    }
+    // The creation itself reports why it cannot find the image.
+    if let Ok(image) = host.images.find_image(&request.image).await {
+        demand.image = derive_image_key(image.tree);
     }
     demand.preferred = host.encode_id();
     Ok(Way::Advised(Box::new(demand)))

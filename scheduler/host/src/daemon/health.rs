@@ -292,7 +292,8 @@ impl HealthMonitor {
         let memory = host.describe_memory();
         let help = "Memory that sandboxes of this host use or are about to use, without caches";
         add_gauge(r, "sandbox_memory_used_bytes", help, memory.used_bytes);
-        let help = "Sandboxes of this host that wait in the store until a host has memory for them";
+        let help =
+            "Sandboxes and creations of this host that wait until a host has memory for them";
         add_gauge(r, "waiting_sandboxes", help, memory.waiting);
         let free = memory.free_bytes;
         let help = "Memory of this host that no sandbox uses, or 0 if the host takes no sandboxes";

@@ -99,7 +99,7 @@ impl OwnConditions {
         let message = match self.host.describe_memory().waiting {
             0 if self.host.room.measure() <= self.host.room.total_bytes => return None,
             0 => format!("the sandboxes of host {name} use more memory than it has for them"),
-            count => format!("sandboxes of host {name} wait, as no host has free memory: {count}"),
+            count => format!("sandboxes or creations of host {name} wait for memory: {count}"),
         };
         let remedy = "stop or remove sandboxes, or add a host";
         Some(ConditionKind::MemoryFull.raise(name, message, remedy))

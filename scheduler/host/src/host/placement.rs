@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tidepool_proto::api::{HostMemory, Isolation};
 use tidepool_proto::hosts::HostProfile;
+use tidepool_proto::image_keys::derive_image_key;
 use tidepool_proto::manifest::Manifest;
 use tidepool_proto::needs;
 use tidepool_proto::placement::{
@@ -36,23 +37,31 @@ static CPU_MAKER: LazyLock<String> = LazyLock::new(|| {
 
 impl Host {
     pub(crate) fn describe_memory(&self) -> HostMemory {
-        let waiting = (self.membership.as_ref()).map_or(0, |m| m.moves.count_waits());
         self.room.measure();
         HostMemory::new(
             self.room.count_used(),
             self.room.total_bytes,
-            waiting as u64,
+            self.count_waiting() as u64,
         )
+    }
+
+    /// Counts the sandboxes and the creations that wait for memory.
+    fn count_waiting(&self) -> usize {
+        let stored = (self.membership.as_ref()).map_or(0, |m| m.moves.count_waits());
+        stored + self.room.count_waiting_creations()
     }
 
     /// Builds the report that goes with a renewal of the lease.
     pub(crate) fn describe_load(&self, membership: &Membership) -> HostLoad {
-        let load = self.room.report_load();
+        let load = self
+            .room
+            .report_load(|id| membership.find_assignment(id).is_some());
         let free_bytes = self.disks.space.read_free_bytes().unwrap_or(0);
         HostLoad {
             free_disk_bytes: free_bytes.saturating_sub(self.limits.kept_disk_bytes),
             sandboxes: load.sandboxes + membership.count_assignments() as u32,
-            waiting: membership.moves.count_waits() as u32,
+            waiting: self.count_waiting() as u32,
+            images: Some(self.images.local.take_next_range()),
             cpu_maker: CPU_MAKER.clone(),
             xsave_bytes: self.find_xsave_bytes().unwrap_or(0),
             isolation: self.config.isolation.name().into(),
@@ -120,6 +129,7 @@ impl Host {
         Demand {
             ticket: derive_ticket(&sandbox.id.0),
             memory_bytes: memory_bytes.max(START_BYTES),
+            image: derive_image_key(sandbox.record.image),
             needs,
             arch: self.compat.arch.clone(),
             cpu_maker: match is_under_kvm {

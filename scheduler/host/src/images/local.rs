@@ -16,6 +16,7 @@ use tidepool_fs::TreeKind;
 use tidepool_fs::erofs::{ImageTree, write_metadata, write_whole};
 use tidepool_fs::restore::{RestoreOptions, restore_tree};
 use tidepool_proto::TreeId;
+use tidepool_proto::image_keys::{ImageKeys, ImageRange, derive_image_key};
 use tokio::task::spawn_blocking;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -42,6 +43,8 @@ pub(crate) struct LocalImages {
     /// Contents are fetched only when a program opens them.
     is_on_demand: bool,
     slots: Mutex<HashMap<TreeId, Arc<Slot>>>,
+    /// The images that are on the disk or on their way to it, for the reports to the store.
+    keys: Mutex<ImageKeys>,
 }
 
 /// The state of one image in this daemon.
@@ -75,11 +78,21 @@ impl Drop for ImageInUse {
 
 impl LocalImages {
     pub(crate) fn new(store: Store, dirs: ImageDirs, form: ImageForm, fetch: ImageFetch) -> Self {
+        let mut keys = ImageKeys::default();
+        for (tree, _) in dirs.list().unwrap_or_default() {
+            keys.insert(derive_image_key(tree));
+        }
         Self {
             is_on_demand: fetch == ImageFetch::Used && form == ImageForm::Lazy,
             builder: ImageBuilder { store, dirs, form },
             slots: Mutex::default(),
+            keys: Mutex::new(keys),
         }
+    }
+
+    /// Returns the images for the next report to the store.
+    pub(crate) fn take_next_range(&self) -> ImageRange {
+        self.keys.lock().take_next_range()
     }
 
     pub(crate) fn form(&self) -> ImageForm {
@@ -108,7 +121,10 @@ impl LocalImages {
             Some(image) => image,
             closed => {
                 report.progress("fetching the image", 0, None);
+                let key = derive_image_key(tree);
+                self.keys.lock().insert(key);
                 let opened = self.open_dir(tree, self.form(), &slot).await;
+                let opened = opened.inspect_err(|_| self.keys.lock().remove(key));
                 closed.insert(opened.context("fetching the image")?)
             }
         };
@@ -196,13 +212,15 @@ impl LocalImages {
         let (slot, builder) = (self.find_slot(tree), self.builder.clone());
         let _open = slot.open.lock().await;
         *slot.last_used.lock() = Instant::now();
-        spawn_blocking(move || {
+        let kept = spawn_blocking(move || -> Result<()> {
             if !builder.dirs.locate(tree, builder.form).0.exists() {
                 builder.build(tree, Some(&ImageDir(import.path().into()).rootfs()))?;
             }
             Ok(())
-        })
-        .await?
+        });
+        kept.await??;
+        self.keys.lock().insert(derive_image_key(tree));
+        Ok(())
     }
 
     /// Takes over the incomplete images of an earlier daemon. Programs may be waiting for them.
@@ -270,6 +288,7 @@ impl LocalImages {
             *slot.incomplete.lock() = Weak::new();
             let dirs = self.builder.dirs.clone();
             let withdrawn = spawn_blocking(move || dirs.withdraw(&dir)).await??;
+            self.keys.lock().remove(derive_image_key(tree));
             drop(open);
             spawn_blocking(move || drop(withdrawn)).await?;
             tracing::info!(image = %tree, "evicted an unused image");

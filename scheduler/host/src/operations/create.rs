@@ -253,6 +253,7 @@ pub(crate) async fn register_name(
     why: &str,
 ) -> Result<Arc<Sandbox>> {
     check_annotation(&record.annotation)?;
+    host.room.note_new_id(&record.name, id);
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));
     let claim = host.claims.claim_sandbox(id, &record.needs, why);

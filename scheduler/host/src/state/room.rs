@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tidepool_proto::placement::{Demand, HostLoad, MAX_TICKETS, START_BYTES};
+use tidepool_proto::placement::{Demand, HostLoad, MAX_TICKETS, START_BYTES, derive_ticket};
 use tidepool_proto::{ErrorReason, SandboxId};
 use tidepool_runtime::TotalMemory;
 use tokio::sync::Notify;
@@ -38,6 +38,8 @@ pub(crate) struct Room {
     is_busy: AtomicBool,
     debts: Mutex<Debts>,
     harmed: Mutex<Harmed>,
+    /// Each creation that waits for memory holds a reference.
+    waiting_creations: Arc<()>,
     /// The memory is overfull, or a sandbox was harmed.
     trouble: Notify,
 }
@@ -53,6 +55,9 @@ struct Debts {
 struct Debt {
     /// None for a new sandbox, whose debt ends with its start.
     restored: Option<SandboxId>,
+    ticket: u64,
+    /// The id of a new sandbox, once it has one.
+    created: Option<SandboxId>,
     /// Its whole size, and the part that is still to come.
     bytes: u64,
     owed: u64,
@@ -83,6 +88,7 @@ impl Room {
             is_busy: AtomicBool::new(false),
             debts: Mutex::default(),
             harmed: Mutex::default(),
+            waiting_creations: Arc::default(),
             trouble: Notify::new(),
         });
         let (watched, thread) = (room.clone(), std::thread::Builder::new());
@@ -197,6 +203,8 @@ impl Room {
         let bytes = demand.memory_bytes.min(self.total_bytes).min(most);
         let debt = Debt {
             restored,
+            ticket: demand.ticket,
+            created: None,
             bytes,
             owed: bytes,
             started: None,
@@ -228,18 +236,35 @@ impl Room {
         tickets.push_back((Instant::now(), ticket));
     }
 
-    /// Reports the memory, the CPUs and the starts. `sandboxes` counts only those being created.
-    pub(crate) fn report_load(&self) -> HostLoad {
+    /// Notes the id of the new sandbox `name`, so that reports do not count that sandbox twice.
+    pub(crate) fn note_new_id(&self, name: &str, id: SandboxId) {
+        let (ticket, mut debts) = (derive_ticket(name.as_bytes()), self.debts.lock());
+        for debt in debts.by_serial.values_mut().filter(|d| d.ticket == ticket) {
+            debt.created = Some(id);
+        }
+    }
+
+    /// Counts a creation as waiting for memory, until the result is dropped.
+    pub(crate) fn begin_wait(&self) -> Arc<()> {
+        self.waiting_creations.clone()
+    }
+
+    pub(crate) fn count_waiting_creations(&self) -> usize {
+        Arc::strong_count(&self.waiting_creations) - 1
+    }
+
+    /// Reports the memory, the CPUs and the starts. `sandboxes` counts only the new ones that are
+    /// not assigned yet.
+    pub(crate) fn report_load(&self, is_assigned: impl Fn(SandboxId) -> bool) -> HostLoad {
         let mut debts = self.debts.lock();
         debts.tickets.retain(|(at, _)| at.elapsed() < TICKET_TIME);
-        let count_starts = |is_restore| {
-            let starting = (debts.by_serial.values()).filter(|debt| debt.started.is_none());
-            (starting.filter(|debt| debt.restored.is_some() == is_restore)).count() as u32
-        };
+        let starting = || (debts.by_serial.values()).filter(|debt| debt.started.is_none());
+        let new = starting().filter(|debt| debt.restored.is_none());
+        let unassigned = new.filter(|debt| !debt.created.is_some_and(&is_assigned));
         HostLoad {
             used_bytes: self.measured.load(Relaxed) + debts.count_owed(),
-            sandboxes: count_starts(false),
-            starts: count_starts(true),
+            sandboxes: unassigned.count() as u32,
+            starts: starting().filter(|debt| debt.restored.is_some()).count() as u32,
             is_busy: self.is_busy.load(Relaxed),
             tickets: debts.tickets.iter().map(|(_, ticket)| *ticket).collect(),
             ..HostLoad::default()

@@ -2,6 +2,8 @@
 
 use clap::Args;
 
+use crate::variables::read_own_variable;
+
 /// The sandbox a command works on.
 #[derive(Debug, Args)]
 pub(crate) struct SandboxArg {
@@ -17,11 +19,13 @@ pub(crate) fn parse_not_empty(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Checks an environment variable: `KEY=VALUE`.
+/// Parses an environment variable: `KEY=VALUE`, or the `KEY` of a variable of this process.
 pub(crate) fn parse_variable(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some((name, _)) if !name.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!("{text:?} is not KEY=VALUE")),
+        Some(_) => Err(format!("{text:?} is not KEY=VALUE")),
+        None => read_own_variable(text)
+            .ok_or_else(|| format!("{text:?} is not KEY=VALUE, and no such variable is set")),
     }
 }
 
@@ -30,8 +34,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variable_needs_a_name_and_an_equals_sign() {
+    fn variable_needs_a_name_and_a_value() {
         assert!(parse_variable("A=").is_ok());
-        assert!(parse_variable("=x").is_err() && parse_variable("A").is_err());
+        assert!(parse_variable("=x").is_err() && parse_variable("NOT_SET").is_err());
     }
 }

@@ -4,7 +4,7 @@
 
 use serde::Serialize;
 use tidepool_proto::api::ApiError;
-use tidepool_proto::error::ErrorKind;
+use tidepool_proto::error::{ErrorKind, ErrorReason};
 
 const PARTIAL_CODE: u8 = 3;
 pub(crate) const CANCELLED_CODE: u8 = 130;
@@ -26,6 +26,8 @@ pub(crate) enum Cause {
 pub(crate) struct Failure {
     pub(crate) cause: Cause,
     pub(crate) message: String,
+    /// What became of the sandbox or its host, if the daemon has said so.
+    pub(crate) reason: Option<ErrorReason>,
     /// Next steps for the user, one sentence each.
     pub(crate) hints: Vec<String>,
     /// The idempotency key with which the user can repeat a failed `exec`.
@@ -88,6 +90,7 @@ impl Failure {
         Self {
             cause,
             message: message.into(),
+            reason: None,
             hints: Vec::new(),
             key: None,
             outcome_unknown: false,
@@ -160,7 +163,10 @@ impl Failure {
 
 impl From<ApiError> for Failure {
     fn from(error: ApiError) -> Self {
-        Self::new(error.kind, error.message)
+        Self {
+            reason: error.reason,
+            ..Self::new(error.kind, error.message)
+        }
     }
 }
 

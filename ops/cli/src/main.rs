@@ -24,6 +24,7 @@ mod signals;
 mod store;
 mod terminal;
 mod ui;
+mod variables;
 
 use clap::{CommandFactory, Parser};
 

@@ -8,7 +8,7 @@ use crate::failure::Failure;
 pub(crate) enum Caught {
     /// Ctrl-C.
     Interrupt,
-    /// SIGTERM.
+    /// SIGTERM, or another signal that asks for the end.
     Terminate,
 }
 
@@ -19,6 +19,8 @@ pub(crate) enum Caught {
 pub(crate) struct Signals {
     interrupt: Option<Signal>,
     terminate: Option<Signal>,
+    hangup: Option<Signal>,
+    quit: Option<Signal>,
 }
 
 impl Signals {
@@ -26,6 +28,17 @@ impl Signals {
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
+            hangup: None,
+            quit: None,
+        })
+    }
+
+    /// Also listens for SIGHUP and SIGQUIT, whose default action would leave a terminal raw.
+    pub(crate) fn for_terminal() -> Result<Self, Failure> {
+        Ok(Self {
+            hangup: listen(SignalKind::hangup())?,
+            quit: listen(SignalKind::quit())?,
+            ..Self::new()?
         })
     }
 
@@ -34,10 +47,14 @@ impl Signals {
         let Self {
             interrupt,
             terminate,
+            hangup,
+            quit,
         } = self;
         tokio::select! {
             () = next(interrupt) => Caught::Interrupt,
             () = next(terminate) => Caught::Terminate,
+            () = next(hangup) => Caught::Terminate,
+            () = next(quit) => Caught::Terminate,
         }
     }
 }

@@ -4,24 +4,29 @@
 //! signals, terminal size) and the user can repeat the request after a broken connection. One task
 //! follows the daemon's events and alone decides the result; the others only send further requests.
 
+mod detach;
+mod reattach;
+mod screen;
 mod sink;
 mod stdin;
 mod wait_notes;
 
+use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use futures::StreamExt;
 use serde::Serialize;
 use tidepool_host_client::{ClientError, Events, Retry, calls, generate_key};
-use tidepool_proto::api::{ExecEvent, ExecRequest, TurnInfo};
+use tidepool_proto::ErrorReason;
+use tidepool_proto::api::{ApiError, ExecEvent, ExecRequest, TurnInfo};
 use tidepool_proto::exec_output::{OutputReader, ReadEvent};
 use tidepool_proto::turn::ExitStatus;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::args::{SandboxArg, parse_variable};
 use crate::client::Client;
@@ -31,7 +36,10 @@ use crate::key::{parse_key, shell_quote};
 use crate::signals::{self, Caught, Signals};
 use crate::terminal::{self, RawMode};
 use crate::ui::Ui;
+use crate::variables::collect_variables;
+use screen::Screen;
 use sink::{CollectedOutput, OutputSink, WriterState};
+use stdin::Input;
 use wait_notes::WaitNotes;
 
 const SIGINT: u8 = 2;
@@ -53,20 +61,27 @@ pub(crate) struct ExecArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ExecOptions {
     /// Pass stdin to the command [default: closed stdin]
-    #[arg(short = 'i', long)]
+    #[arg(short = 'i', long, alias = "interactive")]
     pub(crate) stdin: bool,
     /// Run the command in a pseudo-terminal
     #[arg(short = 't', long)]
     pub(crate) tty: bool,
-    /// Environment variable for the command; repeatable
+    /// Start the command in the background, and return once a checkpoint holds it
+    #[arg(short, long)]
+    pub(crate) detach: bool,
+    /// Environment variable for the command; KEY alone takes the value from your environment;
+    /// repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
     pub(crate) env: Vec<String>,
+    /// File with a KEY=VALUE on each line, as for `docker run`; repeatable
+    #[arg(long, value_name = "PATH")]
+    pub(crate) env_file: Vec<PathBuf>,
     /// Working directory of the command [default: the sandbox's working directory]
     #[arg(short = 'w', long, value_name = "DIR")]
-    workdir: Option<String>,
+    pub(crate) workdir: Option<String>,
     /// User that runs the command, as uid, uid:gid or name [default: the sandbox's user]
     #[arg(short, long)]
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     /// Kill the command after this time, such as 2m, with exit code 124 [default: never]
     #[arg(long, value_name = "TIME", value_parser = parse_timeout)]
     timeout: Option<Duration>,
@@ -106,10 +121,15 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     Ok(time)
 }
 
-/// The daemon accepted the command. If `replayed`, it only sends the result recorded for the key.
-struct Started {
-    replayed: bool,
+/// A change of the connection to the command.
+enum Link {
+    /// The daemon accepted the command. If `replayed`, it only sends the key's recorded result.
+    Started { replayed: bool },
+    /// The connection is lost, and the terminal waits to attach again.
+    Lost,
 }
+
+type Links = mpsc::UnboundedSender<Link>;
 
 /// The committed result of the command.
 struct FinishedCommand {
@@ -144,10 +164,13 @@ struct Document<'a> {
 /// Runs the command and returns the exit code for this process.
 pub(crate) async fn run(client: &Client, ui: Ui, args: ExecArgs) -> Result<u8, Failure> {
     let exec = Exec::new(client, ui, args)?;
+    if exec.request.background {
+        return detach::start_in_background(&exec).await;
+    }
     let (sink, writer) = if ui.json {
         OutputSink::collect()
     } else {
-        OutputSink::stream()?
+        OutputSink::stream(exec.request.tty.is_some() && std::io::stdout().is_terminal())?
     };
     let result = exec.follow(sink, writer).await;
     if let Err(failure) = &result
@@ -173,7 +196,7 @@ impl Exec {
             Some(key) => key,
             None => generate_key(),
         };
-        let mut env = args.env;
+        let mut env = collect_variables(&args.env_file, args.env)?;
         if args.tty
             && !env.iter().any(|v| v.starts_with("TERM="))
             && let Ok(term) = std::env::var("TERM")
@@ -188,7 +211,7 @@ impl Exec {
             user: args.user,
             tty: args.tty.then(terminal::size),
             stdin: args.stdin,
-            background: false,
+            background: args.detach,
             timeout_ms: args
                 .timeout
                 .map(|t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX)),
@@ -206,43 +229,49 @@ impl Exec {
 
     /// Starts the command, handles signals meanwhile, and prints the result.
     async fn follow(&self, mut sink: OutputSink, mut writer: WriterState) -> Result<u8, Failure> {
-        let mut signals = Signals::new()?;
+        let mut signals = match self.request.tty {
+            Some(_) => Signals::for_terminal()?,
+            None => Signals::new()?,
+        };
         let mut resized = match self.request.tty {
             Some(_) => signal(SignalKind::window_change()).ok(),
             None => None,
         };
         let (size_tx, size_rx) = watch::channel(self.request.tty);
         let mut size_rx = Some(size_rx);
-        let (started_tx, mut started_rx) = oneshot::channel();
+        let (links_tx, mut links) = mpsc::unbounded_channel();
         let (escape_tx, mut escape_rx) = oneshot::channel();
         let mut escape_tx = Some(escape_tx);
-        let mut raw = None;
+        let (mut raw, mut input) = (None, Input::default());
         let key = &self.request.key;
         let mut wait_notes = Some(WaitNotes::start(&self.client, self.ui, &self.sandbox, key));
         let mut started = false;
         let mut last_interrupt: Option<Instant> = None;
 
         let ended = {
-            let mut events = pin!(self.handle_events(&mut sink, started_tx));
+            let mut events = pin!(self.wait_for_end(&mut sink, links_tx));
             loop {
                 tokio::select! {
                     // Events come last, so that much output cannot delay Ctrl-C.
                     biased;
-                    Ok(start) = &mut started_rx, if !started_rx.is_terminated() => {
+                    Some(link) = links.recv() => {
                         started = true;
                         // Dropping `WaitNotes` ends its notes.
                         wait_notes = None;
-                        if start.replayed {
+                        if !matches!(link, Link::Started { replayed: false }) {
+                            input.disconnect();
                             continue;
                         }
                         if self.request.stdin {
-                            if self.request.tty.is_some() {
-                                raw = RawMode::enter()?;
-                            }
-                            self.forward_stdin(if raw.is_some() { escape_tx.take() } else { None })?;
+                            let call = calls::stream_stdin(&self.sandbox, key);
+                            input.connect(self.client.host.clone(), call, self.ui);
                         }
                         if let Some(sizes) = size_rx.take() {
                             self.forward_sizes(sizes);
+                            raw = self.start_input(&input, escape_tx.take())?;
+                        } else {
+                            // The size may have changed while the terminal was not attached.
+                            let _ = size_tx.send(Some(terminal::size()));
                         }
                     }
                     caught = signals.next() => {
@@ -265,34 +294,54 @@ impl Exec {
                 }
             }
         };
-        drop((raw, wait_notes));
+        drop(wait_notes);
         // Print all output before the result, unless the user gave up or the reader is gone.
         let given_up = matches!(&ended, Err(f) if !matches!(f.cause, Cause::Kind(_)));
-        let written = if given_up {
+        let written = if given_up && sink.screen().is_none() {
             Ok(None)
         } else {
+            let finished = async move {
+                sink.reset_screen().await;
+                writer.finish(sink).await
+            };
             tokio::select! {
-                written = writer.finish(sink) => written.map_err(|f| self.output_failed(f)),
+                written = finished => written.map_err(|f| self.output_failed(f)),
                 _ = signals.next() => Err(self.cancelled()),
             }
         };
+        drop(raw);
         let (ended, collected) = (ended?, written?);
         self.print_outcome(&ended, collected)
     }
 
-    /// Follows the command until its turn is committed. If its daemon is lost, another one is
-    /// asked, which answers for the same key.
-    async fn handle_events(
+    /// Follows the command until its turn is committed. Only a person can do without lost input, so
+    /// only a terminal attaches again.
+    async fn wait_for_end(
         &self,
         sink: &mut OutputSink,
-        started: oneshot::Sender<Started>,
+        links: Links,
+    ) -> Result<FinishedCommand, Failure> {
+        if self.request.stdin && sink.screen().is_some() && std::io::stdin().is_terminal() {
+            return reattach::follow_terminal(self, sink, links).await;
+        }
+        self.handle_events(&self.sandbox, sink, &mut Some(links))
+            .await
+    }
+
+    /// Follows the command until its turn is committed. If its daemon is lost, another one is
+    /// asked, which answers for the same key. The start takes the sender out of `started`.
+    async fn handle_events(
+        &self,
+        sandbox: &str,
+        sink: &mut OutputSink,
+        started: &mut Option<Links>,
     ) -> Result<FinishedCommand, Failure> {
         // Input that was sent is not kept, so an interactive command is not repeated.
         let may_repeat = !self.request.stdin && self.request.tty.is_none();
-        let (mut started, mut reader) = (Some(started), OutputReader::default());
+        let mut reader = OutputReader::default();
         let mut retry = Retry::with_other_hosts(&self.client.host);
         loop {
-            match self.handle_answer(sink, &mut started, &mut reader).await {
+            match self.handle_answer(sandbox, sink, started, &mut reader).await {
                 Err(f) if f.outcome_unknown && may_repeat && retry.wait_for_next().await => {
                     self.ui.note(&format!("{}; asking another host", f.message));
                 }
@@ -312,11 +361,12 @@ impl Exec {
     /// Sends the request and handles the events of one daemon.
     async fn handle_answer(
         &self,
+        sandbox: &str,
         sink: &mut OutputSink,
-        started: &mut Option<oneshot::Sender<Started>>,
+        started: &mut Option<Links>,
         reader: &mut OutputReader,
     ) -> Result<FinishedCommand, Failure> {
-        let call = calls::run_exec(&self.sandbox, &self.request);
+        let call = calls::run_exec(sandbox, &self.request);
         let mut events = match self.client.host.ask(&call).await {
             Ok(events) => events,
             Err(ClientError::Lost(why)) => return Err(self.connection_lost(&why)),
@@ -324,12 +374,16 @@ impl Exec {
         };
         let mut replayed = false;
         loop {
-            for event in self.read_events(&mut events, reader).await? {
+            let news = self.read_events(&mut events, reader, sink.screen()).await?;
+            for event in news {
                 match event {
                     ReadEvent::Started { replayed: r, .. } => {
                         replayed = r;
                         if let Some(started) = started.take() {
-                            drop(started.send(Started { replayed }));
+                            let _ = started.send(Link::Started { replayed });
+                        }
+                        if let Some(screen) = sink.screen().filter(|_| replayed) {
+                            screen.expect_replay(u64::MAX);
                         }
                     }
                     ReadEvent::Output(stream, bytes) => sink.write(stream, bytes).await,
@@ -361,7 +415,7 @@ impl Exec {
                     }
                     // The sender `started` is `Some` only before the start. A replay runs nothing.
                     ReadEvent::Error(error) if started.is_some() || replayed => {
-                        return Err(error.into());
+                        return Err(self.explain_refusal(error));
                     }
                     ReadEvent::Error(error) => {
                         let failure = Failure::from(error)
@@ -378,16 +432,33 @@ impl Exec {
         &self,
         events: &mut Events<ExecEvent>,
         reader: &mut OutputReader,
+        screen: Option<&mut Screen>,
     ) -> Result<Vec<ReadEvent>, Failure> {
         let event = events.next_event().await.map_err(|e| match e {
             ClientError::Lost(why) => self.connection_lost(&why),
             e => self.with_repeat_hint(e.into()),
         })?;
+        if let (Some(screen), ExecEvent::Stdout { offset: Some(offset), .. }) = (screen, &event) {
+            screen.set_position(*offset);
+        }
         reader.read(event).map_err(|e| {
             self.with_repeat_hint(Failure::failed(format!(
                 "unexpected answer from the host daemon: the output is not base64: {e}"
             )))
         })
+    }
+
+    /// Describes the error of a command that has not started.
+    fn explain_refusal(&self, error: ApiError) -> Failure {
+        let failure = Failure::from(error);
+        match (&self.request.cwd, failure.reason) {
+            (Some(dir), Some(ErrorReason::MissingCwd)) => failure.hint(human::escape(&format!(
+                "to create {dir}: tidepool exec {} -- mkdir -p {}",
+                shell_quote(&self.sandbox),
+                shell_quote(dir)
+            ))),
+            _ => failure,
+        }
     }
 
     /// Adds the hint to repeat the command: the recorded result still has the unwritten output.
@@ -485,19 +556,21 @@ impl Exec {
         Ok(ended.status.shell_code())
     }
 
-    /// Forwards stdin to the command in the background.
-    /// Three Ctrl-] in a row notify `escape`; a raw terminal passes Ctrl-C on to the command.
-    fn forward_stdin(&self, escape: Option<oneshot::Sender<()>>) -> Result<(), Failure> {
-        let stream = stdin::read_stdin(escape)?;
-        let (host, ui) = (self.client.host.clone(), self.ui);
-        let call = calls::stream_stdin(&self.sandbox, &self.request.key);
-        tokio::spawn(async move {
-            if let Err(e) = host.upload(&call, stream.map(Ok)).await {
-                // Usually the command ended before its input. The events report a lost daemon.
-                ui.detail(&format!("stopped sending stdin: {e}"));
-            }
-        });
-        Ok(())
+    /// Starts to read stdin, if the command takes it. Returns the raw mode of a terminal.
+    fn start_input(
+        &self,
+        input: &Input,
+        escape: Option<oneshot::Sender<()>>,
+    ) -> Result<Option<RawMode>, Failure> {
+        if !self.request.stdin {
+            return Ok(None);
+        }
+        let raw = match self.request.tty {
+            Some(_) => RawMode::enter()?,
+            None => None,
+        };
+        input.start(escape.filter(|_| raw.is_some()))?;
+        Ok(raw)
     }
 
     /// Forwards new sizes of the terminal in the background, only the newest of several.

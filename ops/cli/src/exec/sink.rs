@@ -8,6 +8,7 @@ use rustix::io::Errno;
 use tidepool_proto::api::OutputStream;
 use tokio::sync::{mpsc, oneshot};
 
+use super::screen::Screen;
 use crate::failure::Failure;
 use crate::ui::write_all;
 
@@ -42,7 +43,8 @@ impl CollectedOutput {
 }
 
 pub(super) enum OutputSink {
-    Stream(mpsc::Sender<(OutputStream, Vec<u8>)>),
+    /// It has a screen if the command's terminal is shown on the user's terminal.
+    Stream(mpsc::Sender<(OutputStream, Vec<u8>)>, Option<Box<Screen>>),
     Collect(Box<CollectedOutput>),
 }
 
@@ -57,7 +59,7 @@ impl OutputSink {
     }
 
     /// Writes the output to stdout and stderr as it arrives.
-    pub(super) fn stream() -> Result<(Self, WriterState), Failure> {
+    pub(super) fn stream(has_screen: bool) -> Result<(Self, WriterState), Failure> {
         let (queue, mut pieces) = mpsc::channel::<(OutputStream, Vec<u8>)>(QUEUE_LENGTH);
         let (ended, result) = oneshot::channel();
         std::thread::Builder::new()
@@ -84,7 +86,29 @@ impl OutputSink {
                     "cannot start the thread that writes the output: {e}"
                 ))
             })?;
-        Ok((OutputSink::Stream(queue), WriterState(Some(result))))
+        let screen = has_screen.then(Box::default);
+        Ok((OutputSink::Stream(queue, screen), WriterState(Some(result))))
+    }
+
+    pub(super) fn screen(&mut self) -> Option<&mut Screen> {
+        match self {
+            OutputSink::Stream(_, screen) => screen.as_deref_mut(),
+            OutputSink::Collect(_) => None,
+        }
+    }
+
+    /// Undoes the modes that the command has left on in the user's terminal.
+    pub(super) async fn reset_screen(&mut self) {
+        if let OutputSink::Stream(queue, Some(screen)) = self {
+            // A failed write shows in the writer's state.
+            let _ = queue.send((OutputStream::Stdout, screen.reset())).await;
+        }
+    }
+
+    /// Prints a message on a raw terminal, after all output so far.
+    pub(super) async fn print_line(&mut self, text: &str) {
+        let line = format!("\r\ntidepool: {text}\r\n");
+        self.write(OutputStream::Stderr, line.into()).await;
     }
 
     /// Lets a stream begin again. Collected output is forgotten. Written output cannot be taken
@@ -92,8 +116,8 @@ impl OutputSink {
     pub(super) async fn restart(&mut self, target: OutputStream, has_open_line: bool) {
         match self {
             OutputSink::Collect(kept) => *kept.get_mut(target) = CollectedStream::default(),
-            OutputSink::Stream(_) if has_open_line => self.write(target, b"\n".into()).await,
-            OutputSink::Stream(_) => {}
+            OutputSink::Stream(..) if has_open_line => self.write(target, b"\n".into()).await,
+            OutputSink::Stream(..) => {}
         }
     }
 
@@ -101,7 +125,11 @@ impl OutputSink {
     /// which [`WriterState::wait_for_failure`] reports.
     pub(super) async fn write(&mut self, target: OutputStream, bytes: Vec<u8>) {
         match self {
-            OutputSink::Stream(queue) => {
+            OutputSink::Stream(queue, screen) => {
+                let bytes = match screen {
+                    Some(screen) if target == OutputStream::Stdout => screen.pass(&bytes),
+                    _ => bytes,
+                };
                 if queue.send((target, bytes)).await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -133,7 +161,7 @@ impl WriterState {
     /// Waits until everything is written, or returns the collected output.
     pub(super) async fn finish(self, sink: OutputSink) -> Result<Option<CollectedOutput>, Failure> {
         match sink {
-            OutputSink::Stream(queue) => drop(queue),
+            OutputSink::Stream(queue, _) => drop(queue),
             OutputSink::Collect(kept) => return Ok(Some(*kept)),
         }
         match self.0 {

@@ -10,6 +10,7 @@ use crate::commands::certificate::CertificateCommand;
 use crate::commands::checkpoint::CheckpointCommand;
 use crate::commands::command::CommandCommand;
 use crate::commands::console::{self, ConsoleArgs};
+use crate::commands::docker::DockerCommand;
 use crate::commands::egress::EgressCommand;
 use crate::commands::events::EventsArgs;
 use crate::commands::files::{CopyArgs, ListArgs};
@@ -114,7 +115,7 @@ pub(crate) enum Command {
     /// Run a command in a sandbox as one turn
     #[command(long_about = help::EXEC, after_help = help::EXEC_AFTER)]
     Exec(ExecArgs),
-    /// Create a sandbox and run an agent in it, with a checkpoint at each request to its model
+    /// Create a sandbox, and run a command or an agent in it
     #[command(after_help = help::RUN_AFTER)]
     Run(Box<RunArgs>),
     /// Copy a file or a directory into or out of a sandbox
@@ -195,6 +196,8 @@ pub(crate) enum Command {
     /// Back up all sandboxes to a directory or an S3 bucket, and restore them
     #[command(subcommand, arg_required_else_help = true)]
     Backup(BackupCommand),
+    #[command(flatten)]
+    Docker(DockerCommand),
     /// Print a shell completion script
     #[command(after_help = help::COMPLETIONS_AFTER)]
     Completions {

@@ -171,6 +171,7 @@ The first 512 MiB of stdout and of stderr are recorded. If the record is incompl
 exec` warns on stderr.
 
 With -it, the command gets the terminal; press Ctrl-] three times in a row to stop waiting. \
+After a restore or a failover, the terminal attaches again by itself. \
 Without -t, Ctrl-C sends SIGINT to the command, and a second Ctrl-C within 2 seconds stops \
 waiting. The command may then still run in the sandbox: see `tidepool command`.";
 
@@ -198,11 +199,18 @@ Examples:
   tidepool exec web --key build-42 -- make install    safe to retry";
 
 pub(crate) const RUN_AFTER: &str = "\
-The agent reaches its model through the host, which checkpoints the sandbox at each request. The
-sandbox keeps running when the agent ends. To attach to the same agent again, even after a restore,
-repeat this command with the same --name and --key.
+`tidepool run IMAGE` works like `docker run`, but the sandbox has no network unless you add
+`--network bridge`. `-v NAME:PATH` stands for --volume, and `-v ./DIR:PATH` for --mount.
+
+With --image or --agent, the command is an agent. The agent reaches its model through the host,
+which checkpoints the sandbox at each request.
+
+Without --rm, the sandbox keeps running when the command ends. To attach to the same command again,
+even after a restore, repeat this command with the same --name and --key.
 
 Examples:
+  tidepool run -it --rm debian:12 bash
+  tidepool run -d --name db -e POSTGRES_PASSWORD postgres:17
   tidepool run --agent claude --image dev -e ANTHROPIC_API_KEY=$KEY -- claude -p 'fix the build'
   tidepool run --agent other --image dev --model-url openai=http://gpu:8000 -- python3 agent.py";
 
@@ -267,7 +275,8 @@ connections. New connections wait until the sandbox is restored.
 
 Examples:
   tidepool port web 8080
-  tidepool port db 5432 --listen 127.0.0.1:15432";
+  tidepool port db 15432:5432
+  tidepool port db 5432 --listen 10.0.0.7:5432";
 
 pub(crate) const TURN_LIST: &str = "\
 List the turns of a sandbox, oldest first.
@@ -304,7 +313,10 @@ Examples:
 pub(crate) const CHECKPOINT_DIFF_AFTER: &str = "\
 Examples:
   tidepool checkpoint diff web @2        from turn 2 to the newest
-  tidepool checkpoint diff web @2 @5";
+  tidepool checkpoint diff web @2 @5
+  tidepool checkpoint diff web @2 --patch --dir /code --exclude '*.pyc' | git apply
+
+If a patch lacks a changed file, such as one over 16 MiB, a warning names it and the exit code is 3.";
 
 pub(crate) const CHECKPOINT_MERGE: &str = "\
 Apply the file changes of a fork to another sandbox. That sandbox is the fork's parent, or \

@@ -3,7 +3,7 @@
 //! A stateless client of the host daemon's API (`tidepool_proto::api`) and, for operators, of the
 //! store. The layers from top to bottom:
 //!
-//! - [`cli`]: the top level of the command line
+//! - [`docker`]: the habits of Docker's users; [`cli`]: the top level of the command line
 //! - [`commands`] and [`exec`]: arguments and execution of each command; [`help`]: long help texts
 //! - [`client`] and [`store`]: connections to the daemon and to the store
 //! - [`ui`], [`progress`], [`terminal`], [`signals`], [`human`], [`expiry`]: input and output
@@ -13,6 +13,7 @@ mod args;
 mod cli;
 mod client;
 mod commands;
+mod docker;
 mod exec;
 mod expiry;
 mod failure;
@@ -26,7 +27,7 @@ mod terminal;
 mod ui;
 mod variables;
 
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 
 use crate::cli::{Cli, Command};
 use crate::client::Client;
@@ -36,7 +37,7 @@ use crate::ui::Ui;
 
 fn main() {
     tidepool_startup::manuals::write_if_asked::<Cli>();
-    let cli = match Cli::try_parse() {
+    let cli = match docker::parse_command_line(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(e) => {
             // A closed pipe is no error here.
@@ -135,6 +136,7 @@ async fn dispatch(
         Command::Retention(command) => commands::retention::run(command, team, client, ui).await,
         Command::Scrub(command) => commands::scrub::run(command, client, ui).await,
         Command::Backup(command) => commands::backup::run(command, client, ui).await,
+        Command::Docker(command) => commands::docker::run(command, client, ui).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "tidepool", &mut script);

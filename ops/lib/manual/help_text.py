@@ -27,7 +27,8 @@ class Entry:
 
     @property
     def takes_value(self) -> bool:
-        return "<" in self.name
+        """An optional value does not count, since it follows only after `=`."""
+        return "<" in self.name and "[=" not in self.name
 
 
 @dataclass

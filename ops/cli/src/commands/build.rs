@@ -62,7 +62,7 @@ pub(crate) struct BuildArgs {
     pull: bool,
     /// Allow commands to connect to public addresses [default: no network]
     #[arg(long)]
-    network: bool,
+    pub(super) network: bool,
     /// Allow connections to the private networks of the host too
     #[arg(long, requires = "network")]
     private_networks: bool,

@@ -10,6 +10,7 @@ use crate::client::Client;
 
 use crate::commands::changes::diff_table;
 use crate::commands::merge::{MergeArgs, merge};
+use crate::commands::patch::{PatchOptions, print_patch};
 use crate::failure::Failure;
 use crate::help;
 use crate::human;
@@ -38,7 +39,7 @@ pub(crate) enum CheckpointCommand {
         #[arg(value_parser = parse_not_empty)]
         checkpoint: String,
     },
-    /// List the paths that differ between two checkpoints
+    /// List the paths that differ between two checkpoints, or print their changes as a patch
     #[command(after_help = help::CHECKPOINT_DIFF_AFTER)]
     Diff {
         #[command(flatten)]
@@ -49,6 +50,8 @@ pub(crate) enum CheckpointCommand {
         /// Newer checkpoint [default: the newest]
         #[arg(value_parser = parse_not_empty)]
         to: Option<String>,
+        #[command(flatten)]
+        options: PatchOptions,
     },
     /// Remove older checkpoints of a sandbox; its newest checkpoint cannot be removed
     Rm {
@@ -97,7 +100,16 @@ pub(crate) async fn run(
             let info = client.ask(&call).await?;
             ui.print_result(&info, || describe(&info))
         }
-        CheckpointCommand::Diff { sandbox, from, to } => {
+        CheckpointCommand::Diff {
+            sandbox,
+            from,
+            to,
+            options,
+        } => {
+            if options.patch {
+                let query = options.into_query(from, to);
+                return print_patch(&sandbox.name, &query, client, ui).await;
+            }
             let diff = fetch_diff(&sandbox.name, &from, to.as_deref(), client).await?;
             ui.print_result(&diff, || diff_table(&diff.paths))?;
             if diff.processes_differ {

@@ -30,7 +30,7 @@ pub(crate) enum ImageCommand {
     #[command(after_help = build::PRUNE_AFTER)]
     Prune(PruneArgs),
     /// List the images
-    #[command(after_help = help::IMAGE_LIST_AFTER)]
+    #[command(alias = "ls", after_help = help::IMAGE_LIST_AFTER)]
     List,
     /// Show one image with its configuration
     Show {
@@ -149,7 +149,7 @@ fn describe_image(image: &ImageInfo) -> String {
     ])
 }
 
-async fn list_images(client: &Client, ui: Ui) -> Result<(), Failure> {
+pub(super) async fn list_images(client: &Client, ui: Ui) -> Result<(), Failure> {
     let images = client.ask(&calls::list_images()).await?;
     ui.print_result(&images, || {
         let columns = [

@@ -1,10 +1,13 @@
-//! `tidepool port`: a local port that leads to a server in a sandbox.
+//! `tidepool port` and `run -p`: a local port that leads to a server in a sandbox.
 
+use std::convert::Infallible;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
 use serde_json::json;
 use tidepool_host_client::calls;
+use tidepool_proto::SandboxId;
 use tidepool_startup::address::parse_listen_address;
 use tokio::net::TcpListener;
 
@@ -18,45 +21,107 @@ use crate::ui::Ui;
 pub(crate) struct PortArgs {
     #[command(flatten)]
     sandbox: SandboxArg,
-    /// TCP port on which the server listens inside the sandbox
-    port: u16,
+    /// TCP port on which the server listens inside the sandbox, or LOCAL_PORT:PORT
+    #[arg(value_parser = parse_mapping)]
+    port: PortMapping,
     /// Local address to listen on; port 0 picks a free port [default: the same port on 127.0.0.1]
     #[arg(short, long, value_name = "HOST:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
 }
 
-pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
-    let sandbox = client.ask(&calls::show_sandbox(&args.sandbox.name)).await?;
-    let addr = args
-        .listen
-        .unwrap_or((Ipv4Addr::LOCALHOST, args.port).into());
-    let failed = |e| {
-        Failure::failed(format!("cannot listen on {addr}: {e}"))
-            .hint("choose another address with --listen")
+/// A port of a sandbox, and the local address for it if the user has named one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PortMapping {
+    pub(crate) listen: Option<SocketAddr>,
+    pub(crate) port: u16,
+}
+
+/// Parses `[[ADDRESS:]LOCAL_PORT:]PORT[/tcp]`. Without an address, only this machine gets in.
+pub(crate) fn parse_mapping(text: &str) -> Result<PortMapping, String> {
+    let wrong = || "write one TCP port like 80, 8080:80 or 0.0.0.0:8080:80".to_owned();
+    let text = text.strip_suffix("/tcp").unwrap_or(text);
+    let (local, port) = match text.rsplit_once(':') {
+        Some((local, port)) => (Some(local), port),
+        None => (None, text),
     };
-    let listener = TcpListener::bind(addr).await.map_err(failed)?;
-    let addr = listener.local_addr().map_err(failed)?;
-    ui.print_result(&json!({"listen": addr}), || {
-        format!(
-            "{addr} leads to port {} of {}",
-            args.port,
-            human::escape(&sandbox.name)
-        )
-    })?;
-    loop {
-        let (mut local, _) = listener.accept().await.map_err(failed)?;
-        let (client, call) = (
-            client.clone(),
-            calls::open_port(&sandbox.id.to_string(), args.port),
-        );
-        tokio::spawn(async move {
-            let _ = local.set_nodelay(true);
-            match client.ask(&call).await {
-                Ok(mut remote) => {
-                    drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await)
-                }
-                Err(e) => ui.warn(&e.message),
-            }
-        });
+    let listen = local.map(|local| match local.parse() {
+        Ok(port) => Ok(on_loopback(port)),
+        Err(_) => local.parse().map_err(|_| wrong()),
+    });
+    Ok(PortMapping {
+        listen: listen.transpose()?,
+        port: port.parse().map_err(|_| wrong())?,
+    })
+}
+
+pub(crate) fn on_loopback(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
+/// A local socket whose connections are meant for a port of a sandbox.
+pub(crate) struct Forward {
+    listener: TcpListener,
+    addr: SocketAddr,
+    port: u16,
+}
+
+impl Forward {
+    pub(crate) async fn bind(addr: SocketAddr, port: u16) -> Result<Self, Failure> {
+        let failed = |e| describe_failure(addr, &e);
+        let listener = TcpListener::bind(addr).await.map_err(failed)?;
+        Ok(Self {
+            addr: listener.local_addr().map_err(failed)?,
+            listener,
+            port,
+        })
     }
+
+    pub(crate) fn describe(&self, sandbox: &str) -> String {
+        let sandbox = human::escape(sandbox);
+        format!("{} leads to port {} of {sandbox}", self.addr, self.port)
+    }
+
+    pub(crate) async fn serve(
+        self,
+        sandbox: SandboxId,
+        client: Client,
+        ui: Ui,
+    ) -> Result<Infallible, Failure> {
+        loop {
+            let accepted = self.listener.accept().await;
+            let (mut local, _) = accepted.map_err(|e| describe_failure(self.addr, &e))?;
+            let call = calls::open_port(&sandbox.to_string(), self.port);
+            let client = client.clone();
+            tokio::spawn(async move {
+                let _ = local.set_nodelay(true);
+                match client.ask(&call).await {
+                    Ok(mut remote) => {
+                        drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await)
+                    }
+                    Err(e) => ui.warn(&e.message),
+                }
+            });
+        }
+    }
+}
+
+fn describe_failure(addr: SocketAddr, error: &io::Error) -> Failure {
+    Failure::failed(format!("cannot listen on {addr}: {error}"))
+        .hint("choose another local port, as in 18080:80")
+}
+
+pub(crate) async fn run(args: PortArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    let PortMapping { listen, port } = args.port;
+    if listen.is_some() && args.listen.is_some() {
+        return Err(Failure::usage(
+            "name the local port either before the colon or with --listen",
+        ));
+    }
+    let sandbox = client.ask(&calls::show_sandbox(&args.sandbox.name)).await?;
+    let addr = listen.or(args.listen).unwrap_or(on_loopback(port));
+    let forward = Forward::bind(addr, port).await?;
+    ui.print_result(&json!({"listen": forward.addr}), || {
+        forward.describe(&sandbox.name)
+    })?;
+    match forward.serve(sandbox.id, client.clone(), ui).await? {}
 }

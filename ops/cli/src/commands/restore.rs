@@ -298,7 +298,8 @@ fn describe_action(action: Action<'_>, info: &RestoreInfo) -> String {
     })
 }
 
-fn print_outcome(action: Action<'_>, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
+/// Warns about all that a restore, a rollback or a fork has not brought back.
+pub(super) fn warn_about_restore(info: &RestoreInfo, ui: Ui) {
     warn_about_gaps(&info.sandbox, ui);
     warn_about_lost_processes(info, ui);
     warn_about_lasting_writes(&info.writes_not_undone, ui);
@@ -309,6 +310,10 @@ fn print_outcome(action: Action<'_>, info: &RestoreInfo, ui: Ui) -> Result<(), F
     if !info.verified {
         ui.warn("the restored files were not compared with the checkpoint");
     }
+}
+
+fn print_outcome(action: Action<'_>, info: &RestoreInfo, ui: Ui) -> Result<(), Failure> {
+    warn_about_restore(info, ui);
     ui.print_result(info, || {
         let verified = match info.contents_verified {
             Some(true) => ", files verified",

@@ -1,68 +1,243 @@
-//! `tidepool run`: `sandbox create` and `exec` of an agent in one command.
+//! `tidepool run`: `sandbox create` and `exec` in one command.
+//!
+//! With `--image`, the command is an agent. Without, the first word is the image, and the rest
+//! means what it means to `docker run`.
+
+use std::mem::take;
 
 use clap::Args;
 use tidepool_host_client::calls;
+use tidepool_proto::ErrorKind;
+use tidepool_proto::api::{CreateSandbox, SandboxInfo};
 use tidepool_scheduler_core::agents::AgentProfile;
 
 use crate::args::SandboxArg;
 use crate::client::Client;
 use crate::commands::image_pull::create_with_login;
+use crate::commands::port::{Forward, PortMapping, on_loopback, parse_mapping};
 use crate::commands::sandbox::SandboxOptions;
 use crate::commands::warn_about_gaps;
 use crate::exec::{self, ExecArgs, ExecOptions};
 use crate::failure::Failure;
 use crate::key::shell_quote;
 use crate::ui::Ui;
+use crate::variables::collect_variables;
+
+const USAGE: &str = "tidepool run [OPTIONS] IMAGE [COMMAND]...
+       tidepool run [OPTIONS] --image IMAGE [COMMAND]...";
 
 #[derive(Debug, Args)]
-#[command(mut_arg("command", |a| a.required(false).required_unless_present("run_entrypoint")))]
+#[command(override_usage = USAGE, mut_arg("command", |a| {
+    a.required(false).required_unless_present_any(["run_entrypoint", "entrypoint"])
+}))]
 pub(crate) struct RunArgs {
-    /// Image to start from. If the cluster lacks the image and its name has a tag, a digest or a /,
-    /// the image is pulled
+    /// Image for an agent, whose COMMAND runs without the image's entrypoint. If the cluster lacks
+    /// the image and its name has a tag, a digest or a /, the image is pulled
     #[arg(long)]
-    image: String,
-    /// Name of the new sandbox [default: the agent's name with random digits]
+    image: Option<String>,
+    /// Name of the new sandbox [default: the agent's name, or `sandbox`, with random digits]
     #[arg(long)]
     name: Option<String>,
     /// Run the image's entrypoint. Its arguments are COMMAND, or the image's command if you give no
-    /// COMMAND
+    /// COMMAND [default without --image]
     #[arg(long)]
     run_entrypoint: bool,
+    /// Run this program in place of the image's entrypoint and command
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "run_entrypoint")]
+    entrypoint: Option<String>,
+    /// Delete the sandbox with its checkpoints when the command ends
+    #[arg(long)]
+    rm: bool,
+    /// Forward a port of 127.0.0.1, or of another local address, while the command runs; repeatable
+    #[arg(short, long, value_name = "[ADDRESS:]LOCAL_PORT:PORT", value_parser = parse_mapping)]
+    publish: Vec<PortMapping>,
     #[command(flatten)]
     sandbox: SandboxOptions,
-    // Variables of `--env` go to the command alone, so the sandbox's record holds no API key.
     #[command(flatten)]
     exec: ExecOptions,
 }
 
-/// Runs the agent and returns its exit code.
-pub(crate) async fn run(args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Failure> {
-    let (mut options, random) = (args.exec, tidepool_host_client::generate_key());
-    // The name is set below, once the agent is known.
-    let mut request = args.sandbox.into_request(String::new(), args.image);
-    let agent = request.agent.get_or_insert("other".into());
-    let profile = AgentProfile::find(agent).map_err(Failure::usage)?;
-    profile.complete_command(&mut options.command, &options.env);
-    // Six hex digits of the random key tell the default names apart.
-    let digits = &random[random.len() - 6..];
-    request.name = args.name.unwrap_or_else(|| format!("{agent}-{digits}"));
-    request.key = options.key.get_or_insert(random).clone();
+/// The sandbox and the command that the arguments ask for.
+struct Plan {
+    request: CreateSandbox,
+    options: ExecOptions,
+    /// The command follows the entrypoint of the image.
+    runs_entrypoint: bool,
+    /// The user may expect a network, as under Docker.
+    lacks_network: bool,
+}
 
-    let info = create_with_login(&request, client, ui).await?;
+/// Runs the command and returns its exit code.
+pub(crate) async fn run(mut args: RunArgs, client: &Client, ui: Ui) -> Result<u8, Failure> {
+    check_detached(&args)?;
+    let (removes, mappings) = (args.rm, take(&mut args.publish));
+    let plan = make_plan(args)?;
+    // Before the creation, so that a port in use leaves no sandbox behind.
+    let mut forwards = Vec::new();
+    for PortMapping { listen, port } in mappings {
+        forwards.push(Forward::bind(listen.unwrap_or(on_loopback(0)), port).await?);
+    }
+    let info = create_with_login(&plan.request, client, ui).await?;
     warn_about_gaps(&info, ui);
-    if args.run_entrypoint {
+    let name = plan.request.name.clone();
+    if plan.lacks_network {
+        ui.note("the sandbox has no network; `--network bridge` gives it one");
+    }
+    for forward in forwards {
+        ui.note(&forward.describe(&name));
+        let serving = forward.serve(info.id, client.clone(), ui);
+        tokio::spawn(async move {
+            let Err(failure) = serving.await;
+            ui.warn(&failure.message);
+        });
+    }
+    let is_detached = plan.options.detach;
+    if !removes && !is_detached {
+        let key = shell_quote(&plan.request.key);
+        ui.note(&format!(
+            "created the sandbox {name}; to attach again, add: --name {name} --key {key}"
+        ));
+    }
+    let ended = run_command(plan, &info, client, ui).await;
+    if removes {
+        return remove_after(ended, &info, client).await;
+    }
+    if is_detached && matches!(ended, Ok(0)) {
+        ui.print_result(&info, || name)?;
+    } else if ended.is_ok() {
+        ui.note(&format!(
+            "{name} keeps running; `tidepool rm -f {name}` deletes it"
+        ));
+    }
+    ended
+}
+
+/// Refuses the options that need this process until the end of the command.
+fn check_detached(args: &RunArgs) -> Result<(), Failure> {
+    if !args.exec.detach {
+        return Ok(());
+    }
+    if let Some(mapping) = args.publish.first() {
+        let name = shell_quote(args.name.as_deref().unwrap_or("NAME"));
+        let local = mapping.listen.map_or(mapping.port, |addr| addr.port());
+        let text = "-p does not work with -d, because this command forwards the port itself";
+        return Err(Failure::usage(text).hint(format!(
+            "leave out -p, and then run: tidepool port {name} {local}:{}",
+            mapping.port
+        )));
+    }
+    if args.rm {
+        let text = "--rm does not work with -d, because a sandbox outlives its commands";
+        return Err(Failure::usage(text).hint(
+            "use `tidepool rm -f NAME` at the end, or add `--ttl 1h --on-expiry remove` instead",
+        ));
+    }
+    Ok(())
+}
+
+fn make_plan(args: RunArgs) -> Result<Plan, Failure> {
+    args.sandbox.check_network()?;
+    let (mut options, is_like_docker) = (args.exec, args.image.is_none());
+    let image = match args.image {
+        Some(image) => image,
+        None => take_image(&mut options.command)?,
+    };
+    let runs_entrypoint = args.run_entrypoint || (is_like_docker && args.entrypoint.is_none());
+    let program = args.entrypoint.filter(|program| !program.is_empty());
+    options.command.splice(..0, program);
+    if options.command.is_empty() && !runs_entrypoint {
+        return Err(Failure::usage("an empty --entrypoint needs a COMMAND"));
+    }
+    options.env = collect_variables(&take(&mut options.env_file), take(&mut options.env))?;
+    let lacks_network = is_like_docker && !args.sandbox.chooses_network();
+    // The name is set below, once the agent is known.
+    let mut request = args.sandbox.into_request(String::new(), image);
+    if is_like_docker {
+        (request.cwd, request.user) = (options.workdir.take(), options.user.take());
+    } else {
+        request.agent.get_or_insert("other".into());
+    }
+    match &request.agent {
+        // Variables go to an agent alone, so the sandbox's record holds no API key.
+        Some(agent) => {
+            let profile = AgentProfile::find(agent).map_err(Failure::usage)?;
+            profile.complete_command(&mut options.command, &options.env);
+        }
+        None => request.env = take(&mut options.env),
+    }
+    // Six hex digits of the random key tell the default names apart.
+    let random = tidepool_host_client::generate_key();
+    let digits = &random[random.len() - 6..];
+    let stem = request.agent.as_deref().unwrap_or("sandbox");
+    request.name = args.name.unwrap_or_else(|| format!("{stem}-{digits}"));
+    request.key = options.key.get_or_insert(random).clone();
+    Ok(Plan {
+        request,
+        options,
+        runs_entrypoint,
+        lacks_network,
+    })
+}
+
+/// Takes the image from the start of the words, and a `--` after it.
+fn take_image(words: &mut Vec<String>) -> Result<String, Failure> {
+    if words.is_empty() {
+        return Err(Failure::usage("name an image: tidepool run IMAGE"));
+    }
+    let image = words.remove(0);
+    if words.first().is_some_and(|word| word == "--") {
+        words.remove(0);
+    }
+    Ok(image)
+}
+
+async fn run_command(
+    plan: Plan,
+    info: &SandboxInfo,
+    client: &Client,
+    ui: Ui,
+) -> Result<u8, Failure> {
+    let (name, mut options) = (plan.request.name, plan.options);
+    if plan.runs_entrypoint {
         let image = client.ask(&calls::show_image(&info.image)).await?;
         options.command = image.build_command(&options.command);
         if options.command.is_empty() {
             let text = format!("the image {} has no entrypoint and no command", image.name);
-            let hint = format!("run one with `tidepool exec {}`", request.name);
-            return Err(Failure::usage(text).hint(hint));
+            return Err(Failure::usage(text).hint("name a command after the image"));
         }
     }
-    let (name, key) = (request.name, shell_quote(&request.key));
-    ui.note(&format!(
-        "created the sandbox {name}; to attach again, add: --name {name} --key {key}"
-    ));
     let sandbox = SandboxArg { name };
     exec::run(client, ui, ExecArgs { sandbox, options }).await
+}
+
+/// Deletes the sandbox of `--rm`, unless a retry may still get the result of its command.
+async fn remove_after(
+    ended: Result<u8, Failure>,
+    info: &SandboxInfo,
+    client: &Client,
+) -> Result<u8, Failure> {
+    let name = &info.name;
+    let advice = format!("{name} is not removed; `tidepool rm -f {name}` deletes it");
+    let ended = match ended {
+        Err(f) if matches!(f.kind(), Some(ErrorKind::Unavailable | ErrorKind::Fenced)) => {
+            return Err(f.hint(advice));
+        }
+        ended => ended,
+    };
+    let call = calls::remove_sandbox(&info.id.to_string(), true);
+    match client.ask(&call).await {
+        Err(f) if f.kind() != Some(ErrorKind::NotFound) => {
+            // With --json, the command's result is printed already.
+            let failure = f.hint(advice);
+            Err(Failure {
+                reported: ended.is_ok(),
+                ..failure
+            })
+        }
+        // The hints of a failure are about a sandbox that is gone now.
+        _ => ended.map_err(|failure| Failure {
+            hints: vec![format!("removed {name} with its commands, as --rm asks")],
+            ..failure
+        }),
+    }
 }

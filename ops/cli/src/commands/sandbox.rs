@@ -1,5 +1,7 @@
 //! `tidepool sandbox`: creates, lists, shows, pauses, resumes, moves and removes sandboxes.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_host_client::{Call, calls};
@@ -23,6 +25,7 @@ use crate::help;
 use crate::human;
 use crate::key::KeyArg;
 use crate::ui::Ui;
+use crate::variables::collect_variables;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SandboxCommand {
@@ -30,7 +33,7 @@ pub(crate) enum SandboxCommand {
     #[command(after_help = help::SANDBOX_CREATE_AFTER)]
     Create(Box<CreateArgs>),
     /// List all sandboxes, including the sandboxes that are not running
-    #[command(after_help = help::SANDBOX_LIST_AFTER)]
+    #[command(alias = "ls", after_help = help::SANDBOX_LIST_AFTER)]
     List {
         /// List one page of at most N sandboxes, up to 1000
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -99,9 +102,13 @@ pub(crate) struct CreateArgs {
     /// the image is pulled
     #[arg(long, value_name = "IMAGE", conflicts_with = "image_name")]
     image: Option<String>,
-    /// Environment variable for every command in the sandbox; repeatable
+    /// Environment variable for every command in the sandbox; KEY alone takes the value from your
+    /// environment; repeatable
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_variable)]
     env: Vec<String>,
+    /// File with a KEY=VALUE on each line, as for `docker run`; repeatable
+    #[arg(long, value_name = "PATH")]
+    env_file: Vec<PathBuf>,
     /// Working directory of commands [default: the image's working directory]
     #[arg(short = 'w', long, value_name = "DIR")]
     workdir: Option<String>,
@@ -123,20 +130,23 @@ pub(crate) struct CreateArgs {
     .args(["network", "allow", "report_only", "secret", "writes"]))]
 pub(crate) struct SandboxOptions {
     /// Memory limit, such as 512M or 2GiB [default: the host's `sandbox-memory`]
-    #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
+    #[arg(short, long, value_name = "SIZE", value_parser = human::parse_size)]
     memory: Option<u64>,
     /// Limit of CPU time, as a number of CPUs such as 2 or 0.5 [default: all CPUs]
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<u32>,
     /// Maximum number of processes and threads [default: the host's `sandbox-pids`]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(alias = "pids-limit")]
     pids: Option<u32>,
     /// Size limit of new and changed files [default: the host's `sandbox-disk`]
     #[arg(long, value_name = "SIZE", value_parser = human::parse_size)]
     disk: Option<u64>,
-    /// Allow connections to public addresses through this host [default: no network]
-    #[arg(long)]
-    network: bool,
+    /// Allow connections to public addresses through this host. MODE is `bridge`, which means the
+    /// same, or `none` [default: no network]
+    #[arg(long, alias = "net", value_name = "MODE", value_parser = parse_network)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "bridge")]
+    network: Option<bool>,
     /// Allow connections to the private networks of this host too
     #[arg(long, requires = "outside")]
     private_networks: bool,
@@ -200,7 +210,7 @@ pub(crate) struct SandboxOptions {
     #[arg(long, value_name = "ACTION", requires = "ttl")]
     on_expiry: Option<OnExpiry>,
     /// Label by which lists, removals and events can select the sandbox; repeatable
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
 }
 
@@ -235,6 +245,25 @@ impl From<FallbackOption> for Fallback {
 }
 
 impl SandboxOptions {
+    /// Tells whether any option is about the network.
+    pub(crate) fn chooses_network(&self) -> bool {
+        self.network.is_some() || self.opens_network()
+    }
+
+    /// Refuses `--network=none` beside an option that would give the sandbox a network.
+    pub(crate) fn check_network(&self) -> Result<(), Failure> {
+        if self.network == Some(false) && self.opens_network() {
+            return Err(Failure::usage(
+                "`--network none` excludes --private-networks, and rules such as --allow",
+            ));
+        }
+        Ok(())
+    }
+
+    fn opens_network(&self) -> bool {
+        self.private_networks || self.egress != EgressOptions::default()
+    }
+
     pub(crate) fn into_request(self, name: String, image: String) -> CreateSandbox {
         CreateSandbox {
             name,
@@ -243,7 +272,7 @@ impl SandboxOptions {
             pids: self.pids,
             disk_bytes: self.disk,
             cpu_millis: self.cpus,
-            network: self.network,
+            network: self.network.unwrap_or(false),
             private_networks: self.private_networks,
             egress: self.egress.into_policy(),
             mounts: self.mount,
@@ -268,6 +297,24 @@ impl SandboxOptions {
             labels: self.label.into_iter().collect(),
             ..CreateSandbox::default()
         }
+    }
+}
+
+/// Parses Docker's name of a network into whether the sandbox has one.
+fn parse_network(text: &str) -> Result<bool, String> {
+    match text {
+        "bridge" | "default" => Ok(true),
+        "none" => Ok(false),
+        "host" => Err(
+            "a sandbox never shares its host's network; use `--network=bridge \
+                       --private-networks`, and `tidepool port` to reach its servers"
+                .into(),
+        ),
+        _ => Err(
+            "choose `bridge` or `none`; for containers that reach each other, use \
+                  `tidepool sandbox create NAME --compose FILE`"
+                .into(),
+        ),
     }
 }
 
@@ -374,9 +421,10 @@ pub(crate) async fn run(command: SandboxCommand, client: &Client, ui: Ui) -> Res
 }
 
 async fn create_sandbox(args: CreateArgs, client: &Client, ui: Ui) -> Result<(), Failure> {
+    args.options.check_network()?;
     let image = args.image.or(args.image_name).unwrap_or_default();
     let request = CreateSandbox {
-        env: args.env,
+        env: collect_variables(&args.env_file, args.env)?,
         cwd: args.workdir,
         user: args.user,
         run_entrypoint: args.run_entrypoint,
@@ -443,6 +491,20 @@ async fn stop_sandbox(
     client: &Client,
     ui: Ui,
 ) -> Result<(), Failure> {
+    let info = save_and_stop(sandbox, files_only, client, ui).await?;
+    let name = human::escape(&info.name);
+    ui.print_result(&info, || {
+        format!("stopped {name}; `tidepool restore {name}` brings it back")
+    })
+}
+
+/// Stops a sandbox, and warns if it will not stay stopped.
+pub(super) async fn save_and_stop(
+    sandbox: &str,
+    files_only: bool,
+    client: &Client,
+    ui: Ui,
+) -> Result<SandboxInfo, Failure> {
     let call = if files_only {
         calls::stop_sandbox_without_memory(sandbox)
     } else {
@@ -457,9 +519,7 @@ async fn stop_sandbox(
              keep it stopped, call `pause()` in the E2B SDK"
         ));
     }
-    ui.print_result(&info, || {
-        format!("stopped {name}; `tidepool restore {name}` brings it back")
-    })
+    Ok(info)
 }
 
 /// Tells whether the E2B gateway counts a sandbox as running. Its record is the annotation.

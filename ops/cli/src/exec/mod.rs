@@ -341,7 +341,10 @@ impl Exec {
         let mut reader = OutputReader::default();
         let mut retry = Retry::with_other_hosts(&self.client.host);
         loop {
-            match self.handle_answer(sandbox, sink, started, &mut reader).await {
+            match self
+                .handle_answer(sandbox, sink, started, &mut reader)
+                .await
+            {
                 Err(f) if f.outcome_unknown && may_repeat && retry.wait_for_next().await => {
                     self.ui.note(&format!("{}; asking another host", f.message));
                 }
@@ -438,7 +441,14 @@ impl Exec {
             ClientError::Lost(why) => self.connection_lost(&why),
             e => self.with_repeat_hint(e.into()),
         })?;
-        if let (Some(screen), ExecEvent::Stdout { offset: Some(offset), .. }) = (screen, &event) {
+        if let (
+            Some(screen),
+            ExecEvent::Stdout {
+                offset: Some(offset),
+                ..
+            },
+        ) = (screen, &event)
+        {
             screen.set_position(*offset);
         }
         reader.read(event).map_err(|e| {

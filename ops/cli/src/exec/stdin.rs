@@ -35,7 +35,11 @@ impl Target {
 
     /// Blocks while the queue is full. Returns whether a request has taken the piece.
     fn send(&self, piece: &[u8]) -> bool {
-        let queue = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let queue = self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         queue.is_some_and(|queue| queue.blocking_send(Bytes::copy_from_slice(piece)).is_ok())
     }
 }
@@ -80,7 +84,9 @@ impl Input {
             // This ends the command's input.
             target.set(None);
         };
-        let spawned = std::thread::Builder::new().name("stdin".to_owned()).spawn(read);
+        let spawned = std::thread::Builder::new()
+            .name("stdin".to_owned())
+            .spawn(read);
         spawned
             .map(drop)
             .map_err(|e| Failure::failed(format!("cannot start the thread that reads stdin: {e}")))

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from outside import Outside
+from sandbox_pids import list_sandbox_pids
 
 OPS = Path(__file__).resolve().parents[2] / "ops"
 PORTS = itertools.count(7440)
@@ -102,13 +103,7 @@ class Host:
 
     def list_pids(self) -> list[int]:
         """Lists the processes of this host's sandboxes."""
-        ids, pids = [path.name for path in (self.state / "sandboxes").iterdir()], []
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                cgroups = (process / "cgroup").read_text()
-                if any(f"/{sandbox}-" in cgroups for sandbox in ids):
-                    pids.append(int(process.name))
-        return pids
+        return list_sandbox_pids([path.name for path in (self.state / "sandboxes").iterdir()])
 
     def kill_machine(self) -> None:
         with self._killing:

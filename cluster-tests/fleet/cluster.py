@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from api import Api, UnavailableError
 from daemons import choose_address, run_daemon, start_host
 from machine import BenchError, say, wait_until
+from sandbox_pids import list_sandbox_pids
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -74,22 +75,13 @@ class Cluster:
     def kill_hosts(self, names: list[str]) -> None:
         """Kills the daemons of these hosts, and all processes of their sandboxes."""
         daemons = [self.living[name].pid for name in names]
-        pids = self._list_sandbox_pids(names)
+        # The directory of a host that is dead already has ids that run elsewhere by now.
+        ids = {info["id"] for info in self.list_sandboxes() if info.get("host") in names}
+        pids = list_sandbox_pids(ids)
         self.living = {name: api for name, api in self.living.items() if name not in names}
         for pid in daemons + pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-
-    def _list_sandbox_pids(self, hosts: list[str]) -> list[int]:
-        # The directory of a host that is dead already has ids that run elsewhere by now.
-        ids = {info["id"] for info in self.list_sandboxes() if info.get("host") in hosts}
-        pids = []
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                cgroups = (process / "cgroup").read_text()
-                if any(f"/{sandbox}-" in cgroups for sandbox in ids):
-                    pids.append(int(process.name))
-        return pids
 
     def ask(self, request: Callable[[Api], T], first: str = "") -> T:
         """Sends a request to the host `first`, or to the next in turn. Retries as clients do."""

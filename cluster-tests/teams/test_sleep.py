@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 from e2b import Sandbox
 from hosts import wait_until
 
-from conftest import COUNT, COUNTER, refused
+from conftest import BINARIES, COUNT, COUNTER, refused
 
 
 def is_asleep(host, name):
@@ -148,6 +149,31 @@ print(r.urlopen(r.Request(url, b'{body}', {{'Content-Type': kind}})).read())"""
     wait_until("the agent has ended", lambda: hosts[0].exec("inside", "cat /root/said")["text"])
     assert "finish_reason" in hosts[0].exec("inside", "cat /root/said")["text"]
     assert len(outside.list_writes(path)) == before + 1
+
+
+def test_stop_that_cuts_a_request_to_a_model_tells_so(hosts, operator, outside):
+    path, thought = "/v1/chat/completions", threading.Event()
+    outside.cues[f"received {path}"], before = thought.wait, len(outside.list_writes(path))
+    body = json.dumps({"model": "m", "messages": [{"role": "user", "content": "hm"}]})
+    code = f"""import os, urllib.request as r
+r.urlopen(os.getenv('OPENAI_BASE_URL') + '/chat/completions', b'{body}')"""
+
+    def stop():
+        argv = [BINARIES / "tidepool", f"--socket={hosts[0].socket}", "sandbox", "stop", "cut"]
+        return subprocess.run(argv, check=True, capture_output=True, text=True).stderr
+
+    try:
+        operator("sandbox create cut root --agent other")
+        hosts[0].exec("cut", f"python3 -c {shlex.quote(code)} >/dev/null 2>&1 &")
+        wait_until("the model thinks", lambda: outside.list_writes(path)[before:])
+        # A paused agent cannot read its response, so the stop does not wait.
+        operator("sandbox pause cut")
+        assert "still waiting for its model" in stop()
+    finally:
+        thought.set()
+    operator("restore cut")
+    assert "model" not in stop()
+    assert len(operator("events --kind sandbox.interrupted --sandbox cut")["events"]) == 1
 
 
 def test_gateway_lets_a_background_command_sleep(found, gateway):

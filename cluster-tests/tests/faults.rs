@@ -15,6 +15,7 @@ use serde_json::Value;
 use tidepool_cluster_tests::output::{
     EXIT_CORRUPTION, EXIT_INVALID, EXIT_UNAVAILABLE, exit_code_of, id_of, stdout_of,
 };
+use tidepool_cluster_tests::plain_runc::find_runc;
 use tidepool_cluster_tests::{TestHost, rootfs, wait_until};
 
 /// A process that CRIU cannot dump, because its parent traces it (16 is `PTRACE_ATTACH`).
@@ -304,6 +305,36 @@ fn turn_on_a_full_disk_fails_and_succeeds_after_space_is_freed() {
         )),
         Some(0)
     );
+}
+
+#[test]
+fn creation_that_fails_on_a_full_disk_frees_its_name() {
+    let mut host = TestHost::prepare();
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runc, armed) = (dir.path().join("runc"), dir.path().join("armed"));
+    let filler = host.state().join("filler");
+    // The disk fills once the name is taken. The store keeps 2 MiB, so that it can refuse.
+    let script = format!(
+        r#"#!/bin/sh
+rm {armed:?} 2>/dev/null || exec {:?} "$@"
+fallocate -l $(($(df -B1 --output=avail {:?} | tail -1) - 2097152)) {filler:?}
+exit 1"#,
+        find_runc(),
+        host.state()
+    );
+    fs::write(&runc, script).expect("written");
+    fs::set_permissions(&runc, fs::Permissions::from_mode(0o755)).expect("executable");
+    host.add_option("--runc", runc);
+    host.use_own_disk(700);
+    host.start();
+    host.import_small();
+    fs::write(&armed, "").expect("written");
+    let create = || host.cli(["sandbox", "create", "a", "small"]);
+    assert_ne!(create().code, 0);
+    let log = host.log();
+    assert!(log.contains("cannot delete unfinished sandbox"), "{log}");
+    fs::remove_file(filler).expect("the disk was filled");
+    wait_until("the name is free", || create().code == 0);
 }
 
 #[test]

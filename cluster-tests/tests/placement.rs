@@ -2,10 +2,15 @@
 
 use std::ffi::OsString;
 use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use tidepool_cluster_tests::agents::{ScriptedModel, TestAgent};
 use tidepool_cluster_tests::output::{EXIT_NOT_FOUND, EXIT_UNAVAILABLE, exit_code_of, stdout_of};
 use tidepool_cluster_tests::{CommandOutput, Fleet, TestHost, wait_until};
+use tidepool_model_server::script::Script;
+use tidepool_model_server::server::Behavior;
 
 fn run(host: &TestHost, line: &str) -> CommandOutput {
     host.cli(line.split(' '))
@@ -79,6 +84,13 @@ fn creations_spread_unless_they_name_a_host_and_a_rebalancing_evens_those_out() 
         run(first, "host list").json()[1]["sandboxes"] == 2 + moved
     });
     assert_eq!(show(first, "g")["host"], "host-0");
+
+    std::fs::write(dir.path().join("file"), "an image").unwrap();
+    let import = format!("image import tiny {}", dir.path().display());
+    run(second, &import).json();
+    run(second, "sandbox create i tiny --host host-1").json();
+    let beside_image = run(first, "sandbox create j tiny").json();
+    assert_eq!(beside_image["host"], "host-1");
 }
 
 #[test]
@@ -125,13 +137,56 @@ fn full_host_evicts_and_a_full_cluster_refuses_waits_and_keeps_what_a_drain_cann
     let refused = run(host, "sandbox create d small");
     assert_eq!(refused.code, EXIT_UNAVAILABLE, "{refused:?}");
     assert!(refused.stdout.contains("no room"), "{refused:?}");
+    assert!(
+        refused.stdout.contains(r#""reason":"no_room""#),
+        "{refused:?}"
+    );
     let mut waiting = host.command("sandbox create d small --wait 10m".split(' '));
     let waiting = waiting.stdout(Stdio::piped()).spawn().expect("it runs");
+    wait_until("the creation counts as waiting too", || {
+        let hosts = run(host, "host list").json();
+        let count = |n: usize| hosts[n]["memory"]["waiting"].as_u64().unwrap_or(0);
+        count(0) + count(1) == 2 && run(host, "status").json()["memory"]["waiting"] == 2
+    });
     run(host, "host drain host-1 --undo").json();
     assert_eq!(CommandOutput::wait_for(waiting).json()["host"], "host-1");
     for name in names {
         assert_holds_memory(host, name);
     }
+    assert_eq!(run(host, "status").json()["memory"]["waiting"], 0);
+}
+
+#[test]
+fn eviction_lets_a_model_finish_its_response() {
+    let fleet = Fleet::with_options(2, |_| limit_memory());
+    let host = fleet.host(0);
+    let gate = Arc::new(Mutex::new(()));
+    let models_gate = gate.clone();
+    let think = move || drop(models_gate.lock());
+    let model = ScriptedModel::start(Behavior {
+        before_thinking: Some(Arc::new(think)),
+        ..Behavior::new(Script::parse("true"), Duration::ZERO..=Duration::ZERO)
+    });
+    let thinking = gate.lock().unwrap();
+    (0..2).for_each(|i| model.listen_beside(fleet.host(i).daemon_pid(), model.port));
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let mounted = dir.path().display();
+    run(
+        host,
+        &format!("sandbox create bound small --mount {mounted}:/mnt"),
+    )
+    .json();
+    hold_memory(host, "bound", 70);
+    let agent = TestAgent::install("other").start(host, "agent", &model);
+    wait_until("the model thinks", || model.count_requests(0) > 0);
+    hold_memory(host, "agent", 60);
+    host.wait_for_condition("memory_full");
+    drop(thinking);
+    CommandOutput::wait_for(agent).json();
+    wait_until("it has moved", || show(host, "agent")["host"] == "host-1");
+    assert_eq!(model.count_requests(0), 1);
+    let cut = run(host, "events --kind sandbox.interrupted").json();
+    assert_eq!(cut["events"], json!([]));
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub(crate) enum Cause {
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) cause: Cause,
+    /// Only errors of a host have one.
+    pub(crate) reason: Option<ErrorReason>,
     pub(crate) message: String,
     /// What became of the sandbox or its host, if the daemon has said so.
     pub(crate) reason: Option<ErrorReason>,
@@ -47,6 +49,8 @@ struct Document<'a> {
 #[derive(Serialize)]
 struct Body<'a> {
     kind: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<ErrorReason>,
     message: &'a str,
     exit_code: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,6 +93,7 @@ impl Failure {
     fn of(cause: Cause, message: impl Into<String>) -> Self {
         Self {
             cause,
+            reason: None,
             message: message.into(),
             reason: None,
             hints: Vec::new(),
@@ -152,6 +157,7 @@ impl Failure {
         let document = Document {
             error: Body {
                 kind,
+                reason: self.reason,
                 message: &self.message,
                 exit_code: self.exit_code(),
                 key: self.key.as_deref(),

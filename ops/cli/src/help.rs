@@ -52,6 +52,7 @@ Names:
 Output:
   Data goes to stdout, everything else to stderr. With --json stdout is one line of JSON,
   also for a failure: {\"error\":{\"kind\":...,\"message\":...,\"exit_code\":...}}.
+  An error of a host also has the API's `reason`, such as no_room.
   Tables are for people and may change; use --json in scripts.
   Times are in UTC, sizes in base-2 units.
 

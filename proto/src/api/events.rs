@@ -10,6 +10,8 @@ use crate::ids::SandboxId;
 
 /// The actor of everything that no request asked for.
 pub const OWN_ACTOR: &str = "tidepool";
+/// The kind of the event by which a planned stop tells that it has cut a request to a model.
+pub const INTERRUPTED: &str = "sandbox.interrupted";
 
 /// Something that happened in a domain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -144,7 +144,8 @@ impl<'a> Guards<'a> {
             (WriteState::Unknown, false) => (
                 "unknown",
                 format!(
-                    "not sent: the outcome of {info} is unknown, and this write differs from it in {}",
+                    "not sent: the outcome of {info} is unknown, and this write differs from it \
+                     in {}",
                     describe_difference(old, new)
                 ),
             ),

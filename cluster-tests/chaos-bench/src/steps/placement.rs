@@ -1,4 +1,4 @@
-//! Guests that crowd the host of a sandbox, until a rebalancing or the host's own pressure moves them.
+//! Guests that crowd the host of a sandbox, until a rebalancing or the host's pressure moves them.
 
 use tidepool_cluster_tests::api::calls;
 use tidepool_cluster_tests::output::exit_code_of;

@@ -64,7 +64,8 @@ pub(crate) struct EgressOptions {
     /// path segment; repeatable
     #[arg(long, value_name = "HOST/PATH")]
     read: Vec<String>,
-    /// Endpoint whose writes are safe to send twice, or @models for the calls of model APIs; repeatable
+    /// Endpoint whose writes are safe to send twice, or @models for the calls of model APIs;
+    /// repeatable
     #[arg(long, value_name = "HOST/PATH")]
     repeatable: Vec<String>,
     /// Never decrypt connections to this destination, for programs that pin certificates;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use tidepool_host_client::calls;
 use tidepool_proto::ErrorKind;
-use tidepool_proto::api::events::{EventLine, EventRange, FollowEvents, LoggedEvent};
+use tidepool_proto::api::SandboxInfo;
+use tidepool_proto::api::events::{EventLine, EventRange, FollowEvents, INTERRUPTED, LoggedEvent};
 
 use crate::client::Client;
 use crate::failure::Failure;
@@ -87,6 +88,29 @@ pub(crate) async fn run(args: EventsArgs, client: &Client, ui: Ui) -> Result<(),
         ui.note(&format!("older events: --before {before}"));
     }
     Ok(())
+}
+
+/// Warns if the stop, sleep or move that has just ended has cut a request of the sandbox's agent.
+pub(super) async fn warn_of_cut_request(sandbox: &SandboxInfo, client: &Client, ui: Ui) {
+    if sandbox.agent.is_none() {
+        return;
+    }
+    let range = EventRange {
+        limit: Some(1),
+        sandbox: Some(sandbox.id.to_string()),
+        kind: Some(INTERRUPTED.into()),
+        ..EventRange::default()
+    };
+    let page = client.ask(&calls::list_events(&range)).await;
+    // After a move, the agent may have ended further turns already.
+    let arrival = sandbox.arrival.as_ref().filter(|_| sandbox.host.is_some());
+    let turn = arrival
+        .map_or(sandbox.turn, |arrival| arrival.turn)
+        .to_string();
+    let is_of_turn = |event: &LoggedEvent| event.details.get("turn") == Some(&turn);
+    if page.is_ok_and(|page| page.events.iter().any(is_of_turn)) {
+        ui.warn("the agent was still waiting for its model, and has to send its request again");
+    }
 }
 
 fn warn_of_missed(count: u64, ui: Ui) {

@@ -5,17 +5,18 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tidepool_host_client::{Call, calls};
-use tidepool_proto::SandboxId;
 use tidepool_proto::api::{
     CreateSandbox, Fallback, Isolation, MountSpec, MoveSandbox, OnExpiry, ResultDurability,
     SandboxInfo, SandboxRange, SandboxState,
 };
 use tidepool_proto::labels::parse_label;
+use tidepool_proto::{ErrorReason, SandboxId};
 use tidepool_startup::seconds::parse_seconds;
 
 use crate::args::{SandboxArg, parse_not_empty, parse_variable};
 use crate::client::Client;
 use crate::commands::egress::EgressOptions;
+use crate::commands::events::warn_of_cut_request;
 use crate::commands::image_pull::create_with_login;
 use crate::commands::lifetime::{RenewArgs, renew_sandbox};
 use crate::commands::sandbox_text::{describe, describe_list};
@@ -475,6 +476,8 @@ async fn change_state(call: Call<SandboxInfo>, client: &Client, ui: Ui) -> Resul
                 "the sandbox's files are saved, but not its processes: {why}"
             ));
         }
+    } else if info.asleep_since_ms.is_some() {
+        warn_of_cut_request(&info, client, ui).await;
     }
     ui.print_result(&info, || {
         format!(
@@ -513,6 +516,7 @@ pub(super) async fn save_and_stop(
     client.ask(&call).await?;
     let info = client.ask(&calls::show_sandbox(sandbox)).await?;
     let name = human::escape(&info.name);
+    warn_of_cut_request(&info, client, ui).await;
     if is_running_for_e2b(&info, client).await {
         ui.warn(&format!(
             "{name} belongs to the E2B API, so the next request of an E2B client restores it; to \
@@ -537,6 +541,7 @@ async fn is_running_for_e2b(sandbox: &SandboxInfo, client: &Client) -> bool {
 async fn move_sandbox(sandbox: &str, host: String, client: &Client, ui: Ui) -> Result<(), Failure> {
     let request = MoveSandbox { host };
     let info = client.ask(&calls::move_sandbox(sandbox, &request)).await?;
+    warn_of_cut_request(&info, client, ui).await;
     ui.print_result(&info, || {
         let (name, state) = (&info.name, name_state_or_sleep(&info));
         let host = info.host.as_ref().unwrap_or(&request.host);
@@ -567,6 +572,8 @@ struct Removed {
 struct NotRemoved {
     sandbox: String,
     kind: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<ErrorReason>,
     message: String,
 }
 
@@ -594,6 +601,7 @@ async fn remove_sandboxes(args: RmArgs, client: &Client, ui: Ui) -> Result<(), F
                 done.failed.push(NotRemoved {
                     sandbox,
                     kind: e.kind().map_or("failed".to_owned(), kind_name),
+                    reason: e.reason,
                     message: e.message.clone(),
                 });
                 first_failure.get_or_insert(e);

@@ -50,6 +50,15 @@ fn error_of_the_daemon_sets_the_exit_code_of_its_kind() {
 }
 
 #[test]
+fn json_error_has_the_reason_of_the_api() {
+    let error = json!({"kind": "unavailable", "message": "it is full", "reason": "no_room"});
+    let event = json!({"type": "error", "error": error});
+    let server = Server::new([("/v1/sandboxes/web/restore", Reply::lines([event]))]);
+    let run = server.run("--json restore web");
+    assert_eq!(run.json()["error"]["reason"], "no_room", "{run:?}");
+}
+
+#[test]
 fn missing_daemon_is_unavailable_with_a_hint_how_to_start_it() {
     let dir = tempfile::Builder::new().prefix("tp").tempdir().unwrap();
     let socket = dir.path().join("host.sock");

@@ -13,10 +13,11 @@ fn hash(digit: char) -> String {
 
 pub(crate) fn sandbox(name: &str, state: &str) -> Value {
     let value = json!({
-        "id": ID, "name": name, "image": "debian", "domain": "default", "state": state, "epoch": 2, "turn": 7,
-        "isolation": "container",
-        "checkpoint": hash('c'), "created_ms": 1_767_225_600_000u64, "capture_error": null, "not_covered": [],
-        "limits": {"memory_bytes": 2_147_483_648u64, "pids": 512, "disk_bytes": null},
+        "id": ID, "name": name, "image": "debian", "domain": "default", "state": state,
+        "epoch": 2, "turn": 7, "isolation": "container",
+        "checkpoint": hash('c'), "created_ms": 1_767_225_600_000u64, "capture_error": null,
+        "not_covered": [], "limits": {"memory_bytes": 2_147_483_648u64, "pids": 512,
+        "disk_bytes": null},
     });
     assert!(serde_json::from_value::<SandboxInfo>(value.clone()).is_ok());
     value
@@ -24,13 +25,13 @@ pub(crate) fn sandbox(name: &str, state: &str) -> Value {
 
 pub(crate) fn turn(n: u64, verdict: &str) -> Value {
     let value = json!({
-        "turn": n, "key": format!("key-{n}"), "command": "make test", "started_ms": 1_767_225_600_000u64,
-        "ended_ms": 1_767_225_601_500u64, "verdict": verdict, "checkpoint": hash('c'),
-        "evidence": {"paths": ["root/a", "root/b"], "paths_total": 5, "processes": ["12 sh: ended"],
-            "processes_total": 1, "reasons": ["first capture"], "not_covered": []},
-        "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1, "full_bytes": 1 << 20,
-            "frozen_us": 850, "exposed_us": 12_340, "observed_us": 200, "captured_us": 1100},
-        "record_bytes": 300, "status": {"code": 0},
+        "turn": n, "key": format!("key-{n}"), "command": "make test",
+        "started_ms": 1_767_225_600_000u64, "ended_ms": 1_767_225_601_500u64, "verdict": verdict,
+        "checkpoint": hash('c'), "evidence": {"paths": ["root/a", "root/b"], "paths_total": 5,
+            "processes": ["12 sh: ended"], "processes_total": 1, "reasons": ["first capture"],
+        "not_covered": []}, "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1,
+            "full_bytes": 1 << 20, "frozen_us": 850, "exposed_us": 12_340, "observed_us": 200,
+        "captured_us": 1100}, "record_bytes": 300, "status": {"code": 0},
     });
     assert!(serde_json::from_value::<TurnInfo>(value.clone()).is_ok());
     value
@@ -38,8 +39,9 @@ pub(crate) fn turn(n: u64, verdict: &str) -> Value {
 
 fn checkpoint(digit: char, turn: u64) -> Value {
     let value = json!({
-        "id": hash(digit), "sandbox": ID, "turn": turn, "epoch": 2, "parent": null, "created_ms": 1_767_225_600_000u64,
-        "verdict": "full", "image": "debian", "image_tree": hash('1'), "upper_tree": hash('2'), "upper_bytes": 2048,
+        "id": hash(digit), "sandbox": ID, "turn": turn, "epoch": 2, "parent": null,
+        "created_ms": 1_767_225_600_000u64, "verdict": "full", "image": "debian",
+        "image_tree": hash('1'), "upper_tree": hash('2'), "upper_bytes": 2048,
         "process_tree": hash('3'), "process_bytes": 3 << 20, "process_count": 2,
     });
     assert!(serde_json::from_value::<CheckpointInfo>(value.clone()).is_ok());
@@ -47,17 +49,19 @@ fn checkpoint(digit: char, turn: u64) -> Value {
 }
 
 fn image() -> Value {
-    json!({"name": "debian", "tree": hash('1'), "domain": "default", "bytes": 5 << 20, "files": 1, "sent_bytes": 0,
-        "created_ms": 0, "env": [], "cwd": "/"})
+    json!({"name": "debian", "tree": hash('1'), "domain": "default", "bytes": 5 << 20, "files": 1,
+        "sent_bytes": 0, "created_ms": 0, "env": [], "cwd": "/"})
 }
 
 fn restored() -> Value {
-    json!({"sandbox": sandbox("web", "running"), "checkpoint": hash('c'), "turn": 7, "verified": true,
-        "processes_restored": 1, "fetched_bytes": 2048, "fetch_ms": 200, "duration_ms": 350})
+    json!({"sandbox": sandbox("web", "running"), "checkpoint": hash('c'), "turn": 7,
+        "verified": true, "processes_restored": 1, "fetched_bytes": 2048, "fetch_ms": 200,
+        "duration_ms": 350})
 }
 
 fn diff() -> Value {
-    json!({"from": hash('b'), "to": hash('c'), "truncated": true, "processes_differ": true, "paths": [
+    json!({"from": hash('b'), "to": hash('c'), "truncated": true, "processes_differ": true,
+        "paths": [
         {"path": "root/new", "change": "added", "bytes_before": 0, "bytes_after": 10},
         {"path": "root/\u{1b}[2J", "change": "removed", "bytes_before": 2048, "bytes_after": 0},
     ]})
@@ -66,8 +70,8 @@ fn diff() -> Value {
 fn merged(turn: Value, conflicts: Value) -> Value {
     let paths =
         json!([{"path": "srv/new", "change": "added", "bytes_before": 0, "bytes_after": 10}]);
-    let value = json!({"base": hash('a'), "theirs": hash('b'), "paths": paths, "conflicts": conflicts,
-        "truncated": false, "turn": turn});
+    let value = json!({"base": hash('a'), "theirs": hash('b'), "paths": paths,
+        "conflicts": conflicts, "truncated": false, "turn": turn});
     assert!(serde_json::from_value::<MergeInfo>(value.clone()).is_ok());
     value
 }
@@ -140,9 +144,11 @@ fn lists_are_printed_as_plain_tables() {
     assert_eq!((run.code, run.stderr.as_str()), (0, ""));
     assert_eq!(
         run.stdout,
-        "NAME                 ID        STATE    IMAGE   TURN  CHECKPOINT  CREATED               NOTES\n\
+        "NAME                 ID        STATE    IMAGE   TURN  CHECKPOINT  CREATED               \
+         NOTES\n\
          web                  00112233  running  debian     7  cccccccc    2026-01-01T00:00:00Z\n\
-         evil\\u{1b}]0;x\\u{7}  00112233  dead     debian     7  -           2026-01-01T00:00:00Z  last capture failed, 1 thing not checkpointed\n"
+         evil\\u{1b}]0;x\\u{7}  00112233  dead     debian     7  -           \
+         2026-01-01T00:00:00Z  last capture failed, 1 thing not checkpointed\n"
     );
     let run = server.run("image list");
     assert_eq!(
@@ -172,9 +178,10 @@ fn lists_are_printed_as_plain_tables() {
 #[test]
 fn json_output_equals_the_answer_of_the_daemon() {
     let list = json!([sandbox("web", "running"), sandbox("api", "paused")]);
-    let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 61, "state_dir": "/s", "probe_set": "ext4",
-        "runc": "1.1", "criu": null, "kernel": "6.1", "warnings": ["no CRIU"], "sandboxes_running": 1,
-        "sandboxes_total": 2, "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": true}});
+    let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 61, "state_dir": "/s",
+        "probe_set": "ext4", "runc": "1.1", "criu": null, "kernel": "6.1", "warnings": ["no CRIU"],
+        "sandboxes_running": 1, "sandboxes_total": 2, "store": {"endpoint": "embedded",
+        "chunks": 3, "chunk_bytes": 4096, "ready": true}});
     let server = Server::new([
         ("GET /v1/sandboxes", Reply::json(list.clone())),
         ("POST /v1/sandboxes", Reply::done(sandbox("web", "running"))),
@@ -258,14 +265,14 @@ fn requests_contain_all_options() {
         ("/v1/sandboxes/web/rollback", Reply::done(restored())),
         ("/v1/sandboxes/web/fork", Reply::done(restored())),
     ]);
-    let create = "sandbox create web --image debian -e A=1 --env B=2=3 -w /src -u 1000:1000 --memory 1.5g --pids 64 \
-                  --disk 4GiB --network --mount /data:/mnt:ro";
+    let create = "sandbox create web --image debian -e A=1 --env B=2=3 -w /src -u 1000:1000 \
+                  --memory 1.5g --pids 64 --disk 4GiB --network --mount /data:/mnt:ro";
     assert_eq!(server.run(create).code, 0);
     assert_eq!(
         server.request_to("POST /v1/sandboxes").json(),
-        json!({"name": "web", "image": "debian", "env": ["A=1", "B=2=3"], "cwd": "/src", "user": "1000:1000",
-            "memory_bytes": 3u64 << 29, "pids": 64, "disk_bytes": 4u64 << 30, "network": true,
-            "private_networks": false,
+        json!({"name": "web", "image": "debian", "env": ["A=1", "B=2=3"], "cwd": "/src",
+            "user": "1000:1000", "memory_bytes": 3u64 << 29, "pids": 64, "disk_bytes": 4u64 << 30,
+            "network": true, "private_networks": false,
             "mounts": [{"source": "/data", "target": "/mnt", "read_only": true}],
             "agent": null, "ignore": []})
     );
@@ -342,8 +349,8 @@ fn turn_list_shows_verdicts_and_evidence() {
     creation["status"] = Value::Null;
     let mut killed = turn(1, "clean");
     killed["status"] = json!({"signal": 9});
-    killed["evidence"] = json!({"paths": [], "paths_total": 0, "processes": [], "processes_total": 0, "reasons": [],
-        "not_covered": []});
+    killed["evidence"] = json!({"paths": [], "paths_total": 0, "processes": [],
+        "processes_total": 0, "reasons": [], "not_covered": []});
     let page = json!([creation, killed]);
     let server = Server::new([
         (
@@ -358,9 +365,12 @@ fn turn_list_shows_verdicts_and_evidence() {
     let run = server.run("turn list web");
     assert_eq!(
         run.stdout,
-        "TURN  VERDICT  CAPTURED     SENT  FROZEN   WAITED  EXIT      CHECKPOINT  EVIDENCE                                         COMMAND\n\
-         \x20  0  full      4.0 KiB  1.5 KiB  850 us  12.3 ms  -         cccccccc    5 paths (root/a, ...); 1 process; first capture  make test\n\
-         \x20  1  clean     4.0 KiB  1.5 KiB  850 us  12.3 ms  signal 9  cccccccc    -                                                make test\n"
+        "TURN  VERDICT  CAPTURED     SENT  FROZEN   WAITED  EXIT      CHECKPOINT  \
+         EVIDENCE                                         COMMAND\n\
+         \x20  0  full      4.0 KiB  1.5 KiB  850 us  12.3 ms  -         cccccccc    \
+         5 paths (root/a, ...); 1 process; first capture  make test\n\
+         \x20  1  clean     4.0 KiB  1.5 KiB  850 us  12.3 ms  signal 9  cccccccc    \
+         -                                                make test\n"
     );
     let run = server.run("turn list web --evidence");
     let expected = format!(
@@ -435,8 +445,9 @@ fn removal_without_forget_keeps_the_checkpoints() {
     assert_eq!(run.code, 3, "{run:?}");
     assert_eq!(
         run.json(),
-        json!({"dry_run": false, "forget": false, "removed": [{"sandbox": "web", "restorable": true}],
-            "failed": [{"sandbox": "gone", "kind": "not_found", "message": "no sandbox gone"}]})
+        json!({"dry_run": false, "forget": false, "removed": [{"sandbox": "web",
+            "restorable": true}], "failed": [{"sandbox": "gone", "kind": "not_found",
+            "message": "no sandbox gone"}]})
     );
     assert!(
         run.stderr.contains("1 of 2 sandboxes not removed"),
@@ -541,9 +552,11 @@ fn restore_says_verified_only_of_checked_contents_and_verify_takes_the_strict_ro
 
 #[test]
 fn status_without_a_ready_store_fails_and_shows_warnings() {
-    let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 3661, "state_dir": "/s", "probe_set": "walk",
-        "runc": "1.1", "criu": null, "kernel": "6.1", "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1,
-        "sandboxes_total": 2, "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": false}});
+    let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 3661, "state_dir": "/s",
+        "probe_set": "walk", "runc": "1.1", "criu": null, "kernel": "6.1",
+        "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1,
+        "sandboxes_total": 2, "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096,
+        "ready": false}});
     let server = Server::new([("/v1/status", Reply::json(status))]);
     let run = server.run("status");
     assert_eq!(run.code, 12, "{run:?}");

@@ -22,8 +22,8 @@ use crate::host::Host;
 use crate::membership::Membership;
 use crate::operations::checkpoint::take_checkpoint;
 use crate::operations::give_up::{
-    Processes, finish_model_requests, note_lost_changes, note_lost_processes, note_trouble,
-    rescue_files, save_instance,
+    Processes, finish_model_requests, note_cut_requests, note_lost_changes, note_lost_processes,
+    note_trouble, rescue_files, save_instance,
 };
 use crate::sandbox::order::Boundary;
 use crate::sandbox::{Sandbox, TurnState, shorten};
@@ -142,6 +142,7 @@ impl Departure<'_> {
                 note_lost_changes(host, sandbox, state.turn, &e.message);
             }
         }
+        note_cut_requests(host, sandbox);
         // The new host fetches the last checkpoint while the processes end here, and need not wait
         // for the rest of the cleanup.
         let prepared = self.prepare_new_holder(Prefetch::EVERYTHING);

@@ -143,14 +143,12 @@ pub(super) async fn offer_running(host: &Host, membership: &Membership) -> Resul
             sandbox.state(),
             SandboxState::Running | SandboxState::Paused
         );
+        if !runs {
+            continue;
+        }
         let is_ours = |a: &Assignment| a.holder == membership.id.0[..] && a.leaving.is_empty();
-        let known = membership.find_assignment(sandbox.id);
-        let assignment = match known.filter(|known| known.version >= sandbox.assignment()) {
-            // The list with this assignment has not come yet.
-            None if runs => host.store.client.assignment(sandbox.id).await?.assignment,
-            known => known,
-        };
-        let Some(assignment) = assignment.filter(|a| runs && is_ours(a)) else {
+        let assignment = membership.load_assignment(&host.store.client, &sandbox);
+        let Some(assignment) = assignment.await?.filter(is_ours) else {
             continue;
         };
         let bytes = sizes.get(&sandbox.id).copied().unwrap_or(0);

@@ -19,7 +19,7 @@ use crate::clock::now_ms;
 use crate::error::Result;
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::lifetimes::confirm_expiry;
+use crate::operations::lifetimes::{confirm_expiry, may_have_lifetimes};
 use crate::sandbox::record::SandboxRecord;
 use crate::state::lease;
 
@@ -30,6 +30,8 @@ const STANDBY_PAUSE: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: u32 = 50;
 /// While no sandbox can expire, a pause is at least this long for each record.
 const IDLE_PAUSE_PER_RECORD: Duration = Duration::from_millis(5);
+/// The time between two listings in a domain that has announced no time to live.
+const UNANNOUNCED_PAUSE: Duration = Duration::from_secs(600);
 /// A listing that is this much later than the last ones suggest counts as an outage.
 const STALL: Duration = Duration::from_secs(3);
 /// Sandboxes that expire at the same time. Each may take a checkpoint.
@@ -40,6 +42,7 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
         host,
         watch: ExpiryWatch::default(),
         lifetimes: HashMap::new(),
+        listed_at: None,
         expiries: JoinSet::new(),
         slots: Arc::new(Semaphore::new(PARALLEL_EXPIRIES)),
     };
@@ -63,6 +66,7 @@ pub(super) async fn keep_expiring(host: Arc<Host>) {
             Ok(None) => {
                 watcher.watch = ExpiryWatch::default();
                 watcher.lifetimes.clear();
+                watcher.listed_at = None;
                 pause = STANDBY_PAUSE;
             }
             Err(e) => {
@@ -79,6 +83,8 @@ struct Watcher {
     watch: ExpiryWatch,
     /// By sandbox: the last version of its record, and the lifetime that can end in that version.
     lifetimes: HashMap<SandboxId, (u64, Option<Lifetime>)>,
+    /// The time of the last listing.
+    listed_at: Option<Duration>,
     /// Each task returns its sandbox if it has failed.
     expiries: JoinSet<Option<Sighting>>,
     slots: Arc<Semaphore>,
@@ -90,7 +96,11 @@ impl Watcher {
         if !self.is_responsible().await? {
             return Ok(None);
         }
+        if !self.is_listing_due().await {
+            return Ok(Some(Vec::new()));
+        }
         let all = self.host.store.client.sandboxes().await?;
+        self.listed_at = Some(lease::now());
         let (earlier, mut sightings) = (std::mem::take(&mut self.lifetimes), Vec::new());
         // The time of a sandbox does not run during its creation.
         for stored in all.iter().filter(|stored| stored.last_turn > TurnNo(0)) {
@@ -111,6 +121,18 @@ impl Watcher {
             }
         }
         Ok(Some(sightings))
+    }
+
+    async fn is_listing_due(&self) -> bool {
+        let host = &self.host;
+        // An operator of a separate store sets labels without this host.
+        let needs_labels = host.membership.is_none() && !host.config.store.is_empty();
+        // The restore of single sandboxes from a backup announces nothing.
+        let is_recent = |at: Duration| lease::now() - at < UNANNOUNCED_PAUSE;
+        needs_labels
+            || !self.listed_at.is_some_and(is_recent)
+            || (self.lifetimes.values()).any(|(_, lifetime)| lifetime.is_some())
+            || may_have_lifetimes(host).await
     }
 
     /// The watch belongs to the living host with the lowest id. Two watchers would do no harm.

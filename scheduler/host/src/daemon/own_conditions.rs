@@ -226,10 +226,14 @@ impl OwnConditions {
             if !info.waiting_writes.is_empty() {
                 let numbers =
                     Vec::from_iter(info.waiting_writes.iter().map(|w| w.number.to_string()));
+                let numbers = numbers.join(", ");
                 conditions.push(ConditionKind::WritesWaiting.raise(
                     name,
-                    format!("writes of sandbox {name} wait for a decision: {}", numbers.join(", ")),
-                    format!("`tidepool sandbox show {name}` tells why, and `tidepool write resolve` decides"),
+                    format!("writes of sandbox {name} wait for a decision: {numbers}"),
+                    format!(
+                        "`tidepool sandbox show {name}` tells why, and `tidepool write resolve` \
+                         decides"
+                    ),
                 ));
             }
             if info.lacks_processes.is_some() {

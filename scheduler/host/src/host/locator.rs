@@ -251,11 +251,8 @@ impl Locator<'_> {
         if let Some(why) = membership.moves.find_blocked(sandbox.id) {
             return Some(format!("its host is draining, but {why}"));
         }
-        let assignment = match membership.find_assignment(sandbox.id) {
-            Some(known) if known.version >= sandbox.assignment() => known,
-            // The list with this assignment has not come yet.
-            _ => (self.store.client.assignment(sandbox.id).await.ok()?).assignment?,
-        };
+        let assignment = membership.load_assignment(&self.store.client, sandbox);
+        let assignment = assignment.await.ok()??;
         Some(match assignment.leaving.is_empty() {
             true => assignment.reason,
             false => format!("it is moving: {}", assignment.reason),

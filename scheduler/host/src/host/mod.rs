@@ -19,6 +19,7 @@ pub(crate) mod registry;
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tidepool_proto::SandboxId;
 use tidepool_proto::api::SandboxState;
@@ -44,6 +45,8 @@ pub struct Host {
     pub(crate) reserving: KeyedLocks,
     /// Failed creations that a host without a cluster could not delete yet.
     pub(crate) undeleted: parking_lot::Mutex<Vec<SandboxId>>,
+    /// The store is known to have the row that announces times to live.
+    pub(crate) has_lifetimes: AtomicBool,
     /// None if this host is alone.
     pub(crate) membership: Option<Arc<Membership>>,
 }
@@ -69,6 +72,7 @@ impl Host {
             claims: Claims::new(context.store.client.clone(), membership.clone()),
             reserving: KeyedLocks::default(),
             undeleted: Default::default(),
+            has_lifetimes: AtomicBool::new(false),
             membership,
             context,
         }

@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tidepool_proto::hosts::{Assignment, Host as HostRecord, HostProfile, Lease};
 use tidepool_proto::manifest::Compat;
 use tidepool_proto::{HostId, HostRun, SandboxId};
+use tidepool_store_client::Client;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::error::{Context, HostError, Result};
@@ -203,6 +204,19 @@ impl Membership {
 
     pub(crate) fn find_assignment(&self, sandbox: SandboxId) -> Option<Assignment> {
         self.assignments.lock().by_sandbox.get(&sandbox).cloned()
+    }
+
+    /// Returns the assignment under which a sandbox runs here, or a newer one. Asks the store if
+    /// the list with that assignment has not come yet.
+    pub(crate) async fn load_assignment(
+        &self,
+        client: &Client,
+        sandbox: &Sandbox,
+    ) -> Result<Option<Assignment>> {
+        match self.find_assignment(sandbox.id) {
+            Some(known) if known.version >= sandbox.assignment() => Ok(Some(known)),
+            _ => Ok(client.assignment(sandbox.id).await?.assignment),
+        }
     }
 
     pub(crate) fn count_assignments(&self) -> usize {

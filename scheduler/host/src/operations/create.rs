@@ -27,7 +27,7 @@ use crate::models::list_variables;
 use crate::operations::egress::apply_policy;
 use crate::operations::isolation::{add_need, choose_isolation, choose_memory};
 use crate::operations::lifecycle::discard_sandbox;
-use crate::operations::lifetimes::begin_lifetime;
+use crate::operations::lifetimes::{announce_lifetime, begin_lifetime};
 use crate::operations::quotas::{QuotaShare, fit_default_memory, limit_cpus};
 use crate::operations::repeated::{describe_complete, find_made};
 use crate::progress::Reporter;
@@ -253,6 +253,9 @@ pub(crate) async fn register_name(
     why: &str,
 ) -> Result<Arc<Sandbox>> {
     check_annotation(&record.annotation)?;
+    if record.lifetime.is_some() {
+        announce_lifetime(host).await?;
+    }
     host.room.note_new_id(&record.name, id);
     // Claim before creating: if this host dies, the next holder deletes the unfinished sandbox.
     let _work = host.membership.as_ref().map(|m| m.begin_work(id));

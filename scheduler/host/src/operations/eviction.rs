@@ -16,7 +16,8 @@ use crate::host::Host;
 use crate::host::placement::is_idle;
 use crate::membership::Membership;
 use crate::operations::give_up::{
-    Processes, keep_instance, note_trouble, save_instance, thaw_instance,
+    Processes, finish_model_requests, keep_instance, note_cut_requests, note_trouble,
+    save_instance, thaw_instance,
 };
 use crate::operations::sleep::fall_asleep;
 use crate::sandbox::{Sandbox, TurnState};
@@ -24,6 +25,11 @@ use crate::turn::oom_kills::is_harmed_by_shortage;
 
 /// No sandbox stands still for longer, whatever holds up the evictions.
 const MAX_HOLD: Duration = Duration::from_secs(60);
+/// The longest wait for the response of a model. The checkpoint needs the rest of [`MAX_HOLD`].
+const MODEL_TIME: Duration = Duration::from_secs(30);
+/// That wait may cost this part of the margin below the kernel's limit: a quarter.
+const MARGIN_PART: u64 = 4;
+const MARGIN_POLL: Duration = Duration::from_millis(20);
 
 /// Returns whether a sandbox could leave the host with all its processes.
 pub(crate) fn may_evict(host: &Host, sandbox: &Sandbox) -> bool {
@@ -69,6 +75,11 @@ async fn put_to_sleep(host: &Host, sandbox: &Sandbox) -> Result<()> {
 }
 
 async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) -> Result<()> {
+    let _no_requests = tokio::select! {
+        biased;
+        no_requests = finish_model_requests(sandbox) => no_requests,
+        _ = tokio::time::timeout(MODEL_TIME, wait_for_danger(host)) => None,
+    };
     let mut state = sandbox.begin_turn().await;
     sandbox.running_here(&mut state)?;
     save_instance(host, sandbox, &mut state, "eviction", Processes::Required).await?;
@@ -77,7 +88,17 @@ async fn save_and_park(host: &Host, membership: &Membership, sandbox: &Sandbox) 
         let text = format!("it would lose its processes: {why}");
         return Err(HostError::conflict(text));
     }
+    note_cut_requests(host, sandbox);
     park_sandbox(host, membership, sandbox, &mut state).await
+}
+
+/// Returns once the sandboxes have grown so far that an eviction must not wait any longer.
+async fn wait_for_danger(host: &Host) {
+    let total = host.room.total_bytes;
+    let margin = host.limits.total.memory_bytes.saturating_sub(total);
+    while host.room.last_used() <= total + margin / MARGIN_PART {
+        tokio::time::sleep(MARGIN_POLL).await;
+    }
 }
 
 async fn park_sandbox(
@@ -86,8 +107,10 @@ async fn park_sandbox(
     sandbox: &Sandbox,
     state: &mut TurnState,
 ) -> Result<()> {
-    let sizes = host.room.measure_each(|id| *id == sandbox.id);
-    (membership.moves).note_eviction(sandbox.id, sizes.into_values().sum());
+    let (room, id) = (host.room.clone(), sandbox.id);
+    let sizes =
+        tokio::task::spawn_blocking(move || room.measure_each(|other| *other == id)).await?;
+    (membership.moves).note_eviction(id, sizes.into_values().sum());
     host.launcher.tear_down(sandbox, state).await?;
     membership.request_renewal();
     Ok(())

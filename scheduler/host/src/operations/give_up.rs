@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tidepool_egress::PATIENCE;
 use tidepool_proto::api::SandboxState;
+use tidepool_proto::api::events::INTERRUPTED;
 use tidepool_proto::turn::Verdict;
 use tidepool_proto::{CheckpointId, TurnNo};
 use tidepool_scheduler_core::life_cycle::LifeEvent;
@@ -47,6 +48,17 @@ pub(crate) async fn finish_model_requests(sandbox: &Sandbox) -> Option<RwLockWri
     }
     let finished = tokio::time::timeout(PATIENCE, sandbox.model_requests.write()).await;
     finished.ok()
+}
+
+/// Records an event if the agent of an instance that is about to end still waits for its model.
+pub(crate) fn note_cut_requests(host: &Host, sandbox: &Sandbox) {
+    // Each request under way shares the lock. After a wait that has ended, the caller has it alone.
+    let requests = &sandbox.model_requests;
+    if requests.try_write().is_err() && requests.try_read().is_ok() {
+        let what = "leaves its host while its agent waits for a model";
+        let why = "the response is lost, and the agent has to send its request again";
+        note_trouble(host, sandbox, INTERRUPTED, what, why);
+    }
 }
 
 /// Lets the next capture wait for the responses to slow writes, until the host has no time left.

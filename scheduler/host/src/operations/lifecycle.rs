@@ -8,7 +8,9 @@ use tidepool_scheduler_core::life_cycle::LifeEvent;
 use crate::clock::now_ms;
 use crate::error::{Context, Result};
 use crate::host::Host;
-use crate::operations::give_up::{Processes, finish_model_requests, save_instance};
+use crate::operations::give_up::{
+    Processes, finish_model_requests, note_cut_requests, save_instance,
+};
 use crate::operations::quotas::QuotaShare;
 use crate::sandbox::{Sandbox, TurnState};
 
@@ -61,6 +63,7 @@ async fn save_and_stop(
         };
         let saved = save_instance(host, sandbox, state, occasion, processes).await;
         saved.context(format!("{} is not stopped", sandbox.record.name))?;
+        note_cut_requests(host, sandbox);
     }
     host.comebacks.remove(sandbox.id);
     end_until_restored(host, sandbox, state).await

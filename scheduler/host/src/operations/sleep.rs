@@ -13,7 +13,9 @@ use crate::clock::now_ms;
 use crate::error::{Context, HostError, Result};
 use crate::events::NewEvent;
 use crate::host::Host;
-use crate::operations::give_up::{Processes, finish_model_requests, keep_instance, save_instance};
+use crate::operations::give_up::{
+    Processes, finish_model_requests, keep_instance, note_cut_requests, save_instance,
+};
 use crate::operations::quotas::QuotaShare;
 use crate::operations::restore::Restore;
 use crate::progress::Reporter;
@@ -62,6 +64,7 @@ pub(crate) async fn fall_asleep(
         keep_instance(host, sandbox, &mut state).await;
         return marked;
     }
+    note_cut_requests(host, sandbox);
     host.comebacks.remove(sandbox.id);
     host.launcher.tear_down(sandbox, &mut state).await?;
     QuotaShare::of(host, sandbox).release().await;

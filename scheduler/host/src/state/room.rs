@@ -123,7 +123,12 @@ impl Room {
         used
     }
 
-    /// Reads the same for each selected sandbox that has an instance here.
+    /// Returns the result of the last [`Self::measure`], which a thread repeats all the time.
+    pub(crate) fn last_used(&self) -> u64 {
+        self.measured.load(Relaxed)
+    }
+
+    /// Reads the used memory of each selected sandbox that has an instance here.
     pub(crate) fn measure_each(
         &self,
         is_selected: impl Fn(&SandboxId) -> bool,

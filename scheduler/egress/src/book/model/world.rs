@@ -142,8 +142,8 @@ impl World {
         }
     }
 
-    /// Returns whether work was refused because a restore has made the sandbox forget it. The ledger
-    /// must then also know the work that its command did `before`.
+    /// Returns whether work was refused because a restore has made the sandbox forget it. The
+    /// ledger must then also know the work that its command did `before`.
     pub(super) fn waits_since_restore(&self, work: Work, before: &[Work]) -> bool {
         let entries = self.book.list_entries();
         let waiting = entries.iter().find(|Entry { info, .. }| {

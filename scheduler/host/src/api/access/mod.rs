@@ -44,9 +44,12 @@ pub(super) async fn check_access(
     match admit(&host, &caller, rule, &mut request).await {
         // The answers of a model service pass as they are.
         Ok(Some(member)) if request.uri().path().split('/').nth(4) != Some("model") => {
-            let returns_names = rule.is_some_and(|rule| rule.returns_names);
-            let response = next.run(request).await;
-            responses::shorten_names(response, &member.team.info.name, returns_names)
+            let (response, team) = (next.run(request).await, &member.team.info.name);
+            if rule.is_some_and(|rule| rule.returns_names) {
+                responses::shorten_names(response, team)
+            } else {
+                responses::shorten_errors(response, team)
+            }
         }
         Ok(_) => next.run(request).await,
         Err(refusal) => {

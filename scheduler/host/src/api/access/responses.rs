@@ -18,44 +18,61 @@ const NAMES: [&str; 6] = ["name", "sandbox", "parent", "source", "image", "secre
 /// The fields below which users choose the keys.
 const OF_USERS: [&str; 3] = ["metadata", "labels", "retention_labels"];
 
-/// Rewrites a response that has one JSON document in each line. Unless it `returns_names`, only its
-/// errors change.
-pub(super) fn shorten_names(response: Response, team: &str, returns_names: bool) -> Response {
+/// Shortens the names in the fields and in the errors of a response.
+pub(super) fn shorten_names(response: Response, team: &str) -> Response {
+    let place = locate_message(&response);
+    rewrite_lines(response, team, move |line, prefix| {
+        let mut document: Value = serde_json::from_str(line).ok()?;
+        shorten_fields(&mut document, prefix);
+        if let Some(Value::String(message)) = document.pointer_mut(place) {
+            *message = shorten_words(message, prefix);
+        }
+        Some(document.to_string())
+    })
+}
+
+/// Shortens the names only in the errors of a response. Each line keeps the order of its fields.
+pub(super) fn shorten_errors(response: Response, team: &str) -> Response {
     let is_stream = (response.headers().get(CONTENT_TYPE)).is_some_and(|kind| kind == LINES);
-    let has_failed = response.status().as_u16() >= 400;
-    if !(returns_names || is_stream || has_failed) {
+    if !is_stream && !has_failed(&response) {
         return response;
     }
+    let place = locate_message(&response);
+    rewrite_lines(response, team, move |line, prefix| {
+        let document: Value = serde_json::from_str(line).ok()?;
+        let message = document.pointer(place)?.as_str()?;
+        let quote = |text: &str| Value::from(text).to_string();
+        let short = shorten_words(message, prefix);
+        Some(line.replacen(&quote(message), &quote(&short), 1))
+    })
+}
+
+fn has_failed(response: &Response) -> bool {
+    response.status().as_u16() >= 400
+}
+
+/// Returns the JSON pointer to the message of an error in the lines of a response.
+fn locate_message(response: &Response) -> &'static str {
+    if has_failed(response) {
+        "/message"
+    } else {
+        "/error/message"
+    }
+}
+
+/// Passes each line that has the team's prefix to `rewrite`, with that prefix. `None` keeps a line.
+fn rewrite_lines(
+    response: Response,
+    team: &str,
+    rewrite: impl Fn(&str, &str) -> Option<String> + Send + 'static,
+) -> Response {
     let (mut head, body) = response.into_parts();
     head.headers.remove(CONTENT_LENGTH);
     let prefix = qualify(Some(team), "");
     let reader = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-    let lines = FramedRead::new(reader, LinesCodec::new()).map_ok(move |mut line| {
-        if line.contains(&prefix)
-            && let Ok(mut document) = serde_json::from_str(&line)
-        {
-            if returns_names {
-                shorten_fields(&mut document, &prefix);
-            }
-            let message = if has_failed {
-                "/message"
-            } else {
-                "/error/message"
-            };
-            if let Some(Value::String(message)) = document.pointer_mut(message) {
-                let short = shorten_words(message, &prefix);
-                if !returns_names {
-                    // The line keeps the order of its fields.
-                    let quote = |text: &str| Value::from(text).to_string();
-                    return line.replacen(&quote(message), &quote(&short), 1) + "\n";
-                }
-                *message = short;
-            } else if !returns_names {
-                return line + "\n";
-            }
-            line = document.to_string();
-        }
-        line + "\n"
+    let lines = FramedRead::new(reader, LinesCodec::new()).map_ok(move |line| {
+        let rewritten = line.contains(&prefix).then(|| rewrite(&line, &prefix));
+        rewritten.flatten().unwrap_or(line) + "\n"
     });
     Response::from_parts(head, Body::from_stream(lines))
 }

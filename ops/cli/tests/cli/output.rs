@@ -16,8 +16,8 @@ pub(crate) fn sandbox(name: &str, state: &str) -> Value {
         "id": ID, "name": name, "image": "debian", "domain": "default", "state": state,
         "epoch": 2, "turn": 7, "isolation": "container",
         "checkpoint": hash('c'), "created_ms": 1_767_225_600_000u64, "capture_error": null,
-        "not_covered": [], "limits": {"memory_bytes": 2_147_483_648u64, "pids": 512,
-        "disk_bytes": null},
+        "not_covered": [],
+        "limits": {"memory_bytes": 2_147_483_648u64, "pids": 512, "disk_bytes": null},
     });
     assert!(serde_json::from_value::<SandboxInfo>(value.clone()).is_ok());
     value
@@ -27,11 +27,14 @@ pub(crate) fn turn(n: u64, verdict: &str) -> Value {
     let value = json!({
         "turn": n, "key": format!("key-{n}"), "command": "make test",
         "started_ms": 1_767_225_600_000u64, "ended_ms": 1_767_225_601_500u64, "verdict": verdict,
-        "checkpoint": hash('c'), "evidence": {"paths": ["root/a", "root/b"], "paths_total": 5,
+        "checkpoint": hash('c'),
+        "evidence": {"paths": ["root/a", "root/b"], "paths_total": 5,
             "processes": ["12 sh: ended"], "processes_total": 1, "reasons": ["first capture"],
-        "not_covered": []}, "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1,
+            "not_covered": []},
+        "stats": {"captured_bytes": 4096, "sent_bytes": 1536, "sent_chunks": 1,
             "full_bytes": 1 << 20, "frozen_us": 850, "exposed_us": 12_340, "observed_us": 200,
-        "captured_us": 1100}, "record_bytes": 300, "status": {"code": 0},
+            "captured_us": 1100},
+        "record_bytes": 300, "status": {"code": 0},
     });
     assert!(serde_json::from_value::<TurnInfo>(value.clone()).is_ok());
     value
@@ -180,8 +183,8 @@ fn json_output_equals_the_answer_of_the_daemon() {
     let list = json!([sandbox("web", "running"), sandbox("api", "paused")]);
     let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 61, "state_dir": "/s",
         "probe_set": "ext4", "runc": "1.1", "criu": null, "kernel": "6.1", "warnings": ["no CRIU"],
-        "sandboxes_running": 1, "sandboxes_total": 2, "store": {"endpoint": "embedded",
-        "chunks": 3, "chunk_bytes": 4096, "ready": true}});
+        "sandboxes_running": 1, "sandboxes_total": 2,
+        "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": true}});
     let server = Server::new([
         ("GET /v1/sandboxes", Reply::json(list.clone())),
         ("POST /v1/sandboxes", Reply::done(sandbox("web", "running"))),
@@ -445,9 +448,9 @@ fn removal_without_forget_keeps_the_checkpoints() {
     assert_eq!(run.code, 3, "{run:?}");
     assert_eq!(
         run.json(),
-        json!({"dry_run": false, "forget": false, "removed": [{"sandbox": "web",
-            "restorable": true}], "failed": [{"sandbox": "gone", "kind": "not_found",
-            "message": "no sandbox gone"}]})
+        json!({"dry_run": false, "forget": false,
+            "removed": [{"sandbox": "web", "restorable": true}],
+            "failed": [{"sandbox": "gone", "kind": "not_found", "message": "no sandbox gone"}]})
     );
     assert!(
         run.stderr.contains("1 of 2 sandboxes not removed"),
@@ -554,9 +557,8 @@ fn restore_says_verified_only_of_checked_contents_and_verify_takes_the_strict_ro
 fn status_without_a_ready_store_fails_and_shows_warnings() {
     let status = json!({"version": "0.1.0", "host": "h", "uptime_s": 3661, "state_dir": "/s",
         "probe_set": "walk", "runc": "1.1", "criu": null, "kernel": "6.1",
-        "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1,
-        "sandboxes_total": 2, "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096,
-        "ready": false}});
+        "warnings": ["no CRIU", "no eBPF"], "sandboxes_running": 1, "sandboxes_total": 2,
+        "store": {"endpoint": "embedded", "chunks": 3, "chunk_bytes": 4096, "ready": false}});
     let server = Server::new([("/v1/status", Reply::json(status))]);
     let run = server.run("status");
     assert_eq!(run.code, 12, "{run:?}");

@@ -18,6 +18,7 @@ mod history;
 mod hosts;
 mod images;
 mod lifetimes;
+pub mod logs;
 pub mod overview;
 pub mod retention;
 mod sandboxes;

@@ -14,6 +14,7 @@ pub const BUILT_IN: &[&str] = &[
     TEAMS,
     PLACEMENT,
     LIFETIMES,
+    RESIZE,
     GROUPS,
 ];
 /// The host filters a sandbox's traffic, and keeps its ledger of writes.
@@ -28,6 +29,8 @@ pub const PLACEMENT: &str = "tidepool.placement";
 pub const LIFETIMES: &str = "tidepool.lifetimes";
 /// The host runs sandboxes of several containers.
 pub const GROUPS: &str = "tidepool.groups";
+/// The host starts a sandbox with the limits of its record, which may exceed its checkpoint's.
+pub const RESIZE: &str = "tidepool.resize";
 /// The host runs microVMs under KVM.
 pub const VM_KVM: &str = "tidepool.vm-kvm";
 /// The host emulates microVMs. A sandbox never changes between the two.

@@ -382,6 +382,23 @@ pub struct SandboxLimits {
     pub cpu_millis: Option<u32>,
 }
 
+/// Gives a sandbox new limits. Absent fields keep their values. Only `cpu_millis` can be lowered.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ResizeSandbox {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Processes and threads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pids: Option<u32>,
+    /// A running sandbox is restored onto the larger disk, which closes its connections.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    /// CPU time in thousandths of a CPU, at least 100.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cpu_millis: Option<u32>,
+}
+
 /// A text that a client keeps with a sandbox. Rollbacks leave it, and forks do not inherit it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Annotation {

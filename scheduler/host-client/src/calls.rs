@@ -14,6 +14,7 @@ use tidepool_proto::api::egress_change::EgressChange;
 use tidepool_proto::api::events::{EventLine, EventPage, EventRange, FollowEvents};
 use tidepool_proto::api::files::{ChangeFiles, FileEvent, FileInfo, FileQuery};
 use tidepool_proto::api::health::Health;
+use tidepool_proto::api::logs::{LogPage, LogQuery};
 use tidepool_proto::api::overview::*;
 use tidepool_proto::api::retention::*;
 use tidepool_proto::api::store::*;
@@ -204,6 +205,16 @@ pub fn prefetch_sandbox(sandbox: &str, request: &Prefetch) -> Call<()> {
     post(&["sandboxes", sandbox, "prefetch"])
         .json(request)
         .work()
+}
+
+pub fn resize_sandbox(sandbox: &str, request: &ResizeSandbox) -> Call<SandboxInfo> {
+    post(&["sandboxes", sandbox, "resize"])
+        .json(request)
+        .document()
+}
+
+pub fn read_log(sandbox: &str, query: &LogQuery) -> Call<LogPage> {
+    get(&["sandboxes", sandbox, "logs"]).query(query).document()
 }
 
 pub fn read_usage(sandbox: &str) -> Call<SandboxUsage> {
